@@ -1,7 +1,7 @@
 """Lets a program fork while its other threads use SQLite.
 
 SQLite has locks for the whole process. If a thread holds one of them at a fork, the child gets it locked, and hangs at
-its next use of SQLite. So each use stands in `with sqlite_use:`, and a fork waits until no other thread is in one.
+its next use of SQLite. So each use is in a block `with sqlite_use:`. A fork waits for the blocks of other threads.
 """
 
 import os

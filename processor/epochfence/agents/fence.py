@@ -1,4 +1,4 @@
-"""The fence of one process. It opens each call of a tool before the tool runs, and undoes what was given up."""
+"""The fence of one process. It opens each call of a tool before the tool runs, and undoes abandoned calls."""
 
 import asyncio
 import os
@@ -295,7 +295,7 @@ class Fence:
         if call_id in self._giving_up:
             return
         said = self._giving_up[call_id] = Future()
-        said.set_running_or_notify_cancel()  # so nobody can cancel it
+        said.set_running_or_notify_cancel()  # a running future cannot be cancelled
         self._loop.call_soon_threadsafe(self._cancel, call_id, said)
 
     def _cancel(self, call_id: str, said: "Future[None]") -> None:
@@ -321,9 +321,11 @@ class Fence:
                 said.set_result(None)
 
     def cancellation_of(self, call_id: str) -> "Future[None] | None":
-        """Where a call was cancelled and the log does not have that yet: done when it has. The tool's answer must wait
-        for it, because an answer that is in the log before the cancellation counts. Where the cancellation can no
-        longer reach the log, this raises FenceAwayError, and the outcome of the tool is unknown."""
+        """A future that is done when the call's cancellation is in the log, or None if no cancellation is on its way.
+
+        The tool's answer must wait for it, because an answer that reaches the log first counts. The future raises
+        FenceAwayError if the cancellation cannot reach the log any more. Then the outcome of the tool is unknown.
+        """
         return self._giving_up.get(call_id)
 
 

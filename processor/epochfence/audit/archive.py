@@ -34,7 +34,7 @@ from epochfence.wire.varint import read_length, read_long
 
 
 class Extent(NamedTuple):
-    """What an archive knows about a partition's decisions, apart from their offsets. A cluster gives no such facts."""
+    """An archive's facts about a partition's decisions, apart from their offsets. A cluster gives no such facts."""
 
     begins_after: Checkpoint | None = None
     """The checkpoint before the first decision; None for the beginning of the log."""

@@ -1,4 +1,4 @@
-"""Exports a range of the topics into files: whole transactions, their inputs, and what proves them.
+"""Exports a range of the topics into files: whole transactions, their inputs, and the data to verify them.
 
 It reads a partition in this order: the epoch table, the decisions, the inputs. So each is complete in what follows. It
 holds a block of a file in memory, and changes nothing on the cluster.

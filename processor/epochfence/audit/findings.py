@@ -252,7 +252,7 @@ class Proof:
     parameter_changes: list[ParametersStated] = field(default_factory=list)
     """The first MAX_FINDINGS of them."""
     unverified: list[str] = field(default_factory=list)
-    """What could not be verified, in a sentence each."""
+    """One sentence for each part that could not be verified."""
     partly: set[FindingKind] = field(default_factory=set)
     """Kinds of damage that were not checked everywhere."""
     void: list[VoidDecisions] = field(default_factory=list)

@@ -44,7 +44,7 @@ class _Marker(NamedTuple):
     producer_id: int
     epoch: int
     coordinator_epoch: int
-    """That of the producer's last marker in this partition. The broker refuses a marker with an older one."""
+    """The coordinator epoch of the producer's last marker in this partition. The broker refuses an older one."""
     commits: bool
 
 

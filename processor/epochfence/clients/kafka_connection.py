@@ -115,7 +115,7 @@ class KafkaConnection(LogConnection):
         await asyncio.gather(*self._tasks, return_exceptions=True)
         try:
             await self._loop.run_in_executor(self._poller, self._producer.flush, ANSWER_TIMEOUT_S)
-        except Exception as error:  # noqa: BLE001 - what is not acknowledged fails below
+        except Exception as error:  # noqa: BLE001 - events without an acknowledgement fail below
             log.warning("not every event was acknowledged", why=str(error), kind=type(error).__name__)
         self._poller.shutdown(wait=False)
         await asyncio.sleep(0)  # callbacks of the flush run first
@@ -189,7 +189,7 @@ class KafkaConnection(LogConnection):
             try:
                 await self._loop.run_in_executor(self._poller, self._poll_for_a_while)
                 pauses, failing_since_s = pauses_s(), math.inf
-            except Exception as error:  # noqa: BLE001 - whatever it is, somebody waits for the acknowledgements
+            except Exception as error:  # noqa: BLE001 - senders wait for acknowledgements, so polling must go on
                 log.warning("no acknowledgements at the moment", why=str(error), kind=type(error).__name__)
                 failing_since_s = min(failing_since_s, time.monotonic())
                 if time.monotonic() - failing_since_s > _GIVE_UP_S:

@@ -1,4 +1,4 @@
-"""Resolves calls whose effect may still exist: a person has the call compensated again, or says that it is undone."""
+"""Resolves calls whose effect may still exist: a person repeats the compensation, or says that it is undone."""
 
 import asyncio
 from collections.abc import AsyncIterator, Iterable

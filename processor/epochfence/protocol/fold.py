@@ -14,7 +14,7 @@ One step:
 
 1. `first_row` finds the first row of the table that fits. No other place compares epochs.
 2. The row changes a copy of the record. It gives verdict and reason, and says whether a rejected Result is an *orphan*,
-   which tells of an effect that belongs to no commit.
+   which reports an effect that belongs to no commit.
 3. An orphan makes an open call suspected. On any other call it is flagged, and the call may become unsettled.
 4. If a second execution answers OK under one compensation key, the reason becomes DOUBLE_COMPENSATION.
 
@@ -59,7 +59,7 @@ Act = Callable[[CallRecord, Event, Input, int], Answer]
 
 
 class Orphan(Enum):
-    """How a row treats a rejected Result that tells of an effect. The value is the text in the table."""
+    """How a row treats a rejected Result that reports an effect. The value is the text in the table."""
 
     NO = ""
     FLAG = "*flag*"
@@ -370,7 +370,7 @@ def _note_evidence(after: CallRecord, event: Result, max_body_bytes: int) -> Non
 def _orphan(
     after: CallRecord, event: Result, at: Input, max_body_bytes: int, rules_version: int
 ) -> tuple[bool, Dispatch | None]:
-    """Handle a rejected Result that tells of an effect. Returns whether it is flagged, and the dispatch for it."""
+    """Handle a rejected Result that reports an effect. Returns whether it is flagged, and the dispatch for it."""
     if after.status is Status.COMMITTED and after.committed_outcome is Outcome.SUCCESS:
         return False, None  # the commit owns the effect
     _note_evidence(after, event, max_body_bytes)

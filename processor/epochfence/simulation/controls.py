@@ -46,7 +46,7 @@ def control_named(name: str) -> Control:
 class NoFence(LineFold):
     """A timeout sends its dispatch, but does not raise the epoch.
 
-    That is a planner that compensates without a fence. The old epoch is still live, so a late success commits in it
+    This models a planner that compensates without a fence. The old epoch is still live, so a late success commits in it
     after the compensation was sent. (A timeout before its call has nothing to fence and stays as it is.)
     """
 

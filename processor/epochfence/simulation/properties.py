@@ -87,7 +87,7 @@ def check(
     """The broken properties in order. The list is empty if all is well.
 
     `events` are those of the trace, with None for a line that is no event. If a Result or Compensation has no
-    incarnation in the trace, it has −1 here, which stands for that of the call.
+    incarnation in the trace, it has −1 here, which means the call's incarnation.
     """
     if len(events) != len(decisions):
         return [Failure(len(decisions), f"{len(events)} events have {len(decisions)} decisions")]

@@ -138,7 +138,7 @@ class Trace:
         """The effect may still exist, so the compensation must be repeated."""
         return self._answered("compensation", Outcome.FAILED, epoch, None, execution_id, call_id)
 
-    # ---- the whole ------------------------------------------------------------------------------------------------
+    # ---- the whole trace ------------------------------------------------------------------------------------------
 
     def check(self, control: Control | str | None = None, parameters: Parameters | None = None) -> Checked:
         """Run `epochfence simulate` on the trace. A control adds one deliberate fault.

@@ -47,7 +47,7 @@ class EventLine:
     timestamp_ms: int
     """The broker's timestamp in the line (only for `fold`), otherwise 0."""
     incarnation_left_out: bool
-    """Whether a Result or Compensation has no incarnation (only for `fold`). Then that of the call applies."""
+    """Whether a Result or Compensation has no incarnation (only for `fold`). Then it gets the call's."""
 
 
 class _Real(float):
@@ -215,7 +215,7 @@ def _integer(name: str, value: Any) -> int:
 
 
 def _exactly(text: str) -> int | None:
-    """The whole number of 64 bits that a text is, or None."""
+    """The text as a 64-bit integer, or None."""
     try:
         number = Decimal(text)
         within = _INT64[0] <= number <= _INT64[-1]  # checked first, because 1e999999999 written out fills the memory

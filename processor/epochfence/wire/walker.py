@@ -1,6 +1,6 @@
 """Checks one value against any Avro schema and finds its end, before a less strict library reads it.
 
-A general reader believes the value: it accepts 7 as a boolean, allocates memory by a claimed length, and runs for hours
+A general reader trusts its input: it accepts 7 as a boolean, allocates memory by a claimed length, and runs for hours
 over an array that claims a billion empty items. After this check the value is well formed and limited.
 """
 

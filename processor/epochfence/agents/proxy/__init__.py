@@ -1,5 +1,5 @@
-"""`epochfence mcp`: a fence between any MCP client and any MCP server, told by a file which tools it holds.
+"""`epochfence mcp`: a fence between any MCP client and any MCP server. A config file names the fenced tools.
 
-What a client starts is only a pipe (`pipe`). It leads to the keeper of the config (`keeper`), a process of its own that
-starts the real servers and holds the fence, so that what a killed client leaves behind is still undone.
+A client starts only a pipe (`pipe`) to the keeper of the config (`keeper`). The keeper starts the real servers and
+holds the fence. It is a process of its own, so it can undo the calls of a client that was killed.
 """

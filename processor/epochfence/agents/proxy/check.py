@@ -235,7 +235,7 @@ def first_lines(path: Path, command: list[str]) -> str:
 
 
 def require_its_server(path: Path, first: str) -> None:
-    """Raise UsageError where a config exists and names another server than these first lines, if there are any."""
+    """Raise UsageError if a config exists and names another server than these first lines, if there are any."""
     if not first:
         return
     server, given = read_config(path).server, config_of(first, path).server

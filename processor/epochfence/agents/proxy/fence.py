@@ -464,7 +464,7 @@ class Fence:
         return await self._planner.wait(standing) if isinstance(standing, Permit) else standing
 
     async def _body(self, call: OneCall) -> dict[str, Any]:
-        """The data for the undo: the arguments, and what was there before the call."""
+        """The data for the undo: the arguments, and the content from before the call."""
         body = {"by": self._name, "arguments": call.arguments}
         if call.tool.before is not None:
             arguments = fill(call.tool.before_arguments, {"arguments": call.arguments, "meta": call.meta})

@@ -64,7 +64,7 @@ class Link:
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._reader, self._writer = reader, writer
         self.why = "the server has ended"
-        """Said to those who still wait when it has."""
+        """The error message for requests that still wait when the connection ends."""
 
     async def send(self, line: bytes) -> None:
         """Send a message to the server."""
@@ -400,7 +400,7 @@ class HttpClients:
             log.warning("a client was not served", why=str(error))
             return JSONResponse(protocol_error(body["id"], _ENDED, str(error)))
         if first is None:
-            return Response(status_code=400)  # nobody reads it
+            return Response(status_code=400)  # the client has disconnected
         if "method" not in first:
             await answers.aclose()  # type: ignore[attr-defined]
             code = (first.get("error") or {}).get("code")
@@ -433,7 +433,7 @@ def _read_again(body: bytes, receive: Receive) -> Receive:
 
 
 async def _first_of(answers: AsyncIterator[Message], receive: Receive) -> Message | None:
-    """The first answer; None where the client hangs up before it. Then the request is cancelled."""
+    """The first answer, or None if the client disconnects first. Then the request is cancelled."""
 
     async def hang_up() -> None:
         while (await receive())["type"] != "http.disconnect":

@@ -210,7 +210,7 @@ class UrlServer:
         return any(link.open for link in self._links) or any(isinstance(one, JSONRPCRequest) for one in self._waiting)
 
     def _lost_with(self, link: _Link) -> list[Any]:
-        """Answers for the requests of a former session that has ended before their own."""
+        """Answers for the requests that were still open when their session ended."""
         lost, link.open = list(link.open.values()), {}
         if link in self._links:
             self._links.remove(link)

@@ -4,7 +4,7 @@ Each transaction waits for the disk, so its data survives a loss of power.
 
 The journal uses a write-ahead log, which needs one wait for the disk instead of three. Processes share memory for this
 log. A network file system cannot do that, so there the journal has no write-ahead log. In SQLite from 3.7.0 to 3.51.2,
-the file may be damaged if one process copies the log back while another starts it anew
+the file may be damaged if one process copies the log back while another resets it
 (https://sqlite.org/wal.html#walresetbug). So SQLite does not copy the log back by itself here. This module does it, in
 a mode that keeps other writers out.
 """
