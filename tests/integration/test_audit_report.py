@@ -12,12 +12,13 @@ from typing import Any, NamedTuple
 import pytest
 from confluent_kafka.admin import AdminClient
 
-from epochfence.audit import TimeRange, make_report, open_cluster, read_decisions, read_timeline
+from epochfence.audit import TimeRange, make_report, open_cluster, read_decisions, read_inputs, read_timeline
 from epochfence.log.kafka.options import admin_config, reader_config
 from epochfence.log.kafka.reader import KafkaHistory
 from epochfence.protocol.decisions import Decision
 from epochfence.settings import Settings, load_settings
 from tests.cluster import Cluster, unique_prefix
+from tests.corner import Corner
 from tests.processor_process import RunningProcessor
 from tests.verbs import run_verb
 from tests.written_log import make_topics, where
@@ -239,3 +240,18 @@ def test_from_python_and_from_files_it_is_the_same(incident: Incident, tmp_path:
     assert part is not None
     assert part.moments == tuple(m for m in whole.moments if m.timestamp_ms >= incident.half_ms)
     assert 0 < len(part.moments) < len(whole.moments)
+
+
+def test_a_range_does_not_wait_for_a_transaction_that_is_open_after_it(
+    cluster: Cluster, prefix: str, tmp_path: Path
+) -> None:
+    with Corner(cluster, prefix, tmp_path, partitions=1) as corner:
+        corner.apply().send_raw("results", [(b"in the range", None)])
+        until_ms = corner.read("results")[0][0].timestamp_ms + 1
+        producer = corner.transactional("unfinished")
+        producer.begin_transaction()
+        producer.produce(prefix + "results", b"", b"later")
+        producer.flush(30)
+        archive = open_cluster(load_settings(bootstrap_servers=cluster.bootstrap_servers, topic_prefix=prefix))
+        assert [said.key for said in read_inputs(archive, 0, TimeRange(None, until_ms))] == [b"in the range"]
+        producer.commit_transaction(30)  # fails if the reader has waited until the cluster aborted it

@@ -149,8 +149,8 @@ def test_a_range_is_read_and_no_more_and_it_is_said(tell: Tell, tmp_path: Path) 
     assert [line.split()[1] for line in said.out.splitlines() if line.startswith("seq ")] == ["3", "4"]
     shown = "only what was decided from 1970-01-01 00:16:40.060 UTC to 1970-01-01 00:16:40.100 UTC"
     assert f"in part: {shown}" in said.out.splitlines()
-    assert [(start, end) for topic, start, end in read if topic == DECISIONS] == [(0, 4)], (
-        "from a little earlier, for the checkpoint that stands there"
+    assert [(start, end) for topic, start, end in read if topic == DECISIONS] == [(4, 5), (0, 4)], (
+        "the times after the range, for a clock that stepped back; then from a little earlier, for the checkpoint"
     )
     told = json.loads(tell(archive, "7", *within, "--json").out)
     assert told["range"] == {"since_ms": 1_000_060, "until_ms": 1_000_100}

@@ -65,7 +65,7 @@ def test_what_is_held_is_counted() -> None:
 
 @given(st.lists(st.lists(st.integers(0, 20), max_size=12), min_size=1, max_size=5), st.randoms(use_true_random=False))
 def test_whatever_comes_when_the_whole_is_in_order_and_complete(gaps: list[list[int]], random: object) -> None:
-    """The broker's timestamps never run backwards in a partition; how partitions come interleaved is chance."""
+    """Here the broker's timestamps never run backwards in a partition; how partitions come interleaved is chance."""
     partitions: list[list[CommittedRecord]] = []
     for number, steps in enumerate(gaps):
         at, made = 0, []

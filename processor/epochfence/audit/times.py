@@ -1,11 +1,12 @@
 """Reads and writes times for people. Inside they are the broker's: milliseconds since 1970, UTC."""
 
 import re
+from collections.abc import Iterator
 from datetime import UTC, datetime, time, timedelta
 from typing import NamedTuple
 
 from epochfence.errors import UsageError
-from epochfence.log.interface import Bounds, History, TimedHistory
+from epochfence.log.interface import Bounds, History, LiveHistory, TimedHistory
 
 TIME_FORMS = "10m or 2h (ago), 00:10 (by the clock here), 2026-12-01T10:00:00Z, or milliseconds since 1970 (13 digits)"
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
@@ -96,8 +97,14 @@ def duration_words(duration_ms: int) -> str:
 
 
 # ---- ranges -----------------------------------------------------------------------------------------------------
-# A range goes from `since_ms` to before `until_ms`; None is open. In `decisions` the broker's time never falls
-# (LogAppendTime), so a range of time is a range of offsets.
+# A range goes from `since_ms` to before `until_ms`; None is open. The broker's time may fall within a partition: a
+# clock is set back, or a broker with a slower clock becomes the leader. An audit needs decisions without a gap. So the
+# offsets of a range go from its first record to its last, and records of other times may stand between them.
+
+_LOOK_ON_MS = 86_400_000
+"""The search for a record of the range ends after this much of the log without one."""
+_LONGEST_STEP_MS = 60_000
+"""A step between two records counts for this much at most, because it may be the jump of a wrong clock."""
 
 
 class TimeRange(NamedTuple):
@@ -125,7 +132,25 @@ def bounds_in(history: History, topic: str, within: TimeRange) -> Bounds:
         start = min(end, max(earliest, offset_at(history, topic, within.since_ms)))
     if within.until_ms is not None:
         stop = max(start, min(end, offset_at(history, topic, within.until_ms)))
+        # Do not wait for an open transaction after the range: it may be the incident that the audit is about.
+        rest = Bounds(stop, history.stable_end(topic) if isinstance(history, LiveHistory) else end)
+        for offset in _offsets_of_times(history, topic, rest, range(within.since_ms or 0, within.until_ms)):
+            start, stop = offset if start == stop else start, offset + 1
     return Bounds(start, stop)
+
+
+def _offsets_of_times(history: History, topic: str, rest: Bounds, times_ms: range) -> Iterator[int]:
+    """The records in `rest` that have these times. They exist only if the broker's time has fallen."""
+    passed_ms, before_ms = 0, times_ms.stop
+    for record in history.read(topic, *rest):
+        passed_ms += min(_LONGEST_STEP_MS, max(0, record.timestamp_ms - before_ms))
+        before_ms = record.timestamp_ms
+        if record.timestamp_ms < times_ms.stop:
+            passed_ms = 0
+        if record.timestamp_ms in times_ms:
+            yield record.offset
+        elif passed_ms > _LOOK_ON_MS:
+            return
 
 
 def offset_at(history: History, topic: str, timestamp_ms: int) -> int:

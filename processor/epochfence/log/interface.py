@@ -64,6 +64,14 @@ class History(Protocol):
 
 
 @runtime_checkable
+class LiveHistory(Protocol):
+    """A history whose topics may have open transactions."""
+
+    def stable_end(self, topic: str) -> int:
+        """The offset up to which `read` does not wait. Raises ClusterError if the cluster does not answer."""
+
+
+@runtime_checkable
 class TimedHistory(Protocol):
     """A history that can find a time without reading all records before it."""
 

@@ -141,10 +141,13 @@ class KafkaHistory:
         found = self._offset(topic, OffsetSpec.for_timestamp(timestamp_ms))
         return latest if found < 0 else found
 
-    def _offset(self, topic: str, spec: OffsetSpec) -> int:
+    def stable_end(self, topic: str) -> int:
+        """See LiveHistory. This is Kafka's last stable offset."""
+        return self._offset(topic, _LATEST, IsolationLevel.READ_COMMITTED)
+
+    def _offset(self, topic: str, spec: OffsetSpec, level: IsolationLevel = IsolationLevel.READ_UNCOMMITTED) -> int:
         asked = TopicPartition(topic, self._number)
         what = f"ask for the offsets of {topic}[{self._number}]"
-        level = IsolationLevel.READ_UNCOMMITTED
         return list_offsets(what, self._admin, {asked: spec}, level, self._answer_timeout_s)[asked]
 
     def read(self, topic: str, start: int, end: int) -> Iterator[LogRecord]:
