@@ -30,6 +30,7 @@ FOUNDATION = {
     "printable",
     "settings",
     "resources",
+    "sqlite_side_files",
     "sqlite_use",
     "text_input",
 }
@@ -43,6 +44,7 @@ ARROWS = {
     "gc_tuning": set[str](),
     "printable": set[str](),
     "resources": set[str](),
+    "sqlite_side_files": set[str](),
     "sqlite_use": set[str](),
     "text_input": {"errors"},
     "settings": {"errors", "logger", "protocol", "text_input"},

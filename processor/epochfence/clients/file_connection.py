@@ -277,6 +277,11 @@ class FileConnection(LogConnection):
             self._positions and self._facts.decisions_topic_id != decisions_topic_id
         ):
             raise AnotherLogError(f"{self._path} was removed, and another log is in its place")
+        if any(stands.positions[number] < position for number, position in self._positions.items()):
+            raise AnotherLogError(
+                f"{self._path} has lost decisions that this program has read: an older copy is in its place, or its "
+                "write-ahead log was deleted. Check the effects of the newest calls before you go on"
+            )
         self._facts, self._input_ends = stands.facts, stands.input_ends
         self._positions = stands.positions
         for reader in self._readers:

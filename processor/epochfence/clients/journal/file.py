@@ -22,6 +22,7 @@ from types import TracebackType
 from epochfence.clients.journal.statements import FORMAT, TABLES, Execute, SqlDoneJournal, SqlStartJournal, Value
 from epochfence.errors import ClusterError, EpochfenceError, UsageError
 from epochfence.logger import Log
+from epochfence.sqlite_side_files import SideFiles
 from epochfence.sqlite_use import sqlite_use
 
 log = Log()
@@ -78,16 +79,35 @@ class FileJournal:
         self._process = os.getpid()
         self._copy_back_at = _LOG_BYTES
         try:
-            with sqlite_use, ExitStack() as unless_it_opens:
-                # isolation_level=None: the module begins no transactions by itself.
-                self._connection = sqlite3.connect(
-                    self._path, isolation_level=None, check_same_thread=False, timeout=BUSY_TIMEOUT_S
-                )
-                unless_it_opens.callback(self._connection.close)
-                self._open()
-                unless_it_opens.pop_all()
+            with sqlite_use:
+                self._connect()
         except sqlite3.Error as error:
             raise UsageError(f"the journal {self._path} cannot be opened: {error}") from None
+
+    def _connect(self) -> None:
+        with ExitStack() as unless_it_opens:
+            # isolation_level=None: the module begins no transactions by itself.
+            self._connection = sqlite3.connect(
+                self._path, isolation_level=None, check_same_thread=False, timeout=BUSY_TIMEOUT_S
+            )
+            unless_it_opens.callback(self._connection.close)
+            self._open()
+            unless_it_opens.pop_all()
+        self._side_files: SideFiles | None = SideFiles(self._path, "")
+        """The file itself and SQLite's files beside it. None while they must be opened again."""
+
+    def _connect_again_if_needed(self) -> None:
+        if self._side_files is not None:
+            deleted = self._side_files.deleted()
+            if deleted is None:
+                return
+            self._side_files.save(self._connection)
+            log.warning("a file of the journal was deleted while it was in use", path=deleted)
+            self._connection.close()
+            self._side_files = None
+        if not Path(self._path).exists():
+            raise JournalError(f"the journal {self._path} was deleted or moved while it was in use: put it back")
+        self._connect()
 
     def _open(self) -> None:
         execute = self._connection.execute
@@ -165,8 +185,10 @@ class FileJournal:
         if os.getpid() != self._process:
             raise UsageError(f"the journal {self._path} was opened before a fork: open it in each process")
         try:
-            with self._transaction() as execute:
-                yield execute
+            with self._lock, sqlite_use:
+                self._connect_again_if_needed()
+                with self._transaction() as execute:
+                    yield execute
         except sqlite3.Error as error:
             is_blocked = getattr(error, "sqlite_errorcode", 0) & 0xFF in (sqlite3.SQLITE_FULL, sqlite3.SQLITE_BUSY)
             kind = JournalBlockedError if is_blocked else JournalError
@@ -174,18 +196,16 @@ class FileJournal:
 
     @contextmanager
     def _transaction(self) -> Iterator[Callable[..., sqlite3.Cursor]]:
-        with self._lock, sqlite_use:
-            # With IMMEDIATE a transaction waits for the lock at its beginning. Otherwise it could fail at its first
-            # write.
-            self._connection.execute("BEGIN IMMEDIATE")
-            try:
-                yield self._connection.execute
-                self._connection.execute("COMMIT")
-            except BaseException:
-                if self._connection.in_transaction:  # a full disk has already rolled it back
-                    self._connection.execute("ROLLBACK")
-                raise
-            self._copy_log_back()
+        # With IMMEDIATE a transaction waits for the lock at its beginning. Otherwise it could fail at its first write.
+        self._connection.execute("BEGIN IMMEDIATE")
+        try:
+            yield self._connection.execute
+            self._connection.execute("COMMIT")
+        except BaseException:
+            if self._connection.in_transaction:  # a full disk has already rolled it back
+                self._connection.execute("ROLLBACK")
+            raise
+        self._copy_log_back()
 
     def _copy_log_back(self) -> None:
         """Copy the write-ahead log back if it is long. TRUNCATE keeps writers out meanwhile. SQLite's own copying does

@@ -84,6 +84,10 @@ class Decider:
             return False
         return (stands.st_dev, stands.st_ino) == self._file
 
+    def require_side_files(self) -> None:
+        """See LogFile. Each transaction checks this too."""
+        self._log.require_side_files()
+
     def decide(self, said: Sequence[Said]) -> Outcome:
         """Decide these events in one transaction. If it raises, nothing was written."""
         if not self.is_in_place:

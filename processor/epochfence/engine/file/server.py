@@ -112,6 +112,7 @@ class Server:
             self._alone_since_s = now_s
         if now_s - self._looked_at_s >= _LOOK_EVERY_S:
             self._looked_at_s = now_s
+            self._decider.require_side_files()
             if not self._decider.is_in_place or not self._is_ours(socket_path(self._path)):
                 raise LogError(f"{self._path}, or the socket beside it, was deleted while it was in use")
         return self._linger_s is not None and now_s - self._alone_since_s > self._linger_s

@@ -22,8 +22,10 @@ from typing import Any, NamedTuple
 
 from epochfence.clock import wall_clock_ms
 from epochfence.errors import ClusterError, EpochfenceError, LogError, UsageError
+from epochfence.log.file.lock import LOCK_ENDING
 from epochfence.log.interface import TopicFacts
 from epochfence.resources import earlier_schema_names, schema_names, schema_text
+from epochfence.sqlite_side_files import SideFiles
 from epochfence.sqlite_use import sqlite_use
 from epochfence.wire.fingerprint import schema_key
 from epochfence.wire.schemas import INPUT_TOPICS
@@ -76,10 +78,12 @@ class LogFile:
             elif not path.exists():
                 raise UsageError(f"there is no log at {path}: a client or `epochfence run` creates it")
             self._db = _open(path, writable)
+            self._side_files: SideFiles | None = None
             try:
                 self._refuse_other_files()
                 if writable:
                     self._create(prefix or "")
+                    self._side_files = SideFiles(path, LOCK_ENDING)
                 self._read_facts()
                 if prefix is not None and self.prefix != prefix:
                     raise UsageError(
@@ -214,12 +218,21 @@ class LogFile:
         with sqlite_use, errors_named(self.path):
             self._db.execute("BEGIN IMMEDIATE")
             try:
+                self.require_side_files()  # inside, so that no other processor starts between the check and the commit
                 yield
                 self._db.execute("COMMIT")
             except BaseException:
                 if self._db.in_transaction:  # SQLite has already ended it if the disk is full
                     self._db.execute("ROLLBACK")
                 raise
+
+    def require_side_files(self) -> None:
+        """If the writer's lock or one of SQLite's files was deleted, save all commits and raise DiskError."""
+        if self._side_files is not None and (deleted := self._side_files.deleted()) is not None:
+            with sqlite_use, suppress(sqlite3.Error):  # `close` tries again
+                self._db.rollback()
+                self._side_files.save(self._db)
+            raise DiskError(f"{deleted} was deleted while the log was in use. Leave the files beside a log alone")
 
     def sync(self) -> None:
         """Write all readable records to the disk. Raises DiskError.
@@ -338,7 +351,7 @@ def errors_named(path: Path) -> Iterator[None]:
 
 
 class DiskError(ClusterError):
-    """The disk has failed, and may have the transaction or not. Another processor must read the file again."""
+    """The disk has failed or lost a file, and may have the transaction or not. Another processor must read it again."""
 
 
 def _operational(path: Path, error: sqlite3.OperationalError) -> EpochfenceError:

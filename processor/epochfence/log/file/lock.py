@@ -7,6 +7,8 @@ from pathlib import Path
 
 from epochfence.log.file.place import is_same_file
 
+LOCK_ENDING = "-lock"
+
 _ours: "weakref.WeakSet[ProcessorLock]" = weakref.WeakSet()
 
 
@@ -54,7 +56,7 @@ class ProcessorLock:
 
 
 def _lock_path(path: Path) -> Path:
-    return path.with_name(f"{path.name}-lock")
+    return path.with_name(f"{path.name}{LOCK_ENDING}")
 
 
 def _let_go_in_child() -> None:
