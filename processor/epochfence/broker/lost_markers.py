@@ -13,6 +13,7 @@ log still has the result of the transaction, so this module writes the missing m
 import logging
 import struct
 from collections.abc import Iterable, Iterator
+from io import BytesIO
 from typing import Any, NamedTuple
 
 from confluent_kafka import OFFSET_BEGINNING, Consumer, IsolationLevel, KafkaError, TopicPartition
@@ -22,25 +23,28 @@ from epochfence.errors import ClusterError
 
 _COORDINATORS_LOG = "__transaction_state"
 _TIMEOUT_S = 10.0
-_VALUE = struct.Struct(">hqhib")
-"""The beginning of a value in the coordinator's log: version, producer id, its epoch, timeout in ms, status."""
-_COMMITS, _ABORTS, _DONE = {2, 4}, {3, 5}, {4, 5}
-"""The coordinator notes the statuses 2 and 3 before it writes the markers, and 4 and 5 afterwards."""
+_COMMITTED, _ABORTED = 4, 5
+"""The coordinator notes these statuses when it believes that all markers are written."""
+
+Place = tuple[str, int]
 
 
-class _Note(NamedTuple):
-    """The coordinator's note about a producer's transaction."""
+class Note(NamedTuple):
+    """The coordinator's note about a producer's transaction: Kafka's TransactionLogValue."""
 
     producer_id: int
     epoch: int
     status: int
+    places: frozenset[Place]
+    """The partitions of the transaction. The note that completes it lists none."""
     at_ms: int
+    began_ms: int
 
 
 class _Marker(NamedTuple):
     """The missing end of a transaction in one partition."""
 
-    place: TopicPartition
+    place: Place
     producer_id: int
     epoch: int
     coordinator_epoch: int
@@ -57,13 +61,15 @@ def write_lost_markers(admin: AdminClient, config: dict[str, Any], access: dict[
     waiting = _places_behind_open_transactions(admin)
     if not waiting:
         return 0
-    # Read the notes first. If a transaction is still open after its end was noted, a marker is lost.
-    notes = list(_notes(admin, config))
     from kafka.errors import KafkaError as RefusedError  # takes a tenth of a second
 
     try:
         with _MarkerWriter(access) as writer:
-            missing = list(writer.open_in(waiting, notes))
+            # Producers may be at work. A marker is lost only if the same records are open before and after the notes
+            # were read, and the notes say that their transaction is complete.
+            before = writer.open_in(waiting)
+            notes = list(_notes(admin, config, {producer.producer_id for _, producer in before}))
+            missing = list(_markers([one for one in writer.open_in(waiting) if one in before], notes))
             for marker in missing:
                 writer.write(marker)
     except RefusedError as error:
@@ -84,8 +90,8 @@ def _ends(admin: AdminClient, places: list[TopicPartition], level: IsolationLeve
     return [int(asked[place].result(_TIMEOUT_S + 1).offset) for place in places]
 
 
-def _notes(admin: AdminClient, config: dict[str, Any]) -> Iterator[_Note]:
-    """The coordinator's log, partition by partition. It has at least the newest note of each transactional id."""
+def _notes(admin: AdminClient, config: dict[str, Any], producer_ids: set[int]) -> Iterator[Note]:
+    """The notes about these producers, each one's in their order. Compaction may have left only the newest."""
     numbers = admin.list_topics(_COORDINATORS_LOG, timeout=_TIMEOUT_S).topics[_COORDINATORS_LOG].partitions
     reader = Consumer({**config, "group.id": "epochfence-broker", "enable.partition.eof": True})
     try:
@@ -101,11 +107,35 @@ def _notes(admin: AdminClient, config: dict[str, Any]) -> Iterator[_Note]:
                     if error.code() != KafkaError._PARTITION_EOF:
                         raise ClusterError(f"{_COORDINATORS_LOG} cannot be read: {error}")
                     unread.discard(message.partition() or 0)
-                elif value is not None:
-                    _, producer_id, epoch, _, status = _VALUE.unpack_from(value)
-                    yield _Note(producer_id, epoch, status, message.timestamp()[1])
+                elif value is not None and int.from_bytes(value[2:10]) in producer_ids:
+                    yield note_of(value)
     finally:
         reader.close()
+
+
+def note_of(value: bytes) -> Note:
+    """Decode a value of the coordinator's log. From version 1 on, lengths are varints and records end with tags."""
+    read = BytesIO(value).read
+
+    def numbers(form: str) -> tuple[int, ...]:
+        return struct.unpack(f">{form}", read(struct.calcsize(f">{form}")))
+
+    def varint() -> int:
+        (byte,) = read(1)
+        return byte if byte < 128 else byte & 127 | varint() << 7
+
+    def length(form: str) -> int:
+        return varint() - 1 if version else numbers(form)[0]
+
+    version, producer_id, epoch, _timeout_ms, status = numbers("hqhib")
+    places: set[Place] = set()
+    for _ in range(length("i")):
+        topic = read(length("h")).decode()
+        places.update((topic, number) for number in numbers(f"{length('i')}i"))
+        for _ in range(varint() if version else 0):
+            varint()  # the tag
+            read(varint())
+    return Note(producer_id, epoch, status, frozenset(places), *numbers("qq"))
 
 
 class _MarkerWriter:
@@ -126,26 +156,24 @@ class _MarkerWriter:
     def __exit__(self, *_: object) -> None:
         self._admin.close()
 
-    def open_in(self, places: Iterable[TopicPartition], notes: list[_Note]) -> Iterator[_Marker]:
-        """The missing markers of these partitions, as the coordinator has noted them."""
+    def open_in(self, places: Iterable[TopicPartition]) -> list[tuple[Place, Any]]:
+        """Each of these partitions with the state of each producer that has an open transaction in it."""
         described = self._admin.describe_producers([self._asked(place.topic, place.partition) for place in places])
-        for place, state in described.items():
-            for producer in state.active_producers:
-                if producer.current_transaction_start_offset >= 0:
-                    end = _end_of(producer, notes)
-                    if end is not None:
-                        where = TopicPartition(place.topic, place.partition)
-                        yield _Marker(
-                            where, producer.producer_id, end.epoch, producer.coordinator_epoch, end.status in _COMMITS
-                        )
+        return [
+            ((place.topic, place.partition), producer)
+            for place, state in described.items()
+            for producer in state.active_producers
+            if producer.current_transaction_start_offset >= 0
+        ]
 
     def write(self, marker: _Marker) -> None:
         """Write a marker. Raises ClusterError if the broker refuses."""
         from kafka.errors import for_code
         from kafka.protocol.producer.transaction import WriteTxnMarkersRequest
 
+        name, number = marker.place
         ended = WriteTxnMarkersRequest.WritableTxnMarker
-        topic = ended.WritableTxnMarkerTopic(name=marker.place.topic, partition_indexes=[marker.place.partition])
+        topic = ended.WritableTxnMarkerTopic(name=name, partition_indexes=[number])
         request = WriteTxnMarkersRequest(
             markers=[
                 ended(
@@ -160,21 +188,31 @@ class _MarkerWriter:
         response = self._admin._manager.run(self._send, request)
         code = response.markers[0].topics[0].partitions[0].error_code
         if code != 0:
-            raise ClusterError(f"{marker.place.topic}[{marker.place.partition}]: {for_code(code).__name__}")
+            raise ClusterError(f"{name}[{number}]: {for_code(code).__name__}")
 
     async def _send(self, request: Any) -> Any:
         (node,) = self._admin._manager.cluster.brokers()
         return await self._admin._manager.send(request, node_id=node.node_id)
 
 
-def _end_of(producer: Any, notes: list[_Note]) -> _Note | None:
-    """The first end that was noted after the producer's last record in a partition, if its markers count as written."""
-    later = [
-        note
-        for note in notes
-        if note.producer_id == producer.producer_id
-        and note.epoch >= producer.producer_epoch
-        and note.at_ms >= producer.last_timestamp
-        and note.status in _COMMITS | _ABORTS
-    ]
-    return later[0] if any(note.status in _DONE for note in later) else None
+def _markers(still_open: list[tuple[Place, Any]], notes: list[Note]) -> Iterator[_Marker]:
+    for place, producer in still_open:
+        own = [n for n in notes if n.producer_id == producer.producer_id and n.epoch >= producer.producer_epoch]
+        end = end_of(place, producer.last_timestamp, own)
+        if end is not None:
+            yield _Marker(place, end.producer_id, end.epoch, producer.coordinator_epoch, end.status == _COMMITTED)
+
+
+def end_of(place: Place, record_ms: int, notes: list[Note]) -> Note | None:
+    """The note that completes the transaction of a producer's last record in `place`. None if it is open or unknown.
+
+    That is the last transaction that lists the partition, because a later one would have written a marker there. The
+    order of the notes decides, because a clock can step back. Time decides only if the record's transaction does not
+    list the partition: compaction has removed that note, or the broker does not verify transactions.
+    """
+    last = max((at for at, note in enumerate(notes) if place in note.places), default=None)
+    ends = [note for note in notes[last:] if note.status in (_COMMITTED, _ABORTED)]
+    listed = ends[0] if ends and last is not None else None
+    if listed is None or listed.began_ms <= listed.at_ms < record_ms:
+        return next((end for end in ends if end.began_ms <= record_ms <= end.at_ms), listed)
+    return listed
