@@ -10,14 +10,16 @@ import faust
 import pytest
 from aiokafka.partitioner import DefaultPartitioner
 from faust.exceptions import AlreadyConfiguredWarning
+from faust.types import TP
 
 from epochfence.clients.faust import acting_on_dispatches, decisions_topic, event_topic
-from epochfence.errors import UsageError
+from epochfence.errors import LogError, UsageError
 from epochfence.protocol.events import Compensation, Result, Timeout, ToolCall
 from epochfence.settings import Settings
 from epochfence.wire.codec import encode_event
 from epochfence.wire.routing import partition_of
 from tests.builders import call, timeout
+from tests.memory_archive import DECISIONS, MemoryArchive
 
 SETTINGS = Settings(topic_prefix="shop.")
 
@@ -126,3 +128,19 @@ def test_a_clone_is_the_same_topic(loop: None) -> None:
     assert topic.clone(is_iterator=True).get_topic_name() == "shop.decisions"
     sending = event_topic(app(), Timeout, SETTINGS).clone()
     assert sending.as_future_message(value=replace(timeout(1), call_id="8")).message.key == b"8"
+
+
+def test_an_app_does_not_read_on_after_lost_decisions() -> None:
+    archive = MemoryArchive()
+    for name in "abcd":
+        archive.say(call(call_id=name, occurred_at_ms=archive.now_ms))
+    first, second, _, fourth = archive.topics[DECISIONS]
+
+    async def read() -> None:
+        reading = app()
+        place = TP(decisions_topic(reading, SETTINGS).get_topic_name(), 0)
+        assert await reading.consumer._that_count(place, [first, second]) == [first, second]
+        with pytest.raises(LogError, match=r"shop.decisions\[0\]: seq 3 is missing"):
+            await reading.consumer._that_count(place, [fourth])
+
+    asyncio.run(read())

@@ -25,6 +25,7 @@ from epochfence.log.interface import CommittedRecord
 from epochfence.log.kafka.access import open_admin
 from epochfence.log.kafka.calls import ANSWER_TIMEOUT_S, failed_with, to_describe, wait
 from epochfence.log.kafka.schemas import TopicSchemaLookup
+from epochfence.log.sealed_records import lost_decisions
 from epochfence.log.topics import DECISIONS, topic_name
 from epochfence.logger import Log
 from epochfence.protocol.events import Compensation, Event, Result, Timeout, ToolCall
@@ -266,6 +267,11 @@ class _CommittedConsumer(driver.Consumer):
         self._seals = {}
         await super().on_partitions_assigned(assigned, generation_id)
 
+    async def seek(self, partition: Any, offset: int) -> None:
+        """Read from another offset. The decisions that the app skips do not count as lost."""
+        await super().seek(partition, offset)
+        self._seals.pop(partition, None)
+
     async def _getmany(self, active_partitions: Any, timeout: float) -> Any:
         fetched = await super()._getmany(active_partitions, timeout)
         counting = {place: await self._that_count(place, records) for place, records in fetched.items()}
@@ -285,6 +291,8 @@ class _CommittedConsumer(driver.Consumer):
                 counting += seal.take(record, *await topic.glance(record))
             except DecodeError:
                 counting.append(record)  # its decoding reports the error
+            if seal.missing is not None:
+                raise lost_decisions(place.topic, place.partition, seal.missing)
             seal.take_void()
             self._read_to[place] = record.offset
         return counting

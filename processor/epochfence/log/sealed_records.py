@@ -31,6 +31,13 @@ class Sealed(NamedTuple):
     """For each partition, the offset up to which all decisions that count were given out."""
 
 
+def lost_decisions(topic: str, number: int, seq: int) -> LogError:
+    """The error of a reader that finds a gap."""
+    return LogError(
+        f"{topic}[{number}]: seq {seq} is missing: decisions were lost. `epochfence audit verify` lists all faults"
+    )
+
+
 class SealedRecords:
     """Takes the records of several partitions, each in the order of its offsets.
 
@@ -63,7 +70,7 @@ class SealedRecords:
         if void:
             self._tell(number, void)
         if sealed and seal.missing is not None:
-            raise self._gone(number, seal.missing)
+            raise lost_decisions(self._topic, number, seal.missing)
         if sealed:
             self._void.discard(number)
         if seal.unsealed:
@@ -109,13 +116,7 @@ class SealedRecords:
         """Call this at the end of a reading. Raises LogError if all later decisions are void because one is missing."""
         seal = self._seals.get(number)
         if seal is not None and seal.cut_off is not None:
-            raise self._gone(number, seal.cut_off)
-
-    def _gone(self, number: int, seq: int) -> LogError:
-        return LogError(
-            f"{self._topic}[{number}]: seq {seq} is missing: decisions were lost. `epochfence audit verify` lists all "
-            "faults"
-        )
+            raise lost_decisions(self._topic, number, seal.cut_off)
 
     def unsealed(self, number: int) -> list[CommittedRecord]:
         """The decisions of a partition that wait for their checkpoint."""
