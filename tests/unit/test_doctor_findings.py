@@ -1,13 +1,20 @@
 """What the doctor makes of what it sees, where a cluster in that state is more than a test needs."""
 
 import time
+from types import SimpleNamespace
 
 import pytest
 from confluent_kafka.admin import BrokerMetadata, ClusterMetadata, PartitionMetadata, TopicMetadata
 
 from epochfence.operations.cluster_health import _copies, _internal_topics
 from epochfence.operations.findings import Examination, Finding, FindingKind, Severity
-from epochfence.operations.open_transactions import CannotAskError, OpenTransaction, examine_transactions, security_of
+from epochfence.operations.open_transactions import (
+    CannotAskError,
+    OpenTransaction,
+    _open,
+    examine_transactions,
+    security_of,
+)
 from epochfence.operations.processors_group import Offsets
 
 
@@ -103,6 +110,20 @@ def test_an_abort_is_named_only_where_it_discards_no_commit(
     (finding,) = examine_transactions([one], [one], OFFSETS)
     command = "`kafka-transactions.sh abort --topic p.results --partition 1 --start-offset 7`"
     assert (command in finding.sentence, "Do not abort it" in finding.sentence) == (is_named, not is_named)
+
+
+@pytest.mark.parametrize(("began_ms", "is_named"), [(990, True), (1_000, False), (2_000, False)])
+def test_the_abort_of_a_later_transaction_says_nothing_about_one_that_hangs(began_ms: int, is_named: bool) -> None:
+    producer = SimpleNamespace(producer_id=1003, last_timestamp=1_000, current_transaction_start_offset=7)
+    last = SimpleNamespace(
+        state=SimpleNamespace(value="CompleteAbort"),
+        topic_partitions=[],
+        transaction_start_time_ms=began_ms,
+        transaction_timeout_ms=10_000,
+    )
+    one = _open(SimpleNamespace(topic="p.results", partition=1), producer, {1003: "id"}, {"id": last}, True)
+    (finding,) = examine_transactions([one], [one], OFFSETS)
+    assert ("kafka-transactions.sh abort" in finding.sentence) == is_named
 
 
 def test_the_worst_comes_first_and_a_note_alone_is_well() -> None:

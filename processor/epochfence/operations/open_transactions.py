@@ -60,7 +60,7 @@ class OpenTransaction(NamedTuple):
     """Whether its coordinator says that it has ended, or does not know it. Then no timeout will end it. False if
     unknown."""
     state: str = ""
-    """The state of the id's last transaction at its coordinator, such as `CompleteCommit`. Empty without an id."""
+    """Its state at its coordinator, such as `CompleteCommit`. Empty without an id, or after a later transaction."""
 
 
 class CannotAskError(Exception):
@@ -161,6 +161,8 @@ def _open(
     transaction = described.get(transactional_id) if transactional_id is not None else None
     is_open = transaction is not None and place in transaction.topic_partitions
     since_ms = transaction.transaction_start_time_ms if transaction is not None and is_open else producer.last_timestamp
+    # A coordinator describes only the last transaction of an id. The records may belong to an earlier one.
+    is_last = is_open or (transaction is not None and 0 <= transaction.transaction_start_time_ms < since_ms)
     return OpenTransaction(
         place.topic,
         place.partition,
@@ -170,7 +172,7 @@ def _open(
         since_ms,
         transaction.transaction_timeout_ms if transaction is not None else None,
         not is_open and (transactional_id is not None or sees_all),
-        transaction.state.value if transaction is not None else "",
+        transaction.state.value if transaction is not None and is_last else "",
     )
 
 
@@ -223,21 +225,25 @@ def examine_transactions(
 
 
 def _way_out(one: OpenTransaction, age_s: float) -> str:
-    """The advice for a transaction that hangs. An abort discards its records. So the advice is an abort only if the
-    records are not committed and cannot be committed any more."""
+    """The advice for a transaction that hangs. An abort discards its records, which may be committed."""
     if one.transactional_id is None and age_s <= _LONGEST_S:
         return (
             "no coordinator knows it now. Do not abort it yet, because it may still commit. Run `epochfence doctor` "
             f"again when it is {_LONGEST_S / 60:.0f} minutes old"
         )
-    if one.transactional_id is None or one.state in _ABORTED:
+    where = f"--topic {one.topic} --partition {one.partition} --start-offset {one.start_offset}"
+    abort = f"`kafka-transactions.sh abort {where}`"
+    if one.state in _ABORTED:
+        return f"its coordinator has aborted it, but the partition does not know that. End it with {abort}"
+    if one.transactional_id is None:
         return (
-            "no coordinator will end it. End it with `kafka-transactions.sh abort "
-            f"--topic {one.topic} --partition {one.partition} --start-offset {one.start_offset}`"
+            "no coordinator will end it, and none remembers its result. If its producer was told of a commit, save "
+            f"its records first with a read_uncommitted consumer. {abort} discards them and frees the partition"
         )
     return (
-        f"its coordinator has ended it ({one.state}), but the partition does not know how. Do not abort it, because "
-        "committed records could be lost"
+        f"its coordinator has ended it ({one.state or 'with an unknown result'}), but the partition does not know how. "
+        "Do not abort it, because committed records could be lost. On the local broker, `epochfence broker stop` and "
+        "`epochfence broker start` end it correctly. On other clusters, the topic __transaction_state has its result"
     )
 
 
