@@ -100,3 +100,27 @@ def test_whose_a_role_is() -> None:
             principals_of(["planner", "gateway"], [wrong])
     with pytest.raises(UsageError, match=r"no role boss.*planner"):
         roles_named(["boss"])
+
+
+def test_a_principal_with_two_roles_is_one_strimzi_user_with_the_rights_of_both() -> None:
+    users = yaml.safe_load_all(said("--principal=planner=agent", "--principal=compensator=agent", "--format=strimzi"))
+    (agent,) = (user for user in users if user["metadata"]["name"] == "agent")
+    rules = agent["spec"]["authorization"]["acls"]
+    rights = {*rights_of("planner", "epochfence."), *rights_of("compensator", "epochfence.")}
+    assert sum(len(rule["operations"]) for rule in rules) == len(rights)
+
+
+def test_the_name_in_a_certificate_is_a_strimzi_user_with_tls() -> None:
+    user = yaml.safe_load(said("--role=reader", "--principal=User:CN=agent", "--format=strimzi"))
+    assert (user["metadata"]["name"], user["spec"]["authentication"]) == ("agent", {"type": "tls"})
+
+
+@pytest.mark.parametrize("principal", ["User:CN=a,O=b", "Alice", "Group:readers", "User:*"])
+def test_a_principal_that_strimzi_cannot_make_is_refused(principal: str) -> None:
+    with pytest.raises(UsageError, match="cannot be a KafkaUser"):
+        said("--role=reader", f"--principal={principal}", "--format=strimzi")
+
+
+def test_the_commands_can_log_in() -> None:
+    lines = [line for line in said("--command-config", "my admin.properties").splitlines() if line[0] != "#"]
+    assert {tuple(shlex.split(line)[3:5]) for line in lines} == {("--command-config", "my admin.properties")}

@@ -146,6 +146,9 @@ def acls(
     strimzi_cluster: Annotated[
         str, typer.Option(metavar="NAME", help="With --format strimzi: name of the Kafka cluster resource.")
     ] = "my-cluster",
+    command_config: Annotated[
+        str | None, typer.Option(metavar="FILE", help="With --format kafka-acls: properties file for the login.")
+    ] = None,
     apply: Annotated[
         bool, typer.Option("--apply", help="Add the missing rights on the cluster. You need the right ALTER on it.")
     ] = False,
@@ -174,7 +177,7 @@ def acls(
     elif output is AclFormat.STRIMZI:
         typer.echo(as_strimzi_users(grants, strimzi_cluster), nl=False)
     else:
-        for line in as_commands(grants, settings.bootstrap_servers or "localhost:9092"):
+        for line in as_commands(grants, settings.bootstrap_servers or "localhost:9092", command_config):
             typer.echo(line)
 
 

@@ -1,7 +1,8 @@
 """Gives the roles their rights on a cluster: as commands, as users for Strimzi, or directly."""
 
+import re
 import shlex
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import groupby
 from typing import Any, NamedTuple
 
@@ -27,6 +28,7 @@ _KINDS = {
     TRANSACTIONAL_ID: (ResourceType.TRANSACTIONAL_ID, "--transactional-id", "transactionalId"),
 }
 """The name of each kind of resource in librdkafka, in kafka-acls, and in Strimzi."""
+_STRIMZI_PRINCIPAL = re.compile(r"User:(?P<certificate>CN=)?(?P<name>[a-z0-9]([a-z0-9.-]{0,251}[a-z0-9])?)")
 
 
 class Grant(NamedTuple):
@@ -87,24 +89,26 @@ def grants_of(principals: Mapping[Role, Sequence[str]], prefix: str) -> list[Gra
     ]
 
 
-def _by_principal(grants: Sequence[Grant]) -> Iterator[tuple[Role, str, dict[Right, list[str]]]]:
-    """For each principal its resources (as rights without an operation), with the operations on each."""
-    for (role, principal), found in groupby(grants, lambda grant: (grant.role, grant.principal)):
-        operations: dict[Right, list[str]] = {}
-        for grant in found:
-            operations.setdefault(grant.right._replace(operation=""), []).append(grant.right.operation)
-        yield role, principal, operations
+def _by_resource(grants: Iterable[Grant]) -> dict[Right, list[str]]:
+    """The resources (as rights without an operation), with the operations on each."""
+    operations: dict[Right, list[str]] = {}
+    for right in dict.fromkeys(grant.right for grant in grants):
+        operations.setdefault(right._replace(operation=""), []).append(right.operation)
+    return operations
 
 
-def as_commands(grants: Sequence[Grant], bootstrap_servers: str) -> Iterator[str]:
+def as_commands(grants: Sequence[Grant], bootstrap_servers: str, command_config: str | None = None) -> Iterator[str]:
     """The lines of a shell script with kafka-acls. Resources with the same operations share a command."""
-    for role, principal, operations in _by_principal(grants):
+    program = ["kafka-acls", "--bootstrap-server", bootstrap_servers]
+    program += ["--command-config", command_config] if command_config else []
+    for (role, principal), own in groupby(grants, lambda grant: (grant.role, grant.principal)):
+        operations = _by_resource(own)
         yield f"# {role}: {ROLES[role]}"
         alike: dict[tuple[str, bool, tuple[str, ...]], list[str]] = {}
         for resource, wanted in operations.items():
             alike.setdefault((resource.kind, resource.prefixed, tuple(wanted)), []).append(resource.name)
         for (kind, prefixed, wanted_), names in alike.items():
-            words = ["kafka-acls", "--bootstrap-server", bootstrap_servers, "--add", "--allow-principal", principal]
+            words = [*program, "--add", "--allow-principal", principal]
             words += [word for operation in wanted_ for word in ("--operation", _camel(operation))]
             words += ["--resource-pattern-type", "prefixed"] if prefixed else []
             words += [word for name in names for word in (_KINDS[kind][1], name)]
@@ -114,7 +118,14 @@ def as_commands(grants: Sequence[Grant], bootstrap_servers: str) -> Iterator[str
 def as_strimzi_users(grants: Sequence[Grant], cluster: str) -> str:
     """KafkaUser resources for Strimzi's user operator, in its API `v1` (Strimzi 0.49 and newer)."""
     users = []
-    for _, principal, operations in _by_principal(grants):
+    for principal in dict.fromkeys(grant.principal for grant in grants):
+        named = _STRIMZI_PRINCIPAL.fullmatch(principal)
+        if named is None:
+            raise UsageError(
+                f"{principal!r} cannot be a KafkaUser: write User:name for a password or User:CN=name for a "
+                "certificate. A name has small letters, digits, `-` and `.`"
+            )
+        operations = _by_resource(grant for grant in grants if grant.principal == principal)
         rules = [
             {
                 "resource": {
@@ -130,9 +141,9 @@ def as_strimzi_users(grants: Sequence[Grant], cluster: str) -> str:
             {
                 "apiVersion": "kafka.strimzi.io/v1",
                 "kind": "KafkaUser",
-                "metadata": {"name": principal.partition(":")[2], "labels": {"strimzi.io/cluster": cluster}},
+                "metadata": {"name": named["name"], "labels": {"strimzi.io/cluster": cluster}},
                 "spec": {
-                    "authentication": {"type": "scram-sha-512"},
+                    "authentication": {"type": "tls" if named["certificate"] else "scram-sha-512"},
                     "authorization": {"type": "simple", "acls": rules},
                 },
             }
