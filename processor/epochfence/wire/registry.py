@@ -76,7 +76,8 @@ class Registry:
 
     def close(self) -> None:
         """Close the connections. A second call does nothing."""
-        self._client.close()
+        if hasattr(self._client, "close"):  # confluent-kafka has it from 2.16 on
+            self._client.close()
 
     def _ask(self, schema_id: int) -> tuple[bool, str | None, str | None]:
         """Send one request. Returns whether the id exists, its Avro text, and the reason if there was no answer."""
