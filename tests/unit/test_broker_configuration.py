@@ -66,7 +66,7 @@ def test_a_user_without_a_home_is_told_so(monkeypatch: pytest.MonkeyPatch) -> No
     for name in ("EPOCHFENCE_BROKER_DIR", "XDG_DATA_HOME", "HOME"):
         monkeypatch.delenv(name, raising=False)
     monkeypatch.setattr(pwd, "getpwuid", {}.__getitem__)
-    with pytest.raises(UsageError, match="is HOME set"):
+    with pytest.raises(UsageError, match="set HOME"):
         default_directory()
 
 
