@@ -186,7 +186,7 @@ def the_schemas_are_away(stage: Stage) -> str:
     newer = NewerToolCall()
     stage.corner.send_raw("schemas", [newer.entry])
     node = stage.brokers.leader_of(stage.topic("schemas"), 0)
-    stage.brokers.keep_one_copy(stage.topic("schemas"), 0, node)
+    stage.brokers.keep_copies(stage.topic("schemas"), 0, [node])
     keeper = stage.keep(stage.processor())
     with stage.pouring():
         stage.brokers.stop(node)  # killed, it would not be believed when it is back: Kafka 4 elects no such leader

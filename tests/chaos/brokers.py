@@ -33,12 +33,13 @@ from kafka import TopicPartition as AskedPartition
 from kafka.admin import KafkaAdminClient
 
 from epochfence.broker import java
-from epochfence.broker.configuration import SINGLE_NODE
+from epochfence.broker.configuration import SINGLE_NODE, as_properties
 from epochfence.broker.local import free_port
 from epochfence.broker.lost_markers import write_lost_markers
 from epochfence.broker.process import is_ours, spawn
 from epochfence.broker.readiness import wait_until_ready
 from epochfence.log.kafka.options import LIBRDKAFKA_LOGGER
+from epochfence.log.kafka.reconnect import lasting_admin
 from epochfence.log.kafka.rights_by_role import Right
 
 NODES = (1, 2, 3)
@@ -160,6 +161,20 @@ class Brokers:
             wait_until_ready(own, START_TIMEOUT_S, lambda: None)
             write_lost_markers(self._ask(), {"bootstrap.servers": own}, {"bootstrap_servers": own})
 
+    @contextmanager
+    def frozen(self, node: int) -> Iterator[None]:
+        """The broker stands still, and its connections stay open."""
+        self._signal(node, signal.SIGSTOP)
+        try:
+            yield
+        finally:
+            self._signal(node, signal.SIGCONT)
+
+    def move(self, node: int) -> None:
+        """Give a stopped broker another address for its clients."""
+        self._ports[node] = free_port()
+        self._write_properties(node)
+
     def runs(self, node: int) -> bool:
         """Whether its process is there."""
         return node in self._pids and is_ours(self._pids[node], self._token)
@@ -180,13 +195,15 @@ class Brokers:
         assert leader in self.nodes, f"{topic}[{partition}] has no leader"
         return leader
 
-    def coordinator_of(self, transactional_id: str) -> int:
-        """The broker that coordinates a transactional id: the leader of the partition that Java's hash gives it."""
+    def coordinator_of(self, name: str, log: str = "__transaction_state") -> int:
+        """The broker that coordinates a transactional id, or a group if `log` is `__consumer_offsets`.
+
+        It leads the partition of `log` that Java's hash gives the name.
+        """
         hashed = 0
-        for character in transactional_id:
+        for character in name:
             hashed = (31 * hashed + ord(character)) & 0xFFFFFFFF
-        count = len(self._metadata("__transaction_state").topics["__transaction_state"].partitions)
-        return self.leader_of("__transaction_state", (hashed & 0x7FFFFFFF) % count)
+        return self.leader_of(log, (hashed & 0x7FFFFFFF) % len(self._metadata(log).topics[log].partitions))
 
     def controller(self) -> int:
         """The leader of the controllers' quorum. librdkafka is told any broker."""
@@ -224,16 +241,16 @@ class Brokers:
         """Let every partition be led by the broker that is named first for it."""
         self._ask().elect_leaders(ElectionType.PREFERRED, None).result(timeout=20)
 
-    def keep_one_copy(self, topic: str, partition: int, node: int) -> None:
-        """Let a partition have its only copy on this broker."""
+    def keep_copies(self, topic: str, partition: int, nodes: list[int]) -> None:
+        """Move the copies of a partition to these brokers, and wait until the others have none."""
         admin: Any = KafkaAdminClient(bootstrap_servers=self.bootstrap_servers.split(","), request_timeout_ms=10_000)
         try:
-            admin.alter_partition_reassignments({AskedPartition(topic, partition): [node]})
+            admin.alter_partition_reassignments({AskedPartition(topic, partition): nodes})
         finally:
             admin.close()
         deadline = time.monotonic() + START_TIMEOUT_S
-        while self._metadata(topic).topics[topic].partitions[partition].replicas != [node]:
-            assert time.monotonic() < deadline, f"{topic}[{partition}] has still more copies"
+        while self._metadata(topic).topics[topic].partitions[partition].replicas != nodes:
+            assert time.monotonic() < deadline, f"{topic}[{partition}] has not moved"
             time.sleep(0.1)
 
     def wait_whole(self, timeout_s: float = START_TIMEOUT_S) -> None:
@@ -244,6 +261,14 @@ class Brokers:
             assert not gone, f"brokers {gone} have gone; see {', '.join(str(self.said(node)) for node in gone)}"
             assert time.monotonic() < deadline, f"the cluster is not whole within {timeout_s:.0f} s"
             time.sleep(0.1)
+
+    def misses_one(self) -> bool:
+        """Whether a broker says that another one has left the cluster."""
+        for node in self.nodes:
+            with suppress(KafkaException):
+                admin = AdminClient({"bootstrap.servers": self.bootstrap_of(node), "logger": LIBRDKAFKA_LOGGER})
+                return len(admin.list_topics("__consumer_offsets", timeout=0.5).brokers) < len(self.nodes)
+        return False
 
     def _is_whole(self) -> bool:
         with suppress(KafkaException, OSError):
@@ -262,7 +287,7 @@ class Brokers:
     def _ask(self) -> AdminClient:
         if self._admin is None:
             config = {"bootstrap.servers": self.bootstrap_servers, "logger": LIBRDKAFKA_LOGGER}
-            self._admin = AdminClient({**config, "reconnect.backoff.max.ms": 500, "socket.timeout.ms": 5_000})
+            self._admin = lasting_admin({**config, "reconnect.backoff.max.ms": 500, "socket.timeout.ms": 5_000})
         return self._admin
 
     def end(self) -> None:
@@ -290,11 +315,13 @@ class Brokers:
             shutil.rmtree(home, ignore_errors=True)
             (home / "logs").mkdir(parents=True)
             (home / "log4j2.properties").write_bytes((files("epochfence.broker") / "log4j2.properties").read_bytes())
-            text = "".join(f"{name}={value}\n" for name, value in self._properties(node).items())
-            (home / "server.properties").write_text(text)
+            self._write_properties(node)
         self._format(self.nodes[0])
         for node in self.nodes[1:]:
             self._copy_format(self.nodes[0], node)
+
+    def _write_properties(self, node: int) -> None:
+        (self._home(node) / "server.properties").write_text(as_properties(self._properties(node)))
 
     def _format(self, node: int) -> None:
         cluster_id = base64.urlsafe_b64encode(uuid.uuid4().bytes).decode()[:22]

@@ -1,9 +1,9 @@
 """The faults by name, in the order in which they are acted out and stand in the table."""
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
-from tests.chaos import broker_faults, life_faults, network_faults, process_faults, sender_faults
+from tests.chaos import broker_faults, life_faults, maintenance_faults, network_faults, process_faults, sender_faults
 from tests.chaos.brokers import NODES
 from tests.chaos.stage import Scenario
 
@@ -24,7 +24,6 @@ _FORGETS = {
     "transactional.id.expiration.ms": str(life_faults.FORGOTTEN_AFTER_S * 1000),
     "transaction.remove.expired.transaction.cleanup.interval.ms": "1000",
 }
-_ALONE = NODES[:1]
 
 
 SCENARIOS: dict[str, Entry] = {
@@ -89,8 +88,13 @@ SCENARIOS: dict[str, Entry] = {
         life_faults.transactional_id_expires,
         properties=_FORGETS,
     ),
-    "restarts": Entry("broker: one of three restarts, a hundred times", life_faults.restarts),
-    "restarts-alone": Entry("broker: the only one restarts, a hundred times", life_faults.restarts, nodes=_ALONE),
+    "restarts": Entry("broker: restarts a hundred times", maintenance_faults.restarts),
+    "clock-back": Entry("broker: its clock steps back ten minutes", maintenance_faults.a_clock_that_steps_back),
+    "frozen": Entry("broker: the transaction coordinator stands still", maintenance_faults.a_frozen_coordinator),
+    "coordinator-gone": Entry("broker: the group coordinator leaves", maintenance_faults.the_group_coordinator_leaves),
+    "new-address": Entry("broker: comes back under another address", maintenance_faults.new_addresses),
+    "all-down": Entry("cluster: `kill -9` of all brokers", maintenance_faults.all_brokers_killed),
+    "reassigned": Entry("cluster: partitions move to other brokers", maintenance_faults.partitions_move),
     "rights": Entry("cluster: rights taken away and given back", life_faults.rights_taken),
     "kill-steps": Entry("process: `kill -9` at each step of the loop", process_faults.kill_at_each_step),
     "kill": Entry("process: `kill -9` at any moment", process_faults.kill_without_warning),
@@ -115,4 +119,22 @@ SCENARIOS: dict[str, Entry] = {
     ),
     "newer-schema": Entry("sender: an enum symbol from a newer schema", sender_faults.a_newer_schema),
     "5-mb": Entry("sender: a body of 5 MB", sender_faults.a_body_of_5_mb),
+}
+
+_ALSO_ON_ONE_BROKER = (
+    "commit-held-on-its-way",
+    "adding-offsets-held",
+    "decisions-held",
+    "fetch-held",
+    "fetch-refused",
+    "idle-proxy",
+    "rights",
+    "restarts",
+    "clock-back",
+    "idle-broker",
+    "forgotten-id",
+)
+SCENARIOS |= {
+    f"{name}-alone": replace(SCENARIOS[name], fault=f"one broker; {SCENARIOS[name].fault}", nodes=NODES[:1])
+    for name in _ALSO_ON_ONE_BROKER
 }

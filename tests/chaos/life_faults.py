@@ -1,19 +1,13 @@
-"""A cluster in ordinary life: late answers, silence, restarts, rights that go and come. Nobody sees to the processor.
+"""A cluster in ordinary life: late answers, silence, rights that go and come. Nobody sees to the processor.
 
 It is `epochfence run` as a person starts it: where it ends, its row has failed.
 """
 
-import random
-import time
-from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from collections.abc import Callable
 
-from epochfence.clients import Committed, MemoryJournal, blocking
 from epochfence.log.kafka.rights_by_role import Right
-from epochfence.settings import load_settings
 from tests.chaos.proxy import ADD_OFFSETS_TO_TXN, END_TXN, FETCH, PRODUCE, Fault, Trap
-from tests.chaos.stage import Scenario, Stage
+from tests.chaos.stage import AT_WORK_WITHIN_S, Scenario, Stage
 
 HELD_S = (70.0, 11.0, 1.0)
 """The longest first: the others have come and gone before it arrives."""
@@ -21,9 +15,6 @@ REFUSED = 20
 SILENCES = 3
 IDLE_S = 5.0
 FORGOTTEN_AFTER_S = 20
-RESTARTS = 100
-AT_WORK_WITHIN_S = 30.0
-"""After a restart everybody works again: the processor, a planner, a compensator."""
 
 
 def _held(api_key: int, fault: Fault) -> Scenario:
@@ -123,64 +114,3 @@ def _the_cluster_forgets_the_processor(stage: Stage) -> Callable[[], bool]:
 idle_connections_closed_by_brokers = _silences(_connections_end)
 idle_connections_closed_by_a_proxy = _silences(_the_proxy_closes_idle_connections)
 transactional_id_expires = _silences(_the_cluster_forgets_the_processor)
-
-
-def restarts(stage: Stage) -> str:
-    """At a random moment a broker is told to stop, and is started again; a planner and a compensator work meanwhile."""
-    chance, processor = random.Random(RESTARTS), stage.unattended(proxied=False)
-    slowest_s = 0.0
-    with _clients(stage) as clients, stage.pouring(new_calls=2):
-        for number in range(RESTARTS):
-            time.sleep(chance.random())  # the random moment, and no wait for anything
-            node = chance.choice(stage.brokers.nodes)
-            stage.brokers.stop(node)
-            stage.brokers.start(node)
-            stage.strike(limit_s=AT_WORK_WITHIN_S)
-            clients.work(number)
-            slowest_s = max(slowest_s, time.monotonic() - stage.strikes[-1].at_s)
-            stage.recovered()
-    stage.sent += stage.corner.inputs_of(_Clients.NAME)
-    return f"{RESTARTS} times; clients worked after {slowest_s:.1f} s at the latest; {stage.told_of(processor)}"
-
-
-class _Clients:
-    """A planner whose tools are quick or late, and the compensator that undoes the late ones."""
-
-    NAME = "of clients"
-
-    def __init__(self, planner: blocking.Planner, undone: set[str]) -> None:
-        self._planner, self._undone = planner, undone
-
-    def work(self, number: int) -> None:
-        """One call in time, and one that is given up and undone. Fails where either takes too long."""
-        deadline = time.monotonic() + AT_WORK_WITHIN_S
-        with ThreadPoolExecutor(1) as pool:
-            late = f"{self.NAME}, late {number}"
-            given_up = pool.submit(self._planner.run, _late, tool="late", call_id=late, timeout_ms=300)
-            outcome = self._planner.run(_quick, tool="quick", call_id=f"{self.NAME}, quick {number}", timeout_ms=60_000)
-            assert isinstance(outcome, Committed), outcome
-            given_up.result()
-        while late not in self._undone:
-            assert time.monotonic() < deadline, f"{late} is not undone after {AT_WORK_WITHIN_S:.0f} s"
-            time.sleep(0.02)
-
-
-def _quick(run: object) -> str:
-    return "done"
-
-
-def _late(run: object) -> str:
-    time.sleep(0.6)
-    return "done, late"
-
-
-@contextmanager
-def _clients(stage: Stage) -> Iterator[_Clients]:
-    undone: set[str] = set()
-    settings = load_settings(bootstrap_servers=stage.brokers.bootstrap_servers, topic_prefix=stage.corner.prefix)
-    with (
-        blocking.connect(settings) as connection,
-        blocking.Compensator(connection, lambda run: undone.add(run.call_id), journal=MemoryJournal()),
-        blocking.Planner(connection, answer_timeout_ms=int(AT_WORK_WITHIN_S * 1000)) as planner,
-    ):
-        yield _Clients(planner, undone)

@@ -6,16 +6,19 @@ for the independent checker to say, from the topics alone; the scenario says onl
 
 import threading
 import time
+from bisect import bisect
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from operator import itemgetter
 from typing import Any
 
-from confluent_kafka import Consumer, TopicPartition
+from confluent_kafka import TopicPartition
 
 from epochfence.log.kafka.options import reader_config
+from epochfence.log.kafka.reconnect import LastingConsumer
 from epochfence.protocol.events import Event
 from epochfence.settings import load_settings
 from tests.chaos.brokers import Brokers
@@ -30,6 +33,8 @@ from tests.processor_process import RunningProcessor
 
 PARTITIONS = 4
 SETTLED_WITHIN_S = 120.0
+AT_WORK_WITHIN_S = 30.0
+"""After a fault of ordinary life, the processor and every client work again within this time."""
 RESTART_LIMIT_S = (int(USUAL["session_timeout_ms"]) + int(USUAL["transaction_timeout_ms"])) / 1000
 """A slot that starts again must decide within the session timeout and the transaction timeout together."""
 _RESTART_AFTER_S = 0.5
@@ -317,7 +322,7 @@ class Watch:
 
     def __init__(self, bootstrap_servers: str, prefix: str) -> None:
         settings = load_settings(bootstrap_servers=bootstrap_servers, topic_prefix=prefix)
-        self._consumer = Consumer({**reader_config(settings, bootstrap_servers), "reconnect.backoff.max.ms": 500})
+        self._consumer = LastingConsumer(reader_config(settings, bootstrap_servers))
         self._consumer.assign([TopicPartition(f"{prefix}decisions", number, 0) for number in range(PARTITIONS)])
         self._seen: list[tuple[int, int, float]] = []
         """(partition, broker timestamp in ms, monotonic seconds of its arrival)."""
@@ -340,17 +345,15 @@ class Watch:
 
     def _read(self) -> None:
         while not self._over.is_set():
-            message = self._consumer.poll(0.05)
-            for one in [] if message is None else [message, *self._consumer.consume(10_000, 0)]:
+            for one in self._consumer.take(10_000, 0.05):
                 if one.error() is None:
                     self._seen.append((one.partition() or 0, one.timestamp()[1], time.monotonic()))
 
     def recovery(self, strike: Strike) -> tuple[float | None, float | None]:
         """Seconds from a strike to the first decision that was written after it, and to one in every partition."""
         first: dict[int, float] = {}
-        for partition, timestamp_ms, arrived_s in list(self._seen):
-            new = arrived_s > strike.at_s and (strike.by_arrival or timestamp_ms > strike.at_ms)
-            if new:
+        for partition, timestamp_ms, arrived_s in self._seen[bisect(self._seen, strike.at_s, key=itemgetter(2)) :]:
+            if strike.by_arrival or timestamp_ms > strike.at_ms:
                 first.setdefault(partition, arrived_s - strike.at_s)
         whole = max(first.values()) if len(first) == PARTITIONS else None
         return min(first.values(), default=None), whole
