@@ -48,7 +48,7 @@ HOT = (
     "engine/process/call_counts.py",
     # What an audit does to each of millions of decisions.
     "log/kafka/reader.py",
-    "audit/proof.py",
+    "audit/verify.py",
     "audit/call_rules.py",
     "audit/archive.py",
     "audit/unfoldable_calls.py",

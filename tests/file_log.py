@@ -10,8 +10,8 @@ from pathlib import Path
 
 from epochfence.audit.archive import FileArchive
 from epochfence.audit.findings import Proof
-from epochfence.audit.proof import prove
-from epochfence.log.file.place import address_of
+from epochfence.audit.verify import prove
+from epochfence.log.file.paths import address_of
 
 PATIENCE_S = 60.0
 

@@ -8,7 +8,7 @@ from typing import Any
 
 from epochfence.audit.archive import Archive, Extent, all_partitions
 from epochfence.clients.round_trip import question
-from epochfence.engine.recovery import Recovery
+from epochfence.engine.recovery_at_start import Recovery
 from epochfence.engine.table_writing import table_rows
 from epochfence.engine.task import PartitionTask, TaskState
 from epochfence.log.chain import START, RunningChain

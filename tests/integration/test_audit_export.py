@@ -15,7 +15,7 @@ from confluent_kafka.admin import AdminClient
 from epochfence.audit.archive import ClusterArchive
 from epochfence.audit.export import export
 from epochfence.audit.export_archive import DirectoryArchive
-from epochfence.audit.proof import prove
+from epochfence.audit.verify import prove
 from epochfence.log.kafka.options import admin_config
 from epochfence.settings import load_settings
 from tests.cluster import Cluster, unique_prefix

@@ -34,7 +34,7 @@ from epochfence.broker import LocalBroker, find_cluster, find_log, provide_clust
 from epochfence.broker.security import Security
 from epochfence.errors import ClusterError, UsageError
 from epochfence.log.file.database import LogFile
-from epochfence.log.file.place import path_of
+from epochfence.log.file.paths import path_of
 from epochfence.settings import load_settings
 from tests.cluster import cannot
 

@@ -18,7 +18,7 @@ from confluent_kafka.admin import AdminClient
 
 from epochfence.audit.archive import ClusterArchive
 from epochfence.audit.findings import FindingKind
-from epochfence.audit.proof import prove
+from epochfence.audit.verify import prove
 from epochfence.log.kafka.options import admin_config
 from epochfence.settings import Settings, load_settings
 from tests.cluster import Cluster

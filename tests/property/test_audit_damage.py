@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 import pytest
 
-from epochfence.audit.proof import prove
+from epochfence.audit.verify import prove
 from epochfence.errors import UsageError
 from epochfence.log.interface import LogRecord
 from epochfence.protocol.admission import Parameters

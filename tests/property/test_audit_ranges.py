@@ -10,7 +10,7 @@ import pytest
 
 from epochfence.audit.archive import Extent
 from epochfence.audit.findings import CLAIMS, FindingKind
-from epochfence.audit.proof import prove
+from epochfence.audit.verify import prove
 from epochfence.log.interface import LogRecord
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.vocabulary import Reason, Verdict

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from epochfence.audit.archive import FileArchive
-from epochfence.audit.proof import prove
+from epochfence.audit.verify import prove
 from epochfence.engine.file.table import table_row
 from epochfence.errors import LogError, UsageError
 from epochfence.log.file import database

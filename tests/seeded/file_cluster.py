@@ -15,7 +15,7 @@ from unittest import mock
 
 from epochfence.audit.archive import FileArchive
 from epochfence.audit.findings import Proof
-from epochfence.audit.proof import prove
+from epochfence.audit.verify import prove
 from epochfence.clients.connection import Appended
 from epochfence.engine.file import decider, partition
 from epochfence.engine.file.decider import Decider

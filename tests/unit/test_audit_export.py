@@ -23,8 +23,8 @@ from epochfence.audit import export_files
 from epochfence.audit.archive import Extent
 from epochfence.audit.export import export
 from epochfence.audit.export_archive import DirectoryArchive
-from epochfence.audit.manifest import Asked
-from epochfence.audit.proof import begin_proof, prove, prove_in
+from epochfence.audit.export_manifest import Asked
+from epochfence.audit.verify import begin_proof, prove, prove_in
 from epochfence.errors import EpochfenceError, LogError
 from epochfence.log.interface import Bounds, LogRecord
 from epochfence.protocol.admission import Parameters

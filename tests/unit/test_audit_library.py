@@ -24,7 +24,7 @@ from epochfence.audit import (
     what_if,
 )
 from epochfence.audit.export import export
-from epochfence.audit.manifest import Asked
+from epochfence.audit.export_manifest import Asked
 from epochfence.errors import LogError, UsageError
 from epochfence.settings import Settings
 from tests.incident import acted_out

@@ -9,8 +9,8 @@ from dataclasses import replace
 import pytest
 
 from epochfence.audit.findings import FindingKind
-from epochfence.audit.proof import prove
 from epochfence.audit.unfoldable_calls import Unverifiable
+from epochfence.audit.verify import prove
 from epochfence.log.interface import TABLE_MAX_BEHIND, LogRecord
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.decisions import Checkpoint, Dispatch
@@ -522,7 +522,7 @@ def test_calls_that_cannot_be_folded_are_forgotten_as_the_processor_does(
     retention_ms: int, topics: tuple[str, ...], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     used: list[Unverifiable] = []
-    monkeypatch.setattr("epochfence.audit.proof.Unverifiable", lambda: used.append(Unverifiable()) or used[-1])
+    monkeypatch.setattr("epochfence.audit.verify.Unverifiable", lambda: used.append(Unverifiable()) or used[-1])
     archive = MemoryArchive(Parameters(retention_ms=retention_ms))
     _lives(archive)
     for topic in topics:

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from epochfence.audit.findings import Finding, FindingKind
-from epochfence.audit.proof import prove
+from epochfence.audit.verify import prove
 from epochfence.demo.verdict import Evidence
 from epochfence.demo.world import Record, Sight, World
 from epochfence.protocol.vocabulary import CommittedBy, Reason, Verdict

@@ -18,7 +18,7 @@ from epochfence.clients.handlers import ToolRun
 from epochfence.errors import ClusterError, LogError
 from epochfence.log.file.database import PARTITIONS, DiskError, LogFile
 from epochfence.log.file.options import ProcessorOptions
-from epochfence.log.file.place import open_socket, reach
+from epochfence.log.file.paths import open_socket, reach
 from epochfence.log.file.starting import connect_to_processor
 from epochfence.settings import Settings
 from tests.builders import call

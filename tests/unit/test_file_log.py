@@ -19,19 +19,12 @@ from epochfence.clients import Committed, Permit, Planner, Unknown, blocking, co
 from epochfence.clients.handlers import ToolRun
 from epochfence.engine.file.run import decide_until_stopped
 from epochfence.errors import LogError, MisplacedError, UsageError
-from epochfence.log.file import place, starting
+from epochfence.log.file import paths, starting
 from epochfence.log.file.database import PARTITIONS, LogFile
+from epochfence.log.file.file_system_checks import file_system_of, is_mounted_alone, refuse_unfit
 from epochfence.log.file.lock import ProcessorLock
 from epochfence.log.file.options import ProcessorOptions
-from epochfence.log.file.place import (
-    file_system_of,
-    is_mounted_alone,
-    open_socket,
-    path_of,
-    reach,
-    refuse_unfit,
-    socket_path,
-)
+from epochfence.log.file.paths import open_socket, path_of, reach, socket_path
 from epochfence.log.file.starting import READY, processor_at, start_processor
 from epochfence.log.topics import load_topic_specs
 from epochfence.settings import Settings, load_settings
@@ -123,7 +116,7 @@ def test_a_deep_folder_is_reached_also_if_that_for_temporary_files_is_deep(
     path = folder / ("long" * 20) / ("long" * 20) / "agent.epochfence"
     path.parent.mkdir(parents=True)
     monkeypatch.setattr(tempfile, "tempdir", str(path.parent))
-    monkeypatch.setattr(place, "_DESCRIPTORS", Path(descriptors))
+    monkeypatch.setattr(paths, "_DESCRIPTORS", Path(descriptors))
     with open_socket() as listener, open_socket() as client:
         reach(path, listener.bind)
         listener.listen()
@@ -152,9 +145,9 @@ def test_places_that_hold_no_log_are_refused_by_name(folder: Path, monkeypatch: 
     place = f"{os.major(device)}:{os.minor(device)}"
     mounts.write_text(f"1 0 0:1 / /x rw - proc proc rw\n2 1 {place} / / rw shared:1 - nfs4 server:/ rw\n")
     assert file_system_of(folder, mounts) == "nfs4"
-    monkeypatch.setattr("epochfence.log.file.place.file_system_of", lambda folder: "nfs4")
+    monkeypatch.setattr("epochfence.log.file.file_system_checks.file_system_of", lambda folder: "nfs4")
     assert "network file system (nfs4)" in refused(path)
-    monkeypatch.setattr("epochfence.log.file.place.file_system_of", lambda folder: "virtiofs")
+    monkeypatch.setattr("epochfence.log.file.file_system_checks.file_system_of", lambda folder: "virtiofs")
     assert "named volume" in refused(path)
     mounts.write_text(f"2 1 {place} / {folder}/one\\040file rw shared:1 - ext4 /dev/x rw\n")
     assert is_mounted_alone(folder / "one file", mounts)

@@ -15,7 +15,7 @@ from epochfence.engine.file.decider import Decider
 from epochfence.engine.file.server import Server
 from epochfence.log.file import messages
 from epochfence.log.file.messages import Said
-from epochfence.log.file.place import open_socket, reach
+from epochfence.log.file.paths import open_socket, reach
 from epochfence.protocol.admission import Parameters
 from epochfence.wire.schemas import INPUT_TOPICS
 from tests.builders import call

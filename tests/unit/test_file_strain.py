@@ -19,7 +19,7 @@ from epochfence.clients.file_connection import FileConnection
 from epochfence.clients.handlers import ToolRun
 from epochfence.engine.file import server
 from epochfence.engine.file.run import decide_until_stopped
-from epochfence.log.file.place import open_socket, reach
+from epochfence.log.file.paths import open_socket, reach
 from epochfence.log.file.starting import processor_at
 from epochfence.protocol.vocabulary import Verdict
 from epochfence.settings import Settings

@@ -9,7 +9,7 @@ from confluent_kafka import OFFSET_INVALID, KafkaError, KafkaException, TopicPar
 from confluent_kafka.admin import OffsetSpec
 
 from epochfence.errors import AccessError
-from epochfence.log.kafka.calls import list_offsets
+from epochfence.log.kafka.requests import list_offsets
 
 PLACE = TopicPartition("schemas", 0)
 LATEST: OffsetSpec = OffsetSpec.latest()  # type: ignore[no-untyped-call]

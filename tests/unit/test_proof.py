@@ -13,7 +13,7 @@ import pytest
 
 from epochfence.audit.call_rules import CallRules
 from epochfence.audit.findings import CLAIMS, MAX_FINDINGS, FindingKind, Proof, VoidDecisions
-from epochfence.audit.proof import prove
+from epochfence.audit.verify import prove
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.decisions import Checkpoint, Decision, about_no_record
 from epochfence.protocol.events import ToolCall
@@ -256,7 +256,7 @@ def test_what_the_processor_forgets_is_forgotten(monkeypatch: pytest.MonkeyPatch
             super().__init__()
             used.append(self)
 
-    monkeypatch.setattr("epochfence.audit.proof.CallRules", Watched)
+    monkeypatch.setattr("epochfence.audit.verify.CallRules", Watched)
     archive = MemoryArchive(Parameters(retention_ms=100))
     for number in range(100):
         archive.say(_now(archive, str(number)))

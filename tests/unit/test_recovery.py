@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from epochfence.audit.proof import prove
-from epochfence.engine.recovery import Recovered, Recovery
+from epochfence.audit.verify import prove
+from epochfence.engine.recovery_at_start import Recovered, Recovery
 from epochfence.engine.task import PartitionTask, TaskState
 from epochfence.errors import LogError
 from epochfence.log.chain import RunningChain

@@ -9,9 +9,9 @@ import pytest
 
 from epochfence.audit.archive import all_partitions
 from epochfence.audit.findings import CLAIMS, FindingKind
-from epochfence.audit.proof import prove
+from epochfence.audit.verify import prove
 from epochfence.engine.process.assignment import table_transactions
-from epochfence.engine.recovery import Recovered, Recovery
+from epochfence.engine.recovery_at_start import Recovered, Recovery
 from epochfence.engine.task import PartitionTask
 from epochfence.errors import LogError
 from epochfence.log.interface import Bounds, TopicFacts

@@ -31,7 +31,7 @@ FOUNDATION = {
     "settings",
     "resources",
     "sqlite_side_files",
-    "sqlite_use",
+    "sqlite_fork_lock",
     "text_input",
 }
 BELOW = {"wire", "protocol", *FOUNDATION}
@@ -45,7 +45,7 @@ ARROWS = {
     "printable": set[str](),
     "resources": set[str](),
     "sqlite_side_files": set[str](),
-    "sqlite_use": set[str](),
+    "sqlite_fork_lock": set[str](),
     "text_input": {"errors"},
     "settings": {"errors", "logger", "protocol", "text_input"},
     "protocol": set[str](),

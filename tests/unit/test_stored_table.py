@@ -2,7 +2,7 @@
 
 import pytest
 
-from epochfence.engine.recovery import GapError, Recovery
+from epochfence.engine.recovery_at_start import GapError, Recovery
 from epochfence.engine.stored_table import StoredTable
 from epochfence.errors import StoreError
 from epochfence.protocol.admission import Parameters

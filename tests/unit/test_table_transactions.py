@@ -3,7 +3,7 @@
 import pytest
 
 from epochfence.engine.process.assignment import REWRITE_MAX_BYTES, REWRITE_MAX_RECORDS, table_transactions
-from epochfence.engine.recovery import TableRewrite
+from epochfence.engine.recovery_at_start import TableRewrite
 from epochfence.log.chain import START
 from epochfence.log.interface import TABLE_MAX_BEHIND
 from epochfence.protocol.decisions import Checkpoint, InputPosition

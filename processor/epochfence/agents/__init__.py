@@ -8,8 +8,8 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from epochfence.agents.answers import FenceAwayError, NotDone
     from epochfence.agents.fence import Fence
+    from epochfence.agents.model_messages import FenceAwayError, NotDone
     from epochfence.agents.tools import CallIdentity, FencedTool, Undo, fenced, this_call
 
 __all__ = ["CallIdentity", "Fence", "FenceAwayError", "FencedTool", "NotDone", "Undo", "fenced", "this_call"]

@@ -12,7 +12,7 @@ from concurrent import futures
 from contextlib import AbstractContextManager, contextmanager
 from typing import TYPE_CHECKING, Any
 
-from epochfence.agents.answers import FenceAwayError, given_up, no_effect, read
+from epochfence.agents.model_messages import FenceAwayError, given_up, no_effect, read
 from epochfence.agents.tools import CallIdentity, Execution, FencedTool, Step, declared_error, described
 from epochfence.clients import (
     CallConflictError,

@@ -17,8 +17,8 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any
 
-from epochfence.agents.answers import FenceAwayError, NotDone
 from epochfence.agents.calls import FencedCall
+from epochfence.agents.model_messages import FenceAwayError, NotDone
 from epochfence.agents.tools import CURRENT_STEP, CallIdentity, ErrorAnswer, FencedTool, Step, Undo, tool_of
 from epochfence.clients import (
     Committed,

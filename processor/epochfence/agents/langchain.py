@@ -10,8 +10,8 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, TypeAlias
 
-from epochfence.agents.answers import FenceAwayError, NotDone
 from epochfence.agents.fence import Fence
+from epochfence.agents.model_messages import FenceAwayError, NotDone
 from epochfence.agents.tools import CallIdentity, ErrorAnswer
 from epochfence.errors import UsageError, extra
 

@@ -14,8 +14,8 @@ from weakref import WeakKeyDictionary
 
 from pydantic import BaseModel
 
-from epochfence.agents.answers import NotDone
 from epochfence.agents.fence import Fence
+from epochfence.agents.model_messages import NotDone
 from epochfence.agents.tools import CallIdentity, ErrorAnswer, FencedTool
 from epochfence.clients import call_ids
 from epochfence.clients.token import MCP_KEY

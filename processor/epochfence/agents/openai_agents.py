@@ -14,8 +14,8 @@ from functools import partial
 from typing import Any
 from weakref import WeakKeyDictionary, finalize
 
-from epochfence.agents.answers import NotDone
 from epochfence.agents.fence import Fence
+from epochfence.agents.model_messages import NotDone
 from epochfence.agents.tools import CallIdentity
 from epochfence.errors import UsageError, extra
 

@@ -10,8 +10,8 @@ from typing import Any
 
 from pydantic import TypeAdapter
 
-from epochfence.agents.answers import NotDone
 from epochfence.agents.fence import Fence
+from epochfence.agents.model_messages import NotDone
 from epochfence.agents.tools import CallIdentity
 from epochfence.errors import UsageError, extra
 

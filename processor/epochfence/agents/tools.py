@@ -12,7 +12,7 @@ from functools import cached_property, wraps
 from threading import Lock
 from typing import TYPE_CHECKING, Any, TypeVar, overload
 
-from epochfence.agents.answers import read
+from epochfence.agents.model_messages import read
 from epochfence.clients import CompensationRun, NoEffect, ToolRun, call_ids
 from epochfence.errors import UsageError, must_be, must_be_function
 from epochfence.logger import Log

@@ -15,9 +15,9 @@ from epochfence.audit.times import ALL_TIME, TimeRange, bounds_in
 from epochfence.errors import LogError, UsageError
 from epochfence.log.file.database import LogFile
 from epochfence.log.file.history import FileHistory, FileSchemaLookup
-from epochfence.log.file.place import is_file, path_of
+from epochfence.log.file.paths import is_file, path_of
 from epochfence.log.interface import LOOK_BACK, Bounds, History, LogRecord, TopicFacts
-from epochfence.log.kafka.access import open_admin
+from epochfence.log.kafka.first_connection import open_admin
 from epochfence.log.kafka.options import reader_config
 from epochfence.log.kafka.reader import KafkaHistory
 from epochfence.log.kafka.schemas import TopicSchemaLookup

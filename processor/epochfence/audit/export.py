@@ -12,7 +12,7 @@ from pathlib import Path
 from epochfence import __version__
 from epochfence.audit.archive import Archive, decision_reader, read_to_checkpoint
 from epochfence.audit.export_files import ContainerWriter, RecordEncoder, record_schema
-from epochfence.audit.manifest import (
+from epochfence.audit.export_manifest import (
     Asked,
     ExportedFile,
     ExportedPartition,

@@ -13,9 +13,9 @@ from stat import S_ISREG
 
 from epochfence.audit.archive import Archive, Extent, archive_of
 from epochfence.audit.export_files import ContainerReader, RecordDecoder
-from epochfence.audit.manifest import ExportedFile, read_manifest
+from epochfence.audit.export_manifest import ExportedFile, read_manifest
 from epochfence.errors import LogError, UsageError
-from epochfence.log.file.place import address_of, default_path
+from epochfence.log.file.paths import address_of, default_path
 from epochfence.log.interface import Bounds, History, LogRecord
 from epochfence.log.topics import SCHEMAS
 from epochfence.settings import Settings, load_settings

@@ -11,7 +11,7 @@ from confluent_kafka import KafkaException
 from epochfence.broker.docker import DockerBroker
 from epochfence.broker.local import LocalBroker, RunningBroker
 from epochfence.errors import ClusterError, UsageError
-from epochfence.log.file.place import address_of, default_path, path_of
+from epochfence.log.file.paths import address_of, default_path, path_of
 from epochfence.logger import Log
 from epochfence.settings import Settings
 

@@ -27,7 +27,7 @@ from epochfence.broker.process import POLL_S, is_ours, run, spawn, terminate
 from epochfence.broker.readiness import LIBRDKAFKA_LOGGER, wait_until_ready
 from epochfence.broker.security import Security, write_private
 from epochfence.errors import ClusterError, UsageError
-from epochfence.log.file.place import data_folder
+from epochfence.log.file.paths import data_folder
 from epochfence.text_input import at_home
 
 DIRECTORY_VARIABLE = "EPOCHFENCE_BROKER_DIR"

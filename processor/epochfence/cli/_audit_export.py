@@ -9,7 +9,7 @@ import typer
 from rich.console import Console
 
 from epochfence.audit.export import export as export_topics
-from epochfence.audit.manifest import Asked, Manifest
+from epochfence.audit.export_manifest import Asked, Manifest
 from epochfence.audit.render.report import asked_for
 from epochfence.cli import _archive
 from epochfence.cli._archive import Since, Until

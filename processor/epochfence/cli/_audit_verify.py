@@ -11,7 +11,7 @@ from rich.console import Console
 from rich.progress import BarColumn, Progress, TaskProgressColumn, TextColumn, TimeRemainingColumn
 
 from epochfence.audit.findings import CLAIMS, Finding, FindingKind, Proof
-from epochfence.audit.proof import prove, prove_in
+from epochfence.audit.verify import prove, prove_in
 from epochfence.cli import _archive
 from epochfence.cli._archive import FromDir
 from epochfence.cli._lines import Lines

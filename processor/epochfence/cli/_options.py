@@ -15,7 +15,7 @@ BootstrapServers = Annotated[
     str | None,
     typer.Option(
         metavar="HOST:PORT",
-        help="Address of the cluster. Default: the setting `bootstrap_servers`, else the local broker.",
+        help="Address of the cluster. Default: the setting `bootstrap_servers`, else the local broker, else a file.",
     ),
 ]
 LogFile = Annotated[

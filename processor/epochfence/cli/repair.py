@@ -8,7 +8,7 @@ import typer
 from epochfence.broker import find_log
 from epochfence.cli._options import BootstrapServers, Prefix
 from epochfence.errors import LogError
-from epochfence.log.file.place import is_file, path_of
+from epochfence.log.file.paths import is_file, path_of
 from epochfence.operations.file_repair import FileRepairer
 from epochfence.operations.repair import Plan, Repairer
 from epochfence.printable import printable

@@ -11,7 +11,7 @@ from confluent_kafka.admin import AdminClient
 from epochfence.broker import find_cluster
 from epochfence.cli._options import BootstrapServers, Prefix
 from epochfence.errors import UsageError
-from epochfence.log.kafka.access import open_admin
+from epochfence.log.kafka.first_connection import open_admin
 from epochfence.log.kafka.options import reader_config, sender_config
 from epochfence.log.kafka.rights_by_role import ROLES
 from epochfence.log.kafka.topic_setup import apply_topics, check_topics

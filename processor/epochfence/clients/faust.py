@@ -22,8 +22,8 @@ from epochfence.clients.threads import in_thread
 from epochfence.errors import ClusterError, UsageError, extra
 from epochfence.log.decisions import CommittedDecision, decision_of
 from epochfence.log.interface import CommittedRecord
-from epochfence.log.kafka.access import open_admin
-from epochfence.log.kafka.calls import ANSWER_TIMEOUT_S, failed_with, to_describe, wait
+from epochfence.log.kafka.first_connection import open_admin
+from epochfence.log.kafka.requests import ANSWER_TIMEOUT_S, failed_with, to_describe, wait
 from epochfence.log.kafka.schemas import TopicSchemaLookup
 from epochfence.log.sealed_records import lost_decisions
 from epochfence.log.topics import DECISIONS, topic_name

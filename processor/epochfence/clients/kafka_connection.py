@@ -19,9 +19,8 @@ from epochfence.clients.threads import in_thread
 from epochfence.errors import AccessError, ClusterError
 from epochfence.log.decisions import CommittedDecision, decision_of
 from epochfence.log.interface import LOOK_BACK
-from epochfence.log.kafka.access import open_admin
 from epochfence.log.kafka.async_reader import CommittedReading
-from epochfence.log.kafka.calls import ANSWER_TIMEOUT_S, list_offsets, missing_right
+from epochfence.log.kafka.first_connection import open_admin
 from epochfence.log.kafka.input_topics import InputTopics, Outgoing
 from epochfence.log.kafka.options import (
     reader_config,
@@ -31,6 +30,7 @@ from epochfence.log.kafka.options import (
 from epochfence.log.kafka.point_lookup import PointLookup
 from epochfence.log.kafka.producer import EventProducer
 from epochfence.log.kafka.reader import KafkaHistory
+from epochfence.log.kafka.requests import ANSWER_TIMEOUT_S, list_offsets, missing_right
 from epochfence.log.kafka.rights_by_role import may
 from epochfence.log.kafka.schemas import TopicSchemaLookup
 from epochfence.log.kafka.topic_facts import topic_facts

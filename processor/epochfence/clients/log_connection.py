@@ -7,7 +7,7 @@ from epochfence.broker import find_log
 from epochfence.clients.file_connection import FileConnection
 from epochfence.clients.kafka_connection import KafkaConnection
 from epochfence.clients.threads import in_thread
-from epochfence.log.file.place import is_file, path_of
+from epochfence.log.file.paths import is_file, path_of
 from epochfence.settings import Settings, load_settings
 
 

@@ -14,7 +14,7 @@ from confluent_kafka import KafkaError, KafkaException, Message
 
 from epochfence.clock import wall_clock_ms
 from epochfence.errors import ClusterError, EpochfenceError, UsageError
-from epochfence.log.file.place import is_file, path_of
+from epochfence.log.file.paths import is_file, path_of
 from epochfence.log.kafka.input_topics import InputTopics, Outgoing
 from epochfence.log.kafka.options import sender_config
 from epochfence.log.kafka.producer import EventProducer

@@ -5,7 +5,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 
 from epochfence.audit.archive import ClusterArchive, read_decisions
-from epochfence.audit.proof import prove
+from epochfence.audit.verify import prove
 from epochfence.demo.fenced import act_fenced
 from epochfence.demo.journal import Journal, Step
 from epochfence.demo.naive import LastWriter, NaiveCompensator, NaivePlanner, NaiveTool, Participant, Scene

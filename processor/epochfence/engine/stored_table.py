@@ -1,7 +1,7 @@
 """A table larger than memory: closed calls are in a store on disk, open ones also in memory.
 
 The store copies one partition of `epoch-table` with its checkpoint. It is written after the commit, so a crash can
-leave it one transaction behind. Then a start folds that transaction again (recovery.py). If the store is wrong in any
+leave it one transaction behind. Then a start folds that transaction again. If the store is wrong in any
 way, it is emptied and filled from the topic.
 
 Keys, after four bytes for the partition:

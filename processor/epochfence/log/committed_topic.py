@@ -5,7 +5,7 @@ from contextlib import AbstractContextManager
 from typing import Protocol
 
 from epochfence.log.file.committed_log import FileCommittedLog
-from epochfence.log.file.place import is_file, path_of
+from epochfence.log.file.paths import is_file, path_of
 from epochfence.log.interface import CommittedRecord, Span
 from epochfence.log.kafka.committed_log import CommittedLog
 from epochfence.settings import Settings

@@ -6,8 +6,8 @@ from confluent_kafka import TopicPartition
 from confluent_kafka.admin import AdminClient, ClusterMetadata, OffsetSpec, PartitionMetadata, TopicMetadata
 
 from epochfence.clock import wall_clock_ms
-from epochfence.log.kafka.calls import ANSWER_TIMEOUT_S, ask, look_up, wait
 from epochfence.log.kafka.options import reader_config
+from epochfence.log.kafka.requests import ANSWER_TIMEOUT_S, ask, look_up, wait
 from epochfence.log.kafka.rights_by_role import missing_rights, refuse_without, rights_of
 from epochfence.log.kafka.topic_setup import Difference, check_topics
 from epochfence.log.topics import CALL_TOPICS, INPUT_TOPICS, Role, load_topic_specs, topic_name

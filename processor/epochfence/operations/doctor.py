@@ -19,9 +19,10 @@ from epochfence.clock import wall_clock_ms
 from epochfence.engine.process.status_server import address
 from epochfence.errors import UsageError
 from epochfence.log.file.database import TOPICS, LogFile
-from epochfence.log.file.place import address_of, is_file, path_of, refuse_unfit
+from epochfence.log.file.file_system_checks import refuse_unfit
+from epochfence.log.file.paths import address_of, is_file, path_of
 from epochfence.log.file.starting import processor_at
-from epochfence.log.kafka.access import open_admin
+from epochfence.log.kafka.first_connection import open_admin
 from epochfence.log.kafka.options import reader_config
 from epochfence.log.kafka.reader import KafkaHistory
 from epochfence.log.kafka.topic_facts import topic_facts

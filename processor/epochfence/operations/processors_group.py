@@ -6,7 +6,7 @@ from typing import NamedTuple
 from confluent_kafka import ConsumerGroupTopicPartitions, IsolationLevel, TopicPartition
 from confluent_kafka.admin import AdminClient, ConsumerGroupDescription, MemberDescription, OffsetSpec
 
-from epochfence.log.kafka.calls import ANSWER_TIMEOUT_S, list_offsets, wait
+from epochfence.log.kafka.requests import ANSWER_TIMEOUT_S, list_offsets, wait
 from epochfence.operations.findings import Finding, FindingKind, Severity
 
 Place = tuple[str, int]

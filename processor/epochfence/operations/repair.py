@@ -24,13 +24,12 @@ from confluent_kafka import Consumer, ConsumerGroupTopicPartitions, Producer, To
 from epochfence.clock import wall_clock_ms
 from epochfence.engine.kafka.transactions import AbortedError, ProducerSink, Transactions
 from epochfence.engine.process.assignment import GroupPlace, group_place, table_transactions
-from epochfence.engine.recovery import GapError, Recovered, Recovery, TableRewrite
+from epochfence.engine.recovery_at_start import GapError, Recovered, Recovery, TableRewrite
 from epochfence.engine.table_topic import TableFaultError
 from epochfence.engine.task import PartitionTask
 from epochfence.errors import ClusterError, FencedError, LogError, UsageError
 from epochfence.log.interface import History, Sink, TopicFacts
-from epochfence.log.kafka.access import open_admin
-from epochfence.log.kafka.calls import ANSWER_TIMEOUT_S, wait
+from epochfence.log.kafka.first_connection import open_admin
 from epochfence.log.kafka.options import (
     open_client,
     processor_consumer_config,
@@ -38,6 +37,7 @@ from epochfence.log.kafka.options import (
     reader_config,
 )
 from epochfence.log.kafka.reader import KafkaHistory
+from epochfence.log.kafka.requests import ANSWER_TIMEOUT_S, wait
 from epochfence.log.kafka.schemas import TopicSchemaLookup
 from epochfence.log.kafka.topic_facts import topic_facts
 from epochfence.operations.cluster_health import refuse_missing_rights

@@ -11,7 +11,7 @@ from contextlib import asynccontextmanager
 
 from epochfence.audit.archive import all_partitions
 from epochfence.audit.findings import Proof
-from epochfence.audit.proof import prove
+from epochfence.audit.verify import prove
 from epochfence.clients.connection import Appended, Batch, ConnectionClosedError, Home
 from epochfence.clients.reading.call_watches import CallWatch, Watches
 from epochfence.errors import ClusterError, LogError

@@ -13,8 +13,8 @@ from typing import Any
 from epochfence.audit.archive import Archive
 from epochfence.audit.export import export
 from epochfence.audit.export_archive import DirectoryArchive
-from epochfence.audit.manifest import Asked
-from epochfence.audit.proof import prove
+from epochfence.audit.export_manifest import Asked
+from epochfence.audit.verify import prove
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.vocabulary import Cause, Orphans, Outcome, Policy
 from tests.builders import call, compensation, result, timeout

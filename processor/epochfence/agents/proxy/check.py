@@ -15,10 +15,10 @@ from typing import Any, NamedTuple
 from epochfence.agents.proxy.config import Config, FencedTool, config_of, read_config
 from epochfence.agents.proxy.observed import NOTHING_SEEN, seen_in
 from epochfence.agents.proxy.paths import paths_in, steps_of, uses
-from epochfence.agents.proxy.place import place_of
 from epochfence.agents.proxy.servers import Greeting, RealServer, server_of
 from epochfence.agents.proxy.session import FencedCalls, Message, NoFence, ServerGoneError, Session
-from epochfence.agents.proxy.survey import Tool, Undo, tool_of, undo_of
+from epochfence.agents.proxy.state_directory import place_of
+from epochfence.agents.proxy.undo_guessing import Tool, Undo, tool_of, undo_of
 from epochfence.errors import EpochfenceError, UsageError
 
 _ANSWER_S = 60.0

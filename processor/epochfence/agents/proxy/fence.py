@@ -9,10 +9,10 @@ from typing import Any, NamedTuple, TypeVar
 
 from epochfence.agents.proxy import replies
 from epochfence.agents.proxy.config import Config, FencedTool
-from epochfence.agents.proxy.notes import Bodies, Notes, Started
 from epochfence.agents.proxy.paths import MISSING, fill, uses
-from epochfence.agents.proxy.place import Place
 from epochfence.agents.proxy.session import PERSON_S, Answer, Message, ServerGoneError, Session
+from epochfence.agents.proxy.started_calls import Bodies, Notes, Started
+from epochfence.agents.proxy.state_directory import Place
 from epochfence.agents.proxy.undo import LiveCall, Patience, Undoer
 from epochfence.clients import (
     CallConflictError,

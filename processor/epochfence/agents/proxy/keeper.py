@@ -21,7 +21,6 @@ from typing import TYPE_CHECKING, Any, TextIO
 from epochfence.agents.proxy.config import Config, read_config
 from epochfence.agents.proxy.observed import Observed
 from epochfence.agents.proxy.pipe import END
-from epochfence.agents.proxy.place import Place, Running, fits_a_socket, place_of
 from epochfence.agents.proxy.servers import (
     LINE_MAX_BYTES,
     Greeting,
@@ -30,6 +29,7 @@ from epochfence.agents.proxy.servers import (
     server_of,
 )
 from epochfence.agents.proxy.session import NoFence, Session
+from epochfence.agents.proxy.state_directory import Place, Running, fits_a_socket, place_of
 from epochfence.errors import EpochfenceError
 from epochfence.logger import Log, configure_logs
 

@@ -19,7 +19,7 @@ import threading
 from contextlib import suppress
 from pathlib import Path
 
-from epochfence.agents.proxy.place import Place, Running, place_of
+from epochfence.agents.proxy.state_directory import Place, Running, place_of
 from epochfence.errors import EpochfenceError, UsageError
 from epochfence.text_input import CONFIG_VARIABLE
 

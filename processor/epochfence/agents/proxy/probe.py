@@ -16,10 +16,10 @@ from epochfence.agents.proxy.check import greeted
 from epochfence.agents.proxy.config import Config, FencedTool, read_config
 from epochfence.agents.proxy.fence import Fence
 from epochfence.agents.proxy.paths import MISSING, fill, text_of
-from epochfence.agents.proxy.place import Place
 from epochfence.agents.proxy.replies import error_of
 from epochfence.agents.proxy.servers import RealServer
 from epochfence.agents.proxy.session import Answer, FencedCalls, Message, Session, message_in, to_line
+from epochfence.agents.proxy.state_directory import Place
 from epochfence.errors import EpochfenceError, UsageError
 from epochfence.settings import load_settings
 

@@ -7,8 +7,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from epochfence.agents.proxy.config import read_config
-from epochfence.agents.proxy.notes import not_over_in
-from epochfence.agents.proxy.place import Place, all_places, place_of
+from epochfence.agents.proxy.started_calls import not_over_in
+from epochfence.agents.proxy.state_directory import Place, all_places, place_of
 from epochfence.clients import connect
 from epochfence.clients.connection import ListsCalls
 from epochfence.errors import ClusterError, EpochfenceError, UsageError

@@ -6,10 +6,10 @@ from collections.abc import Awaitable, Callable
 from typing import Any, NamedTuple
 
 from epochfence.agents.proxy.config import FencedTool
-from epochfence.agents.proxy.notes import Bodies, Notes
 from epochfence.agents.proxy.paths import MISSING, fill, text_of
 from epochfence.agents.proxy.replies import EXCERPT_CHARACTERS, error_of
 from epochfence.agents.proxy.session import Answer, ServerGoneError, Session
+from epochfence.agents.proxy.started_calls import Bodies, Notes
 from epochfence.clients import CallOutcome, Compensated, CompensationRun, NotCompensated, Permit
 from epochfence.clients.threads import in_thread
 from epochfence.errors import EpochfenceError

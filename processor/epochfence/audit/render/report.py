@@ -1,27 +1,23 @@
 """Makes an incident report as one page, with links from its calls to their timelines."""
 
 import os
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Mapping
 from hashlib import sha256
 from pathlib import Path
-from typing import NamedTuple
 from urllib.parse import quote
 
 from epochfence.audit.archive import Archive
 from epochfence.audit.render.pages import make_page
+from epochfence.audit.render.report_charts import VERDICTS, by_verdict, charts
 from epochfence.audit.render.timeline import page
 from epochfence.audit.render.words import how_to_undo, only_flagged, standing_effects, was_not_final
-from epochfence.audit.report import Bucket, Counts, Distribution, Report, verdict_and_reason
+from epochfence.audit.report import Distribution, Report, verdict_and_reason
 from epochfence.audit.timeline import read_timelines
 from epochfence.audit.times import TimeRange, duration_words, when
 from epochfence.errors import UsageError
-from epochfence.protocol.vocabulary import Verdict
 
 SHOWN = 50
 """The page shows this many calls of each list, and links to their timelines."""
-_VERDICTS = (Verdict.OPEN, Verdict.COMMIT, Verdict.SETTLE, Verdict.FENCE, Verdict.ESCALATE, Verdict.REJECT)
-_REASONS = 6
-"""This many reasons of rejections have a colour of their own, the most frequent ones."""
 
 Links = Mapping[str, str]
 """call_id -> address of its timeline, escaped for an attribute."""
@@ -38,9 +34,9 @@ def report_page(report: Report, links: Links) -> str:
         most_calls=SHOWN,
         alarms=_alarms(report),
         range_words=range_words(report),
-        charts=list(_charts(report, buckets)),
-        verdicts=_VERDICTS,
-        by_verdict=[(bucket.start_ms, _by_verdict(bucket.counts)) for bucket in buckets],
+        charts=list(charts(report, buckets)),
+        verdicts=VERDICTS,
+        by_verdict=[(bucket.start_ms, by_verdict(bucket.counts)) for bucket in buckets],
         decided=[(verdict_and_reason(*pair), count) for pair, count in report.decided.most_common()],
     )
 
@@ -81,94 +77,6 @@ def asked_for(within: TimeRange) -> str:
     """The requested range as an addition to a sentence; empty for all time."""
     since, until = (None if at is None else when(at) for at in within)
     return f" (asked for: {since or 'the beginning'} to {until or 'the end'})" if since or until else ""
-
-
-# ---- charts -----------------------------------------------------------------------------------------------------
-
-
-_HEIGHT = 100
-_GAP = 0.15
-"""The gap between bars, as a part of a bar's width."""
-
-
-class _Key(NamedTuple):
-    part: int
-    name: str
-    total: int
-
-
-class _Box(NamedTuple):
-    part: int
-    x: str
-    y: str
-    width: str
-    height: str
-
-
-class _Bar(NamedTuple):
-    told: str
-    boxes: list[_Box]
-
-
-class _Chart(NamedTuple):
-    """A chart with one bar for each bucket. A bar has a part for each name."""
-
-    about: str
-    highest: int
-    keys: list[_Key]
-    bars: list[_Bar]
-    width: int
-    height: int
-    ends_ms: list[int]
-
-
-def _charts(report: Report, buckets: Sequence[Bucket]) -> Iterator[_Chart]:
-    rejections = [str(reason) for (verdict, reason), _ in report.decided.most_common() if verdict is Verdict.REJECT]
-    named = rejections[:_REASONS]
-    for about, names, split in (
-        ("Decisions by verdict", [str(verdict) for verdict in _VERDICTS], _by_verdict),
-        ("Rejections by reason", [*named, "others"], _by_reason(named)),
-    ):
-        parts = [split(bucket.counts) for bucket in buckets]
-        highest = max(map(sum, parts), default=0)
-        if highest:
-            keys = [_Key(number, name, sum(part[number] for part in parts)) for number, name in enumerate(names)]
-            bars = [
-                _Bar(f"{when(bucket.start_ms)}: {_counts_in_words(names, part)}", list(_boxes(number, part, highest)))
-                for number, (bucket, part) in enumerate(zip(buckets, parts, strict=True))
-                if any(part)
-            ]
-            ends_ms = [buckets[0].start_ms, buckets[-1].start_ms][: len(buckets)]
-            yield _Chart(about, highest, [key for key in keys if key.total], bars, len(parts), _HEIGHT, ends_ms)
-
-
-def _boxes(number: int, part: Sequence[int], highest: int) -> Iterator[_Box]:
-    """The boxes of a bar, from the bottom up."""
-    top = float(_HEIGHT)
-    for kind, count in enumerate(part):
-        if count:
-            height = max(_HEIGHT * count / highest, 0.7)  # so that one among thousands is visible
-            top = max(top - height, 0)
-            yield _Box(kind, f"{number + _GAP / 2:g}", f"{top:g}", f"{1 - _GAP:g}", f"{height:g}")
-
-
-def _counts_in_words(names: Sequence[str], part: Sequence[int]) -> str:
-    return ", ".join(f"{name} {count:,}" for name, count in zip(names, part, strict=True) if count)
-
-
-def _by_verdict(counts: Counts) -> list[int]:
-    return [sum(count for (verdict, _), count in counts.items() if verdict is one) for one in _VERDICTS]
-
-
-def _by_reason(named: Sequence[str]) -> Callable[[Counts], list[int]]:
-    def split(counts: Counts) -> list[int]:
-        parts = [0] * (len(named) + 1)
-        for (verdict, reason), count in counts.items():
-            if verdict is Verdict.REJECT:
-                parts[named.index(str(reason)) if str(reason) in named else -1] += count
-        return parts
-
-    return split
 
 
 # ---- files ------------------------------------------------------------------------------------------------------

@@ -22,8 +22,8 @@ from types import TracebackType
 from epochfence.clients.journal.statements import FORMAT, TABLES, Execute, SqlDoneJournal, SqlStartJournal, Value
 from epochfence.errors import ClusterError, EpochfenceError, UsageError
 from epochfence.logger import Log
+from epochfence.sqlite_fork_lock import sqlite_use
 from epochfence.sqlite_side_files import SideFiles
-from epochfence.sqlite_use import sqlite_use
 
 log = Log()
 

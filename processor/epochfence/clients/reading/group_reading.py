@@ -16,10 +16,10 @@ from epochfence.clients.connection import Batch
 from epochfence.log.decisions import decision_of
 from epochfence.log.interface import LOOK_BACK
 from epochfence.log.kafka.async_reader import CommittedReading
-from epochfence.log.kafka.calls import ANSWER_TIMEOUT_S
 from epochfence.log.kafka.errors import PASSING
 from epochfence.log.kafka.reader import Fetched
 from epochfence.log.kafka.reconnect import LastingConsumer
+from epochfence.log.kafka.requests import ANSWER_TIMEOUT_S
 from epochfence.log.sealed_records import SealedRecords
 from epochfence.wire.codec import OutputDecoder
 

@@ -6,10 +6,10 @@ from typing import NamedTuple
 
 from epochfence.clock import wall_clock_ms
 from epochfence.engine.file.clock import SteadyClock, since_boot_ms
-from epochfence.engine.file.identity import identity_of
 from epochfence.engine.file.partition import FilePartition
 from epochfence.errors import LogError
 from epochfence.log.file.database import LogFile, errors_named
+from epochfence.log.file.file_system_checks import identity_of
 from epochfence.log.file.history import FileSchemaLookup
 from epochfence.log.file.messages import Decided, Said, Taken
 from epochfence.logger import Log

@@ -4,7 +4,7 @@ import time
 from collections.abc import Sequence
 
 from epochfence.engine.file.table import FileTable
-from epochfence.engine.recovery import Recovery
+from epochfence.engine.recovery_at_start import Recovery
 from epochfence.engine.task import PartitionTask
 from epochfence.engine.watchdog import Watchdog, timeout_of
 from epochfence.errors import ClusterError

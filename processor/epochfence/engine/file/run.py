@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING
 
 from epochfence.engine.file.decider import Decider
 from epochfence.engine.file.server import Server
+from epochfence.log.file.file_system_checks import refuse_unfit
 from epochfence.log.file.lock import ProcessorLock
 from epochfence.log.file.options import ProcessorOptions
-from epochfence.log.file.place import refuse_unfit
 from epochfence.logger import Log
 
 if TYPE_CHECKING:

@@ -23,7 +23,7 @@ from epochfence.errors import ClusterError, EpochfenceError, LogError, UsageErro
 from epochfence.log.file import messages
 from epochfence.log.file.database import DiskError
 from epochfence.log.file.messages import Messages, Refused, Said, Taken
-from epochfence.log.file.place import open_socket, reach, socket_path
+from epochfence.log.file.paths import open_socket, reach, socket_path
 from epochfence.logger import Log
 
 log = Log()

@@ -7,8 +7,8 @@ from confluent_kafka import KafkaError, Message
 
 from epochfence.engine.kafka.transactions import TooLargeError
 from epochfence.errors import ClusterError, EpochfenceError, FencedError, LogError
-from epochfence.log.kafka.calls import missing_right
 from epochfence.log.kafka.errors import GONE, NO_TOPIC, NOT_ALLOWED, PASSING, passes_by_itself
+from epochfence.log.kafka.requests import missing_right
 from epochfence.logger import Log
 from epochfence.protocol.invariants import InvariantError
 

@@ -47,8 +47,8 @@ from confluent_kafka import KafkaError, KafkaException, Producer, TopicPartition
 from epochfence.engine.kafka.hang_guard import Overseer
 from epochfence.errors import ClusterError, EpochfenceError, FencedError, UsageError
 from epochfence.log.interface import TopicFacts
-from epochfence.log.kafka.calls import missing_right
 from epochfence.log.kafka.options import LIBRDKAFKA_LOGGER
+from epochfence.log.kafka.requests import missing_right
 from epochfence.logger import Log
 
 log = Log()

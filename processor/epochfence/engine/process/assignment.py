@@ -9,7 +9,7 @@ from confluent_kafka.admin import AdminClient
 
 from epochfence.engine.kafka.transactions import AbortedError, Transactions
 from epochfence.engine.process.metrics import Metrics
-from epochfence.engine.recovery import Recovery, TableRewrite
+from epochfence.engine.recovery_at_start import Recovery, TableRewrite
 from epochfence.engine.stored_table import StoredTable
 from epochfence.engine.table_writing import Change, table_row
 from epochfence.engine.task import PartitionTask

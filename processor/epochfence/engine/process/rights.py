@@ -19,7 +19,7 @@ from epochfence.engine.process.metrics import Metrics
 from epochfence.engine.process.supervisor import Duty
 from epochfence.engine.process.worker import Worker
 from epochfence.errors import AccessError, ClusterError, UsageError
-from epochfence.log.kafka.access import open_admin
+from epochfence.log.kafka.first_connection import open_admin
 from epochfence.log.kafka.options import admin_config, reader_config
 from epochfence.log.kafka.reader import Stopped
 from epochfence.log.kafka.reconnect import lasting_admin

@@ -40,7 +40,7 @@ from epochfence.engine.stored_table import StoredTable
 from epochfence.engine.table_writing import TABLE_QUIET_S, TablePace
 from epochfence.engine.task import PartitionTask
 from epochfence.errors import ClusterError, EpochfenceError, FencedError, LogError, UsageError
-from epochfence.log.kafka.access import open_admin
+from epochfence.log.kafka.first_connection import open_admin
 from epochfence.log.kafka.options import (
     open_client,
     processor_consumer_config,

@@ -25,8 +25,8 @@ from epochfence.errors import ClusterError, EpochfenceError, LogError, UsageErro
 from epochfence.log.file.lock import LOCK_ENDING
 from epochfence.log.interface import TopicFacts
 from epochfence.resources import earlier_schema_names, schema_names, schema_text
+from epochfence.sqlite_fork_lock import sqlite_use
 from epochfence.sqlite_side_files import SideFiles
-from epochfence.sqlite_use import sqlite_use
 from epochfence.wire.fingerprint import schema_key
 from epochfence.wire.schemas import INPUT_TOPICS
 

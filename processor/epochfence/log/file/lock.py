@@ -5,7 +5,7 @@ import os
 import weakref
 from pathlib import Path
 
-from epochfence.log.file.place import is_same_file
+from epochfence.log.file.paths import is_same_file
 
 LOCK_ENDING = "-lock"
 

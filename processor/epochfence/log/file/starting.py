@@ -15,10 +15,11 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from epochfence.errors import ClusterError, UsageError
+from epochfence.log.file.file_system_checks import refuse_unfit
 from epochfence.log.file.lock import ProcessorLock
 from epochfence.log.file.messages import Messages, error_of
 from epochfence.log.file.options import ProcessorOptions
-from epochfence.log.file.place import address_of, open_socket, reach, refuse_unfit
+from epochfence.log.file.paths import address_of, open_socket, reach
 
 PROGRAM = "epochfence.engine.file"
 READY, REFUSED = "ready", "refused"

@@ -11,8 +11,9 @@ from confluent_kafka.admin import AdminClient, ConfigResource, ResourceType
 from epochfence.errors import EpochfenceError, UsageError
 from epochfence.log.interface import INPUT_MESSAGE_MAX_BYTES
 from epochfence.log.interface import TooLargeError as TooLargeError
-from epochfence.log.kafka.access import open_admin
-from epochfence.log.kafka.calls import (
+from epochfence.log.kafka.errors import NO_TOPIC
+from epochfence.log.kafka.first_connection import open_admin
+from epochfence.log.kafka.requests import (
     ANSWER_TIMEOUT_S,
     as_person_reads,
     lost_topic,
@@ -21,7 +22,6 @@ from epochfence.log.kafka.calls import (
     to_describe,
     wait,
 )
-from epochfence.log.kafka.errors import NO_TOPIC
 from epochfence.log.kafka.rights_by_role import may
 from epochfence.log.kafka.topic_facts import describe_topics
 from epochfence.log.topics import topic_name

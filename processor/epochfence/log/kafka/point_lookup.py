@@ -9,10 +9,10 @@ from typing import NamedTuple
 from epochfence.errors import LogError
 from epochfence.log.decisions import CommittedDecision, decision_of
 from epochfence.log.interface import CommittedRecord, TopicFacts
-from epochfence.log.kafka.access import open_admin
-from epochfence.log.kafka.calls import ANSWER_TIMEOUT_S, no_answer
+from epochfence.log.kafka.first_connection import open_admin
 from epochfence.log.kafka.options import lookup_config
 from epochfence.log.kafka.reader import CommittedReader, KafkaHistory, committed_record
+from epochfence.log.kafka.requests import ANSWER_TIMEOUT_S, no_answer
 from epochfence.protocol.decisions import Checkpoint
 from epochfence.protocol.events import ToolCall
 from epochfence.protocol.seal import Seal

@@ -14,9 +14,9 @@ from confluent_kafka.admin import AdminClient
 
 from epochfence.errors import AccessError, ClusterError, LogError, UsageError
 from epochfence.log.interface import LogRecord
-from epochfence.log.kafka.calls import ANSWER_TIMEOUT_S, as_person_reads, no_answer
 from epochfence.log.kafka.options import open_client
 from epochfence.log.kafka.reader import KafkaHistory, Stopped
+from epochfence.log.kafka.requests import ANSWER_TIMEOUT_S, as_person_reads, no_answer
 from epochfence.resources import earlier_schema_names, schema_names, schema_text
 from epochfence.wire.fingerprint import is_under_its_key, schema_key
 

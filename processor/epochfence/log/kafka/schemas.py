@@ -8,9 +8,9 @@ from confluent_kafka import TopicCollection
 from confluent_kafka.admin import AdminClient
 
 from epochfence.errors import ClusterError, LogError
-from epochfence.log.kafka.calls import to_describe, wait
 from epochfence.log.kafka.options import reader_config
 from epochfence.log.kafka.reader import KafkaHistory, Stopped
+from epochfence.log.kafka.requests import to_describe, wait
 from epochfence.log.topics import SCHEMAS, topic_name
 from epochfence.logger import Log
 from epochfence.settings import Settings

@@ -9,8 +9,8 @@ from confluent_kafka.admin import AdminClient, TopicDescription
 
 from epochfence.errors import UsageError
 from epochfence.log.interface import TopicFacts
-from epochfence.log.kafka.calls import ANSWER_TIMEOUT_S, failed_with, to_describe, wait
 from epochfence.log.kafka.reader import Stopped
+from epochfence.log.kafka.requests import ANSWER_TIMEOUT_S, failed_with, to_describe, wait
 from epochfence.log.topics import CALL_TOPICS, topic_name
 
 _KNOWN_WITHIN_S = 1.0

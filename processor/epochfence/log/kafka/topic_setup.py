@@ -21,7 +21,7 @@ from confluent_kafka.admin import (
 )
 
 from epochfence.errors import UsageError
-from epochfence.log.kafka.calls import (
+from epochfence.log.kafka.requests import (
     ANSWER_TIMEOUT_S,
     failed_with,
     missing_right,

@@ -1,0 +1,120 @@
+"""Refuses places that would damage a log, such as a network file system, and tells a file from its copies."""
+
+import ctypes
+import os
+import re
+import struct
+import sys
+from contextlib import suppress
+from pathlib import Path
+
+from epochfence.errors import UsageError
+
+_NETWORK_KINDS = re.compile(r"nfs.*|cifs|smb.*|afs|ceph|lustre|gpfs|beegfs|fuse\.(sshfs|rclone|s3fs|glusterfs|ceph).*")
+_HOST_KINDS = re.compile(r"virtiofs|9p|fakeowner|vboxsf|prl_fs|(fuse\.)?(grpcfuse|osxfs|vmhgfs).*")
+"""Folders of the machine around a virtual one, as Docker Desktop mounts them. On both kinds SQLite's shared memory is
+not the same for everybody, and files were damaged within minutes."""
+_MOUNTS = Path("/proc/self/mountinfo")
+_AT_FDCWD, _STATX_BTIME = -100, 0x800
+_STATX_BYTES, _BTIME_AT = 256, 80
+
+
+def unreachable(path: Path) -> UsageError:
+    """The error for a path below a closed folder."""
+    return UsageError(f"{path} cannot be reached, because a folder above it is closed to this user: name another file")
+
+
+def refuse_unfit(path: Path) -> None:
+    """Raise UsageError if a log at `path` cannot be written safely. It names the reason and what to do."""
+    try:
+        _refuse_unfit(path)
+    except PermissionError:
+        raise unreachable(path) from None
+
+
+def _refuse_unfit(path: Path) -> None:
+    folder = path.parent
+    if sys.platform == "win32":
+        raise UsageError("a log in a file needs Linux or macOS. On Windows use WSL, or a Kafka cluster")
+    if not folder.is_dir():
+        raise UsageError(f"{path}: there is no folder {folder}")
+    if not os.access(folder, os.W_OK | os.X_OK) or (path.exists() and not os.access(path, os.R_OK | os.W_OK)):
+        raise UsageError(
+            f"{path}, or a file beside it, cannot be written, and the log needs both. Name another file, or check the "
+            "owner and the rights of the folder"
+        )
+    kind = file_system_of(folder)
+    if _NETWORK_KINDS.fullmatch(kind):
+        raise UsageError(
+            f"{path} lies on a network file system ({kind}), where locks do not hold between machines and the log "
+            "would be damaged: name a file on a disk of this machine, or use a Kafka cluster for several machines"
+        )
+    if _HOST_KINDS.fullmatch(kind):
+        raise UsageError(
+            f"{path} lies in a folder of the machine around this one ({kind}), where the log would be damaged: name a "
+            "file elsewhere; with Docker, in a named volume"
+        )
+    if is_mounted_alone(path):
+        raise UsageError(
+            f"{path} is mounted without its folder. The log also needs the files beside it: mount the folder"
+        )
+    with suppress(FileNotFoundError):
+        if path.stat().st_nlink > 1:
+            raise UsageError(
+                f"{path} has another name on this disk (a hard link). Under two names the log would be damaged: delete "
+                "one of them"
+            )
+
+
+def file_system_of(folder: Path, mounts: Path = _MOUNTS) -> str:
+    """The type of a folder's file system, as `mount` names it; empty if unknown.
+
+    Some sandboxes have their whole disk as 9p. There 9p does not mean a folder of another machine.
+    """
+    try:
+        device = folder.stat().st_dev
+        wanted = f"{os.major(device)}:{os.minor(device)}"
+        for line in mounts.read_text("utf-8", "surrogateescape").splitlines():
+            before, _, after = line.partition(" - ")
+            _, _, number, _, where, *_ = before.split()
+            if number == wanted:
+                kind = after.split()[0]
+                return "" if (kind, where) == ("9p", "/") else kind
+    except (OSError, ValueError, IndexError):
+        pass
+    return ""
+
+
+def is_mounted_alone(path: Path, mounts: Path = _MOUNTS) -> bool:
+    """Whether a container was given this one file and not its folder."""
+    named = str(path).replace("\\", r"\134").replace(" ", r"\040").replace("\t", r"\011").replace("\n", r"\012")
+    try:
+        lines = mounts.read_text("utf-8", "surrogateescape").splitlines()
+    except OSError:
+        return False
+    return any(line.split(" ")[4:5] == [named] for line in lines)
+
+
+def identity_of(path: Path) -> str:
+    """A text that a copy does not have. It lacks `st_dev`, because a reboot or a new mount can change that.
+
+    The file is not opened, because closing it would release SQLite's locks on it.
+    """
+    stands = path.stat()
+    born = getattr(stands, "st_birthtime", None) or _born(path) or os.statvfs(path).f_fsid
+    return f"{stands.st_ino}:{born}"
+
+
+def _born(path: Path) -> str | None:
+    """When the file was made, on Linux. None if the file system does not know it."""
+    try:
+        statx = ctypes.CDLL(None).statx
+    except AttributeError:  # an old C library
+        return None
+    found = ctypes.create_string_buffer(_STATX_BYTES)
+    failed = statx(_AT_FDCWD, os.fsencode(path), 0, _STATX_BTIME, found)
+    (known,) = struct.unpack_from("I", found)
+    if failed or not known & _STATX_BTIME:
+        return None
+    seconds, nanoseconds = struct.unpack_from("qI", found, _BTIME_AT)
+    return f"{seconds}.{nanoseconds:09}"
