@@ -11,6 +11,7 @@ from dataclasses import fields, is_dataclass
 from functools import cache, partial
 from types import UnionType
 from typing import Any, Union, get_args, get_origin, get_type_hints
+from weakref import WeakSet
 
 from pydantic import BaseModel, PydanticSchemaGenerationError, TypeAdapter
 from pydantic_core import PydanticSerializationError, to_jsonable_python
@@ -126,10 +127,23 @@ def _attribute(value: Any, name: str) -> Any:
 # ---- before an effect ------------------------------------------------------------------------------------------------
 
 
+_fit: "WeakSet[Callable[..., Any]]" = WeakSet()
+"""The functions that have passed. A planner asks at each call, and reading annotations is slow."""
+
+
 def refuse_without_body(function: Callable[..., Any], name: str) -> None:
     """Raise UsageError if the function's answer could never be sent. Call this before the function has an effect."""
     called = function.func if isinstance(function, partial) else function
     called = called if inspect.isroutine(called) else type(called).__call__
+    called = called.__func__ if inspect.ismethod(called) else called
+    if not inspect.isfunction(called):
+        _refuse_unfit(called, name)
+    elif called not in _fit:
+        _refuse_unfit(called, name)
+        _fit.add(called)
+
+
+def _refuse_unfit(called: Callable[..., Any], name: str) -> None:
     if inspect.isgeneratorfunction(called) or inspect.isasyncgenfunction(called):
         raise UsageError(f"{name} is a generator function: it must return its answer, not yield it")
     if hasattr(called, "__wrapped__"):

@@ -135,6 +135,8 @@ class CallHistory:
             found = await ask(self._connection, self, event, timeout_ms)
             if found.decision.status is None:
                 raise _about_no_call(found.decision, event)
+            if found.decision.status is Status.INFLIGHT and found.decision.dispatch is not None:
+                return await self._permit(found, ours=True)  # the usual case reads nothing more, so it needs no timer
             async with asyncio.timeout(timeout_ms / 1000):
                 return await self.standing(found, ours=True)
         except TimeoutError:

@@ -296,10 +296,12 @@ class Planner:
         try:
             return await asyncio.shield(whole)
         finally:
-            if not whole.done():
+            if whole.done():
+                history.close()
+            else:
                 self._tools.keep(whole)
                 whole.add_done_callback(_retrieve)
-            whole.add_done_callback(lambda _: history.close())
+                whole.add_done_callback(lambda _: history.close())
 
     async def _open_and_follow(
         self, call_run: CallRun, call: ToolCall, function: ToolFunction, idempotent: bool

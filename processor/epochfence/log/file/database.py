@@ -255,11 +255,12 @@ class LogFile:
         """Write records of any topic but `epoch-table`."""
         self._db.executemany(f'INSERT INTO "{topic}-{number}" VALUES (?, ?, ?, ?)', rows)
 
-    def write_table(self, number: int, timestamp_ms: int, rows: Iterable[TableRow], gone: Iterable[bytes]) -> None:
+    def write_table(self, number: int, timestamp_ms: int, rows: Iterable[TableRow], gone: list[bytes]) -> None:
         """Write these rows of `epoch-table` in their order. Each replaces the row with its key. The keys in `gone` are
         deleted."""
         table = f'"epoch-table-{number}"'
-        self._db.executemany(f'DELETE FROM {table} WHERE "key" = ?', ((key,) for key in gone))
+        if gone:
+            self._db.executemany(f'DELETE FROM {table} WHERE "key" = ?', ((key,) for key in gone))
         end = self.end("epoch-table", number)
         self._db.executemany(
             f"INSERT OR REPLACE INTO {table} VALUES (?, ?, ?, ?, ?, ?)",

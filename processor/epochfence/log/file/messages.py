@@ -69,8 +69,8 @@ def error_of(exit_code: int, text: str) -> EpochfenceError:
     return _KINDS.get(exit_code, EpochfenceError)(text)
 
 
-def _framed(kind: int, *parts: bytes) -> bytes:
-    return b"".join((_HEAD.pack(sum(map(len, parts)), kind), *parts))
+def _framed(kind: int, content: bytes) -> bytes:
+    return _HEAD.pack(len(content), kind) + content
 
 
 def welcome(content: bytes) -> bytes:
@@ -80,7 +80,7 @@ def welcome(content: bytes) -> bytes:
 
 def said(one: Said) -> bytes:
     """The message for an event."""
-    return _framed(SAY, _SAY.pack(one.number, one.input, len(one.key)), one.key, one.value)
+    return _framed(SAY, _SAY.pack(one.number, one.input, len(one.key)) + one.key + one.value)
 
 
 def taken(one: Taken) -> bytes:
@@ -90,13 +90,13 @@ def taken(one: Taken) -> bytes:
 
 def refused(one: Refused) -> bytes:
     """The message for a refused event."""
-    return _framed(REFUSED, _REFUSED.pack(one.number, one.error.exit_code), str(one.error).encode("utf-8", "replace"))
+    return _framed(REFUSED, _REFUSED.pack(one.number, one.error.exit_code) + str(one.error).encode("utf-8", "replace"))
 
 
 def decided(one: Decided) -> bytes:
     """The message for a decision."""
     head = _DECIDED.pack(one.partition, one.offset, one.timestamp_ms, len(one.key))
-    return _framed(DECIDED, head, one.key, one.value)
+    return _framed(DECIDED, head + one.key + one.value)
 
 
 class Messages:
