@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from epochfence.agents.proxy.started_calls import started_in
 from epochfence.clients import connect
 from epochfence.protocol.records import CallRecord
 from epochfence.protocol.vocabulary import Outcome
@@ -83,8 +84,15 @@ def test_what_stands_after_a_kill_is_what_counts_as_done(tmp_path: Path, kill: C
             if victim.answers(call) and "result" in victim.answers(call)[0]:
                 result = victim.answers(call)[0]["result"]
                 assert result.get("isError") or seat in fence.held(), words(result)
+        # A keeper may die between opening a call and starting it. That call owes nothing, and the watchdog ends it.
+        (notes,) = tmp_path.rglob("calls.jsonl")
+
+        def owed() -> set[str]:
+            unclosed = {record.call_id for record in records(log) if not record.closed}
+            return unclosed & {one.call_id for one in started_in(notes)} if kill in (keeper, machine) else unclosed
+
         with fence.client():
-            until(lambda: all(record.closed for record in records(log)), "nothing to be owed", 90)
+            until(lambda: not owed(), "nothing to be owed", 90)
         done = [record for record in records(log) if record.committed_outcome is Outcome.SUCCESS]
         assert len(fence.held()) == len(done) >= ROUNDS
 

@@ -29,7 +29,7 @@ def test_topics_that_are_not_known_yet_are_asked_for_again(corner: Corner) -> No
 
 
 def test_topics_that_stay_unknown_are_named(corner: Corner) -> None:
-    with pytest.raises(UsageError, match=r"topics are missing: .*tool-calls, .*`epochfence topics apply` makes them"):
+    with pytest.raises(UsageError, match=r"topics are missing: .*tool-calls, .*`epochfence topics apply` creates them"):
         topic_facts(corner.admin, corner.prefix, 0.1)
     with pytest.raises(Stopped):
         topic_facts(corner.admin, corner.prefix, 30.0, lambda: True)
