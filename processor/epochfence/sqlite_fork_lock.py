@@ -25,19 +25,23 @@ class _SqliteUse:
 
     def __enter__(self) -> None:
         thread = threading.get_ident()
+        if thread in self._inside:  # each statement of a transaction comes here, and only this thread changes its count
+            self._inside[thread] += 1
+            return
         with self._changed:
-            while self._forks and thread not in self._inside:
+            while self._forks:
                 self._changed.wait()
-            self._inside[thread] = self._inside.get(thread, 0) + 1
+            self._inside[thread] = 1
 
     def __exit__(self, *_: object) -> None:
         thread = threading.get_ident()
-        with self._changed:
+        if self._inside[thread] > 1:
             self._inside[thread] -= 1
-            if not self._inside[thread]:
-                del self._inside[thread]
-                if self._forks:
-                    self._changed.notify_all()
+            return
+        with self._changed:
+            del self._inside[thread]
+            if self._forks:
+                self._changed.notify_all()
 
     def _before_fork(self) -> None:
         with self._changed:

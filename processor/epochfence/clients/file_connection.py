@@ -40,7 +40,7 @@ _CLOSE_S = 10.0
 _ANSWER_S = 10.0
 _TRIES = 5
 _BATCH = 2_000
-_AT_ONCE = 16
+_AT_ONCE = 32
 """This many events are sent without waiting for the end of the turn, so that the processor can already decide them."""
 _LIVE_MOST, _LIVE_MOST_BYTES = 5_000, 8 << 20
 """If a reader has more decisions waiting, it reads them from the file instead."""

@@ -342,9 +342,10 @@ class Planner:
         call_id = mint() if call_id is None else call_id
         must_be(str, call_id=call_id, tool=tool, runner=runner, idempotency_key=idempotency_key)
         must_be(Terms, terms=terms)
-        must_be(Mapping, labels=labels or {})
-        for name, value in (labels or {}).items():
-            must_be(str, **{"a label's name": name, "a label's value": value})
+        if labels:
+            must_be(Mapping, labels=labels)
+            for name, value in labels.items():
+                must_be(str, **{"a label's name": name, "a label's value": value})
         _refuse_out_of_range(tool, timeout_ms, runner, idempotency_key, terms)
         return ToolCall(
             event_id=new_id(),

@@ -41,7 +41,8 @@ def lies_in(partition: int, key: bytes | None, partition_count: int) -> bool:
 
 def key_of(call_id: str) -> bytes:
     """The key of a call's records in every topic. Raises UsageError if the call_id is no text or not valid Unicode."""
-    must_be(str, call_id=call_id)
+    if type(call_id) is not str:
+        must_be(str, call_id=call_id)
     try:
         return call_id.encode("utf-8")
     except UnicodeEncodeError:

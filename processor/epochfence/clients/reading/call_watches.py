@@ -59,7 +59,8 @@ class CallWatch:
         self._watches = watches
         self._untaken: deque[CommittedDecision] = deque()
         self._failure: Exception | None = None
-        self._changed = asyncio.Event()
+        self._waiting: list[asyncio.Future[None]] = []
+        """An asyncio.Event would take a twentieth of the time of a call."""
 
     def __enter__(self) -> "CallWatch":
         return self
@@ -72,8 +73,12 @@ class CallWatch:
         while not self._untaken:
             if self._failure is not None:
                 raise self._failure
-            self._changed.clear()
-            await self._changed.wait()
+            changed = asyncio.get_running_loop().create_future()
+            self._waiting.append(changed)
+            try:
+                await changed
+            finally:
+                self._waiting.remove(changed)
         return self._untaken.popleft()
 
     def take(self, decision: CommittedDecision) -> None:
@@ -82,9 +87,14 @@ class CallWatch:
             self.fail(ClusterError(f"more than {_UNTAKEN_MAX:,} decisions about one call wait to be looked at"))
             return
         self._untaken.append(decision)
-        self._changed.set()
+        self._wake()
 
     def fail(self, error: Exception) -> None:
         """Raise this error when all decisions are taken."""
         self._failure = self._failure or error
-        self._changed.set()
+        self._wake()
+
+    def _wake(self) -> None:
+        for changed in self._waiting:
+            if not changed.done():
+                changed.set_result(None)
