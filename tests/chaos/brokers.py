@@ -159,7 +159,8 @@ class Brokers:
         if len(self.nodes) == 1:
             own = self.bootstrap_servers
             wait_until_ready(own, START_TIMEOUT_S, lambda: None)
-            write_lost_markers(self._ask(), {"bootstrap.servers": own}, {"bootstrap_servers": own})
+            if count := write_lost_markers(self._ask(), {"bootstrap.servers": own}, {"bootstrap_servers": own}):
+                print(f"{count} lost markers were written", flush=True)
 
     @contextmanager
     def frozen(self, node: int) -> Iterator[None]:

@@ -31,6 +31,7 @@ from kafka import KafkaProducer
 from kafka import TopicPartition as AskedPartition
 
 from epochfence.broker import LocalBroker, find_cluster, find_log, provide_cluster
+from epochfence.broker.lost_markers import write_lost_markers
 from epochfence.broker.security import Security
 from epochfence.errors import ClusterError, UsageError
 from epochfence.log.file.database import LogFile
@@ -213,6 +214,28 @@ def test_a_start_ends_the_transactions_that_a_stop_has_left_open(ran_before: Pat
         messages = iter(lambda: reader.poll(30), None)
         assert [message.value() for message in takewhile(lambda message: not message.error(), messages)] == kept
     reader.close()
+
+
+def test_the_search_for_lost_markers_ends_while_a_producer_works_and_leaves_it_alone(ran_before: Path) -> None:
+    broker = LocalBroker(ran_before)
+    address, admin = broker.start().bootstrap_servers, broker.admin()
+    busy, waiting = (Producer({"bootstrap.servers": address, "transactional.id": name}) for name in ("busy", "waiting"))
+
+    def begin(producer: Producer) -> Producer:
+        producer.begin_transaction()
+        producer.produce("kept", b"later")
+        producer.flush(30)
+        return producer
+
+    for producer in (busy, waiting):
+        producer.init_transactions(30)
+        begin(producer).commit_transaction(30)
+    begin(waiting)
+    with ThreadPoolExecutor(1) as pool:
+        search = pool.submit(write_lost_markers, admin, {"bootstrap.servers": address}, {"bootstrap_servers": address})
+        until(lambda: begin(busy).commit_transaction(30) or search.done())
+    assert search.result() == 0
+    waiting.commit_transaction(30)
 
 
 def test_a_broker_becomes_secure_and_plain_again_and_keeps_its_data(

@@ -93,21 +93,25 @@ def _ends(admin: AdminClient, places: list[TopicPartition], level: IsolationLeve
 def _notes(admin: AdminClient, config: dict[str, Any], producer_ids: set[int]) -> Iterator[Note]:
     """The notes about these producers, each one's in their order. Compaction may have left only the newest."""
     numbers = admin.list_topics(_COORDINATORS_LOG, timeout=_TIMEOUT_S).topics[_COORDINATORS_LOG].partitions
-    reader = Consumer({**config, "group.id": "epochfence-broker", "enable.partition.eof": True})
+    places = [TopicPartition(_COORDINATORS_LOG, number, OFFSET_BEGINNING) for number in numbers]
+    # While a producer works, no fetch is empty, and librdkafka never reports the end of the partition.
+    ends = dict(zip(numbers, _ends(admin, places, IsolationLevel.READ_UNCOMMITTED), strict=True))
+    options = {"group.id": "epochfence-broker", "enable.auto.commit": False, "enable.partition.eof": True}
+    reader = Consumer({**config, **options})
     try:
-        reader.assign([TopicPartition(_COORDINATORS_LOG, number, OFFSET_BEGINNING) for number in numbers])
-        unread = set(numbers)
+        reader.assign(places)
+        unread = {number for number, end in ends.items() if end}
         while unread:
             first = reader.poll(_TIMEOUT_S)
             if first is None:
                 raise ClusterError(f"the broker does not give out {_COORDINATORS_LOG}")
             for message in [first, *reader.consume(10_000, 0)]:
-                error, value = message.error(), message.value()
-                if error is not None:
-                    if error.code() != KafkaError._PARTITION_EOF:
-                        raise ClusterError(f"{_COORDINATORS_LOG} cannot be read: {error}")
-                    unread.discard(message.partition() or 0)
-                elif value is not None and int.from_bytes(value[2:10]) in producer_ids:
+                error, value, number = message.error(), message.value(), message.partition() or 0
+                if error is not None and error.code() != KafkaError._PARTITION_EOF:
+                    raise ClusterError(f"{_COORDINATORS_LOG} cannot be read: {error}")
+                if error is not None or (message.offset() or 0) + 1 >= ends[number]:
+                    unread.discard(number)
+                if error is None and value is not None and int.from_bytes(value[2:10]) in producer_ids:
                     yield note_of(value)
     finally:
         reader.close()
