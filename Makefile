@@ -3,6 +3,9 @@ SHELL := /bin/bash
 .SHELLFLAGS := -eu -o pipefail -c
 .DEFAULT_GOAL := help
 
+# The tests start a thousand processes. Without saved bytecode each one compiles the package again.
+unexport PYTHONDONTWRITEBYTECODE
+
 PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
@@ -24,12 +27,12 @@ $(PROGRAM): pyproject.toml
 	@$(PYTHON) -c 'import sys; sys.version_info >= (3, 11) or sys.exit("Python 3.11 or newer is needed: make PYTHON=...")'
 	@[ -x $(BIN)/python ] || $(PYTHON) -m venv $(VENV)
 	@echo "installing epochfence into $(VENV)"
-	@EPOCHFENCE_COMPILE=0 $(BIN)/python -m pip install --quiet --disable-pip-version-check --editable .
+	@EPOCHFENCE_COMPILE=0 $(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile --editable .
 	@touch $@
 
 $(INSTALLED): $(PROGRAM)
 	@echo "installing the tools of its developers, and the agent frameworks: a minute or more"
-	@EPOCHFENCE_COMPILE=0 $(BIN)/python -m pip install --quiet --disable-pip-version-check --editable '.[dev]'
+	@EPOCHFENCE_COMPILE=0 $(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile --editable '.[dev]'
 	@touch $@
 
 compiled: $(COMPILED)/.made ## Compile the hot path to machine code: a minute
@@ -43,7 +46,8 @@ $(COMPILED)/.made: $(INSTALLED) hatch_build.py $(shell find processor schemas to
 demo: $(PROGRAM) ## Show the ghost write on a real broker, without the fence and with it, and verify the log
 	@$(BIN)/epochfence demo
 
-test: check compiled ## Run lint, types and all tests
+test: setup ## Run lint, types and all tests
+	@$(MAKE) --no-print-directory --jobs=2 check compiled
 	@$(BIN)/python -m tests.rings $(RINGS)
 
 bench: compiled ## Measure throughput, latency and scale, and write docs/performance.md: half an hour
@@ -75,7 +79,7 @@ coverage: setup ## Name the branches of protocol/ that no quick test reaches: a 
 mutation: setup ## Change protocol/ in many small ways and see that a test fails each time: ten minutes or more
 	@$(BIN)/python -m tests.mutation
 
-chaos: compiled ## Test every fault on three brokers, and write the table in docs/testing.md: half an hour (FAULTS='leader cut': only these)
+chaos: compiled ## Test every fault on real brokers, and write the table in docs/testing.md: two hours (FAULTS='leader cut': only these)
 	@EPOCHFENCE_TEST_PACKAGE=$(abspath $(COMPILED)) $(BIN)/python -m tests.chaos --write $(FAULTS)
 
 chaos-mutants: setup ## Show that the judge of `make chaos` finds faults: some minutes

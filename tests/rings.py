@@ -29,11 +29,11 @@ REQUIRE = "EPOCHFENCE_REQUIRE_ALL_RINGS"
 # The integration ring mostly waits, for Kafka and its timeouts: four at a time. A file stays together, for its tests
 # share a processor. Packaging makes virtual environments, which gain nothing.
 AT_ONCE = {
-    "unit": ["-n", "2"],
-    "property": ["-n", "2"],
-    "model": ["-n", "2"],
+    "unit": ["-n", "3", "--dist", "worksteal"],
+    "property": ["-n", "2", "--dist", "worksteal"],
+    "model": ["-n", "2", "--dist", "worksteal"],
     "replay": ["-n", "2"],
-    "compiled": ["-n", "2", "-m", "not interpreted"],
+    "compiled": ["-n", "2", "--dist", "worksteal", "-m", "not interpreted"],
     "integration": ["-n", "4", "--dist", "loadfile"],
 }
 # Those of the integration ring live for seconds, and spend most of them on making themselves quick for hours.

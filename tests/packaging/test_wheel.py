@@ -106,7 +106,7 @@ def installed(wheel: Path, tmp_path_factory: pytest.TempPathFactory) -> Installe
     place = tmp_path_factory.mktemp("installed")
     venv.create(place / "environment", with_pip=True)
     made = Installed(place / "environment", place / "elsewhere")
-    made.run("pip", "install", "--quiet", "--disable-pip-version-check", str(wheel))
+    made.run("pip", "install", "--quiet", "--disable-pip-version-check", "--no-compile", str(wheel))
     return made
 
 
