@@ -1,4 +1,4 @@
-"""`make bench`: all of it on one machine in one go, some twenty minutes; --write puts it into docs/performance.md.
+"""`make bench`: all of it on one machine in one go, half an hour; --write puts it into docs/performance.md.
 
 python -m bench [--write] [--small]      # --small: the same with a few events, to see that it works
 """
@@ -99,7 +99,7 @@ def main() -> None:
     found = json.loads(_KEPT.read_text()) if given.again else bench(size)
     _KEPT.parent.mkdir(exist_ok=True)
     _KEPT.write_text(json.dumps(found, indent=1) + "\n")
-    print(report.render(found))
+    print(report.render(found), report.file_table(found["file"]), sep="\n")
     if given.write:
         report.write(found)
         if not given.again:

@@ -11,11 +11,13 @@ import json
 import os
 import signal
 import statistics
+import subprocess
 import tempfile
 import time
 from pathlib import Path
 from typing import Any
 
+from bench import machine, report
 from bench.client_latency import quantiles
 from epochfence.clients import Committed, Planner, connect
 from epochfence.clients.handlers import ToolRun
@@ -31,6 +33,7 @@ from epochfence.wire.schemas import INPUT_TOPICS, TOPIC_OF_EVENT
 
 ONE_BY_ONE = 1_000
 AT_ONCE = 100
+ROUNDS = 7
 _BATCH = 1_000
 _SYNCS = 200
 
@@ -95,11 +98,14 @@ async def measure(path: Path) -> dict[str, Any]:
             for _ in range(ONE_BY_ONE // 20):
                 assert isinstance(await planner.run(nothing), Committed)
 
-        before = time.perf_counter()
-        await asyncio.gather(*(some() for _ in range(AT_ONCE)))
-        rate = AT_ONCE * (ONE_BY_ONE // 20) / (time.perf_counter() - before)
+        rates = []
+        for _ in range(ROUNDS):
+            before = time.perf_counter()
+            await asyncio.gather(*(some() for _ in range(AT_ONCE)))
+            rates.append(round(AT_ONCE * (ONE_BY_ONE // 20) / (time.perf_counter() - before)))
         processor = processor_at(path)
         assert processor is not None
+        memory_kib = int(subprocess.check_output(["ps", "-o", "rss=", "-p", str(processor)]))
         os.kill(processor, signal.SIGKILL)
         before = time.perf_counter()
         assert isinstance(await planner.run(nothing), Committed)
@@ -107,7 +113,9 @@ async def measure(path: Path) -> dict[str, Any]:
     return {
         "start_s": round(start_s, 2),
         "call_ms": quantiles(took),
-        "calls_per_s": round(rate),
+        "calls_per_s": statistics.median(rates),
+        "rounds_calls_per_s": rates,
+        "memory_bytes": memory_kib << 10,
         "after_kill_s": round(after_kill_s, 2),
     }
 
@@ -127,7 +135,12 @@ def bench(sizes: list[int]) -> list[dict[str, Any]]:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--calls", type=int, action="append", help="in the log before; 0 and 100,000 if left out")
-    print(json.dumps(bench(parser.parse_args().calls or [0, 100_000])))
+    parser.add_argument("--write", action="store_true", help="into docs/performance.md")
+    given = parser.parse_args()
+    rows = bench(given.calls or [0, 100_000])
+    print(json.dumps(rows))
+    if given.write:
+        report.write_file(rows, machine.described())
 
 
 if __name__ == "__main__":

@@ -10,20 +10,31 @@ from bench.scale import bytes_per_call
 PAGE = ROOT / "docs" / "performance.md"
 PLOT = ROOT / "docs" / "throughput.svg"
 BEGIN, END = "<!-- made by `make bench` -->", "<!-- end of what `make bench` makes -->"
+FILE_BEGIN, FILE_END = "<!-- made by `python -m bench.file_log` -->", "<!-- end of the table of a log in a file -->"
 _GIB = 1 << 30
 
 
 def write(found: dict[str, Any]) -> None:
     """Replace what stands between the markers, and draw the plot."""
-    page = PAGE.read_text("utf-8")
-    before, _, rest = page.partition(BEGIN)
-    _, _, after = rest.partition(END)
-    PAGE.write_text(f"{before}{BEGIN}\n{render(found)}{END}{after}", "utf-8")
+    _replace(BEGIN, render(found), END)
+    write_file(found["file"], found["machine"])
     rows = found["throughput"]
     mixes = dict.fromkeys(row["mix"] for row in rows)
     groups = {_mix_name(mix): [row for row in rows if row["mix"] == mix] for mix in mixes}
     title = "Events a second, exactly once: median, and the line from least to most"
     PLOT.write_text(plot.bars(title, groups), "utf-8")
+
+
+def write_file(rows: list[dict[str, Any]], machine: dict[str, Any]) -> None:
+    """Replace the table of a log in a file. It needs no broker, so it can be measured alone."""
+    where = "; ".join(f"{name} {value}" for name, value in machine.items() if name in ("date", "processor", "hot path"))
+    text = f"\n{where[:1].upper()}{where[1:]}.\n\n{file_table(rows)}\n"
+    _replace(FILE_BEGIN, text, FILE_END)
+
+
+def _replace(begin: str, text: str, end: str) -> None:
+    before, _, rest = PAGE.read_text("utf-8").partition(begin)
+    PAGE.write_text(f"{before}{begin}\n{text}{end}{rest.partition(end)[2]}", "utf-8")
 
 
 def render(found: dict[str, Any]) -> str:
@@ -35,7 +46,6 @@ def render(found: dict[str, Any]) -> str:
         _latency(found),
     ]
     parts += [_stages(found), _parts(found), _scale(found)]
-    parts += [_file(found["file"])] if "file" in found else []
     return "\n".join(parts)
 
 
@@ -129,7 +139,7 @@ def _latency(found: dict[str, Any]) -> str:
         times = (statistics.median(row[name] for row in tools) for name in names)
         clients.append(["for a fenced tool that does nothing, one call at a time", *times])
     return (
-        "### Latency\n\nThe time from the append of an event until a `read_committed` reader has its decision, in ms. "
+        "### Latency\n\nThe time from the sending of an event until a `read_committed` reader has its decision, in ms. "
         "All programs commit at least every 100 ms.\n\n"
         + table(["events/s", "program", "p50", "p99", "p99.9", "p50, lowest–highest"], rows)
         + f"\nEach figure is the median of {latency['rounds']} rounds of {latency['seconds_per_round']:g} s. "
@@ -193,7 +203,7 @@ def _scale(found: dict[str, Any]) -> str:
     return text + f"\nA start after a long history, if most calls are forgotten: {starts}.\n" + _day(scale)
 
 
-def _file(rows: list[dict[str, Any]]) -> str:
+def file_table(rows: list[dict[str, Any]]) -> str:
     """A log in a file."""
     told = [
         [
@@ -204,15 +214,14 @@ def _file(rows: list[dict[str, Any]]) -> str:
             row["call_ms"]["p50"],
             row["call_ms"]["p99"],
             row["calls_per_s"],
+            f"{min(row['rounds_calls_per_s']):,}–{max(row['rounds_calls_per_s']):,}",
             row["after_kill_s"],
+            f"{row['memory_bytes'] / (1 << 20):,.0f} MiB",
         ]
         for row in rows
     ]
-    times = ["sync of the disk, ms", "a call, p50 ms", "p99 ms", "calls/s, 100 at once", "a call after `kill -9`, s"]
-    return (
-        "### A log in a file\n\nOne client and [no broker](file-log.md). The tool of a call does nothing. A call "
-        "needs two syncs of the disk.\n\n" + table(["calls in the log", "file", "start, s", *times], told)
-    )
+    times = ["start, s", "sync, ms", "call p50, ms", "p99", "calls/s", "lowest–highest", "call after `kill -9`, s"]
+    return table(["calls in the log", "file", *times, "processor's memory"], told)
 
 
 def _bytes_per_call(rows: list[dict[str, Any]]) -> str:

@@ -114,6 +114,7 @@ def found_by_a_bench() -> dict[str, Any]:
     table = {"calls": 10, "closed": False, "body_bytes": 64, "resident_bytes": 1 << 27, **starts}
     cost = {"events": 5, "events_per_s": 7, "cpu_us_per_event": 20.0}
     in_file = {"start_s": 0.4, "sync_ms": 0.2, "call_ms": quantiles, "calls_per_s": 3_000, "after_kill_s": 0.5}
+    in_file |= {"rounds_calls_per_s": [3_000, 2_900, 3_100], "memory_bytes": 40 << 20}
     return {
         "file": [{"calls": 100_000, "file_bytes": 100 << 20, **in_file}],
         "machine": {"processor": "two of them"},
@@ -151,22 +152,25 @@ def test_the_page_is_written_between_its_markers_and_nowhere_else(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     page = tmp_path / "performance.md"
-    page.write_text(f"before\n{report.BEGIN}\nold\n{report.END}\nafter\n", "utf-8")
+    page.write_text(
+        f"before\n{report.BEGIN}\nold\n{report.END}\n{report.FILE_BEGIN}old{report.FILE_END}\nafter\n", "utf-8"
+    )
     monkeypatch.setattr(report, "PAGE", page)
     monkeypatch.setattr(report, "PLOT", tmp_path / "throughput.svg")
     for _ in range(2):
         report.write(found_by_a_bench())
         text = page.read_text("utf-8")
         assert text.startswith(f"before\n{report.BEGIN}\n")
-        assert text.endswith(f"{report.END}\nafter\n")
+        assert text.endswith(f"{report.FILE_END}\nafter\n")
         assert "old" not in text
     assert "3.00 times the rate of Kafka Streams" in text
     assert "does not keep up" in text
     assert "| for a fenced tool that does nothing, one call at a time | 1.0" in text
     assert "open with 64 bytes of arguments 900" in text
-    assert "| 100,000 | 100 MiB | 0.40 | 0.20 | 1.00 | 2.00 | 3,000 | 0.50 |" in text
+    assert "| 100,000 | 100 MiB | 0.40 | 0.20 | 1.00 | 2.00 | 3,000 | 2,900–3,100 | 0.50 | 40 MiB |" in text
 
 
 def test_the_page_has_the_markers() -> None:
     text = report.PAGE.read_text("utf-8")
     assert text.count(report.BEGIN) == text.count(report.END) == 1
+    assert text.count(report.FILE_BEGIN) == text.count(report.FILE_END) == 1
