@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 __all__ = ["CallIdentity", "Fence", "FenceAwayError", "FencedTool", "NotDone", "Undo", "fenced", "this_call"]
 
-_MODULES = {"FenceAwayError": "answers", "NotDone": "answers", "Fence": "fence"}
+_MODULES = {"FenceAwayError": "model_messages", "NotDone": "model_messages", "Fence": "fence"}
 
 
 def __getattr__(name: str) -> Any:
