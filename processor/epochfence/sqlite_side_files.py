@@ -8,18 +8,28 @@ The newest commits are in `-wal`, and `-shm` is its index. A person or a script 
 The first program then commits into a file without a name, and a crash loses those commits.
 """
 
+import ctypes
+import fcntl
 import os
 import sqlite3
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
+
+_SHARED_LOCK = 510, 0x40000002
+"""The length and the start of the bytes that each user of a database locks (SQLite's os.h: SHARED_FIRST)."""
+
+abandoned: set[str] = set()
+"""Databases that this process must not open again. A new connection would share the deleted `-shm` of the old one."""
 
 
 class SideFiles:
-    """The files beside a database that has had its first transaction. `endings` names more of them."""
+    """The files of a connection that has had its first transaction. `endings` names more of them."""
 
-    def __init__(self, path: Path | str, *endings: str) -> None:
-        self._wal = f"{path}-wal"
-        found = {name: _status(name) for name in (f"{path}{ending}" for ending in ("-wal", "-shm", *endings))}
-        self._inodes = {name: status.st_ino for name, status in found.items() if status is not None}
+    def __init__(self, connection: sqlite3.Connection, path: Path | str, *endings: str) -> None:
+        self._connection, self._path = connection, str(path)
+        names = () if path == ":memory:" else (f"{path}{ending}" for ending in ("-wal", "-shm", *endings))
+        self._inodes = {name: status.st_ino for name in names if (status := _status(name)) is not None}
 
     def deleted(self) -> str | None:
         """The name of a file that was deleted or replaced, or None."""
@@ -29,15 +39,56 @@ class SideFiles:
                 return name
         return None
 
-    def save(self, connection: sqlite3.Connection) -> None:
-        """Copy the commits into the database, outside of a transaction. Close the connection afterwards.
+    def save(self) -> None:
+        """Copy the commits into the database, outside of a transaction. Close afterwards. Raises sqlite3.Error."""
+        if not self._is_outdated() and self._connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()[0][0]:
+            raise sqlite3.OperationalError("another program keeps the deleted write-ahead log busy")
 
-        Nothing is copied if another process has committed into a new `-wal`, because old pages would damage the
-        database. Raises sqlite3.Error.
-        """
-        status = _status(self._wal)
-        if status is None or status.st_size == 0 or status.st_ino == self._inodes.get(self._wal):
-            connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()
+    def close(self) -> None:
+        """Close the connection, unless that would damage the database."""
+        if not self.abandon_if_outdated():
+            self._connection.close()
+            self._inodes = {}
+
+    def abandon_if_outdated(self) -> bool:
+        """Keep an outdated connection open for ever. Closing it would write old pages and delete the new `-wal`."""
+        if not self._is_outdated():
+            return False
+        ctypes.pythonapi.Py_IncRef(ctypes.py_object(self._connection))  # otherwise Python closes it at its exit
+        abandoned.add(self._path)
+        return True
+
+    def _is_outdated(self) -> bool:
+        """Whether another process may have commits in a `-wal` or `-shm` that this connection does not have."""
+        wal, shm = f"{self._path}-wal", f"{self._path}-shm"
+        status = _status(wal)
+        if status is None or status.st_size == 0:
+            return False
+        found = ((name, _status(name)) for name in (wal, shm) if name in self._inodes)
+        return any(now is not None and now.st_ino != self._inodes[name] for name, now in found)
+
+
+def has_unsaved_user(path: Path) -> bool:
+    """Whether another process uses the database with a deleted `-wal`. Ask before opening it. Raises OSError."""
+    if _status(f"{path}-wal") is not None:
+        return False
+    with path.open("r+b") as file:
+        try:
+            fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB, *_SHARED_LOCK)
+        except (BlockingIOError, PermissionError):
+            return True
+    return False
+
+
+@contextmanager
+def one_process_at_a_time(path: Path) -> Iterator[None]:
+    """A lock for saving and opening a database again. It is on the folder, because the files may be gone."""
+    folder = os.open(path.parent, os.O_RDONLY)
+    try:
+        fcntl.flock(folder, fcntl.LOCK_EX)
+        yield
+    finally:
+        os.close(folder)
 
 
 def _status(name: str) -> os.stat_result | None:

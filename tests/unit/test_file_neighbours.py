@@ -67,7 +67,7 @@ def test_an_idle_processor_saves_a_deleted_write_ahead_log_too(path):
 
 
 def test_a_client_refuses_a_log_that_has_lost_its_newest_decisions(path):
-    with between_calls(path):
+    with blocking.connect(f"file:{path}"):
         pass
     end_processors(path)  # so the log itself is in the file
     with blocking.connect(f"file:{path}") as log, blocking.Planner(log) as planner:
@@ -146,3 +146,47 @@ def test_a_deleted_journal_records_nothing(tmp_path):
             file.unlink()
         with pytest.raises(JournalError, match="was deleted or moved"):
             journal.run(lambda execute: execute("SELECT 1", {}))
+
+
+_WRITER = """
+import sys
+from epochfence.clients import FileJournal
+from epochfence.clients.journal.file import JournalError
+journal = FileJournal(sys.argv[1])
+journal.run(lambda execute: execute("CREATE TABLE IF NOT EXISTS notes (note)", {}))
+for line in sys.stdin:
+    try:
+        journal.run(lambda execute: execute("INSERT INTO notes VALUES (zeroblob(50000))", {}))
+        print("written", flush=True)
+    except JournalError as error:
+        print(error, flush=True)
+"""
+
+
+@pytest.mark.parametrize("endings", SIDE_FILES, ids=str)
+@pytest.mark.parametrize("writes_again", [True, False])
+def test_a_process_with_deleted_files_does_not_damage_what_another_has_written_since(tmp_path, endings, writes_again):
+    path = tmp_path / "journal"
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True, "env": environment()}
+
+    def write(process):
+        print(file=process.stdin, flush=True)
+        return process.stdout.readline().strip()
+
+    with subprocess.Popen([sys.executable, "-c", _WRITER, path], **pipes) as idle:
+        with subprocess.Popen([sys.executable, "-c", _WRITER, path], **pipes) as busy:
+            assert write(idle) == write(busy) == "written"
+            for ending in endings:
+                path.with_name(path.name + ending).unlink()
+            assert {write(busy) for _ in range(10)} == {"written"}
+        assert not writes_again or "start this program again" in write(idle)
+    with closing(sqlite3.connect(path)) as reader:
+        assert reader.execute("SELECT count(*) FROM notes").fetchall() == [(12,)]
+
+
+def test_a_new_processor_waits_until_the_last_one_has_saved_its_deleted_files(path):
+    with between_calls(path):
+        for file in path.parent.glob(f"{path.name}-*"):
+            file.unlink()
+        with blocking.connect(f"file:{path}") as log, blocking.Planner(log) as other:
+            assert isinstance(other.resume("a"), Committed)

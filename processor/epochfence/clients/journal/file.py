@@ -14,6 +14,7 @@ import re
 import sqlite3
 import threading
 import time
+import weakref
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
@@ -23,7 +24,7 @@ from epochfence.clients.journal.statements import FORMAT, TABLES, Execute, SqlDo
 from epochfence.errors import ClusterError, EpochfenceError, UsageError
 from epochfence.logger import Log
 from epochfence.sqlite_fork_lock import sqlite_use
-from epochfence.sqlite_side_files import SideFiles
+from epochfence.sqlite_side_files import SideFiles, abandoned, one_process_at_a_time
 
 log = Log()
 
@@ -85,6 +86,11 @@ class FileJournal:
             raise UsageError(f"the journal {self._path} cannot be opened: {error}") from None
 
     def _connect(self) -> None:
+        if self._path in abandoned:
+            raise JournalError(
+                f"a file beside the journal {self._path} was deleted, and another process has a new one: start this "
+                "program again"
+            )
         with ExitStack() as unless_it_opens:
             # isolation_level=None: the module begins no transactions by itself.
             self._connection = sqlite3.connect(
@@ -93,21 +99,23 @@ class FileJournal:
             unless_it_opens.callback(self._connection.close)
             self._open()
             unless_it_opens.pop_all()
-        self._side_files: SideFiles | None = SideFiles(self._path, "")
-        """The file itself and SQLite's files beside it. None while they must be opened again."""
+        self._side_files, self._is_connected = SideFiles(self._connection, self._path, ""), True
+        weakref.finalize(self, self._side_files.abandon_if_outdated)  # for a program that does not close the journal
 
     def _connect_again_if_needed(self) -> None:
-        if self._side_files is not None:
-            deleted = self._side_files.deleted()
-            if deleted is None:
-                return
-            self._side_files.save(self._connection)
-            log.warning("a file of the journal was deleted while it was in use", path=deleted)
-            self._connection.close()
-            self._side_files = None
+        """If the journal or one of SQLite's files beside it was deleted, save the commits and open the files again."""
+        deleted = self._side_files.deleted()
+        if self._is_connected and deleted is None:
+            return
         if not Path(self._path).exists():
             raise JournalError(f"the journal {self._path} was deleted or moved while it was in use: put it back")
-        self._connect()
+        with one_process_at_a_time(Path(self._path)):
+            if self._is_connected:
+                log.warning("a file of the journal was deleted while it was in use", path=deleted)
+                self._side_files.save()
+                self._side_files.close()
+                self._is_connected = False
+            self._connect()
 
     def _open(self) -> None:
         execute = self._connection.execute
@@ -164,7 +172,7 @@ class FileJournal:
     def close(self) -> None:
         """Close the file. The recorded entries stay."""
         with self._lock, sqlite_use:
-            self._connection.close()
+            self._side_files.close()
 
     def starts(self, topic_id: str, runner: str, owner: str) -> SqlStartJournal:
         """See Journal."""
@@ -189,7 +197,9 @@ class FileJournal:
                 self._connect_again_if_needed()
                 with self._transaction() as execute:
                     yield execute
-        except sqlite3.Error as error:
+                self._connect_again_if_needed()  # the commit must not stay in a file that was deleted meanwhile
+                self._copy_log_back()
+        except (sqlite3.Error, OSError) as error:
             is_blocked = getattr(error, "sqlite_errorcode", 0) & 0xFF in (sqlite3.SQLITE_FULL, sqlite3.SQLITE_BUSY)
             kind = JournalBlockedError if is_blocked else JournalError
             raise kind(f"the journal {self._path} cannot be written: {error}") from error
@@ -205,7 +215,6 @@ class FileJournal:
             if self._connection.in_transaction:  # a full disk has already rolled it back
                 self._connection.execute("ROLLBACK")
             raise
-        self._copy_log_back()
 
     def _copy_log_back(self) -> None:
         """Copy the write-ahead log back if it is long. TRUNCATE keeps writers out meanwhile. SQLite's own copying does

@@ -13,6 +13,7 @@ import fcntl
 import os
 import resource
 import sqlite3
+import time
 import uuid
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
@@ -26,7 +27,7 @@ from epochfence.log.file.lock import LOCK_ENDING
 from epochfence.log.interface import TopicFacts
 from epochfence.resources import earlier_schema_names, schema_names, schema_text
 from epochfence.sqlite_fork_lock import sqlite_use
-from epochfence.sqlite_side_files import SideFiles
+from epochfence.sqlite_side_files import SideFiles, has_unsaved_user
 from epochfence.wire.fingerprint import schema_key
 from epochfence.wire.schemas import INPUT_TOPICS
 
@@ -75,6 +76,7 @@ class LogFile:
         with sqlite_use, errors_named(path):
             if writable:
                 _make_private(path)
+                _wait_until_saved(path)
             elif not path.exists():
                 raise UsageError(f"there is no log at {path}: a client or `epochfence run` creates it")
             self._db = _open(path, writable)
@@ -83,7 +85,7 @@ class LogFile:
                 self._refuse_other_files()
                 if writable:
                     self._create(prefix or "")
-                    self._side_files = SideFiles(path, LOCK_ENDING)
+                    self._side_files = SideFiles(self._db, path, LOCK_ENDING)
                 self._read_facts()
                 if prefix is not None and self.prefix != prefix:
                     raise UsageError(
@@ -104,7 +106,7 @@ class LogFile:
         """Close the connection. The last one to close moves the write-ahead log into the file and deletes SQLite's
         other files."""
         with sqlite_use:
-            self._db.close()
+            (self._side_files or self._db).close()
 
     # ---- opening ----------------------------------------------------------------------------------------------------
 
@@ -231,7 +233,7 @@ class LogFile:
         if self._side_files is not None and (deleted := self._side_files.deleted()) is not None:
             with sqlite_use, suppress(sqlite3.Error):  # `close` tries again
                 self._db.rollback()
-                self._side_files.save(self._db)
+                self._side_files.save()
             raise DiskError(f"{deleted} was deleted while the log was in use. Leave the files beside a log alone")
 
     def sync(self) -> None:
@@ -432,6 +434,15 @@ def _make_private(path: Path) -> None:
     except FileExistsError:
         return
     _sync(path.parent)
+
+
+def _wait_until_saved(path: Path) -> None:
+    """If the lock was deleted with the write-ahead log, the last processor may still have the newest commits."""
+    until_s = time.monotonic() + _BUSY_S
+    while has_unsaved_user(path):
+        if time.monotonic() > until_s:
+            raise ClusterError(f"{path}-wal was deleted, and another process still uses it: end that process")
+        time.sleep(0.02)
 
 
 def _sync(path: Path) -> None:
