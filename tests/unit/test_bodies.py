@@ -17,7 +17,7 @@ from typing import Any, Protocol
 from uuid import UUID
 
 import pytest
-from pydantic import BaseModel
+from pydantic import BaseModel, RootModel
 
 from epochfence.clients.bodies import NoBodyError, as_bytes, as_payload, refuse_without_body
 from epochfence.errors import UsageError
@@ -192,3 +192,8 @@ def encodes(run: Any) -> bytes:
 @pytest.mark.parametrize("function", [seats, booking, undeclared, answers, unknown, encodes, len, lambda run: b""])
 def test_a_function_that_may_have_an_answer_is_not(function: Callable[..., Any]) -> None:
     refuse_without_body(function, "the tool")
+
+
+def test_the_set_of_a_root_model_has_the_same_order_in_each_process() -> None:
+    letters = "abcdefghijkl"
+    assert as_bytes(RootModel[set[str]](set(letters))) == as_bytes(list(letters))

@@ -33,6 +33,7 @@ CASES = {
     "the clock stepped back and it is open": (committed(HERE, 900, 1500) + transaction(HERE, 990, 990, ONGOING), None),
     "the coordinator still writes the markers": (transaction(HERE, 990, 1010, ONGOING, COMMITS), None),
     "the coordinator missed the partition": (committed(HERE, 900, 910) + aborted(THERE, 990, 1010), ABORTED),
+    "it missed the partition and is open": (committed(HERE, 900, 910) + transaction(THERE, 990, 990, ONGOING), None),
     "compaction left its last note": (transaction(HERE, 990, 1010, COMMITTED), COMMITTED),
     "compaction left only a later one": (transaction(HERE, 2000, 2010, ABORTED), None),
     "the coordinator has forgotten it": ([], None),

@@ -218,5 +218,7 @@ def end_of(place: Place, record_ms: int, notes: list[Note]) -> Note | None:
     ends = [note for note in notes[last:] if note.status in (_COMMITTED, _ABORTED)]
     listed = ends[0] if ends and last is not None else None
     if listed is None or listed.began_ms <= listed.at_ms < record_ms:
+        if notes and notes[-1].places and notes[-1].began_ms <= record_ms:
+            return None  # the record may belong to the transaction that is open now
         return next((end for end in ends if end.began_ms <= record_ms <= end.at_ms), listed)
     return listed

@@ -13,7 +13,7 @@ from types import UnionType
 from typing import Any, Union, get_args, get_origin, get_type_hints
 from weakref import WeakSet
 
-from pydantic import BaseModel, PydanticSchemaGenerationError, TypeAdapter
+from pydantic import BaseModel, PydanticSchemaGenerationError, RootModel, TypeAdapter
 from pydantic_core import PydanticSerializationError, to_jsonable_python
 
 from epochfence.errors import UsageError, must_be_function
@@ -110,6 +110,8 @@ def _in_order(items: Iterable[Any]) -> list[Any]:
 
 def _sets_in_order(value: Any, dumped: Any) -> Any:
     """A dumped model, with its sets in an order that is the same in each process."""
+    if isinstance(value, RootModel):
+        return _sets_in_order(value.root, dumped)
     if isinstance(value, Set) and isinstance(dumped, list):
         return _in_order(dumped)
     if isinstance(dumped, dict):

@@ -272,6 +272,11 @@ class _CommittedConsumer(driver.Consumer):
         await super().seek(partition, offset)
         self._seals.pop(partition, None)
 
+    async def seek_wait(self, partitions: Any) -> None:
+        """See `seek`."""
+        await super().seek_wait(partitions)
+        self._seals = {place: seal for place, seal in self._seals.items() if place not in partitions}
+
     async def _getmany(self, active_partitions: Any, timeout: float) -> Any:
         fetched = await super()._getmany(active_partitions, timeout)
         counting = {place: await self._that_count(place, records) for place, records in fetched.items()}

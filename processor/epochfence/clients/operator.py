@@ -213,8 +213,8 @@ def _is_undone(decision: Decision) -> bool:
 
 def _nothing_to_resolve(decision: Decision) -> NothingToResolveError:
     return NothingToResolveError(
-        f"call {decision.call_id!r} has nothing to resolve: it is {decision.status}, and no effect of it may still "
-        "stand. Only a call that is ESCALATED or unsettled, or that had a late success, can be resolved"
+        f"call {decision.call_id!r} has nothing to resolve: it is {decision.status} and does not wait for a person. "
+        "Only a call that is ESCALATED or unsettled, or that had a late success, can be resolved"
     )
 
 

@@ -85,9 +85,9 @@ class CallWatch:
         """Add a decision."""
         if len(self._untaken) >= _UNTAKEN_MAX:
             self.fail(ClusterError(f"more than {_UNTAKEN_MAX:,} decisions about one call wait to be looked at"))
-            return
-        self._untaken.append(decision)
-        self._wake()
+        if self._failure is None:  # after an error a decision may be missing
+            self._untaken.append(decision)
+            self._wake()
 
     def fail(self, error: Exception) -> None:
         """Raise this error when all decisions are taken."""
