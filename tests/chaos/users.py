@@ -77,7 +77,7 @@ class Users:
         first = next(self._numbers)
 
         def both_ends_were_read() -> bool:
-            newest = itertools.islice(reversed(list(self.read_as.items())), 100)
+            newest = itertools.islice(reversed(self.read_as.copy().items()), 100)  # the reader's thread adds to it
             return len({by for call_id, by in newest if int(call_id.partition("-")[2]) > first}) == 2
 
         self._stage.until(both_ends_were_read, "a new call is committed and another one is undone")
