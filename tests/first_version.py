@@ -11,8 +11,8 @@ from pathlib import Path
 from typing import Any
 
 from epochfence.engine.history import Bounds, LogRecord
-
 from epochfence.engine.recovery import Recovery
+
 from epochfence.engine.task import PartitionTask, TopicFacts, event_decoders
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.events import Timeout
