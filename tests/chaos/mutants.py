@@ -188,7 +188,7 @@ BROKEN = {
     "stable-only": Broken(
         "a start reads only to the last stable offset",
         (
-            _edit(_HISTORY, "level = IsolationLevel.READ_UNCOMMITTED", "level = IsolationLevel.READ_COMMITTED"),
+            _edit(_HISTORY, "level: IsolationLevel = IsolationLevel.READ_UNCOMMITTED", "level: IsolationLevel = IsolationLevel.READ_COMMITTED"),
             _edit(_RESTORE, "        group = self._wait_for_group_offsets(numbers)\n", "        group = {number: GroupPlace((0, 0, 0, 0), None) for number in numbers}\n"),
         ),
         heir_of_an_open_transaction,
