@@ -88,7 +88,7 @@ SCENARIOS: dict[str, Entry] = {
         life_faults.transactional_id_expires,
         properties=_FORGETS,
     ),
-    "restarts": Entry("broker: restarts a hundred times", maintenance_faults.restarts),
+    "restarts": Entry("broker: restarts a hundred times or more", maintenance_faults.restarts),
     "clock-back": Entry("broker: its clock steps back ten minutes", maintenance_faults.a_clock_that_steps_back),
     "frozen": Entry("broker: the transaction coordinator stands still", maintenance_faults.a_frozen_coordinator),
     "coordinator-gone": Entry("broker: the group coordinator leaves", maintenance_faults.the_group_coordinator_leaves),

@@ -16,16 +16,18 @@ BEHIND_MINUTES = 10
 
 
 def restarts(stage: Stage) -> str:
-    """At a random moment a broker gets SIGTERM, and is started again."""
-    chance, began_s = random.Random(RESTARTS), time.monotonic()
+    """At a random moment a broker gets SIGTERM, and is started again. On three brokers this lasts an hour at least."""
+    chance, began_s, made = random.Random(RESTARTS), time.monotonic(), 0
+    until_s = began_s + (3600 if len(stage.brokers.nodes) > 1 else 0)
     with at_work(stage) as users:
-        for _ in range(RESTARTS):
+        while made < RESTARTS or time.monotonic() < until_s:
             time.sleep(chance.random())  # the random moment, and no wait for anything
             node = chance.choice(stage.brokers.nodes)
             stage.brokers.stop(node)
             stage.brokers.start(node)
             users.work_again()
-    return f"in {(time.monotonic() - began_s) / 60:.0f} minutes; {users.told}"
+            made += 1
+    return f"{made} in {(time.monotonic() - began_s) / 60:.0f} minutes; {users.told}"
 
 
 def a_clock_that_steps_back(stage: Stage) -> str:
