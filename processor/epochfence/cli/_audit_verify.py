@@ -42,7 +42,8 @@ def verify(
     """Prove that the log is complete and unchanged. The command only reads, and a processor may be running.
 
     It decides every event again with the protocol's rules, and compares the result with the decision in the log. It
-    also checks the sequence numbers, the hash chain, the checkpoints and the epoch table.
+    also checks the sequence numbers, the hash chain, the checkpoints (the ends of transactions) and the
+    topic `epoch-table`.
 
     Exit codes:
 

@@ -15,7 +15,8 @@ BootstrapServers = Annotated[
     str | None,
     typer.Option(
         metavar="HOST:PORT",
-        help="Address of the cluster. Default: the setting `bootstrap_servers`, else the local broker, else a file.",
+        help="Address of the cluster. Default: the setting `bootstrap_servers`, "
+        "else the local broker of `broker start`, else a file.",
     ),
 ]
 LogFile = Annotated[

@@ -22,6 +22,8 @@ def demo(
 ) -> None:
     """Show a ghost write on a real broker, without the fence and with it, and prove the result from the log.
 
+    A ghost write is a late success that overwrites the result of a compensation.
+
     The demo uses the cluster of the settings. If they name none, it uses the local broker; without Java and Maven it
     uses Docker. At the end it stops every process that it started, and deletes its topics.
 

@@ -28,7 +28,7 @@ def explore(
     ] = "COMPENSATE",
     orphans: Annotated[
         str,
-        typer.Option(metavar="ORPHANS", help="REPORT if the compensator is final, COMPENSATE for any other."),
+        typer.Option(metavar="ORPHANS", help="REPORT if no effect can follow an undo, else COMPENSATE."),
     ] = "REPORT",
     idempotent: Annotated[bool, typer.Option("--idempotent", help="Let the tool run twice for one dispatch.")] = False,
     epochs: Annotated[int, typer.Option(min=2, max=8, metavar="N", help="Field `max_epochs` of the call.")] = 3,

@@ -60,8 +60,8 @@ def table(
 ) -> None:
     """Print the state of each call that the processor remembers.
 
-    If calls have an effect that may still stand, the first line counts them by tool. The last lines count all calls by
-    status, and show the newest sequence number that the table holds of each partition.
+    If calls have an effect that may still stand (exist), the first line counts them by tool. The last lines count all
+    calls by status, and show the newest sequence number that the table holds of each partition.
 
     The table is up to two seconds behind the decisions. The processor forgets a closed call after `retention_ms`. If
     the call that you name is not in the table, the exit code is 1.
