@@ -135,8 +135,8 @@ def test_a_typo_is_no_green_trace(tmp_path: Path) -> None:
     assert (run.returncode, run.stdout) == (2, "")
     assert run.stderr == (
         "epochfence: mine.jsonl: line 2 is no event: timeout has no field caus (did you mean cause?). "
-        "Neither are 2 more lines. "
-        "Where that is meant, say so: --allow-undecodable, in Python allow_undecodable=True\n"
+        "In total, 3 lines are not events. "
+        "To run the trace with such lines, add --allow-undecodable (in Python: allow_undecodable=True)\n"
     )
 
 

@@ -126,12 +126,15 @@ def _step(lives: dict[str, _Life], event: Event | None, decision: Decision, max_
 def _about_no_record(life: _Life | None, event: Event | None, decision: Decision) -> list[str]:
     broken = []
     if decision.verdict is not Verdict.REJECT or decision.dispatch is not None or decision.status is not None:
-        broken.append("a decision without a call did more than reject")
+        broken.append("a decision about an unknown call must be a REJECT without a dispatch or a status")
     if decision.reason is Reason.UNKNOWN_CALL and life is not None and not life.closed:
         broken.append("a call that is still open was forgotten")
     known = decision.reason in (Reason.UNKNOWN_CALL, Reason.MALFORMED, Reason.OVERSIZED)
     if known and event is not None and event.call_id and decision.orphaned_effect != _tells_of_effect(event):
-        broken.append("an answer without a call must be flagged exactly if it tells of an effect")
+        if decision.orphaned_effect:
+            broken.append("an event for an unknown call reports no effect, but orphaned_effect is set")
+        else:
+            broken.append("a result for an unknown call reports a possible effect, but orphaned_effect is not set")
     return broken
 
 

@@ -362,8 +362,8 @@ def from_chunks(name: str, chunks: Iterable[bytes], *, allow_undecodable: bool =
     wrong = [] if allow_undecodable else list(_no_events(trace.lines))
     if wrong:
         number, why = wrong[0]
-        more = f" Neither are {len(wrong) - 1} more lines." if len(wrong) > 1 else ""
-        how = "Where that is meant, say so: --allow-undecodable, in Python allow_undecodable=True"
+        more = f" In total, {len(wrong)} lines are not events." if len(wrong) > 1 else ""
+        how = "To run the trace with such lines, add --allow-undecodable (in Python: allow_undecodable=True)"
         raise UsageError(f"{name}: line {number} is no event: {why}.{more} {how}")
     return trace
 
