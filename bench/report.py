@@ -195,7 +195,7 @@ def _scale(found: dict[str, Any]) -> str:
         "[`store_directory`](deploy.md#sizes). The first start fills it, and the column "
         "*memory* is for the next one.\n\n" + table(head, tables)
     )
-    text += f"\nMemory of one call in bytes: {_bytes_per_call(scale['tables'])}.\n"
+    text += f"\nMemory of one call:\n\n{_bytes_per_call(scale['tables'])}\n"
     for name, title in (("bodies", "body_bytes"), ("partitions", "partitions")):
         rows = [[row[title], row["events"], row["events_per_s"], row["cpu_us_per_event"]] for row in scale[name]]
         text += "\n" + table([title.replace("_", " "), "events", "events/s", "CPU µs/event"], rows)
@@ -229,8 +229,8 @@ def _bytes_per_call(rows: list[dict[str, Any]]) -> str:
     said = []
     for closed, body_bytes in kinds:
         size = bytes_per_call(rows, closed=closed, body_bytes=body_bytes)
-        said.append(f"{'closed' if closed else 'open'} with {body_bytes:,} bytes of arguments {_cell(size)}")
-    return ", ".join(said)
+        said.append(f"- {'closed' if closed else 'open'}, with {body_bytes:,} bytes of arguments: {_cell(size)} bytes")
+    return "\n".join(said)
 
 
 def _day(scale: dict[str, Any]) -> str:

@@ -78,7 +78,7 @@ class Settings(BaseSettings):
     watchdog: bool = True
     """End epochs that stay open too long. Then each call ends, even if its planner has died."""
     watchdog_grace_ms: int = Field(default=30_000, ge=100)
-    """The watchdog ends an epoch this long after the call's timeout, and asks again after the same time."""
+    """The watchdog ends an epoch this long after the call's timeout. It also waits this long between tries."""
     store_directory: Path | None = None
     """Directory for closed calls, if they do not fit into memory. Needs `pip install 'epochfence[store]'`."""
     metrics_address: str = Field(default="127.0.0.1:9464", pattern=_ADDRESS)
@@ -86,7 +86,7 @@ class Settings(BaseSettings):
     schema_registry_url: str | None = None
     """Schema registry, for events in Confluent's format. Needs `pip install 'epochfence[registry]'`."""
     kafka: dict[str, Any] = Field(default_factory=dict, repr=False)  # a password may be in it
-    """librdkafka properties for every client, such as TLS and users. Properties that the protocol needs are refused."""
+    """librdkafka properties for every client, such as TLS and users. Those that the protocol needs are fixed."""
 
     @classmethod
     def settings_customise_sources(

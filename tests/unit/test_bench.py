@@ -166,7 +166,7 @@ def test_the_page_is_written_between_its_markers_and_nowhere_else(
     assert "3.00 times the rate of Kafka Streams" in text
     assert "does not keep up" in text
     assert "| for a fenced tool that does nothing, one call at a time | 1.0" in text
-    assert "open with 64 bytes of arguments 900" in text
+    assert "- open, with 64 bytes of arguments: 900" in text
     assert "| 100,000 | 100 MiB | 0.40 | 0.20 | 1.00 | 2.00 | 3,000 | 2,900–3,100 | 0.50 | 40 MiB |" in text
 
 

@@ -22,7 +22,7 @@ Since = Annotated[
     str | None,
     typer.Option(
         metavar="TIME",
-        help=f"Begin of the range, by the broker's clock: {TIME_FORMS}.",
+        help=f"Start of the range, by the broker's clock: {TIME_FORMS}.",
     ),
 ]
 Until = Annotated[str | None, typer.Option(metavar="TIME", help="End of the range, in the same forms.")]

@@ -48,8 +48,7 @@ def verify(
     Exit codes:
 
     - 0: everything is verified. Events that are not decided yet are counted.
-    - 1: nothing is wrong, but a part could not be verified; or a sender answered before it had read the decision that
-      released the tool run. The output says which.
+    - 1: a part could not be verified, or a sender answered before it had read its dispatch. The output says which.
     - 2: topics are missing, or the log needs a newer version of this program.
     - 4: the log contradicts itself. Standard error names the first place.
     """

@@ -79,7 +79,7 @@ def what_if_verb(
     Exit codes:
 
     - 0: the comparison is complete.
-    - 1: there is no decision about the call of --call that can be made again.
+    - 1: --call names a call whose decisions are missing or cannot be repeated.
     - 2: no change or several changes were given, or the log has no decision about the event that you name.
     - 4: the log contradicts itself: see `audit verify`.
     """

@@ -75,7 +75,7 @@ def check(
     file: File,
     server: Annotated[
         list[str] | None,
-        typer.Argument(metavar="[-- COMMAND...]", help="Starts the server, or its URL. Only for a FILE that is new."),
+        typer.Argument(metavar="[-- COMMAND...]", help="The server's command line or URL. Only for a new FILE."),
     ] = None,
     apply: Annotated[bool, typer.Option("--apply", help="Add the draft to FILE.")] = False,
     as_json: Annotated[bool, typer.Option("--json", help="Print one line of JSON for each tool.")] = False,
@@ -141,9 +141,7 @@ def probe(
     arguments: Annotated[
         str | None, typer.Argument(metavar="ARGUMENTS", help="Its arguments, as a JSON object. Default: none.")
     ] = None,
-    apply: Annotated[
-        bool, typer.Option("--apply", help="Call the tool. Without it, the command only says so.")
-    ] = False,
+    apply: Annotated[bool, typer.Option("--apply", help="Call the tool. Without it, only print the plan.")] = False,
 ) -> None:
     """Make a late call on your own server, without the fence and with it.
 

@@ -53,10 +53,11 @@ def resolve(
     bootstrap_servers: BootstrapServers = None,
     prefix: Prefix = None,
 ) -> None:
-    """Compensate calls again whose effect may still stand: they are escalated or unsettled, or had a late success.
+    """Compensate calls again if their effect may still exist: the undo has failed, or a success came late.
 
     Name one call, or choose calls by tool and time. For one call, the command sends the compensation again and does not
-    wait for the compensator. For chosen calls, --apply waits until no compensator has answered for 10 seconds.
+    wait for the compensator. For chosen calls, --apply waits for the compensators. It stops after 10 seconds without
+    an answer.
 
     --since and --until look at the time when the last epoch of a call began, or when its late success arrived.
 

@@ -40,8 +40,10 @@ def send(
     The option --json prints this offset.
 
     If a line is no event, or every processor would reject it, the command stops at this line with exit code 2. The
-    lines before it were sent; this line and the lines after it were not. An event that only a processor with these
-    settings would reject (too old, or larger than `max_body_bytes`) is sent, and standard error names it.
+    lines before it were sent; this line and the lines after it were not.
+
+    If an event is too old or too large for your settings, the command warns on standard error. It still sends the
+    event, because the processor may have other settings.
     """
     settings = load_settings(bootstrap_servers=bootstrap_servers, topic_prefix=prefix)
     output_loss(Loss.IS_TOLD_AT_THE_END)  # the events are sent even if the output is lost

@@ -21,7 +21,7 @@ TOPIC, GROUP, TRANSACTIONAL_ID = "topic", "group", "transactional id"
 ROLES: Mapping[Role, str] = {
     "admin": "`topics apply`, `topics check`",
     "processor": "`run`, its watchdog included",
-    "planner": "a `Planner`, `send` of its events. It writes `results` for the tools that it runs itself",
+    "planner": "a `Planner`, or `send` with a planner's events. It writes `results` for the tools that it runs itself",
     "gateway": "a `ToolGateway`",
     "compensator": "a `Compensator`",
     "reader": "`decisions`, `Decisions`",
