@@ -19,6 +19,7 @@ from confluent_kafka.admin import (
 )
 
 from epochfence.log.kafka.options import LIBRDKAFKA_LOGGER, admin_config, reader_config, sender_config
+from epochfence.log.kafka.requests import list_offsets
 from epochfence.log.kafka.topic_setup import apply_topics
 from epochfence.protocol.events import Event
 from epochfence.settings import load_settings
@@ -245,7 +246,7 @@ class Corner:
         place = TopicPartition(self.prefix + name, partition)
         level = IsolationLevel.READ_COMMITTED if committed else IsolationLevel.READ_UNCOMMITTED
         spec: OffsetSpec = OffsetSpec.latest()  # type: ignore[no-untyped-call]
-        return int(self.admin.list_offsets({place: spec}, isolation_level=level)[place].result(timeout=10).offset)
+        return list_offsets("find the end", self.admin, {place: spec}, level)[place]  # waits for a new topic's leader
 
     def ends(self) -> dict[tuple[str, int], int]:
         """The high watermarks of both outputs: they tell whether anything was written."""

@@ -36,6 +36,7 @@ from epochfence.broker.security import Security
 from epochfence.errors import ClusterError, UsageError
 from epochfence.log.file.database import LogFile
 from epochfence.log.file.paths import path_of
+from epochfence.log.kafka.requests import list_offsets
 from epochfence.settings import load_settings
 from tests.cluster import cannot
 
@@ -190,8 +191,8 @@ def test_a_start_ends_the_transactions_that_a_stop_has_left_open(ran_before: Pat
 
     def ends(admin: AdminClient, level: IsolationLevel) -> list[int]:
         places = [TopicPartition(topic, number) for topic in ("committed", "aborted") for number in (0, 1)]
-        asked = admin.list_offsets(dict.fromkeys(places, OffsetSpec.latest()), isolation_level=level)
-        return [asked[place].result(10).offset for place in places]
+        asked = list_offsets("find the ends", admin, dict.fromkeys(places, OffsetSpec.latest()), level)
+        return [asked[place] for place in places]
 
     until(lambda: ends(admin, IsolationLevel.READ_COMMITTED) == [2, 2, 2, 2])
     broker.stop()

@@ -8,13 +8,14 @@ from typing import Any
 
 import pytest
 import typer
-from confluent_kafka import Consumer, Producer, TopicPartition
-from confluent_kafka.admin import AdminClient, ConfigResource, NewTopic, ResourceType
+from confluent_kafka import Producer, TopicPartition
+from confluent_kafka.admin import AdminClient, ConfigResource, NewTopic, OffsetSpec, ResourceType
 from typer.testing import CliRunner
 
 from epochfence.cli import topics as topics_verb
 from epochfence.errors import ClusterError, UsageError
 from epochfence.log.kafka.options import admin_config, reader_config, sender_config
+from epochfence.log.kafka.requests import list_offsets
 from epochfence.log.kafka.schema_writing import own_schemas, read_schemas
 from epochfence.log.kafka.topic_setup import (
     CALL_TOPICS,
@@ -273,8 +274,5 @@ def test_reading_schemas_of_a_topic_that_is_not_there_is_an_error_of_one_line(to
 
 
 def high_watermark(topics: Topics, name: str) -> int:
-    consumer = Consumer(topics.reader)
-    try:
-        return consumer.get_watermark_offsets(TopicPartition(topics.prefix + name, 0), timeout=10)[1]
-    finally:
-        consumer.close()
+    place = TopicPartition(topics.prefix + name, 0)
+    return list_offsets("find the end", topics.admin, {place: OffsetSpec.latest()})[place]
