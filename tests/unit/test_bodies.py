@@ -197,3 +197,24 @@ def test_a_function_that_may_have_an_answer_is_not(function: Callable[..., Any])
 def test_the_set_of_a_root_model_has_the_same_order_in_each_process() -> None:
     letters = "abcdefghijkl"
     assert as_bytes(RootModel[set[str]](set(letters))) == as_bytes(list(letters))
+
+
+def test_a_set_under_a_key_that_is_no_text_has_the_same_order_in_each_process() -> None:
+    letters = "abcdefghijkl"
+    assert as_bytes(RootModel[dict[int, set[str]]]({1: set(letters)})) == as_bytes({1: list(letters)})
+
+
+def test_a_function_is_checked_again_when_the_type_of_its_answer_exists(monkeypatch: pytest.MonkeyPatch) -> None:
+    def early(run: Any) -> "Later": ...  # type: ignore[name-defined]  # noqa: F821
+
+    refuse_without_body(early, "the tool")
+    monkeypatch.setitem(globals(), "Later", Socket)
+    with pytest.raises(UsageError, match="returns Socket"):
+        refuse_without_body(early, "the tool")
+
+
+def test_an_unknown_type_of_a_parameter_does_not_hide_the_answer() -> None:
+    def tool(run: "NotThere") -> "Socket": ...  # type: ignore[name-defined]  # noqa: F821
+
+    with pytest.raises(UsageError, match="returns Socket"):
+        refuse_without_body(tool, "the tool")

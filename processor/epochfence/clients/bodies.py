@@ -9,7 +9,7 @@ import json
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence, Set
 from dataclasses import fields, is_dataclass
 from functools import cache, partial
-from types import UnionType
+from types import SimpleNamespace, UnionType
 from typing import Any, Union, get_args, get_origin, get_type_hints
 from weakref import WeakSet
 
@@ -115,6 +115,8 @@ def _sets_in_order(value: Any, dumped: Any) -> Any:
     if isinstance(value, Set) and isinstance(dumped, list):
         return _in_order(dumped)
     if isinstance(dumped, dict):
+        if isinstance(value, Mapping) and len(value) == len(dumped) and not all(isinstance(key, str) for key in value):
+            value = dict(zip(dumped, value.values(), strict=True))  # the dump has the keys as text, in the same order
         held: Callable[[str], Any] = value.get if isinstance(value, Mapping) else partial(_attribute, value)
         return {name: _sets_in_order(held(name), item) for name, item in dumped.items()}
     if isinstance(value, Sequence) and isinstance(dumped, list) and len(value) == len(dumped):
@@ -140,26 +142,29 @@ def refuse_without_body(function: Callable[..., Any], name: str) -> None:
     called = called.__func__ if inspect.ismethod(called) else called
     if not inspect.isfunction(called):
         _refuse_unfit(called, name)
-    elif called not in _fit:
-        _refuse_unfit(called, name)
+    elif called not in _fit and _refuse_unfit(called, name):
         _fit.add(called)
 
 
-def _refuse_unfit(called: Callable[..., Any], name: str) -> None:
+def _refuse_unfit(called: Callable[..., Any], name: str) -> bool:
+    """Returns whether the check is final. It is not final if the type of the answer may be defined later."""
     if inspect.isgeneratorfunction(called) or inspect.isasyncgenfunction(called):
         raise UsageError(f"{name} is a generator function: it must return its answer, not yield it")
     if hasattr(called, "__wrapped__"):
-        return  # it has the annotations of the function in it
+        return True  # it has the annotations of the function in it
     try:
-        returned = get_type_hints(called).get("return")
-        unfit = returned is not None and _has_no_json(returned)
+        # Only the answer's annotation is read. The type of a parameter is often imported only for type checkers.
+        answer = SimpleNamespace(__annotations__={"return": called.__annotations__.get("return")})
+        returned = get_type_hints(answer, getattr(called, "__globals__", {}))["return"]
+        unfit = returned is not type(None) and _has_no_json(returned)
     except Exception:  # noqa: BLE001 - annotations may not be resolvable at run time
-        return
+        return False
     if unfit:
         raise UsageError(
             f"{name} declares that it returns {getattr(returned, '__name__', returned)}, which has no JSON: return "
             "bytes, str, None, a dict, a dataclass or a Pydantic model"
         )
+    return True
 
 
 @cache
