@@ -5,6 +5,7 @@ import random
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from typing import Any
+from unittest.mock import AsyncMock, Mock
 
 import faust
 import pytest
@@ -142,5 +143,38 @@ def test_an_app_does_not_read_on_after_lost_decisions() -> None:
         assert await reading.consumer._that_count(place, [first, second]) == [first, second]
         with pytest.raises(LogError, match=r"shop.decisions\[0\]: seq 3 is missing"):
             await reading.consumer._that_count(place, [fourth])
+
+    asyncio.run(read())
+
+
+@pytest.mark.parametrize("waits", [False, True], ids=["seek", "seek_wait"])
+@pytest.mark.parametrize(
+    "batches", [[3], [1, 3], [0, 1]], ids=["forward", "forward while a fetch is on its way", "back"]
+)
+def test_the_decisions_that_an_app_skips_are_not_lost(waits: bool, batches: list[int]) -> None:
+    archive = MemoryArchive()
+    for name in "abcdef":
+        archive.say(call(call_id=name, occurred_at_ms=archive.now_ms))
+    records = archive.topics[DECISIONS]
+    offset = records[3 if 3 in batches else 0].offset
+
+    async def read() -> None:
+        reading = app()
+        place, other = (TP(decisions_topic(reading, SETTINGS).get_topic_name(), number) for number in (0, 1))
+        consumer = reading.consumer
+        kafka = consumer._thread = AsyncMock(seek=Mock())
+
+        async def gets(place: TP, number: int) -> None:
+            kafka.getmany.return_value = {place: [records[number]]}
+            assert await consumer._getmany({place}, 0) == {place: [records[number]]}
+
+        await gets(place, 0)
+        await gets(other, 0)
+        await (consumer.seek_wait({place: offset}) if waits else consumer.seek(place, offset))
+        for number in batches:
+            await gets(place, number)
+        for with_gap in (place, other):
+            with pytest.raises(LogError, match="is missing"):
+                await gets(with_gap, 5)
 
     asyncio.run(read())

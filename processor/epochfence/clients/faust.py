@@ -12,7 +12,8 @@ docs/clients/faust.md says why Faust cannot run the processor.
 """
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from typing import Any, TypeVar
 
 from confluent_kafka import KafkaError, TopicCollection
@@ -258,24 +259,36 @@ class _CommittedConsumer(driver.Consumer):
         super().__init__(*args, **kwargs)
         self._seals: dict[Any, Seal[Any]] = {}
         self._read_to: dict[Any, int] = {}
+        self._sought: set[tuple[Any, int]] = set()
+        """The partition and offset of each seek whose records have not arrived yet."""
 
     def _new_consumer_thread(self) -> _CommittedThread:
         return _CommittedThread(self, loop=self.loop, beacon=self.beacon)
 
     async def on_partitions_assigned(self, assigned: Any, generation_id: int = 0) -> None:
         """Read each partition from its last acknowledged record, as Faust does."""
-        self._seals = {}
+        self._seals, self._sought = {}, set()
         await super().on_partitions_assigned(assigned, generation_id)
 
     async def seek(self, partition: Any, offset: int) -> None:
         """Read from another offset. The decisions that the app skips do not count as lost."""
-        await super().seek(partition, offset)
-        self._seals.pop(partition, None)
+        with self._seeking({partition: offset}):
+            await super().seek(partition, offset)
 
     async def seek_wait(self, partitions: Any) -> None:
         """See `seek`."""
-        await super().seek_wait(partitions)
-        self._seals = {place: seal for place, seal in self._seals.items() if place not in partitions}
+        with self._seeking(partitions):
+            await super().seek_wait(partitions)
+
+    @contextmanager
+    def _seeking(self, offsets: Mapping[Any, int]) -> Iterator[None]:
+        """Note a seek. Another thread fetches, so records from the old offset may still arrive afterwards."""
+        self._sought.update(offsets.items())
+        try:
+            yield
+        except Exception:
+            self._sought.difference_update(offsets.items())
+            raise
 
     async def _getmany(self, active_partitions: Any, timeout: float) -> Any:
         fetched = await super()._getmany(active_partitions, timeout)
@@ -287,8 +300,11 @@ class _CommittedConsumer(driver.Consumer):
         topic = transport.decision_topics.get(place.topic)
         if topic is None or not records:
             return records
-        if records[0].offset <= self._read_to.get(place, -1):
-            self._seals.pop(place, None)  # Faust reads these records again
+        first, read_to = records[0].offset, self._read_to.get(place, -1)
+        reached = {(where, offset) for where, offset in self._sought if where == place and offset <= first}
+        self._sought -= reached
+        if first <= read_to or any(offset > read_to for _, offset in reached):
+            self._seals.pop(place, None)  # Faust reads these records again, or the app has skipped the ones before
         seal = self._seals.setdefault(place, Seal())
         counting: list[Any] = []
         for record in records:
