@@ -6,6 +6,7 @@ its next use of SQLite. So each use is in a block `with sqlite_use:`. A fork wai
 
 import os
 import threading
+from collections.abc import Callable
 
 _MOST_S = 1.0
 """A fork waits no longer. A thread that stays longer waits for another process's transaction, without those locks."""
@@ -19,6 +20,8 @@ class _SqliteUse:
         self._inside: dict[int, int] = {}
         """How often each thread has entered it."""
         self._forks = 0
+        self.before_fork: list[Callable[[], None]] = []
+        """A fork calls these after it has waited for the other threads. They use SQLite without a block."""
         os.register_at_fork(
             before=self._before_fork, after_in_parent=self._after_in_parent, after_in_child=self._after_in_child
         )
@@ -47,6 +50,8 @@ class _SqliteUse:
         with self._changed:
             self._forks += 1
             self._changed.wait_for(lambda: self._inside.keys() <= {threading.get_ident()}, _MOST_S)
+            for prepare in self.before_fork:
+                prepare()
 
     def _after_in_parent(self) -> None:
         with self._changed:

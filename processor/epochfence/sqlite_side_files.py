@@ -19,15 +19,31 @@ from pathlib import Path
 _SHARED_LOCK = 510, 0x40000002
 """The length and the start of the bytes that each user of a database locks (SQLite's os.h: SHARED_FIRST)."""
 
-abandoned: set[str] = set()
-"""Databases that this process must not open again. A new connection would share the deleted `-shm` of the old one."""
+Inode = tuple[int, int]
+"""The device and the number of a file."""
+
+abandoned: set[Inode] = set()
+"""Databases that this process must not open again. A new connection would share the `-shm` and the locks of the old."""
+
+
+def inode_of(path: str) -> Inode | None:
+    """The file that has this name now, or None."""
+    status = _status(path)
+    return None if status is None else (status.st_dev, status.st_ino)
+
+
+def abandon(holder: object, database: Inode | None) -> None:
+    """Keep a connection, or an object that has one, open for ever."""
+    ctypes.pythonapi.Py_IncRef(ctypes.py_object(holder))  # otherwise Python closes it at its exit
+    if database is not None:
+        abandoned.add(database)
 
 
 class SideFiles:
     """The files of a connection that has had its first transaction. `endings` names more of them."""
 
     def __init__(self, connection: sqlite3.Connection, path: Path | str, *endings: str) -> None:
-        self._connection, self._path = connection, str(path)
+        self._connection, self._path, self._database = connection, str(path), inode_of(str(path))
         names = () if path == ":memory:" else (f"{path}{ending}" for ending in ("-wal", "-shm", *endings))
         self._inodes = {name: status.st_ino for name in names if (status := _status(name)) is not None}
 
@@ -54,8 +70,7 @@ class SideFiles:
         """Keep an outdated connection open for ever. Closing it would write old pages and delete the new `-wal`."""
         if not self._is_outdated():
             return False
-        ctypes.pythonapi.Py_IncRef(ctypes.py_object(self._connection))  # otherwise Python closes it at its exit
-        abandoned.add(self._path)
+        abandon(self._connection, self._database)
         return True
 
     def _is_outdated(self) -> bool:
@@ -68,9 +83,12 @@ class SideFiles:
         return any(now is not None and now.st_ino != self._inodes[name] for name, now in found)
 
 
-def has_unsaved_user(path: Path) -> bool:
-    """Whether another process uses the database with a deleted `-wal`. Ask before opening it. Raises OSError."""
-    if _status(f"{path}-wal") is not None:
+def has_unsaved_user(path: Path, *endings: str) -> bool:
+    """Whether another process uses the database with a deleted `-wal`. `endings` names more files.
+
+    Ask before this process opens the database, because the question releases its locks. Raises OSError.
+    """
+    if all(_status(f"{path}{ending}") is not None for ending in ("-wal", *endings)):
         return False
     with path.open("r+b") as file:
         try:
@@ -86,7 +104,10 @@ def one_process_at_a_time(path: Path) -> Iterator[None]:
     folder = os.open(path.parent, os.O_RDONLY)
     try:
         fcntl.flock(folder, fcntl.LOCK_EX)
-        yield
+        try:
+            yield
+        finally:
+            fcntl.flock(folder, fcntl.LOCK_UN)  # a forked process may have the descriptor too
     finally:
         os.close(folder)
 

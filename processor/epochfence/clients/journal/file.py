@@ -7,6 +7,9 @@ log. A network file system cannot do that, so there the journal has no write-ahe
 the file may be damaged if one process copies the log back while another resets it
 (https://sqlite.org/wal.html#walresetbug). So SQLite does not copy the log back by itself here. This module does it, in
 a mode that keeps other writers out.
+
+All connections of a process to one file share SQLite's locks and its `-shm`. A forked process inherits SQLite's notes
+about these locks, but not the locks. So a process has one connection for each file, and closes it before a fork.
 """
 
 import os
@@ -24,7 +27,15 @@ from epochfence.clients.journal.statements import FORMAT, TABLES, Execute, SqlDo
 from epochfence.errors import ClusterError, EpochfenceError, UsageError
 from epochfence.logger import Log
 from epochfence.sqlite_fork_lock import sqlite_use
-from epochfence.sqlite_side_files import SideFiles, abandoned, one_process_at_a_time
+from epochfence.sqlite_side_files import (
+    Inode,
+    SideFiles,
+    abandon,
+    abandoned,
+    has_unsaved_user,
+    inode_of,
+    one_process_at_a_time,
+)
 
 log = Log()
 
@@ -76,21 +87,161 @@ class FileJournal:
 
     def __init__(self, path: Path | str) -> None:
         self._path = _whole(str(path))
-        self._lock = threading.Lock()
         self._process = os.getpid()
-        self._copy_back_at = _LOG_BYTES
+        self._file = _files.at(self._path)
         try:
-            with sqlite_use:
-                self._connect()
-        except sqlite3.Error as error:
+            with self._file.turn():
+                self._file.connect_if_needed()
+                self._file.users.add(self)
+        except (sqlite3.Error, OSError) as error:
             raise UsageError(f"the journal {self._path} cannot be opened: {error}") from None
 
-    def _connect(self) -> None:
-        if self._path in abandoned:
+    def __enter__(self) -> "FileJournal":
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Close the file. The recorded entries stay."""
+        if os.getpid() != self._process:
+            return  # the connection belongs to the parent
+        with self._file.turn():
+            self._file.users.discard(self)
+            if not self._file.users:
+                self._file.close()
+
+    def starts(self, topic_id: str, runner: str, owner: str) -> SqlStartJournal:
+        """See Journal."""
+        return SqlStartJournal(self, topic_id, runner, owner)
+
+    def done_keys(self, topic_id: str, name: str) -> SqlDoneJournal:
+        """See Journal."""
+        return SqlDoneJournal(self, topic_id, name)
+
+    def run(self, work: Callable[[Execute], Value]) -> Value:
+        """See Store. Raises JournalError."""
+        with self.transaction() as execute:
+            return work(execute)
+
+    @contextmanager
+    def transaction(self) -> Iterator[Execute]:
+        """A transaction of the journal's file. Raises JournalError, and UsageError in a forked process."""
+        if os.getpid() != self._process:
+            raise UsageError(f"the journal {self._path} was opened before a fork: open it in each process")
+        try:
+            with self._file.turn():
+                if self not in self._file.users:
+                    raise JournalError(f"the journal {self._path} cannot be written: it is closed")
+                while True:
+                    self._file.connect_if_needed()
+                    with self._file.transaction() as execute:
+                        if self._file.is_whole():  # a file may be deleted while the transaction waits for its lock
+                            yield execute
+                            break
+                self._file.connect_if_needed()  # the commit must not stay in a file that was deleted meanwhile
+                self._file.copy_log_back()
+        except (sqlite3.Error, OSError) as error:
+            is_blocked = getattr(error, "sqlite_errorcode", 0) & 0xFF in (sqlite3.SQLITE_FULL, sqlite3.SQLITE_BUSY)
+            kind = JournalBlockedError if is_blocked else JournalError
+            raise kind(f"the journal {self._path} cannot be written: {error}") from error
+
+
+class _File:
+    """This process's connection to the file of a journal. Use it inside `turn`."""
+
+    def __init__(self, path: str) -> None:
+        self._path = path
+        self.users: weakref.WeakSet[FileJournal] = weakref.WeakSet()
+        self._queue, self._working = threading.Lock(), threading.Lock()
+        """A thread that waits for a fork has only the first lock."""
+        self._inode: Inode | None = None
+        self._is_connected = False
+        self._copy_back_at = _LOG_BYTES
+
+    @contextmanager
+    def turn(self) -> Iterator[None]:
+        """Keep other threads and forks away from the connection."""
+        with self._queue, sqlite_use, self._working:
+            yield
+
+    def is_in_place(self) -> bool:
+        """Whether the file still has its name. True before it is opened."""
+        return self._inode in (None, inode_of(self._path))
+
+    def is_whole(self) -> bool:
+        """Whether the connection is open and none of its files was deleted."""
+        return self._is_connected and self._side_files.deleted() is None
+
+    def connect_if_needed(self) -> None:
+        """Open the file. If one of SQLite's files beside it was deleted, save the commits and open it again."""
+        if self.is_whole():
+            return
+        if self._is_connected and Path(self._path).exists():
+            with one_process_at_a_time(Path(self._path)):
+                self._save()
+                self._disconnect()
+                self._refuse_lost_file()
+                self._connect()
+        else:
+            self._refuse_lost_file()
+            self._wait_until_saved()
+            self._connect()
+
+    def close(self) -> None:
+        """Close the connection after the last journal. A new journal may open it again."""
+        if self._is_connected:
+            with suppress(sqlite3.Error):
+                self._save()  # SQLite saves only if no other process has the file open
+            self._disconnect()
+        self._inode = None
+
+    def close_before_fork(self) -> None:
+        """Close the connection unless a thread works with it. The next transaction opens it again."""
+        if not self._working.acquire(blocking=False):
+            return
+        try:
+            with suppress(sqlite3.Error, OSError, EpochfenceError):  # the next transaction reports it
+                if self._is_connected:
+                    self.connect_if_needed()
+                    self._disconnect()
+        finally:
+            self._working.release()
+
+    def abandon_if_inherited(self) -> None:
+        """Keep a forked process away from a file that its parent could not close."""
+        if self._is_connected or self._working.locked():
+            abandon(self, self._inode or inode_of(self._path))
+
+    def _refuse_lost_file(self) -> None:
+        if not self.is_in_place():
+            how = "replaced" if Path(self._path).exists() else "deleted or moved"
+            raise JournalError(f"the journal {self._path} was {how} while it was in use: put it back")
+        if inode_of(self._path) in abandoned:
             raise JournalError(
-                f"a file beside the journal {self._path} was deleted, and another process has a new one: start this "
-                "program again"
+                f"a file beside the journal {self._path} was deleted and another process has a new one, or this "
+                "process was forked during a transaction: start this program again"
             )
+
+    def _wait_until_saved(self) -> None:
+        """Another process may have the newest records in deleted files. Without them a tool could run twice."""
+        path, deadline = Path(self._path), time.monotonic() + BUSY_TIMEOUT_S
+        if self._path == ":memory:" or not path.exists() or _is_over_a_network(path):
+            return
+        while has_unsaved_user(path, "-shm"):
+            if time.monotonic() > deadline:
+                raise sqlite3.OperationalError(
+                    "its -wal or -shm file is missing, and another process still uses the journal. That process saves "
+                    "its records when it writes or closes the journal, so do not kill it"
+                )
+            time.sleep(_BUSY_PAUSE_S)
+
+    def _save(self) -> None:
+        if (deleted := self._side_files.deleted()) is not None:
+            log.warning("a file of the journal was deleted while it was in use", path=deleted)
+            self._side_files.save()
+
+    def _connect(self) -> None:
         with ExitStack() as unless_it_opens:
             # isolation_level=None: the module begins no transactions by itself.
             self._connection = sqlite3.connect(
@@ -99,29 +250,21 @@ class FileJournal:
             unless_it_opens.callback(self._connection.close)
             self._open()
             unless_it_opens.pop_all()
-        self._side_files, self._is_connected = SideFiles(self._connection, self._path, ""), True
-        weakref.finalize(self, self._side_files.abandon_if_outdated)  # for a program that does not close the journal
+        self._side_files: SideFiles = SideFiles(self._connection, self._path, "")
+        self._inode, self._is_connected = inode_of(self._path), True
+        self._unless_closed = weakref.finalize(self, self._side_files.abandon_if_outdated)
 
-    def _connect_again_if_needed(self) -> None:
-        """If the journal or one of SQLite's files beside it was deleted, save the commits and open the files again."""
-        deleted = self._side_files.deleted()
-        if self._is_connected and deleted is None:
-            return
-        if not Path(self._path).exists():
-            raise JournalError(f"the journal {self._path} was deleted or moved while it was in use: put it back")
-        with one_process_at_a_time(Path(self._path)):
-            if self._is_connected:
-                log.warning("a file of the journal was deleted while it was in use", path=deleted)
-                self._side_files.save()
-                self._side_files.close()
-                self._is_connected = False
-            self._connect()
+    def _disconnect(self) -> None:
+        self._side_files.close()
+        self._unless_closed.detach()
+        self._is_connected = False
 
     def _open(self) -> None:
         execute = self._connection.execute
         self._refuse_others(execute)  # first, so that another program's file is not changed
         if self._path != ":memory:" and _is_over_a_network(Path(self._path)):
-            log.warning("the journal is on a network file system: use it on one machine only", path=self._path)
+            if not self.users:  # not after each fork
+                log.warning("the journal is on a network file system: use it on one machine only", path=self._path)
             with suppress(sqlite3.OperationalError):  # another process uses a write-ahead log
                 execute("PRAGMA journal_mode = DELETE")
         else:
@@ -148,7 +291,7 @@ class FileJournal:
                 return
 
     def _make(self) -> None:
-        with self._transaction() as execute:
+        with self.transaction() as execute:
             if not self._refuse_others(execute):
                 for statement in TABLES:
                     execute(statement, {})
@@ -163,49 +306,9 @@ class FileJournal:
             raise UsageError(f"{self._path} is another program's database, not a journal")
         return bool(names)
 
-    def __enter__(self) -> "FileJournal":
-        return self
-
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
-        self.close()
-
-    def close(self) -> None:
-        """Close the file. The recorded entries stay."""
-        with self._lock, sqlite_use:
-            self._side_files.close()
-
-    def starts(self, topic_id: str, runner: str, owner: str) -> SqlStartJournal:
-        """See Journal."""
-        return SqlStartJournal(self, topic_id, runner, owner)
-
-    def done_keys(self, topic_id: str, name: str) -> SqlDoneJournal:
-        """See Journal."""
-        return SqlDoneJournal(self, topic_id, name)
-
-    def run(self, work: Callable[[Execute], Value]) -> Value:
-        """See Store. Raises JournalError."""
-        with self.transaction() as execute:
-            return work(execute)
-
     @contextmanager
-    def transaction(self) -> Iterator[Execute]:
-        """A transaction of the journal's file. Raises JournalError, and UsageError in a forked process."""
-        if os.getpid() != self._process:
-            raise UsageError(f"the journal {self._path} was opened before a fork: open it in each process")
-        try:
-            with self._lock, sqlite_use:
-                self._connect_again_if_needed()
-                with self._transaction() as execute:
-                    yield execute
-                self._connect_again_if_needed()  # the commit must not stay in a file that was deleted meanwhile
-                self._copy_log_back()
-        except (sqlite3.Error, OSError) as error:
-            is_blocked = getattr(error, "sqlite_errorcode", 0) & 0xFF in (sqlite3.SQLITE_FULL, sqlite3.SQLITE_BUSY)
-            kind = JournalBlockedError if is_blocked else JournalError
-            raise kind(f"the journal {self._path} cannot be written: {error}") from error
-
-    @contextmanager
-    def _transaction(self) -> Iterator[Callable[..., sqlite3.Cursor]]:
+    def transaction(self) -> Iterator[Callable[..., sqlite3.Cursor]]:
+        """A transaction. Raises sqlite3.Error."""
         # With IMMEDIATE a transaction waits for the lock at its beginning. Otherwise it could fail at its first write.
         self._connection.execute("BEGIN IMMEDIATE")
         try:
@@ -216,7 +319,7 @@ class FileJournal:
                 self._connection.execute("ROLLBACK")
             raise
 
-    def _copy_log_back(self) -> None:
+    def copy_log_back(self) -> None:
         """Copy the write-ahead log back if it is long. TRUNCATE keeps writers out meanwhile. SQLite's own copying does
         not."""
         try:
@@ -230,6 +333,38 @@ class FileJournal:
             ((is_busy, _, _),) = self._connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()
             self._copy_back_at = length + _LOG_BYTES if is_busy else _LOG_BYTES
         self._connection.execute(f"PRAGMA busy_timeout = {int(BUSY_TIMEOUT_S * 1000)}")
+
+
+class _Files:
+    """The files of this process's journals."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._all: weakref.WeakValueDictionary[str, _File] = weakref.WeakValueDictionary()
+        sqlite_use.before_fork.append(self._before_fork)
+        os.register_at_fork(after_in_child=self._after_in_child)
+
+    def at(self, path: str) -> _File:
+        """The file with this name. Journals in memory share nothing."""
+        if path == ":memory:":
+            return _File(path)
+        with sqlite_use, self._lock:
+            file = self._all.get(path)
+            if file is None or not file.is_in_place():
+                file = self._all[path] = _File(path)
+            return file
+
+    def _before_fork(self) -> None:
+        for file in list(self._all.values()):
+            file.close_before_fork()
+
+    def _after_in_child(self) -> None:
+        for file in self._all.values():
+            file.abandon_if_inherited()
+        self._lock, self._all = threading.Lock(), weakref.WeakValueDictionary()
+
+
+_files = _Files()
 
 
 def _whole(path: str) -> str:
