@@ -10,6 +10,7 @@ from epochfence.clients.connection import Connection, Watch
 from epochfence.clients.handlers import OfLoop, ToolFunction, ToolRun, run_tool
 from epochfence.clients.outcomes import Answer, CallOutcome, Permit, Unknown
 from epochfence.clients.round_trip import again_and_again, end_tasks, new_id, question
+from epochfence.clients.timeouts import timeout, timeout_at
 from epochfence.errors import ClusterError, EpochfenceError
 from epochfence.log.decisions import CommittedDecision
 from epochfence.log.interface import TooLargeError
@@ -46,7 +47,7 @@ def result_of(
 async def next_until(watch: Watch, until_s: float) -> CommittedDecision | None:
     """The next decision, or None if there is none until `until_s` on the event loop's clock."""
     try:
-        async with asyncio.timeout_at(until_s):
+        async with timeout_at(until_s):
             return await watch.next()
     except TimeoutError:
         return None
@@ -254,7 +255,7 @@ def _moves(decision: Decision, permit: Permit) -> bool:
 
 async def _within(timeout_s: float, action: Coroutine[Any, Any, object]) -> None:
     try:
-        async with asyncio.timeout(timeout_s):
+        async with timeout(timeout_s):
             await action
     except TimeoutError:
         raise ClusterError(f"an event was not acknowledged within {timeout_s:.0f} s") from None

@@ -26,6 +26,7 @@ from epochfence.clients.outcomes import (
     Unknown,
 )
 from epochfence.clients.round_trip import CallConflictError, CallRefusedError, NoSuchCallError, ask, new_id
+from epochfence.clients.timeouts import timeout
 from epochfence.errors import ClusterError, EpochfenceError, LogError
 from epochfence.log.decisions import CommittedDecision
 from epochfence.logger import Log
@@ -137,7 +138,7 @@ class CallHistory:
                 raise _about_no_call(found.decision, event)
             if found.decision.status is Status.INFLIGHT and found.decision.dispatch is not None:
                 return await self._permit(found, ours=True)  # the usual case reads nothing more, so it needs no timer
-            async with asyncio.timeout(timeout_ms / 1000):
+            async with timeout(timeout_ms / 1000):
                 return await self.standing(found, ours=True)
         except TimeoutError:
             return Unknown(event.call_id, "the event is decided, but the answer of the call could not be read in time")
@@ -231,7 +232,7 @@ class CallHistory:
         if not isinstance(connection, LooksBack):
             return known
         try:
-            async with asyncio.timeout(self._look_back_s):
+            async with timeout(self._look_back_s):
                 before = await connection.decisions_before(newest, lambda found: enough(_facts(found)))
         except (EpochfenceError, TimeoutError) as error:
             why = str(error) or "it took too long"

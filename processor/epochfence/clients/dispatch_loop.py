@@ -21,6 +21,7 @@ from epochfence.clients.journal.file import JournalError
 from epochfence.clients.open_dispatches import OpenDispatch, OpenDispatches
 from epochfence.clients.round_trip import again_and_again, end_tasks, pauses_s
 from epochfence.clients.threads import in_thread
+from epochfence.clients.timeouts import timeout_at
 from epochfence.clients.token import FenceToken
 from epochfence.errors import AccessError, ClusterError, LogError, UsageError
 from epochfence.log.decisions import CommittedDecision
@@ -263,7 +264,7 @@ class DispatchLoop(ABC):
             until_s = asyncio.get_running_loop().time() + self._grace_ms / 1000
             if self._failure is None and self._grace_ms > 0:
                 with suppress(TimeoutError):
-                    async with asyncio.timeout_at(until_s):
+                    async with timeout_at(until_s):
                         await self._finish_work()
             starting.cancel()
             if self._failure is None:

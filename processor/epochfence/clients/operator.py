@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 from epochfence.clients.connection import Connection, ListsCalls, Watch
 from epochfence.clients.round_trip import NoSuchCallError, ask, end_tasks, new_id, question
+from epochfence.clients.timeouts import timeout
 from epochfence.errors import EpochfenceError, UsageError
 from epochfence.log.decisions import CommittedDecision
 from epochfence.protocol.decisions import Decision
@@ -190,7 +191,7 @@ class _Silence:
         clock = asyncio.get_running_loop().time
         while self._heard_s is not None and (left_s := self._heard_s + self._most_s - clock()) > 0:
             try:
-                async with asyncio.timeout(left_s):
+                async with timeout(left_s):
                     found = await watch.next()
             except TimeoutError:
                 continue  # another call may have been answered meanwhile

@@ -7,6 +7,7 @@ from typing import Any, TypeVar
 
 from epochfence.clients.connection import Connection, Watch
 from epochfence.clients.outcomes import Answer
+from epochfence.clients.timeouts import timeout
 from epochfence.errors import AccessError, ClusterError, EpochfenceError, UsageError
 from epochfence.log.decisions import CommittedDecision
 from epochfence.logger import Log
@@ -64,7 +65,7 @@ async def ask(connection: Connection, watch: Watch, event: Event, timeout_ms: in
     Raises UnansweredError if no decision comes within `timeout_ms`, and UsageError if the event cannot be written.
     """
     try:
-        async with asyncio.timeout(timeout_ms / 1000):
+        async with timeout(timeout_ms / 1000):
             await connection.append(event)
             while True:
                 found = await watch.next()

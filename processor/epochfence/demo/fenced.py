@@ -12,6 +12,7 @@ from epochfence.clients.handlers import ToolRun
 from epochfence.clients.journal.file import MemoryJournal
 from epochfence.clients.kafka_connection import connect
 from epochfence.clients.planner import Planner, Terms
+from epochfence.clients.timeouts import timeout
 from epochfence.demo.journal import Place
 from epochfence.demo.naive import Scene
 from epochfence.demo.story import CALLS, DEADLINE_MS, IN_TIME, LATE, SLOW_ANSWER_MS, TOOL, Call, conclude, writes
@@ -55,7 +56,7 @@ async def _ask(planner: Planner, call: Call) -> None:
 
 async def _until(scene: Scene, seen: Callable[[], bool], what: str) -> None:
     try:
-        async with asyncio.timeout(_SCENE_TIMEOUT_S):
+        async with timeout(_SCENE_TIMEOUT_S):
             while not seen():
                 scene.journal.raise_if_over()
                 await asyncio.sleep(_LOOK_S)

@@ -19,6 +19,7 @@ from epochfence.agents.proxy.servers import Greeting, RealServer, server_of
 from epochfence.agents.proxy.session import FencedCalls, Message, NoFence, ServerGoneError, Session
 from epochfence.agents.proxy.state_directory import place_of
 from epochfence.agents.proxy.undo_guessing import Tool, Undo, tool_of, undo_of
+from epochfence.clients.timeouts import timeout
 from epochfence.errors import EpochfenceError, UsageError
 
 _ANSWER_S = 60.0
@@ -43,7 +44,7 @@ async def greeted(
     session = Session(behind(server), fenced or NoFence(), to_client)
     relaying = asyncio.create_task(session.relay())
     try:
-        async with asyncio.timeout(_ANSWER_S):
+        async with timeout(_ANSWER_S):
             await session.greet(None)
         yield session
     except ServerGoneError:

@@ -38,6 +38,7 @@ from epochfence.clients import (
 )
 from epochfence.clients.connection import ConnectionClosedError, LooksBack
 from epochfence.clients.threads import in_thread
+from epochfence.clients.timeouts import timeout, timeout_at
 from epochfence.errors import EpochfenceError
 from epochfence.logger import Log
 from epochfence.settings import Settings
@@ -83,11 +84,11 @@ class Clock:
         while left_s > 0 and loop.time() < until_s:
             since_s = loop.time()
             with suppress(TimeoutError):
-                async with asyncio.timeout(left_s):
+                async with timeout(left_s):
                     await session.asks_client.wait()
             left_s -= loop.time() - since_s
             with suppress(TimeoutError):
-                async with asyncio.timeout_at(until_s):
+                async with timeout_at(until_s):
                     await session.asks_nothing.wait()
         self.end("it did not answer in time")
 
@@ -183,7 +184,7 @@ class Fence:
                 self._why = str(error) if isinstance(error, EpochfenceError) else type(error).__name__
                 log.warning("the fence cannot be held for now", kind=type(error).__name__, why=str(error))
                 with suppress(TimeoutError):
-                    async with asyncio.timeout(_CONNECT_AGAIN_S):
+                    async with timeout(_CONNECT_AGAIN_S):
                         await self._leaving.wait()
             finally:
                 self._ready.clear()

@@ -20,6 +20,7 @@ from epochfence.agents.proxy.pipe import END, link_to_keeper
 from epochfence.agents.proxy.servers import LINE_MAX_BYTES
 from epochfence.agents.proxy.session import Message, protocol_error, to_line
 from epochfence.agents.proxy.state_directory import place_of
+from epochfence.clients.timeouts import timeout
 from epochfence.errors import EpochfenceError, UsageError, extra
 from epochfence.logger import Log
 
@@ -197,7 +198,7 @@ class _Session:
             await outgoing.send(SessionMessage(message, metadata))
         self.why = link.why
         with suppress(TimeoutError):
-            async with asyncio.timeout(_LAST_WORDS_S):
+            async with timeout(_LAST_WORDS_S):
                 while self._answering:  # some may be on their way to us
                     while self._open:
                         await outgoing.send(_error(self._open.popitem()[1].number, _ENDED, link.why))

@@ -30,6 +30,7 @@ from epochfence.agents.proxy.servers import (
 )
 from epochfence.agents.proxy.session import NoFence, Session
 from epochfence.agents.proxy.state_directory import Place, Running, fits_a_socket, place_of
+from epochfence.clients.timeouts import timeout
 from epochfence.errors import EpochfenceError
 from epochfence.logger import Log, configure_logs
 
@@ -144,7 +145,7 @@ class Keeper:
             with suppress(ConnectionError, TimeoutError):
                 writer.write(END + last)
                 writer.write_eof()
-                async with asyncio.timeout(_LAST_WORDS_S):
+                async with timeout(_LAST_WORDS_S):
                     while await reader.read(_CHUNK_BYTES):  # unread, it would take our last words with it
                         pass
             writer.close()
@@ -205,7 +206,7 @@ class Keeper:
         session = Session(server, await self._fence, None)
         relaying = self._spawn(session.relay())
         try:
-            async with asyncio.timeout(_GREETING_S):
+            async with timeout(_GREETING_S):
                 await session.greet(self._last)
         except BaseException:
             await _end(server, relaying)

@@ -20,6 +20,7 @@ from epochfence.agents.proxy.replies import error_of
 from epochfence.agents.proxy.servers import RealServer
 from epochfence.agents.proxy.session import Answer, FencedCalls, Message, Session, message_in, to_line
 from epochfence.agents.proxy.state_directory import Place
+from epochfence.clients.timeouts import timeout
 from epochfence.errors import EpochfenceError, UsageError
 from epochfence.settings import load_settings
 
@@ -152,7 +153,7 @@ class Probe:
             settings = load_settings(log=f"file:{folder}/probe.epochfence", bootstrap_servers=None)
             fence = Fence(self._config, Place(Path(folder) / "place").make(), self._caretaker, settings)
             holding = asyncio.create_task(fence.run())
-            async with asyncio.timeout(_WAIT_S):
+            async with timeout(_WAIT_S):
                 await fence.wait_until_held()
                 await self._late_call(fence)
             fence.leave()

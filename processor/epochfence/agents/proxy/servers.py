@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import BinaryIO, NamedTuple, Protocol
 
 from epochfence.agents.proxy.config import Server
+from epochfence.clients.timeouts import timeout
 from epochfence.errors import EpochfenceError
 from epochfence.logger import Log
 
@@ -152,7 +153,7 @@ class ServerProcess:
                 with suppress(ProcessLookupError):
                     os.killpg(self._process.pid, sent)
             with suppress(TimeoutError):
-                async with asyncio.timeout(_PATIENCE_S):
+                async with timeout(_PATIENCE_S):
                     await self._process.wait()
                     return
 

@@ -1,6 +1,5 @@
 """`epochfence mcp status`: the open calls of fenced tools, and the machines that made them."""
 
-import asyncio
 import contextlib
 from collections.abc import Iterator
 from pathlib import Path
@@ -11,6 +10,7 @@ from epochfence.agents.proxy.started_calls import not_over_in
 from epochfence.agents.proxy.state_directory import Place, all_places, place_of
 from epochfence.clients import connect
 from epochfence.clients.connection import ListsCalls
+from epochfence.clients.timeouts import timeout
 from epochfence.errors import ClusterError, EpochfenceError, UsageError
 from epochfence.protocol.records import CallRecord
 from epochfence.protocol.vocabulary import Status
@@ -67,7 +67,7 @@ async def _status_of(path: Path, place: Place) -> ConfigStatus:
         name = read_config(path).server.name
         # The keeper reads the settings beside its config, so this must do the same.
         with contextlib.chdir(path.parent):
-            async with asyncio.timeout(_LOG_S):
+            async with timeout(_LOG_S):
                 return ConfigStatus(str(path), runs, await _in_log(name), None)
     except UsageError as error:
         return ConfigStatus(str(path), runs, [], str(error))

@@ -12,6 +12,7 @@ from epochfence.agents.proxy.session import Answer, ServerGoneError, Session
 from epochfence.agents.proxy.started_calls import Bodies, Notes
 from epochfence.clients import CallOutcome, Compensated, CompensationRun, NotCompensated, Permit
 from epochfence.clients.threads import in_thread
+from epochfence.clients.timeouts import timeout
 from epochfence.errors import EpochfenceError
 from epochfence.logger import Log
 
@@ -151,7 +152,7 @@ class Undoer:
         self._failed[call_id] = failed + 1
         try:
             session = live.session if live is not None and live.session.is_alive else await self._caretaker()
-            async with asyncio.timeout(_UNDO_S):
+            async with timeout(_UNDO_S):
                 answer = await session.call_tool(tool.undo, arguments)
         except (TimeoutError, ServerGoneError):
             raise NotCompensated(f"{tool.undo} did not answer") from None
