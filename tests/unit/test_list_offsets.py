@@ -8,6 +8,7 @@ import pytest
 from confluent_kafka import OFFSET_INVALID, KafkaError, KafkaException, TopicPartition
 from confluent_kafka.admin import OffsetSpec
 
+from epochfence.broker.lost_markers import write_lost_markers
 from epochfence.errors import AccessError
 from epochfence.log.kafka.requests import list_offsets
 
@@ -35,9 +36,10 @@ class StubbornAdmin:
             answer.set_exception(KafkaException(KafkaError(self._code)))
         return {PLACE: answer}
 
-    def list_topics(self, topic: str, **options: Any) -> Any:
-        self._code, self._offset = None, 7
-        return SimpleNamespace(topics={topic: SimpleNamespace(error=None)})
+    def list_topics(self, topic: str | None = None, **options: Any) -> Any:
+        if topic is not None:
+            self._code, self._offset = None, 7
+        return SimpleNamespace(topics={PLACE.topic: SimpleNamespace(error=None, partitions=[0])})
 
 
 @pytest.mark.parametrize(
@@ -63,3 +65,8 @@ def test_any_other_error_is_told_at_once() -> None:
 def test_an_answer_without_an_offset_is_no_end_of_the_log() -> None:
     admin: Any = StubbornAdmin(None, offset=OFFSET_INVALID)
     assert list_offsets("ask", admin, {PLACE: LATEST}) == {PLACE: 7}
+
+
+def test_the_search_for_lost_markers_waits_for_the_leaders_of_a_broker_that_has_just_started() -> None:
+    admin: Any = StubbornAdmin(KafkaError.NOT_LEADER_FOR_PARTITION)
+    assert write_lost_markers(admin, {}, {}) == 0

@@ -20,6 +20,7 @@ from confluent_kafka import OFFSET_BEGINNING, Consumer, IsolationLevel, KafkaErr
 from confluent_kafka.admin import AdminClient, OffsetSpec
 
 from epochfence.errors import ClusterError
+from epochfence.log.kafka.requests import list_offsets
 
 _COORDINATORS_LOG = "__transaction_state"
 _TIMEOUT_S = 10.0
@@ -86,8 +87,8 @@ def _places_behind_open_transactions(admin: AdminClient) -> list[TopicPartition]
 
 def _ends(admin: AdminClient, places: list[TopicPartition], level: IsolationLevel) -> list[int]:
     spec: OffsetSpec = OffsetSpec.latest()  # type: ignore[no-untyped-call]
-    asked = admin.list_offsets(dict.fromkeys(places, spec), isolation_level=level, request_timeout=_TIMEOUT_S)
-    return [int(asked[place].result(_TIMEOUT_S + 1).offset) for place in places]
+    ends = list_offsets("find the ends of the topics", admin, dict.fromkeys(places, spec), level, _TIMEOUT_S)
+    return [ends[place] for place in places]
 
 
 def _notes(admin: AdminClient, config: dict[str, Any], producer_ids: set[int]) -> Iterator[Note]:
