@@ -106,6 +106,7 @@ def test_help_says_what_the_page_says(words: str) -> None:
     ran = CliRunner().invoke(app, [*words.split(), "--help"], env={"COLUMNS": "2000"})
     shown = " ".join(ran.output.split())
     assert section, words
+    assert "<bool>" not in shown, "a flag takes no value"
     for line in filter(None, map(str.strip, section.splitlines())):
         if line.startswith("| `"):
             option, meaning = line.replace(r"\|", "¦").strip("| ").split(" | ")

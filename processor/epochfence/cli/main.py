@@ -106,6 +106,16 @@ def _finish(verb: typer.Typer) -> None:
         _finish(group.typer_instance)
 
 
+def _without_types_of_flags(command: Any, ctx: Any) -> Any:
+    """Typer would print `<bool>` after each flag in the help, as if the flag took a value."""
+    for parameter in command.get_params(ctx):
+        if getattr(parameter, "is_flag", False):
+            parameter.metavar = ""
+    for inner in getattr(command, "commands", {}).values():
+        _without_types_of_flags(inner, ctx)
+    return command
+
+
 def unwrapped(text: str) -> str:
     """The text with one line for each paragraph and list item. The terminal then breaks the lines."""
     return re.sub(r"(?<!\n)\n(?!\n|- ) *", " ", text)
@@ -126,7 +136,7 @@ class _Verbs(TyperGroup):
         verb = typer.Typer()
         import_module(f"epochfence.cli.{cmd_name}").register(verb)
         _finish(verb)
-        return get_group(verb).commands[cmd_name]
+        return _without_types_of_flags(get_group(verb).commands[cmd_name], ctx)
 
 
 app = typer.Typer(
@@ -149,7 +159,9 @@ def _version(wanted: bool) -> None:
 def _root(
     context: typer.Context,
     config: ConfigFile = None,
-    version: bool = typer.Option(False, "--version", callback=_version, is_eager=True, help="Print the version."),
+    version: bool = typer.Option(
+        False, "--version", metavar="", callback=_version, is_eager=True, help="Print the version."
+    ),
 ) -> None:
     context.with_resource(_settings_in(config))
     # This runs after the import of the verb's module, and before its function. See main().
