@@ -15,6 +15,10 @@ INSTALLED := $(VENV)/.installed
 # The package with its hot path as machine code, as in a wheel. The integration tests and the bench use it.
 COMPILED := build/compiled
 
+PIP_INSTALL = $(BIN)/python -m pip install --quiet --disable-pip-version-check
+# CI gives a faster installer.
+INSTALL_PACKAGES ?= $(PIP_INSTALL) --no-compile
+
 .PHONY: help setup compiled demo test bench bench-check kills explore seeds coverage chaos chaos-mutants chaos-backlog mutation check container-images broker-start broker-stop clean
 
 help: ## List the commands
@@ -27,12 +31,12 @@ $(PROGRAM): pyproject.toml
 	@$(PYTHON) -c 'import sys; sys.version_info >= (3, 11) or sys.exit("Python 3.11 or newer is needed: make PYTHON=...")'
 	@[ -x $(BIN)/python ] || $(PYTHON) -m venv $(VENV)
 	@echo "installing epochfence into $(VENV)"
-	@EPOCHFENCE_COMPILE=0 $(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile --editable .
+	@EPOCHFENCE_COMPILE=0 $(INSTALL_PACKAGES) --editable .
 	@touch $@
 
 $(INSTALLED): $(PROGRAM)
 	@echo "installing the tools of its developers, and the agent frameworks: a minute or more"
-	@EPOCHFENCE_COMPILE=0 $(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile --editable '.[dev]'
+	@EPOCHFENCE_COMPILE=0 $(INSTALL_PACKAGES) --editable '.[dev]'
 	@touch $@
 
 compiled: $(COMPILED)/.made ## Compile the hot path to machine code: a minute
@@ -40,7 +44,7 @@ compiled: $(COMPILED)/.made ## Compile the hot path to machine code: a minute
 $(COMPILED)/.made: $(INSTALLED) hatch_build.py $(shell find processor schemas topics -name '*.py' -o -name '*.avsc' -o -name '*.yaml')
 	@echo "compiling the hot path into $(COMPILED)"
 	@rm -rf $(COMPILED)
-	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-deps --no-build-isolation --target $(COMPILED) .
+	@$(PIP_INSTALL) --no-deps --no-build-isolation --target $(COMPILED) .
 	@touch $@
 
 demo: $(PROGRAM) ## Show the ghost write on a real broker, without the fence and with it, and verify the log

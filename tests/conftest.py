@@ -2,13 +2,21 @@
 
 import gc
 import logging
+import subprocess
 import sys
 from collections.abc import Generator
 from typing import Any
 
 import pytest
+from hypothesis import HealthCheck, settings
+
+from tests import warm_start
 
 gc.disable()
+
+# Each run tries the same examples, and a busy machine fails none. `--hypothesis-profile=default` tries new ones.
+settings.register_profile("seeded", derandomize=True, deadline=None, suppress_health_check=[HealthCheck.too_slow])
+settings.load_profile("seeded")
 
 
 @pytest.hookimpl(wrapper=True)
@@ -27,3 +35,10 @@ def logs_as_in_a_new_process() -> None:
     if structlog := sys.modules.get("structlog"):
         structlog.reset_defaults()
     logging.getLogger("epochfence.librdkafka").setLevel(logging.NOTSET)
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    """Choose how the test and its fixtures start processes. See tests/warm_start.py."""
+    is_warm = warm_start.IS_WANTED and not item.get_closest_marker("cold_start")
+    subprocess.Popen = warm_start.WarmPopen if is_warm else warm_start.ColdPopen

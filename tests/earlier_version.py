@@ -2,7 +2,7 @@
 
 import io
 import subprocess
-import tarfile
+import zipfile
 from pathlib import Path
 
 import pytest
@@ -22,11 +22,10 @@ def unpack(directory: Path) -> Path:
     """
     try:
         set_aside = _git("log", "--diff-filter=A", "--format=%H", "--", "schemas/earlier/1/decision.avsc").split()[-1]
-        packed = _git("archive", f"{set_aside.decode()}^", "processor", "schemas", "topics")
+        packed = _git("archive", "--format=zip", f"{set_aside.decode()}^", "processor", "schemas", "topics")
     except (subprocess.CalledProcessError, IndexError, OSError):
         pytest.skip("the history is not here")
-    with tarfile.open(fileobj=io.BytesIO(packed)) as archive:
-        archive.extractall(directory, filter="data")
+    zipfile.ZipFile(io.BytesIO(packed)).extractall(directory)
     return directory / "processor"
 
 

@@ -30,7 +30,8 @@ def run(main: str, *arguments: str) -> subprocess.CompletedProcess[str]:
     # One core: the tests of two rings share this machine.
     command = [java, "-Xshare:auto", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1", "-Dstdout.encoding=UTF-8"]
     command += ["-Dfile.encoding=UTF-8", "-cp", classpath, main, *arguments]
-    return subprocess.run(command, capture_output=True, text=True, timeout=RUN_TIMEOUT_S, check=False)
+    quiet = {name: value for name, value in os.environ.items() if name != "JDK_JAVA_OPTIONS"}  # Java would print it
+    return subprocess.run(command, env=quiet, capture_output=True, text=True, timeout=RUN_TIMEOUT_S, check=False)
 
 
 def _built() -> str:

@@ -1,6 +1,9 @@
-"""Runs the rings of tests in order, from the quickest to the slowest, and says of each what it did.
+"""Runs the rings of tests, and prints the result of each.
 
     python -m tests.rings [RING...]
+
+Some rings often wait, for Kafka or a timeout. The others only compute, so they run at the same time with a lower
+priority. Their output appears at the end.
 
 A ring that ran no test is named on a line of its own. With `EPOCHFENCE_REQUIRE_ALL_RINGS=1`, as in CI, that fails the
 run. The last line is `N passed, N failed, N skipped`; the exit code is 0 only when nothing failed.
@@ -12,13 +15,14 @@ import sys
 import tempfile
 import xml.etree.ElementTree as ET
 from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass
 from pathlib import Path
-from unittest import mock
 
 import pytest
 
+from epochfence.testing.brokers import SHORT_LIVED_JAVA
 from tests.cluster import SHARED_VARIABLE, provide
 from tests.verbs import PACKAGE_VARIABLE
 
@@ -26,25 +30,20 @@ ROOT = Path(__file__).resolve().parent.parent
 RINGS = ("unit", "property", "model", "replay", "compiled", "packaging", "integration")
 CLUSTER_FACE = "EPOCHFENCE_TEST_CLUSTER"
 REQUIRE = "EPOCHFENCE_REQUIRE_ALL_RINGS"
-# The integration ring mostly waits, for Kafka and its timeouts: four at a time. A file stays together, for its tests
-# share a processor. Packaging makes virtual environments, which gain nothing.
+COMPUTING = ("property", "model", "replay", "compiled", "packaging")
+# The tests of a file in the integration ring stay together, because they share a processor.
 AT_ONCE = {
     "unit": ["-n", "3", "--dist", "worksteal"],
-    "property": ["-n", "2", "--dist", "worksteal"],
     "model": ["-n", "2", "--dist", "worksteal"],
-    "replay": ["-n", "2"],
-    "compiled": ["-n", "2", "--dist", "worksteal", "-m", "not interpreted"],
     "integration": ["-n", "4", "--dist", "loadfile"],
 }
-# Those of the integration ring live for seconds, and spend most of them on making themselves quick for hours.
-SHORT_LIVED_JAVA = {"JDK_JAVA_OPTIONS": "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC"}
 ONE_PLUGIN = {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTEST_ADDOPTS": "-p pytest_timeout"}
 """For a pytest that a test starts: the one plugin that pyproject.toml has settings for. All take a second to start."""
 _COLLECTED_NOTHING = 5
 
 COMPILED = ROOT / "build" / "compiled"
 """What `make compiled` leaves: the package as a wheel has it, its hot path as machine code."""
-# Who has another ring on the source, and this one on the machine code: whatever tests the modules of hatch_build.py.
+# The tests of the modules that hatch_build.py compiles. Their own rings run them on the source.
 TESTS_OF_COMPILED = [
     *(
         f"tests/unit/test_{name}.py"
@@ -85,6 +84,8 @@ class Outcome:
     failed: int = 0
     skipped: int = 0
     broken: bool = False
+    output: str = ""
+    """The output of pytest, if it was not printed."""
 
     def line(self) -> str:
         """One line for a person."""
@@ -107,28 +108,36 @@ def run_ring(ring: str, *targets: Path, options: Sequence[str] = (), **variables
         report = Path(scratch) / "report.xml"
         command = [sys.executable, "-m", "pytest", "-q", "--durations=3", f"--junitxml={report}", *map(str, targets)]
         command += [*AT_ONCE.get(ring, []), *options]
-        code = subprocess.run(command, cwd=ROOT, env={**os.environ, **variables}, check=False).returncode
+        is_beside = ring in COMPUTING
+        ran = subprocess.run(
+            ["nice", "-n", "5", *command] if is_beside else command,
+            cwd=ROOT,
+            env={**os.environ, **variables},
+            stdout=subprocess.PIPE if is_beside else None,
+            stderr=subprocess.STDOUT,
+            errors="replace",
+            check=False,
+        )
+        code, output = ran.returncode, ran.stdout or ""
         if not report.exists():
-            return Outcome(ring, broken=code != _COLLECTED_NOTHING)
+            return Outcome(ring, broken=code != _COLLECTED_NOTHING, output=output)
         suites = list(ET.parse(report).getroot().iter("testsuite"))
     failed = sum(int(suite.get("failures", 0)) + int(suite.get("errors", 0)) for suite in suites)
     skipped = sum(int(suite.get("skipped", 0)) for suite in suites)
     total = sum(int(suite.get("tests", 0)) for suite in suites)
     # An error in a fixture's teardown counts beside the test's own verdict, so the rest can be less than nothing.
     passed = max(0, total - failed - skipped)
-    return Outcome(ring, passed, failed, skipped, broken=code not in (0, _COLLECTED_NOTHING))
+    return Outcome(ring, passed, failed, skipped, broken=code not in (0, _COLLECTED_NOTHING), output=output)
 
 
 @contextmanager
 def what_users_run() -> Iterator[dict[str, str]]:
     """The integration ring's variables: the compiled package for every process that it starts, and one cluster.
 
-    One for all, for a JVM is slow until it is warm, and four are slower. Where there can be none, each test finds out
-    and says why.
+    All tests share the cluster, because a new JVM is slow. If the cluster cannot start, each test reports the reason.
     """
     package = {PACKAGE_VARIABLE: str(COMPILED)} if is_compiled() else {}
     with tempfile.TemporaryDirectory() as directory, ExitStack() as stack:
-        stack.enter_context(mock.patch.dict(os.environ, SHORT_LIVED_JAVA))
         try:
             cluster = stack.enter_context(provide(Path(directory)))
         except (pytest.skip.Exception, pytest.fail.Exception):
@@ -147,20 +156,30 @@ def run_compiled() -> Outcome:
     if not is_compiled():
         return Outcome("compiled")
     targets = [ROOT / path for path in TESTS_OF_COMPILED]
-    here = ["-o", f"pythonpath={COMPILED} ."]
+    here = ["-o", f"pythonpath={COMPILED} .", "-m", "not interpreted"]
     return run_ring("compiled", *targets, options=here, **{PACKAGE_VARIABLE: str(COMPILED)})
+
+
+def run_named(ring: str) -> Outcome:
+    """Run one ring with all that it needs."""
+    if ring == "compiled":
+        return run_compiled()
+    with what_users_run() if ring == "integration" else nullcontext({}) as variables:
+        return run_ring(ring, ROOT / "tests" / ring, **variables)
 
 
 def run_rings(rings: list[str]) -> list[Outcome]:
     """Run them all, also after one that failed: a person wants the whole list."""
     outcomes = []
-    for ring in rings:
-        print(f"\n--- ring {ring}", flush=True)
-        if ring == "compiled":
-            outcomes.append(run_compiled())
-            continue
-        with what_users_run() if ring == "integration" else nullcontext({}) as variables:
-            outcomes.append(run_ring(ring, ROOT / "tests" / ring, **variables))
+    with ThreadPoolExecutor(1) as thread:
+        beside = {ring: thread.submit(run_named, ring) for ring in rings if ring in COMPUTING}
+        try:
+            for ring in sorted(rings, key=lambda ring: ring in beside):
+                print(f"\n--- ring {ring}", flush=True)
+                outcomes.append(beside[ring].result() if ring in beside else run_named(ring))
+                print(outcomes[-1].output, end="", flush=True)
+        finally:
+            thread.shutdown(cancel_futures=True)  # after Ctrl-C no further ring starts
     if "integration" in rings and not os.environ.get(CLUSTER_FACE):
         # The ring has just run on the local broker. Where a container engine answers, show that face too.
         print("\n--- ring container", flush=True)
@@ -176,6 +195,7 @@ def main() -> int:
     if unknown:
         print(f"no such ring: {', '.join(unknown)}; there are {', '.join(RINGS)}", file=sys.stderr)
         return 2
+    os.environ["JDK_JAVA_OPTIONS"] = SHORT_LIVED_JAVA
     outcomes = run_rings(wanted)
     print()
     for outcome in outcomes:

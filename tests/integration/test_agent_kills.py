@@ -52,6 +52,7 @@ def test_on_a_log_in_a_file(framework: str, kill: str, tmp_path: Path) -> None:
 
 
 @pytest.mark.integration
+@pytest.mark.cold_start  # the second process must find the call with another hash seed
 @each_framework
 def test_on_a_broker(fenced: Fenced, framework: str, tmp_path: Path) -> None:
     log = f"{fenced.corner.bootstrap}#{fenced.corner.prefix}"

@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import json
-import os
 import re
 import subprocess
 import sys
 from collections import Counter
 from functools import cache
-from pathlib import Path
 from typing import Any, NamedTuple
 
 import pytest
@@ -19,8 +17,8 @@ from epochfence.simulation.jsonl_fold import LineFold
 from epochfence.wire.jsonl import write_decision
 from tests.independent.generate import RETENTION_MS, Generator
 from tests.independent.reference import ReferencePartition
+from tests.verbs import environment
 
-ROOT = Path(__file__).parents[2]
 SEEDS = [1, 2, 3, 4]
 LINES = 4_000
 ROW_FLOOR = 20
@@ -49,14 +47,13 @@ def product(
     lines: list[bytes], retention_ms: int, rules_version: int = 2, timeout_s: float = 120
 ) -> list[dict[str, Any]]:
     """What `epochfence fold` says of the lines, in a process of its own."""
-    path = os.pathsep.join([str(ROOT / "processor"), *filter(None, [os.environ.get("PYTHONPATH")])])
     command = [sys.executable, "-m", "epochfence", "fold", "--retention-ms", str(retention_ms)]
     command += ["--rules-version", str(rules_version)]
     run = subprocess.run(
         command,
         input=b"".join(line + b"\n" for line in lines),
         capture_output=True,
-        env={**os.environ, "PYTHONPATH": path},
+        env=environment(),
         timeout=timeout_s,
     )
     decisions = [json.loads(line) for line in run.stdout.split(b"\n") if line]

@@ -71,6 +71,10 @@ class Installed:
         self.environment, self.elsewhere = environment, elsewhere
         elsewhere.mkdir()
 
+    def install(self, *arguments: str) -> None:
+        pip = [sys.executable, "-m", "pip", "--python", str(self.environment)]
+        self.run(*pip, "install", "--quiet", "--disable-pip-version-check", *arguments)
+
     def run(self, *command: str) -> str:
         # PYTHONPATH and the like would let this checkout shine through.
         clean = {name: value for name, value in os.environ.items() if not name.startswith(("PYTHON", "EPOCHFENCE_"))}
@@ -104,9 +108,9 @@ def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def installed(wheel: Path, tmp_path_factory: pytest.TempPathFactory) -> Installed:
     """The wheel with what it says it needs and no extra: what is missing from its dependencies is missing here."""
     place = tmp_path_factory.mktemp("installed")
-    venv.create(place / "environment", with_pip=True)
+    venv.create(place / "environment")
     made = Installed(place / "environment", place / "elsewhere")
-    made.run("pip", "install", "--quiet", "--disable-pip-version-check", "--no-compile", str(wheel))
+    made.install("--no-compile", str(wheel))
     return made
 
 
@@ -114,13 +118,12 @@ def installed(wheel: Path, tmp_path_factory: pytest.TempPathFactory) -> Installe
 def editable(tmp_path_factory: pytest.TempPathFactory) -> Installed:
     """An editable install whose dependencies are those of this environment: no network."""
     place = tmp_path_factory.mktemp("editable")
-    venv.create(place / "environment", with_pip=True)
+    venv.create(place / "environment")
     made = Installed(place / "environment", place / "elsewhere")
     (site_packages,) = (place / "environment").glob("lib/python*/site-packages")
     # A plain path in a .pth: the .pth files in there, that of this checkout among them, are not followed.
     (site_packages / "dependencies.pth").write_text(sysconfig.get_path("purelib") + "\n")
-    options = ("--quiet", "--disable-pip-version-check", "--no-deps", "--no-build-isolation", "--ignore-installed")
-    made.run("pip", "install", *options, "--editable", str(REPOSITORY))
+    made.install("--no-deps", "--no-build-isolation", "--ignore-installed", "--editable", str(REPOSITORY))
     return made
 
 

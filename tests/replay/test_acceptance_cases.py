@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import subprocess
 import sys
 from pathlib import Path
@@ -13,6 +12,7 @@ import pytest
 
 from epochfence.simulation.simulate import as_json, simulate
 from epochfence.simulation.traces import ALL, named
+from tests.verbs import environment
 
 ROOT = Path(__file__).parents[2]
 CASES = [json.loads(line) for line in (ROOT / "tests/vectors/fold_cases.jsonl").read_text("utf-8").splitlines()]
@@ -20,13 +20,9 @@ each_case = pytest.mark.parametrize("case", CASES, ids=[case["name"] for case in
 
 
 def fold(lines: list[str]) -> list[dict[str, Any]]:
-    environment = {
-        **os.environ,
-        "PYTHONPATH": os.pathsep.join([str(ROOT / "processor"), os.environ.get("PYTHONPATH", "")]),
-    }
     command = [sys.executable, "-m", "epochfence", "fold"]
     text = "".join(line + "\n" for line in lines)
-    run = subprocess.run(command, input=text, capture_output=True, text=True, timeout=60, env=environment)
+    run = subprocess.run(command, input=text, capture_output=True, text=True, timeout=60, env=environment())
     assert (run.returncode, run.stderr) == (0, "")
     return [json.loads(line) for line in run.stdout.splitlines()]
 

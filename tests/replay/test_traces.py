@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import re
 import subprocess
 import sys
@@ -12,17 +11,12 @@ from pathlib import Path
 import pytest
 
 from epochfence.simulation.traces import ALL, EIGHT, THREE_QUESTIONS, named
-
-ROOT = Path(__file__).parents[2]
+from tests.verbs import environment
 
 
 def simulate(*options: str) -> subprocess.CompletedProcess[str]:
-    environment = {
-        **os.environ,
-        "PYTHONPATH": os.pathsep.join([str(ROOT / "processor"), os.environ.get("PYTHONPATH", "")]),
-    }
     command = [sys.executable, "-m", "epochfence", "simulate", *options]
-    return subprocess.run(command, capture_output=True, text=True, timeout=60, env=environment)
+    return subprocess.run(command, capture_output=True, text=True, timeout=60, env=environment())
 
 
 def blocks(output: str) -> dict[str, list[str]]:

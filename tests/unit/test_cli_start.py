@@ -16,6 +16,8 @@ from epochfence.cli import resolve
 from epochfence.cli.main import VERBS, app
 from tests.verbs import command_line, environment
 
+pytestmark = pytest.mark.cold_start
+
 CLUSTERS = ("confluent_kafka", "fastavro", "yaml", "pydantic_settings", "asyncio")
 UNNEEDED = {
     "run": ("epochfence.simulation", "epochfence.demo", "epochfence.audit", "epochfence.clients"),

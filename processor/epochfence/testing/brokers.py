@@ -23,6 +23,8 @@ from epochfence.broker.readiness import wait_until_ready
 FACE_VARIABLE = "EPOCHFENCE_TEST_CLUSTER"
 REQUIRE_VARIABLE = "EPOCHFENCE_REQUIRE_ALL_RINGS"
 START_TIMEOUT_S = 120.0
+SHORT_LIVED_JAVA = "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC"
+"""A broker for tests runs for minutes. Java's second compiler would take more time than it saves."""
 
 
 @dataclass(frozen=True)
@@ -93,6 +95,7 @@ def container() -> Iterator[Cluster]:
         broker.ports[f"{port}/tcp"] = ("127.0.0.1", port)  # type: ignore[assignment]
         for name, value in container_environment(port).items():
             broker.with_env(name, value)
+        broker.with_env("KAFKA_JVM_PERFORMANCE_OPTS", SHORT_LIVED_JAVA)
         with _without_reaper():
             broker.start()
     except (engine_error, OSError) as error:
