@@ -106,13 +106,13 @@ def _finish(verb: typer.Typer) -> None:
         _finish(group.typer_instance)
 
 
-def _without_types_of_flags(command: Any, ctx: Any) -> Any:
+def _without_types_of_flags(command: Any) -> Any:
     """Typer would print `<bool>` after each flag in the help, as if the flag took a value."""
-    for parameter in command.get_params(ctx):
+    for parameter in command.get_params(typer.Context(command)):
         if getattr(parameter, "is_flag", False):
             parameter.metavar = ""
     for inner in getattr(command, "commands", {}).values():
-        _without_types_of_flags(inner, ctx)
+        _without_types_of_flags(inner)
     return command
 
 
@@ -136,7 +136,7 @@ class _Verbs(TyperGroup):
         verb = typer.Typer()
         import_module(f"epochfence.cli.{cmd_name}").register(verb)
         _finish(verb)
-        return _without_types_of_flags(get_group(verb).commands[cmd_name], ctx)
+        return _without_types_of_flags(get_group(verb).commands[cmd_name])
 
 
 app = typer.Typer(
