@@ -80,7 +80,7 @@ def check(
     apply: Annotated[bool, typer.Option("--apply", help="Add the draft to FILE.")] = False,
     as_json: Annotated[bool, typer.Option("--json", help="Print one line of JSON for each tool.")] = False,
 ) -> None:
-    """Compare the tools of a server with the config, and draft the tables that are missing there.
+    """Compare the tools of a server with the config, and draft the missing config entries.
 
     The command starts the server and asks for its tools. It calls none of them. The draft is made from names and
     schemas: read it before you use it.

@@ -55,9 +55,9 @@ def resolve(
 ) -> None:
     """Compensate calls again if their effect may still exist: the undo has failed, or a success came late.
 
-    Name one call, or choose calls by tool and time. For one call, the command sends the compensation again and does not
-    wait for the compensator. For chosen calls, --apply waits for the compensators. It stops after 10 seconds without
-    an answer.
+    Name one call, or choose calls by tool and time. With CALL_ID, the command sends the compensation again and does not
+    wait for the compensator. Without CALL_ID, it needs --apply and waits for the compensators. It stops after 10
+    seconds without an answer.
 
     --since and --until look at the time when the last epoch of a call began, or when its late success arrived.
 

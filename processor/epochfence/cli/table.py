@@ -61,7 +61,7 @@ def table(
     """Print the state of each call that the processor remembers.
 
     If calls have an effect that may still stand (exist), the first line counts them by tool. The last lines count all
-    calls by status, and show the newest sequence number that the table holds of each partition.
+    calls by status, and show for each partition the sequence number of the newest decision in the table.
 
     The table is up to two seconds behind the decisions. The processor forgets a closed call after `retention_ms`. If
     the call that you name is not in the table, the exit code is 1.
