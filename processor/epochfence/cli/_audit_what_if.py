@@ -41,28 +41,26 @@ def register(audit: typer.Typer) -> None:
 Symbol = TypeVar("Symbol", Policy, Orphans)
 Without = Annotated[
     list[str] | None,
-    typer.Option(metavar="TOPIC:PARTITION:OFFSET", help="This event had not arrived. You can repeat the option."),
+    typer.Option(metavar="TOPIC:PARTITION:OFFSET", help="Leave this event out. You can repeat the option."),
 ]
 Moved = Annotated[
     str | None,
-    typer.Option(metavar="POSITION=before:POSITION", help="The first event had been decided right before the second."),
+    typer.Option(metavar="POSITION=before:POSITION", help="Decide the first event right before the second."),
 ]
 
 
 def what_if_verb(
     last_writer: Annotated[
-        bool, typer.Option("--last-writer", help="There were no epochs, and the last writer had won.")
+        bool, typer.Option("--last-writer", help="Decide without epochs: the last writer wins.")
     ] = False,
     policy: Annotated[
-        str | None, typer.Option(metavar="POLICY", help="Every call had this policy: COMPENSATE or REPLAY.")
+        str | None, typer.Option(metavar="POLICY", help="Give every call this policy: COMPENSATE or REPLAY.")
     ] = None,
     orphans: Annotated[
-        str | None, typer.Option(metavar="ORPHANS", help="Every call had this value: REPORT or COMPENSATE.")
+        str | None, typer.Option(metavar="ORPHANS", help="Give every call this value: REPORT or COMPENSATE.")
     ] = None,
-    max_epochs: Annotated[int | None, typer.Option(metavar="N", help="Every call had this `max_epochs`.")] = None,
-    retention_ms: Annotated[
-        int | None, typer.Option(metavar="MS", help="The processor had this `retention_ms`.")
-    ] = None,
+    max_epochs: Annotated[int | None, typer.Option(metavar="N", help="Give every call this `max_epochs`.")] = None,
+    retention_ms: Annotated[int | None, typer.Option(metavar="MS", help="Decide with this `retention_ms`.")] = None,
     without: Without = None,
     move: Moved = None,
     call: Annotated[str | None, typer.Option(metavar="CALL_ID", help="Change and compare this call only.")] = None,
