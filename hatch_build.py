@@ -38,7 +38,7 @@ HOT = (
     "wire/written/*.py",
     "log/chain.py",
     "engine/merge.py",
-    "engine/refold.py",
+    "engine/table_catch_up.py",
     "engine/stored_table.py",
     "engine/table_writing.py",
     "engine/task.py",

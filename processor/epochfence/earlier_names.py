@@ -83,6 +83,7 @@ MOVED = {
     "engine.process.status": "engine.process.status_server",
     "engine.process.temporary": "engine.process.temporary_processor",
     "engine.recovery": "engine.recovery_at_start",
+    "engine.refold": "engine.table_catch_up",
     "engine.topics.cluster": "log.kafka.topic_setup",
     "engine.topics.facts": "log.kafka.topic_facts",
     "engine.topics.schema_keys": "wire.fingerprint",

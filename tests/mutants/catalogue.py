@@ -15,7 +15,7 @@ _CHAIN = "epochfence.log.chain"
 _RECOVERY = "epochfence.engine.recovery_at_start"
 _TABLE_TOPIC = "epochfence.engine.table_topic"
 _TABLE_WRITING = "epochfence.engine.table_writing"
-_REFOLD = "epochfence.engine.refold"
+_REFOLD = "epochfence.engine.table_catch_up"
 _WATCHDOG = "epochfence.engine.watchdog"
 
 

@@ -71,14 +71,14 @@ def test_it_keeps_its_text_and_what_it_found(error: Exception) -> None:
     assert (type(other), str(other), vars(other)) == (type(error), str(error), vars(error))
 
 
-def refused(reason: Reason) -> None:
-    raise CallRefusedError("7", reason, "store them elsewhere")
+# Text, because a function would make the new process import this module, and so every agent framework.
+REFUSES = "from epochfence.clients import CallRefusedError; raise CallRefusedError('7', reason, 'store them elsewhere')"
 
 
 def test_a_process_pool_goes_on_after_a_refusal() -> None:
     with ProcessPoolExecutor(1, mp_context=get_context("spawn")) as pool:
         with pytest.raises(CallRefusedError, match="store them elsewhere") as raised:
-            pool.submit(refused, Reason.OVERSIZED).result(60)
+            pool.submit(exec, REFUSES, {"reason": Reason.OVERSIZED}).result(60)
         assert raised.value.reason is Reason.OVERSIZED
         assert pool.submit(len, "ok").result(60) == 2
 

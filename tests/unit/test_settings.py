@@ -34,7 +34,7 @@ def test_a_key_that_there_is_not(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 
 def test_a_variable_that_there_is_not_is_told_in_one_line(tmp_path: Path) -> None:
     ran = subprocess.run(
-        command_line("doctor", "--bootstrap-servers", "127.0.0.1:1"),
+        command_line("doctor", "--log", "file:none.epochfence"),
         env={**environment(), "EPOCHFENCE_TOPIC_PREFIXX": "secret", "EPOCHFENCE_BROKER_DIR": str(tmp_path)},
         cwd=tmp_path,
         capture_output=True,

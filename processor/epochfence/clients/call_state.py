@@ -13,6 +13,7 @@ from itertools import count, takewhile
 from types import TracebackType
 from typing import NamedTuple
 
+from epochfence.clients.asyncio_compat import timeout
 from epochfence.clients.connection import Connection, LooksBack
 from epochfence.clients.outcomes import (
     Answer,
@@ -26,7 +27,6 @@ from epochfence.clients.outcomes import (
     Unknown,
 )
 from epochfence.clients.round_trip import CallConflictError, CallRefusedError, NoSuchCallError, ask, new_id
-from epochfence.clients.timeouts import timeout
 from epochfence.errors import ClusterError, EpochfenceError, LogError
 from epochfence.log.decisions import CommittedDecision
 from epochfence.logger import Log

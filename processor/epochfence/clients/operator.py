@@ -5,9 +5,9 @@ from collections.abc import AsyncIterator, Iterable
 from itertools import islice
 from typing import NamedTuple
 
+from epochfence.clients.asyncio_compat import timeout
 from epochfence.clients.connection import Connection, ListsCalls, Watch
 from epochfence.clients.round_trip import NoSuchCallError, ask, end_tasks, new_id, question
-from epochfence.clients.timeouts import timeout
 from epochfence.errors import EpochfenceError, UsageError
 from epochfence.log.decisions import CommittedDecision
 from epochfence.protocol.decisions import Decision

@@ -5,9 +5,9 @@ import os
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from typing import Any, TypeVar
 
+from epochfence.clients.asyncio_compat import timeout
 from epochfence.clients.connection import Connection, Watch
 from epochfence.clients.outcomes import Answer
-from epochfence.clients.timeouts import timeout
 from epochfence.errors import AccessError, ClusterError, EpochfenceError, UsageError
 from epochfence.log.decisions import CommittedDecision
 from epochfence.logger import Log

@@ -5,6 +5,7 @@ from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager
 from types import TracebackType
 
+from epochfence.clients.asyncio_compat import timeout
 from epochfence.clients.compensator import CompensationRun, Compensator
 from epochfence.clients.connection import Appended, Batch, Connection, Watch
 from epochfence.clients.gateway import ToolGateway
@@ -12,7 +13,6 @@ from epochfence.clients.handlers import ToolRun
 from epochfence.clients.journal.file import MemoryJournal
 from epochfence.clients.kafka_connection import connect
 from epochfence.clients.planner import Planner, Terms
-from epochfence.clients.timeouts import timeout
 from epochfence.demo.journal import Place
 from epochfence.demo.naive import Scene
 from epochfence.demo.story import CALLS, DEADLINE_MS, IN_TIME, LATE, SLOW_ANSWER_MS, TOOL, Call, conclude, writes

@@ -17,8 +17,8 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import TypeVar
 
-from epochfence.engine.refold import Refold
 from epochfence.engine.stored_table import TableStore, keep
+from epochfence.engine.table_catch_up import Refold
 from epochfence.engine.table_topic import (
     PROGRESS_EVERY,
     Progress,

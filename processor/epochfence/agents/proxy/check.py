@@ -19,7 +19,7 @@ from epochfence.agents.proxy.servers import Greeting, RealServer, server_of
 from epochfence.agents.proxy.session import FencedCalls, Message, NoFence, ServerGoneError, Session
 from epochfence.agents.proxy.state_directory import place_of
 from epochfence.agents.proxy.undo_guessing import Tool, Undo, tool_of, undo_of
-from epochfence.clients.timeouts import timeout
+from epochfence.clients.asyncio_compat import timeout
 from epochfence.errors import EpochfenceError, UsageError
 
 _ANSWER_S = 60.0

@@ -36,9 +36,9 @@ from epochfence.clients import (
     call_ids,
     connect,
 )
+from epochfence.clients.asyncio_compat import timeout, timeout_at
 from epochfence.clients.connection import ConnectionClosedError, LooksBack
 from epochfence.clients.threads import in_thread
-from epochfence.clients.timeouts import timeout, timeout_at
 from epochfence.errors import EpochfenceError
 from epochfence.logger import Log
 from epochfence.settings import Settings

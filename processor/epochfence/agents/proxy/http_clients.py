@@ -20,7 +20,7 @@ from epochfence.agents.proxy.pipe import END, link_to_keeper
 from epochfence.agents.proxy.servers import LINE_MAX_BYTES
 from epochfence.agents.proxy.session import Message, protocol_error, to_line
 from epochfence.agents.proxy.state_directory import place_of
-from epochfence.clients.timeouts import timeout
+from epochfence.clients.asyncio_compat import timeout
 from epochfence.errors import EpochfenceError, UsageError, extra
 from epochfence.logger import Log
 

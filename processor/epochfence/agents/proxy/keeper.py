@@ -30,7 +30,7 @@ from epochfence.agents.proxy.servers import (
 )
 from epochfence.agents.proxy.session import NoFence, Session
 from epochfence.agents.proxy.state_directory import Place, Running, fits_a_socket, place_of
-from epochfence.clients.timeouts import timeout
+from epochfence.clients.asyncio_compat import timeout
 from epochfence.errors import EpochfenceError
 from epochfence.logger import Log, configure_logs
 

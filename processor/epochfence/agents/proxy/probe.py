@@ -20,7 +20,7 @@ from epochfence.agents.proxy.replies import error_of
 from epochfence.agents.proxy.servers import RealServer
 from epochfence.agents.proxy.session import Answer, FencedCalls, Message, Session, message_in, to_line
 from epochfence.agents.proxy.state_directory import Place
-from epochfence.clients.timeouts import timeout
+from epochfence.clients.asyncio_compat import timeout
 from epochfence.errors import EpochfenceError, UsageError
 from epochfence.settings import load_settings
 

@@ -9,8 +9,8 @@ from epochfence.agents.proxy.config import read_config
 from epochfence.agents.proxy.started_calls import not_over_in
 from epochfence.agents.proxy.state_directory import Place, all_places, place_of
 from epochfence.clients import connect
+from epochfence.clients.asyncio_compat import timeout
 from epochfence.clients.connection import ListsCalls
-from epochfence.clients.timeouts import timeout
 from epochfence.errors import ClusterError, EpochfenceError, UsageError
 from epochfence.protocol.records import CallRecord
 from epochfence.protocol.vocabulary import Status

@@ -11,8 +11,8 @@ from epochfence.agents.proxy.replies import EXCERPT_CHARACTERS, error_of
 from epochfence.agents.proxy.session import Answer, ServerGoneError, Session
 from epochfence.agents.proxy.started_calls import Bodies, Notes
 from epochfence.clients import CallOutcome, Compensated, CompensationRun, NotCompensated, Permit
+from epochfence.clients.asyncio_compat import timeout
 from epochfence.clients.threads import in_thread
-from epochfence.clients.timeouts import timeout
 from epochfence.errors import EpochfenceError
 from epochfence.logger import Log
 

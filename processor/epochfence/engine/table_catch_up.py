@@ -1,4 +1,4 @@
-"""Folds decisions again from their inputs and compares the result with the log.
+"""Brings a restored table up to date. It folds the newer decisions again and compares the result with the log.
 
 `seq` gives the order, and each decision names its input. If the fold gives a different decision in any field, the log,
 the inputs or the fold have changed.
