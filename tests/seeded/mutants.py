@@ -155,7 +155,7 @@ def _measure(task: tuple[str, int]) -> str:
 def main() -> int:
     """Prints the rows of the table."""
     parser = argparse.ArgumentParser(prog="python -m tests.seeded.mutants", description="Seeds to notice a mutant.")
-    parser.add_argument("--seeds", type=int, default=300, help="how many are tried on each")
+    parser.add_argument("--seeds", type=int, default=400, help="how many are tried on each")
     parser.add_argument("--processes", type=int, default=2, help="at the same time")
     options = parser.parse_args()
     names = [*ROOM, *(mutant.name for mutant in ENGINE)]

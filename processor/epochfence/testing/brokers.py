@@ -96,6 +96,7 @@ def container() -> Iterator[Cluster]:
         for name, value in container_environment(port).items():
             broker.with_env(name, value)
         broker.with_env("KAFKA_JVM_PERFORMANCE_OPTS", SHORT_LIVED_JAVA)
+        broker.with_env("KAFKA_LOG4J_ROOT_LOGLEVEL", "WARN")  # INFO has many lines for each new partition
         with _without_reaper():
             broker.start()
     except (engine_error, OSError) as error:
