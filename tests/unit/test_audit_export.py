@@ -96,6 +96,14 @@ def test_every_record_comes_back_byte_for_byte(tmp_path: Path) -> None:
     assert files.facts == archive.facts
 
 
+@pytest.mark.parametrize("rules_version", [1, 2])
+def test_the_manifest_names_the_rules_of_the_decisions(rules_version: int, tmp_path: Path) -> None:
+    archive = MemoryArchive(parameters=Parameters(rules_version=rules_version))
+    archive.say(call(occurred_at_ms=archive.now_ms))
+    export(archive, tmp_path / "x")
+    assert json.loads((tmp_path / "x" / "manifest.json").read_text())["rules_version"] == rules_version
+
+
 def test_values_of_other_writers_are_decoded_beside_their_own_bytes(tmp_path: Path) -> None:
     archive, _ = odd_log()
     export(archive, tmp_path / "x")

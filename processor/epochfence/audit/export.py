@@ -161,7 +161,7 @@ class _PartitionExport:
         self._last: Checkpoint | None = None
         """The checkpoint of the last decision."""
         self._table_seq: int | None = None
-        self.rules_version = RULES_VERSION
+        self.rules_version = 1
 
     @property
     def described(self) -> ExportedPartition:
