@@ -16,6 +16,11 @@ TOOLS = """
 undo = "cancel_booking"
 undo_arguments = { reference = "$.result.structuredContent.reference" }
 [tools.mail]
+[tools.write]
+before = "read"
+before_arguments = { name = "$.arguments.name" }
+undo = "write"
+undo_arguments = { name = "$.arguments.name", text = "$.before.text" }
 """
 
 
@@ -38,11 +43,32 @@ def test_a_late_call_is_left_standing_without_the_fence_alone(tmp_path: Path) ->
         assert fence.held() == []
 
 
+def test_content_that_the_probe_overwrites_is_written_back(tmp_path: Path) -> None:
+    with Fence(tmp_path, TOOLS) as fence:
+        fence.data.mkdir()
+        (fence.data / "note").write_text("old")
+        probed = run_verb("mcp", "probe", str(fence.config), "write", '{"name": "note", "text": "new"}', "--apply")
+        assert (fence.data / "note").read_text() == "old"
+        assert probed.returncode == 0, probed.stderr
+        assert fence.done().count("write note") == 5, "two calls, the client's undo, the probe's and the fence's"
+
+
+def test_an_effect_that_the_probe_could_not_undo_is_told(tmp_path: Path) -> None:
+    with Fence(tmp_path, TOOLS) as fence:
+        fence.data.mkdir()
+        fence.let("no-undo")
+        probed = run_verb("mcp", "probe", str(fence.config), "book", '{"seat": "12"}', "--apply", timeout_s=30)
+        assert (probed.returncode, fence.held()) == (1, ["12"])
+        assert b"nothing was left" not in probed.stdout
+        assert b"the provider is away. Undo this call of book yourself" in probed.stderr
+
+
 @pytest.mark.parametrize(
     ("arguments", "why"),
     [
         (["mail", "{}"], b"nothing undoes 'mail', so the probe could not undo its call"),
         (["read", "{}"], b"does not fence 'read': it has book, mail"),
+        (["write", '{"name": "new", "text": "x"}'], b"$.before.text has no value, so the probe could not undo"),
         (["book", "[1]"], b"the arguments must be a JSON object"),
     ],
 )
@@ -51,3 +77,4 @@ def test_what_cannot_be_probed_is_refused(tmp_path: Path, arguments: list[str], 
         refused = run_verb("mcp", "probe", str(fence.config), *arguments, "--apply")
         assert refused.returncode == 2
         assert why in refused.stderr
+        assert not (fence.data / "new").exists()

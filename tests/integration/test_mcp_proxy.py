@@ -158,6 +158,20 @@ def test_an_undo_by_arguments_waits_for_the_late_effect(seats: Fence, client: Cl
     assert "slow" not in seats.held()
 
 
+def test_an_undo_gets_the_part_of_meta_that_it_names_and_the_log_gets_no_more(tmp_path: Path) -> None:
+    tools = '[tools.book]\nundo = "free_seat"\nundo_arguments = { seat = "$.meta.seat" }\n'
+    with Fence(tmp_path / "own", tools, **log_in_file(tmp_path)) as fence, fence.client() as client:
+        meta = {"seat": "12", "token": "a secret"}
+        call = client.ask("tools/call", name="book", arguments={"seat": "12", "say_when": "said"}, _meta=meta)
+        until(lambda: fence.held() == ["12"], "the seat to be taken")
+        client.cancel(call)
+        fence.let("said")
+        until(lambda: fence.held() == [], "the seat to be free")
+        stored = b"".join((tmp_path / name).read_bytes() for name in ("agent.epochfence", "agent.epochfence-wal"))
+        assert b"say_when" in stored
+        assert b"a secret" not in stored
+
+
 def test_a_call_like_one_that_is_being_undone_waits_for_that(seats: Fence, client: Client) -> None:
     too_late(client, "book-seat", seat="again", take_when="again is taken")
     refused = words(client.call("book-seat", seat="again"))

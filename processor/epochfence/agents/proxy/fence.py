@@ -13,7 +13,7 @@ from epochfence.agents.proxy.paths import MISSING, fill, uses
 from epochfence.agents.proxy.session import PERSON_S, Answer, Message, ServerGoneError, Session
 from epochfence.agents.proxy.started_calls import Bodies, Notes, Started
 from epochfence.agents.proxy.state_directory import Place
-from epochfence.agents.proxy.undo import LiveCall, Patience, Undoer
+from epochfence.agents.proxy.undo import LiveCall, Patience, Undoer, values_for_undo
 from epochfence.clients import (
     CallConflictError,
     CallOutcome,
@@ -431,7 +431,8 @@ class Fence:
         """Open the call, run its tool, and wait for the decision, even if the client does not wait any more."""
         outcome: CallOutcome = Unknown(call.call_id, "it was not asked for yet")
         try:
-            body = await in_thread(self._bodies.for_log, await self._body(call))
+            values = await values_for_undo(call.session, call.tool, call.arguments, call.meta)
+            body = await in_thread(self._bodies.for_log, {"by": self._name, **values})
             while isinstance(outcome, Unknown) and not call.is_abandoned:
                 outcome = await self._opened(call, body)
         finally:
@@ -463,18 +464,6 @@ class Fence:
 
     async def _at_its_end(self, standing: Permit | CallOutcome) -> CallOutcome:
         return await self._planner.wait(standing) if isinstance(standing, Permit) else standing
-
-    async def _body(self, call: OneCall) -> dict[str, Any]:
-        """The data for the undo: the arguments, and the content from before the call."""
-        body = {"by": self._name, "arguments": call.arguments}
-        if call.tool.before is not None:
-            arguments = fill(call.tool.before_arguments, {"arguments": call.arguments, "meta": call.meta})
-            if arguments is not MISSING:
-                with suppress(ServerGoneError):
-                    found = await call.session.call_tool(call.tool.before, arguments)
-                    if replies.error_of(found) is None:
-                        body["before"] = found.result
-        return body
 
     async def _execute(self, call: OneCall, run: ToolRun) -> bytes:
         """Run the tool. The planner calls this once. The real server gets the client's own line."""

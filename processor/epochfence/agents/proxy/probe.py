@@ -15,11 +15,12 @@ from typing import Any, NamedTuple
 from epochfence.agents.proxy.check import greeted
 from epochfence.agents.proxy.config import Config, FencedTool, read_config
 from epochfence.agents.proxy.fence import Fence
-from epochfence.agents.proxy.paths import MISSING, fill, text_of
+from epochfence.agents.proxy.paths import MISSING, fill, paths_in, steps_of, text_of
 from epochfence.agents.proxy.replies import error_of
 from epochfence.agents.proxy.servers import RealServer
 from epochfence.agents.proxy.session import Answer, FencedCalls, Message, Session, message_in, to_line
 from epochfence.agents.proxy.state_directory import Place
+from epochfence.agents.proxy.undo import failure_of_undo, values_for_undo
 from epochfence.clients.asyncio_compat import timeout
 from epochfence.errors import EpochfenceError, UsageError
 from epochfence.settings import load_settings
@@ -122,28 +123,41 @@ class Probe:
         """The half without a fence: the client gives up and calls the undo. Returns whether the effect was still
         there."""
         async with self._greeted() as (session, held):
+            values = await self._values_for_undo(session)
             calling = asyncio.create_task(session.call_tool(self._tool, self._arguments))
             await asyncio.sleep(DEADLINE_S)
             self._tell("client", "gives up: the deadline is over")
-            known = fill(self._fenced.undo_arguments, {"arguments": self._arguments, "meta": {}})
+            known = fill(self._fenced.undo_arguments, values)
             if known is MISSING:
                 self._tell("client", f"cannot call {self._fenced.undo}: only the answer says what to undo")
             else:
-                await self._undo(session, known)
+                await session.call_tool(self.undo, known)
             await held.let_go()
             answer = await calling
             if error_of(answer) is not None:
                 raise EpochfenceError(f"{self._tool} fails with these arguments: {error_of(answer)}")
             self._tell("client", "has ended, and does not read the late answer")
-            self._tell("probe", f"cleans up, with values from the answer of {self._tool}")
-            world = {"arguments": self._arguments, "meta": {}, "result": answer.result}
-            return error_of(await self._undo(session, fill(self._fenced.undo_arguments, world))) is None
+            return await self._clean_up(session, {**values, "result": answer.result})
 
-    async def _undo(self, session: Session, arguments: Any) -> Answer:
-        assert self._fenced.undo is not None, "this was checked"
+    async def _values_for_undo(self, session: Session) -> dict[str, Any]:
+        """Raises UsageError, before the call has an effect, if the undo will lack a value."""
+        values = await values_for_undo(session, self._fenced, self._arguments, {})
+        for path in paths_in(self._fenced.undo_arguments):
+            if steps_of(path)[0] not in ("result", "item") and fill(path, values) is MISSING:
+                raise UsageError(f"{path} has no value, so the probe could not undo this call. It changed nothing")
+        return values
+
+    async def _clean_up(self, session: Session, values: dict[str, Any]) -> bool:
+        """Undo the call. Returns whether its effect was there. Raises EpochfenceError if the effect may stay."""
+        self._tell("probe", "cleans up")
+        advice = f"Undo this call of {self._tool} yourself"
+        arguments = fill(self._fenced.undo_arguments, values)
         if arguments is MISSING:
-            raise EpochfenceError(f"the answer of {self._tool} has nothing that {self._fenced.undo} needs")
-        return await session.call_tool(self._fenced.undo, arguments)
+            raise EpochfenceError(f"the answer of {self._tool} lacks a value that {self.undo} needs. {advice}")
+        answer = await session.call_tool(self.undo, arguments)
+        if (failure := failure_of_undo(self._fenced, answer)) is not None:
+            raise EpochfenceError(f"{self.undo} failed: {failure}. {advice}")
+        return error_of(answer) is None
 
     # ---- with -------------------------------------------------------------------------------------------------------
 
@@ -153,9 +167,12 @@ class Probe:
             settings = load_settings(log=f"file:{folder}/probe.epochfence", bootstrap_servers=None)
             fence = Fence(self._config, Place(Path(folder) / "place").make(), self._caretaker, settings)
             holding = asyncio.create_task(fence.run())
-            async with timeout(_WAIT_S):
-                await fence.wait_until_held()
-                await self._late_call(fence)
+            try:
+                async with timeout(_WAIT_S):
+                    await fence.wait_until_held()
+                    await self._late_call(fence)
+            except TimeoutError:
+                raise EpochfenceError(f"the call was not undone within {_WAIT_S:.0f} s. Check its effect") from None
             fence.leave()
             await holding
             return not fence.has_no_open_calls

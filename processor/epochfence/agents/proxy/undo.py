@@ -3,10 +3,11 @@
 import asyncio
 import re
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from typing import Any, NamedTuple
 
 from epochfence.agents.proxy.config import FencedTool
-from epochfence.agents.proxy.paths import MISSING, fill, text_of
+from epochfence.agents.proxy.paths import MISSING, fill, paths_in, steps_of, text_of
 from epochfence.agents.proxy.replies import EXCERPT_CHARACTERS, error_of
 from epochfence.agents.proxy.session import Answer, ServerGoneError, Session
 from epochfence.agents.proxy.started_calls import Bodies, Notes
@@ -21,6 +22,34 @@ log = Log()
 _UNDO_S = 60.0
 """The longest time for an answer of the undo."""
 _RETRY_FIRST_S, _RETRY_MAX_S = 0.5, 60.0
+
+
+async def values_for_undo(
+    session: Session, tool: FencedTool, arguments: dict[str, Any], meta: dict[str, Any]
+) -> dict[str, Any]:
+    """The values that are known before a call: its arguments, its `_meta` and the content that it will overwrite.
+
+    They go into the log. `_meta` may hold secrets, so only the names that the undo uses are kept.
+    """
+    values: dict[str, Any] = {"arguments": arguments}
+    used = [steps[1:2] for steps in map(steps_of, paths_in(tool.undo_arguments)) if steps[0] == "meta"]
+    if used:
+        values["meta"] = {name: value for name, value in meta.items() if [name] in used or [] in used}
+    asked = fill(tool.before_arguments, {"arguments": arguments, "meta": meta})
+    if tool.before is not None and asked is not MISSING:
+        with suppress(ServerGoneError):
+            found = await session.call_tool(tool.before, asked)
+            if error_of(found) is None:
+                values["before"] = found.result
+    return values
+
+
+def failure_of_undo(tool: FencedTool, answer: Answer) -> str | None:
+    """The error in the answer of an undo. None if the effect is gone."""
+    said = error_of(answer)
+    if said is None and tool.undo_failed is not None and re.search(tool.undo_failed, text_of(answer.result)):
+        said = text_of(answer.result)[:EXCERPT_CHARACTERS]
+    return None if said is not None and tool.absent is not None and re.search(tool.absent, said) else said
 
 
 class LiveCall:
@@ -158,10 +187,8 @@ class Undoer:
             raise NotCompensated(f"{tool.undo} did not answer") from None
         except EpochfenceError as error:
             raise NotCompensated(f"{tool.undo} could not be called: {error}") from None
-        said = error_of(answer)
-        if said is None and tool.undo_failed is not None and re.search(tool.undo_failed, text_of(answer.result)):
-            said = text_of(answer.result)[:EXCERPT_CHARACTERS]
-        if said is None or (tool.absent is not None and re.search(tool.absent, said)):
+        said = failure_of_undo(tool, answer)
+        if said is None:
             self._failed[call_id] = failed
             return
         log.warning("an undo has failed", tool=tool.undo)
