@@ -36,7 +36,7 @@ HOT = (
     "wire/codec.py",
     "wire/routing.py",
     "wire/written/*.py",
-    "log/chain.py",
+    "log/running_hash.py",
     "engine/merge.py",
     "engine/table_catch_up.py",
     "engine/stored_table.py",

@@ -7,10 +7,10 @@ from confluent_kafka import Producer
 
 from bench.stage import Stage
 from bench.workload import random_bodies
-from epochfence.log.chain import START
 from epochfence.log.interface import TopicFacts
 from epochfence.log.kafka.options import OUTPUT_MESSAGE_MAX_BYTES, sender_config
 from epochfence.log.kafka.topic_facts import topic_facts
+from epochfence.log.running_hash import START
 from epochfence.log.topics import topic_name
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.decisions import Checkpoint, InputPosition, about_no_record

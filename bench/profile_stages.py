@@ -21,8 +21,8 @@ from pathlib import Path
 from bench.workload import LARGE, PARTITIONS, SMALL, START_MS, Mix, Sent, records
 from epochfence.engine.merge import InputRecord, Merge
 from epochfence.engine.task import PartitionTask, TaskState
-from epochfence.log.chain import RunningChain
 from epochfence.log.interface import TopicFacts
+from epochfence.log.running_hash import RunningChain
 from epochfence.protocol.admission import Parameters, refusal
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Event, Input

@@ -5,8 +5,8 @@ from collections.abc import Iterator, Mapping
 
 from epochfence.audit.archive import Extent, all_partitions
 from epochfence.engine.task import PartitionTask, TaskState
-from epochfence.log.chain import START, RunningChain
 from epochfence.log.interface import Bounds, LogRecord
+from epochfence.log.running_hash import START, RunningChain
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.events import Compensation, Result
 from epochfence.protocol.partition import Partition

@@ -11,8 +11,8 @@ from epochfence.clients.round_trip import question
 from epochfence.engine.recovery_at_start import Recovery
 from epochfence.engine.table_writing import table_rows
 from epochfence.engine.task import PartitionTask, TaskState
-from epochfence.log.chain import START, RunningChain
 from epochfence.log.interface import Bounds, LogRecord, TopicFacts
+from epochfence.log.running_hash import START, RunningChain
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Event

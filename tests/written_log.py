@@ -10,9 +10,9 @@ from dataclasses import replace
 from confluent_kafka import Producer
 from confluent_kafka.admin import AdminClient
 
-from epochfence.log.chain import START
 from epochfence.log.kafka.options import admin_config, reader_config, sender_config
 from epochfence.log.kafka.topic_setup import apply_topics
+from epochfence.log.running_hash import START
 from epochfence.log.topics import INPUT_TOPICS
 from epochfence.protocol.decisions import Checkpoint, Decision, InputPosition
 from epochfence.protocol.records import CallRecord

@@ -64,7 +64,7 @@ MOVED = {
     "clients.sending.sender": "clients.sender",
     "clients.standing": "clients.call_state",
     "demo.participants": "demo.naive",
-    "engine.chain": "log.chain",
+    "engine.chain": "log.running_hash",
     "engine.collector": "gc_tuning",
     "engine.history": "log.interface",
     "engine.kafka.client_config": "log.kafka.options",

@@ -9,7 +9,7 @@ import pytest
 from confluent_kafka.admin import NewTopic
 
 from epochfence.clients.call_ids import for_business_key
-from epochfence.log.chain import START
+from epochfence.log.running_hash import START
 from epochfence.protocol.decisions import Checkpoint, Decision, InputPosition
 from epochfence.protocol.vocabulary import Outcome, Reason, Verdict
 from epochfence.wire.codec import FRAME_BYTES, SINGLE_OBJECT_MAGIC, DecisionEncoder, NoLookup, OutputDecoder

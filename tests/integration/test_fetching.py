@@ -13,9 +13,9 @@ from epochfence.engine.kafka.consumer_errors import PartitionFaultError
 from epochfence.engine.kafka.fetching import Fetcher
 from epochfence.engine.task import PartitionTask, TaskState
 from epochfence.errors import ClusterError
-from epochfence.log.chain import RunningChain
 from epochfence.log.interface import TopicFacts
 from epochfence.log.kafka.options import reader_config
+from epochfence.log.running_hash import RunningChain
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.partition import Partition
 from epochfence.settings import load_settings

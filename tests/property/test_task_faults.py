@@ -14,7 +14,7 @@ from epochfence.engine.recovery_at_start import Recovery
 from epochfence.engine.stored_table import StoredTable
 from epochfence.engine.task import PartitionTask, TaskState
 from epochfence.errors import LogError
-from epochfence.log.chain import RunningChain
+from epochfence.log.running_hash import RunningChain
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.partition import Partition
 from epochfence.wire.codec import (

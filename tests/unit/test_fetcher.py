@@ -9,9 +9,9 @@ from confluent_kafka import KafkaError, TopicPartition
 from epochfence.engine.kafka import fetching
 from epochfence.engine.kafka.fetching import Fetcher, can_be_read
 from epochfence.engine.task import PartitionTask, TaskState
-from epochfence.log.chain import RunningChain
 from epochfence.log.interface import TopicFacts
 from epochfence.log.kafka.options import reader_config
+from epochfence.log.running_hash import RunningChain
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.partition import Partition
 from epochfence.settings import load_settings

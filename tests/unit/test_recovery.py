@@ -12,8 +12,8 @@ from epochfence.audit.verify import prove
 from epochfence.engine.recovery_at_start import Recovered, Recovery
 from epochfence.engine.task import PartitionTask, TaskState
 from epochfence.errors import LogError
-from epochfence.log.chain import RunningChain
 from epochfence.log.interface import Bounds, TopicFacts
+from epochfence.log.running_hash import RunningChain
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.decisions import InputPosition
 from epochfence.protocol.partition import Partition

@@ -4,8 +4,8 @@ import pytest
 
 from epochfence.engine.process.assignment import REWRITE_MAX_BYTES, REWRITE_MAX_RECORDS, table_transactions
 from epochfence.engine.recovery_at_start import TableRewrite
-from epochfence.log.chain import START
 from epochfence.log.interface import TABLE_MAX_BEHIND
+from epochfence.log.running_hash import START
 from epochfence.protocol.decisions import Checkpoint, InputPosition
 from epochfence.protocol.records import CallRecord
 from epochfence.wire.codec import CHECKPOINT_KEY, encode_checkpoint, encode_record

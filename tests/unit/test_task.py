@@ -8,7 +8,7 @@ import pytest
 
 from epochfence.engine.task import PartitionTask, TaskState
 from epochfence.errors import ClusterError
-from epochfence.log.chain import RunningChain
+from epochfence.log.running_hash import RunningChain
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.events import Event
 from epochfence.protocol.partition import Ended, Partition

@@ -5,8 +5,8 @@ from dataclasses import replace
 from typing import Any, NamedTuple
 
 from epochfence.engine.task import PartitionTask, TaskState
-from epochfence.log.chain import START, RunningChain
 from epochfence.log.interface import TopicFacts
+from epochfence.log.running_hash import START, RunningChain
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.events import Compensation, Event, Result
 from epochfence.protocol.partition import Partition

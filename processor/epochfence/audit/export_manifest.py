@@ -10,8 +10,8 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationError
 from epochfence.audit.archive import Extent
 from epochfence.audit.findings import ChainHead
 from epochfence.errors import UsageError
-from epochfence.log.chain import START
 from epochfence.log.interface import TopicFacts
+from epochfence.log.running_hash import START
 from epochfence.log.topics import CALL_TOPICS, DECISIONS, EPOCH_TABLE, INPUT_TOPICS, SCHEMAS
 from epochfence.protocol.decisions import Chain, Checkpoint, InputPosition
 from epochfence.protocol.vocabulary import RULES_VERSION

@@ -50,8 +50,8 @@ from epochfence.audit.table_check import Table
 from epochfence.audit.unfoldable_calls import Unverifiable
 from epochfence.errors import EpochfenceError, UsageError
 from epochfence.gc_tuning import spare_the_collector
-from epochfence.log.chain import RunningChain
 from epochfence.log.interface import TopicFacts
+from epochfence.log.running_hash import RunningChain
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.decisions import Chain, Checkpoint, Decision
 from epochfence.protocol.events import Event

@@ -66,7 +66,7 @@ def resolve(
     Exit codes:
 
     - 0: the calls are compensated again, or --done is recorded.
-    - 1: a call has no effect that may stand, is unknown, or could not be resolved.
+    - 1: a call is unknown, has nothing to undo, or could not be resolved.
     - 3: no decision came in time. It may still come: repeat the command.
     """
     settings = load_settings(bootstrap_servers=bootstrap_servers, topic_prefix=prefix)

@@ -28,8 +28,8 @@ from epochfence.engine.table_topic import (
 )
 from epochfence.engine.task import TaskState
 from epochfence.errors import LogError
-from epochfence.log.chain import START, RunningChain
 from epochfence.log.interface import Bounds, History, LogRecord, TopicFacts, further_back
+from epochfence.log.running_hash import START, RunningChain
 from epochfence.logger import Log
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.decisions import Checkpoint, Decision

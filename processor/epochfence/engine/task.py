@@ -15,8 +15,8 @@ from epochfence.engine.merge import InputRecord, Merge
 from epochfence.engine.stored_table import TableStore
 from epochfence.engine.table_writing import Lacks, TableLag, changes_of, table_rows
 from epochfence.errors import ClusterError
-from epochfence.log.chain import RunningChain
 from epochfence.log.interface import Sink, TopicFacts
+from epochfence.log.running_hash import RunningChain
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.decisions import Checkpoint, InputPosition, stated_topic_id
 from epochfence.protocol.events import Event, Input

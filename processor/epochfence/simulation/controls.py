@@ -28,7 +28,7 @@ class Control(StrEnum):
 
 WHAT_IS_WRONG = {
     Control.NO_FENCE: "a timeout raises no epoch",
-    Control.EARLY_COMPENSATION: "a compensation is sent before the fence, in the epoch that it ends",
+    Control.EARLY_COMPENSATION: "a compensation is sent in the old epoch, before the fence",
     Control.MISSING_EPOCH: "an answer without an epoch counts for the live epoch",
     Control.ONE_KEY: "a clean-up repeats the key of the compensation before it",
     Control.FORGET_UNSETTLED: "a late success does not make the call unsettled",

@@ -4,10 +4,10 @@ from collections.abc import Iterable
 
 from epochfence.engine.task import PartitionTask, TaskState
 from epochfence.engine.watchdog import Watchdog, timeout_of
-from epochfence.log.chain import START, RunningChain
 from epochfence.log.decisions import CommittedDecision
 from epochfence.log.interface import TopicFacts
 from epochfence.log.memory import MemoryLog
+from epochfence.log.running_hash import START, RunningChain
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.events import Event, Timeout
 from epochfence.protocol.partition import Partition
