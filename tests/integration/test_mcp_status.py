@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from epochfence.agents.proxy.config import read_config
 from tests.corner import until
 from tests.mcp_client import Client, Fence, log_in_file, words
 from tests.verbs import command_line, environment
@@ -80,3 +81,16 @@ def test_a_first_run_needs_nothing_but_the_config(tmp_path: Path) -> None:
         fence.let("said")
         until(lambda: fence.held() == [], "the seat to be free")
         assert (tmp_path / "data" / "epochfence" / "agent.epochfence").exists()
+
+
+def test_what_was_observed_completes_a_draft_that_is_in_the_config(tmp_path: Path) -> None:
+    with Fence(tmp_path, "", **log_in_file(tmp_path)) as fence:
+        assert "does not describe the answer of book." in fence.verb("check", "--apply").stdout
+        with Client(command_line("mcp", "serve", "--observe", str(fence.config)), **fence.variables) as client:
+            client.call("book", seat="1")
+        shown = fence.verb("check").stdout
+        assert read_config(fence.config).tools["book"].undo is None
+        fence.verb("check", "--apply")
+        assert read_config(fence.config).tools["book"].undo == "cancel_booking"
+        assert 'undo = "cancel_booking"' in shown
+        assert "added to" not in fence.verb("check").stdout

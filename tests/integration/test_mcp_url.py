@@ -108,11 +108,11 @@ def test_a_server_that_was_started_anew_is_greeted_again(fence: Fence, server: L
 # ---- clients on streamable HTTP -----------------------------------------------------------------------------------
 
 
-def door_to(fence: Fence, **variables: str) -> Listening:
+def door_to(fence: Fence, *options: str, **variables: str) -> Listening:
     """`epochfence mcp serve --listen`."""
 
     def command(port: int) -> list[str]:
-        return command_line("mcp", "serve", str(fence.config), "--listen", f"127.0.0.1:{port}")
+        return command_line("mcp", "serve", str(fence.config), "--listen", f"127.0.0.1:{port}", *options)
 
     return Listening(fence.folder / "door.log", command, **fence.variables, **variables)
 
@@ -275,3 +275,18 @@ def test_a_token_is_asked_for(tmp_path: Path) -> None:
     refused = run_verb("mcp", "serve", "none.toml", "--listen", "0.0.0.0:1")
     assert refused.returncode == 2
     assert b"other machines reach 0.0.0.0, so clients need a token" in refused.stderr
+
+
+@pytest.mark.parametrize("mode", ["legacy", "auto"])
+def test_a_client_on_http_is_observed(tmp_path: Path, mode: str) -> None:
+    async def scene(url: str) -> None:
+        async with asyncio.timeout(60), Client(url, mode=mode) as client:
+            assert not (await client.call_tool("book", {"seat": "1"})).is_error
+
+    with Fence(tmp_path, "", **log_in_file(tmp_path)) as fence:
+        door = door_to(fence, "--observe")
+        try:
+            asyncio.run(scene(door.url))
+        finally:
+            door.kill()
+        assert "the slowest call took" in fence.verb("check").stdout

@@ -63,7 +63,7 @@ def serve(
         from epochfence.agents.proxy.http_clients import serve as serve_http
 
         # the real servers do not get the token
-        serve_http(file, listen, os.environ.pop("EPOCHFENCE_MCP_TOKEN", None))
+        serve_http(file, listen, os.environ.pop("EPOCHFENCE_MCP_TOKEN", None), observe=observe)
         return
     from epochfence.agents.proxy.pipe import attach
 
@@ -97,10 +97,9 @@ def check(
         checking.require_its_server(file, first)
         first = ""
     findings = asyncio.run(checking.examine(file, first))
-    _print_findings(findings, first, file, applied=apply, as_json=as_json)
     if apply:
-        with file.open("a", encoding="utf-8") as config:
-            config.write(first + checking.draft(findings))
+        checking.apply_draft(file, first, findings)
+    _print_findings(findings, first, file, applied=apply, as_json=as_json)
     raise typer.Exit(int(any(one.warnings for one in findings)))
 
 
@@ -186,7 +185,7 @@ def as_object(text: str) -> dict[str, Any]:
 
 def _print_findings(findings: "list[Finding]", first: str, file: Path, *, applied: bool, as_json: bool) -> None:
     """Print the tools, the warnings and the draft. `first`: the first lines of a new config."""
-    from epochfence.agents.proxy.check import draft
+    from epochfence.agents.proxy.check import completions, draft
     from epochfence.cli._lines import Cell, Lines, to_copy
     from epochfence.printable import printable
 
@@ -203,7 +202,7 @@ def _print_findings(findings: "list[Finding]", first: str, file: Path, *, applie
     for one in findings:
         for warning in one.warnings:
             lines.text(f"[tools.{printable(one.tool.name)}]: {printable(warning)}")
-    drafted = first + draft(findings)
+    drafted = first + completions(findings) + draft(findings)
     if drafted:
         lines.text(f"\n# {'added to' if applied else 'with --apply, this is added to'} {file}")
         for line in drafted.splitlines():

@@ -6,7 +6,9 @@ import math
 import os
 import re
 import shlex
+import shutil
 import sys
+import tempfile
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -21,6 +23,7 @@ from epochfence.agents.proxy.state_directory import place_of
 from epochfence.agents.proxy.undo_guessing import Tool, Undo, tool_of, undo_of
 from epochfence.clients.asyncio_compat import timeout
 from epochfence.errors import EpochfenceError, UsageError
+from epochfence.text_input import read_file
 
 _ANSWER_S = 60.0
 """Time for the server's first answer. `npx` may have to install the server first."""
@@ -111,7 +114,8 @@ class Finding(NamedTuple):
 async def examine(path: Path, text: str = "") -> list[Finding]:
     """Start the server of a config and check its tools. No tool is called. `text`: the config, if there is no file
     yet."""
-    config = config_of(text, path) if text else read_config(path)
+    text = text or read_file(path)
+    config = config_of(text, path)
     async with greeted(config) as session:
         listed = await tools_of(session)
     seen = seen_in(place_of(path).observed)
@@ -119,7 +123,10 @@ async def examine(path: Path, text: str = "") -> list[Finding]:
     findings = []
     for tool in tools.values():
         fenced = config.tools.get(tool.name)
-        drafted = undo_of(tool, tools) if tool.has_effect and fenced is None else None
+        drafted = undo_of(tool, tools) if tool.has_effect else None
+        if fenced is not None and drafted is not None:
+            waits = fenced.undo is None and fenced.before is None and _advice_to_observe(tool, drafted) in text
+            drafted = drafted if waits and drafted.arguments is not None else None
         warnings = list(_warnings(tool, fenced, tools)) if fenced is not None else []
         findings.append(Finding(tool, fenced, drafted, warnings))
     missing = [
@@ -199,18 +206,61 @@ def _table(one: Finding) -> str:
     if one.drafted is None:
         lines.append("# No undo is known: if a call is given up, a person is asked.")
     elif one.drafted.arguments is None:
-        lines.append(
-            f"# {one.drafted.tool} may undo it, but the server does not describe the answer of {one.tool.name}."
-        )
-        lines.append("# Use the tool once under `epochfence mcp serve --observe FILE`, and check again.")
+        lines.append(_advice_to_observe(one.tool, one.drafted))
     else:
-        undo = one.drafted
-        if undo.before is not None:
-            lines += [f"before = {json.dumps(undo.before)}", f"before_arguments = {_value(undo.before_arguments)}"]
-        if one.tool.makes_something and not uses(undo.arguments, "result"):
-            lines.append("# With these arguments, this also removes what existed before the call.")
-        lines += [f"undo = {json.dumps(undo.tool)}", f"undo_arguments = {_value(undo.arguments)}"]
+        lines.append(_undo_lines(one.tool, one.drafted))
     return "\n" + "\n".join(lines) + "\n"
+
+
+def _advice_to_observe(tool: Tool, undo: Undo) -> str:
+    """A later check finds this exact comment in the config, and replaces it with the undo."""
+    return (
+        f"# {undo.tool} may undo it, but the server does not describe the answer of {tool.name}.\n"
+        "# Use the tool once under `epochfence mcp serve --observe FILE`, and check again."
+    )
+
+
+def _undo_lines(tool: Tool, undo: Undo) -> str:
+    lines = []
+    if undo.before is not None:
+        lines += [f"before = {json.dumps(undo.before)}", f"before_arguments = {_value(undo.before_arguments)}"]
+    if tool.makes_something and not uses(undo.arguments, "result"):
+        lines.append("# With these arguments, this also removes what existed before the call.")
+    return "\n".join([*lines, f"undo = {json.dumps(undo.tool)}", f"undo_arguments = {_value(undo.arguments)}"])
+
+
+def _observed_undos(findings: list[Finding]) -> list[tuple[Tool, Undo]]:
+    return [(one.tool, one.drafted) for one in findings if one.fenced is not None and one.drafted is not None]
+
+
+def completions(findings: list[Finding]) -> str:
+    """The new lines for the tables of an earlier draft, each under the name of its table."""
+    undos = _observed_undos(findings)
+    return "".join(f"\n[tools.{_key(tool.name)}]\n{_undo_lines(tool, undo)}\n" for tool, undo in undos)
+
+
+def apply_draft(path: Path, first: str, findings: list[Finding]) -> None:
+    """Write the draft and the completions. `first`: the first lines of a new config. Raises UsageError."""
+    text = before = first or read_file(path)
+    for tool, undo in _observed_undos(findings):
+        text = text.replace(_advice_to_observe(tool, undo), _undo_lines(tool, undo), 1)
+    try:
+        if text == before:
+            with path.open("a", encoding="utf-8") as config:
+                config.write(first + draft(findings))
+        else:
+            _replace(path.resolve(), text + draft(findings))
+    except OSError as error:
+        raise UsageError(f"cannot write {path}: {error.strerror}") from None
+
+
+def _replace(path: Path, text: str) -> None:
+    """Replace a config in one step, so that a full disk cannot destroy it."""
+    with tempfile.TemporaryDirectory(dir=path.parent) as folder:
+        new = Path(folder) / path.name
+        new.write_text(text, "utf-8")
+        shutil.copymode(path, new)
+        new.replace(path)
 
 
 def _value(value: Any) -> str:

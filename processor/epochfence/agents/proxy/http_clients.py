@@ -87,9 +87,9 @@ class Link:
         self._writer.close()
 
 
-async def open_link(config: Path) -> Link:
+async def open_link(config: Path, *, observe: bool = False) -> Link:
     """Connect to the keeper, which starts a server for this client. Raises EpochfenceError."""
-    begin = partial(link_to_keeper, config, place_of(config).make(), says_why=True)
+    begin = partial(link_to_keeper, config, place_of(config).make(), observe=observe, says_why=True)
     link = await asyncio.get_running_loop().run_in_executor(None, begin)
     return Link(*await asyncio.open_unix_connection(sock=link, limit=LINE_MAX_BYTES))
 
@@ -139,9 +139,9 @@ class _Session:
         else:
             await JSONResponse(protocol_error(number, _ENDED, self.why))(scope, receive, send)
 
-    async def run(self, config: Path) -> None:
+    async def run(self, connect: Callable[[], Awaitable[Link]]) -> None:
         """Pass on messages in both directions until one side ends."""
-        link = await open_link(config)
+        link = await connect()
         try:
             async with self.transport.connect() as (incoming, outgoing):
                 self.ready.set()
@@ -223,8 +223,8 @@ def _error(number: Any, code: int, message: str) -> SessionMessage:
 class _Standalone:
     """Requests without a session, of all clients, over one connection. Each gets a new id for the server."""
 
-    def __init__(self, config: Path) -> None:
-        self._config = config
+    def __init__(self, connect: Callable[[], Awaitable[Link]]) -> None:
+        self._connect = connect
         self._link: Link | None = None
         self._opening = asyncio.Lock()
         self._said: dict[str, asyncio.Queue[Message | None]] = {}
@@ -232,7 +232,7 @@ class _Standalone:
     async def _open_link(self) -> Link:
         async with self._opening:
             if self._link is None:
-                self._link = await open_link(self._config)
+                self._link = await self._connect()
                 self._reading = asyncio.create_task(self._read(self._link))
             return self._link
 
@@ -298,9 +298,9 @@ def _given_back(said: Message, ours: str, theirs: Any, token: Any) -> Message:
 class HttpClients:
     """An ASGI application at `/mcp`. `token`: the bearer token that every request must have, or None."""
 
-    def __init__(self, config: Path, host: str, token: str | None) -> None:
+    def __init__(self, config: Path, host: str, token: str | None, *, observe: bool = False) -> None:
         token = token or None  # the variable may be empty
-        self._config, self._token = config, token
+        self._connect, self._token = partial(open_link, config, observe=observe), token
         hosts = [f"{name}:*" for name in (*_LOOPBACK, host)]
         # With a token, a proxy in front may have any host name.
         self._security = TransportSecuritySettings(
@@ -310,7 +310,7 @@ class HttpClients:
         )
         self._sessions: dict[str, _Session] = {}
         self._running: set[asyncio.Task[None]] = set()
-        self._standalone = _Standalone(config)
+        self._standalone = _Standalone(self._connect)
 
     async def __call__(self, scope: Any, receive: Receive, send: Send) -> None:
         """Handle one HTTP request."""
@@ -365,7 +365,7 @@ class HttpClients:
 
         async def run() -> None:
             try:
-                await session.run(self._config)
+                await session.run(self._connect)
             except EpochfenceError as error:
                 session.why = str(error)
                 log.warning("a client was not served", why=session.why)
@@ -459,16 +459,16 @@ async def _events(first: Message, others: AsyncIterator[Message]) -> AsyncIterat
         await others.aclose()  # type: ignore[attr-defined]
 
 
-def serve(config: Path, address: str, token: str | None) -> None:
+def serve(config: Path, address: str, token: str | None, *, observe: bool = False) -> None:
     """Serve clients at `address` (HOST:PORT) until the process is stopped. Raises UsageError."""
     host, _, port = address.rpartition(":")
-    if not host or not port.isdigit():
+    if not host or not port.isdecimal() or int(port) > 65_535:
         raise UsageError(f"{address!r} is not an address: write HOST:PORT, as 127.0.0.1:8765")
     if host not in _LOOPBACK and not token:
         raise UsageError(
             f"other machines reach {host}, so clients need a token: set EPOCHFENCE_MCP_TOKEN, here and in theirs"
         )
-    clients = HttpClients(config, host, token)
+    clients = HttpClients(config, host, token, observe=observe)
     settings = uvicorn.Config(
         clients, host.strip("[]"), int(port), lifespan="off", log_config=None, timeout_graceful_shutdown=5
     )
@@ -476,6 +476,8 @@ def serve(config: Path, address: str, token: str | None) -> None:
     async def run() -> None:
         try:
             await uvicorn.Server(settings).serve()
+        except SystemExit:  # uvicorn has printed the cause. Its exit code has another meaning here
+            raise UsageError(f"cannot listen at {address}: choose another address") from None
         finally:  # the event loop must still run
             clients.close()
 

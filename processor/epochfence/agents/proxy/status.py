@@ -52,6 +52,7 @@ async def statuses(config: Path | None) -> list[ConfigStatus]:
 
 def _configs(config: Path | None) -> Iterator[tuple[Path, Place]]:
     if config is not None:
+        read_config(config)  # a wrong file raises UsageError
         yield config.resolve(), place_of(config)
         return
     for place in all_places():
