@@ -2,6 +2,7 @@
 
 import json
 import os
+import shlex
 import signal
 import sqlite3
 import subprocess
@@ -139,3 +140,41 @@ def test_a_repair_waits_for_no_processor(folder: Path) -> None:
         refused = run_verb("repair", "--apply", "--log", address(folder))
         assert (refused.returncode, refused.stderr.count(b"a processor decides on this log")) == (2, 1)
         processor.send_signal(signal.SIGTERM)
+
+
+def fail_to_compensate(folder: Path, epoch: int) -> None:
+    event = {"type": "compensation", "call_id": "7", "epoch": epoch, "incarnation": 0, "outcome": "FAILED"}
+    verb(folder, "send", stdin=json.dumps(event) + "\n")
+
+
+@pytest.fixture
+def escalated(folder: Path) -> Path:
+    verb(folder, "send", stdin=CALL.replace("}", ',"max_epochs":2}') + LATE)
+    fail_to_compensate(folder, 2)
+    until(lambda: "ESCALATED" in verb(folder, "table", "7"), "the call to be escalated")
+    return folder
+
+
+def test_resolve_fails_if_the_compensation_fails_again(escalated: Path) -> None:
+    with start_verb("resolve", "--tool", "reserve", "--apply", "--log", address(escalated)) as resolving:
+        until(lambda: "COMPENSATING" in verb(escalated, "table", "7"), "the new compensation")
+        fail_to_compensate(escalated, 3)
+        assert b"0 of 1 calls are undone" in resolving.communicate(timeout=60)[1]
+    assert resolving.returncode == 1
+
+
+def test_resolve_with_done_does_not_promise_a_compensation(escalated: Path) -> None:
+    chosen = ("resolve", "--tool", "reserve", "--done")
+    assert verb(escalated, *chosen).endswith("--apply records that you have undone them\n")
+    verb(escalated, *chosen, "--apply")
+
+
+def test_the_commands_in_a_report_name_its_log(escalated: Path) -> None:
+    settings = escalated / "other.toml"
+    settings.write_text(f'log = "{address(escalated)}"\n')
+    for option, value in (("--log", address(escalated)), ("--config", str(settings))):
+        lines = run_verb("audit", "report", option, value).stdout.decode().splitlines()
+        assert [shlex.split(line)[1:] for line in lines if line.startswith("  epochfence ")] == [
+            ["resolve", option, value, "--tool", "reserve", "--apply"],
+            ["audit", "timeline", option, value, "7"],
+        ]

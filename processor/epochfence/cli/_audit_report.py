@@ -1,6 +1,7 @@
 """`epochfence audit report`: prints an incident report about a range of the log."""
 
 import json
+import os
 import shlex
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
@@ -38,6 +39,7 @@ from epochfence.clock import wall_clock_ms
 from epochfence.errors import UsageError
 from epochfence.printable import printable
 from epochfence.protocol.vocabulary import Verdict
+from epochfence.text_input import CONFIG_VARIABLE
 
 
 def register(audit: typer.Typer) -> None:
@@ -89,13 +91,23 @@ def report(
     else:
         command = ["epochfence", "audit", "timeline"]
         command += [] if from_dir is None else ["--from", str(from_dir)]
-        where = [] if bootstrap_servers is None else ["--bootstrap-servers", bootstrap_servers]
-        where += [] if prefix is None else ["--prefix", prefix]
+        where = _options_for_the_same_log(bootstrap_servers, prefix)
         for part in report_parts(found, command + where, ["epochfence", "resolve", *where]):
             if isinstance(part, Table):
                 lines.table(part)
             else:
                 lines.text(part)
+
+
+def _options_for_the_same_log(bootstrap_servers: str | None, prefix: str | None) -> list[str]:
+    """The options for a printed command. --config and --log reach a verb as variables."""
+    options = {
+        "--config": os.environ.get(CONFIG_VARIABLE) or None,
+        "--log": (os.environ.get("EPOCHFENCE_LOG") or None) if bootstrap_servers is None else None,
+        "--bootstrap-servers": bootstrap_servers,
+        "--prefix": prefix,
+    }
+    return [word for name, value in options.items() if value is not None for word in (name, value)]
 
 
 def _chosen(archive: Archive, partition: int | None) -> list[int]:

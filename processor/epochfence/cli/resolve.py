@@ -131,7 +131,7 @@ async def _resolve_all(
             tool=chosen.tool, since_ms=chosen.within.since_ms, until_ms=chosen.within.until_ms
         )
         if not apply:
-            _show(lines, [_in_table(record, connection.partition_count) for record in calls], as_json)
+            _show(lines, [_in_table(record, connection.partition_count) for record in calls], as_json, done=done)
             return
         flagged = [record for record in calls if not record.may_stand]
         call_ids = [record.call_id for record in calls if record.may_stand]
@@ -149,13 +149,15 @@ async def _resolve_all(
         )
     if refused:
         raise EpochfenceError(f"{len(refused):,} calls could not be resolved. The first: {refused[0].why_not}")
+    if undone < len(calls):
+        raise typer.Exit(1)
 
 
 def _in_table(record: CallRecord, partition_count: int) -> CallInTable:
     return CallInTable(partition_of(key_of(record.call_id), partition_count), record)
 
 
-def _show(lines: Lines, calls: Sequence[CallInTable], as_json: bool) -> None:
+def _show(lines: Lines, calls: Sequence[CallInTable], as_json: bool, *, done: bool) -> None:
     """Print the chosen calls. Nothing is changed."""
     if as_json:
         for call in calls:
@@ -174,7 +176,8 @@ def _show(lines: Lines, calls: Sequence[CallInTable], as_json: bool) -> None:
     if flagged:
         lines.text(only_flagged(flagged))
     if flagged < len(calls):
-        lines.text("nothing was changed. The same command with --apply compensates them again")
+        does = "records that you have undone them" if done else "compensates them again"
+        lines.text(f"nothing was changed. The same command with --apply {does}")
 
 
 async def _all_done(operator: Operator, call_ids: Iterable[str]) -> AsyncIterator[Resolved]:
