@@ -2,11 +2,13 @@
 
 import time
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 from confluent_kafka.admin import BrokerMetadata, ClusterMetadata, PartitionMetadata, TopicMetadata
 
 from epochfence.operations.cluster_health import _copies, _internal_topics
+from epochfence.operations.doctor import _not_ready
 from epochfence.operations.findings import Examination, Finding, FindingKind, Severity
 from epochfence.operations.open_transactions import (
     CannotAskError,
@@ -16,6 +18,7 @@ from epochfence.operations.open_transactions import (
     security_of,
 )
 from epochfence.operations.processors_group import Offsets
+from epochfence.settings import Settings
 
 
 def topic(name: str, leader: int, replicas: list[int], in_sync: list[int]) -> TopicMetadata:
@@ -169,3 +172,9 @@ def test_what_may_cost_money_comes_before_what_is_as_bad() -> None:
     examination.add([seen_to, controller])
     examination.add([money])
     assert examination.findings == [money, controller, seen_to]
+
+
+def test_a_worker_on_any_free_port_is_not_reported_as_silent() -> None:
+    with mock.patch("urllib.request.urlopen", side_effect=ConnectionRefusedError):
+        assert list(_not_ready(Settings(metrics_address="127.0.0.1:9464"), {"main-0"}))
+        assert not list(_not_ready(Settings(metrics_address="127.0.0.1:0"), {"main-0"}))

@@ -158,6 +158,8 @@ def _not_ready(settings: Settings, slots: set[str]) -> Iterator[Finding]:
     ours = {slot.rpartition("-")[2] for slot in slots if slot.rpartition("-")[0] == settings.slot}
     for worker in sorted(int(number) for number in ours if number.isdigit()) or [0]:
         host, port = address(settings.metrics_address, worker)
+        if port == 0:
+            return  # each worker has chosen a free port, which is not known here
         about = f"slot {settings.slot}-{worker} at {host}:{port}"
         sentence = _ready_says(f"http://{f'[{host}]' if ':' in host else host}:{port}/ready")
         if sentence is not None:
