@@ -146,3 +146,16 @@ def test_a_user_id_without_a_name_is_no_error(monkeypatch: pytest.MonkeyPatch) -
         monkeypatch.delenv(name, raising=False)
     monkeypatch.setattr(pwd, "getpwuid", nobody)
     assert resolve._user() == f"with the user id {os.getuid()}"
+
+
+@pytest.mark.parametrize(
+    ("arguments", "named"),
+    [
+        (["audit", "verify", "--from", ".", "--log", "file:a.epochfence"], b"--log"),
+        (["simulate", "--policies", "--calls", "1", "--rules-version", "1"], b"--rules-version"),
+    ],
+)
+def test_an_option_that_would_have_no_effect_is_refused(arguments: list[str], named: bytes, tmp_path: Path) -> None:
+    refused = run_in(tmp_path, *arguments)
+    assert refused.returncode == 2
+    assert named in refused.stderr

@@ -49,7 +49,12 @@ def explore(
             "--break", metavar="PROMISE", help=f"Let a participant break this promise. {_PROMISES}.", show_default=False
         ),
     ] = None,
-    two: Annotated[bool, typer.Option("--two-calls", help="Check that two calls do not affect each other.")] = False,
+    two: Annotated[
+        bool,
+        typer.Option(
+            "--two-calls", help="Check that two calls do not affect each other. This writes no trace and no diagram."
+        ),
+    ] = False,
     trace: Annotated[
         Path | None,
         typer.Option(metavar="FILE", help="Write the counterexample as a trace for `simulate --trace-file`."),
@@ -62,7 +67,8 @@ def explore(
     """Try every order in which the events of one call can arrive, up to a limit, and check the protocol's properties.
 
     Events may be late, arrive twice or never arrive. If a property breaks, the command prints the shortest
-    counterexample, and the exit code is 1. With --break this is the expected result.
+    counterexample, and the exit code is 1. With --break this is the expected result. The exit code is also 1 if a
+    complete run never reaches a rule of the protocol that it should reach.
 
     Some counterexamples contradict only the outside world: the log says "released", and the seat is taken. `simulate`
     finds no error in such a trace, because it sees only the log.

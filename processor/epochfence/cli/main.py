@@ -83,6 +83,8 @@ def _as_every_verb(function: Callable[..., Any]) -> Callable[..., Any]:
     def verb(*, config: str | None, log: str | None = None, **values: Any) -> Any:
         if log is not None and values.get("bootstrap_servers") is not None:
             raise UsageError("--log names a file and --bootstrap-servers a cluster: give one of them")
+        if log is not None and values.get("from_dir") is not None:
+            raise UsageError("--log names a log and --from an export: give one of them")
         paths = {name: at_home(value) for name, value in values.items() if isinstance(value, Path)}
         with _settings_in(config, log):
             return function(**{**values, **paths})

@@ -52,12 +52,13 @@ def serve(
     An MCP client starts this command in place of the server. Standard input and output belong to the protocol. Calls of
     fenced tools go through the log; every other message passes through unchanged.
 
-    With --listen, clients on other machines need the token in the variable EPOCHFENCE_MCP_TOKEN as their bearer token.
+    With --listen, set the variable EPOCHFENCE_MCP_TOKEN if other machines can reach the address. Then every client
+    needs its value as the bearer token.
 
     Exit codes:
 
     - 0: the client has left.
-    - 1: the server could not be started, or the process that holds the fence has ended.
+    - 1: FILE is wrong, the server could not be started, or the process that holds the fence has ended.
     """
     if listen is not None:
         from epochfence.agents.proxy.http_clients import serve as serve_http
@@ -144,13 +145,13 @@ def probe(
 ) -> None:
     """Make a late call on your own server, without the fence and with it.
 
-    The command calls TOOL twice and undoes it twice. Each time the call arrives only after the client has given up. The
+    The command calls TOOL twice and undoes both calls. Each call arrives only after the client has given up. The
     log is a file that is deleted afterwards.
 
     Exit codes:
 
     - 0: with the fence, nothing was left.
-    - 1: with the fence, the effect was left, or the server failed.
+    - 1: an effect could not be undone, or the server failed.
     """
     from epochfence.agents.proxy.probe import Probe
     from epochfence.logger import configure_logs

@@ -66,8 +66,8 @@ def resolve(
     Exit codes:
 
     - 0: the calls are compensated again, or --done is recorded.
-    - 1: a call is unknown, has nothing to undo, or could not be resolved.
-    - 3: no decision came in time. It may still come: repeat the command.
+    - 1: a call is unknown, has nothing to undo, or could not be resolved. Without CALL_ID: a call is not undone.
+    - 3: with CALL_ID, no decision came in time. It may still come: repeat the command.
     """
     settings = load_settings(bootstrap_servers=bootstrap_servers, topic_prefix=prefix)
     within = time_range(since, until)

@@ -76,6 +76,8 @@ def simulate(
     if policies or template:
         if (inject, trace_file, control, everything, policies and template) != (None, None, None, False, False):
             raise UsageError("--policies and --template need no trace and no --control, and exclude each other")
+        if policies and rules_version is not None:
+            raise UsageError("--policies always uses the newest rules: leave out --rules-version")
         typer.echo(TEMPLATE, nl=False) if template else _print_policies(seed, calls, as_one_json)
         return
     left_out = None if control is None else control_named(control)

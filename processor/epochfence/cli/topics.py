@@ -152,7 +152,9 @@ def acls(
     apply: Annotated[
         bool, typer.Option("--apply", help="Add the missing rights on the cluster. You need the right ALTER on it.")
     ] = False,
-    as_json: Annotated[bool, typer.Option("--json", help="Print each right as one line of JSON.")] = False,
+    as_json: Annotated[
+        bool, typer.Option("--json", help="Print each right as one line of JSON, instead of --format.")
+    ] = False,
     prefix: Prefix = None,
     bootstrap_servers: BootstrapServers = None,
 ) -> None:
