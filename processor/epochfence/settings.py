@@ -86,7 +86,7 @@ class Settings(BaseSettings):
     schema_registry_url: str | None = None
     """Schema registry, for events in Confluent's format. Needs `pip install 'epochfence[registry]'`."""
     kafka: dict[str, Any] = Field(default_factory=dict, repr=False)  # a password may be in it
-    """librdkafka properties for every client, such as TLS and users. Those that the protocol needs are fixed."""
+    """librdkafka properties for every client, such as TLS and users. Properties of the protocol cannot be set."""
 
     @classmethod
     def settings_customise_sources(

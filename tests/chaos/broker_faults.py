@@ -108,7 +108,7 @@ def below_min_insync(stage: Stage) -> str:
             stage.brokers.launch(node)
         stage.recovered()
         stage.brokers.wait_whole()
-    return f"{TOO_FEW_S:.0f} s with one broker; times from the restart of the others; {keeper.told()}"
+    return f"{TOO_FEW_S:.0f} s with one broker; measured from the restart of the others; {keeper.told()}"
 
 
 def a_broker_with_a_wrong_clock(stage: Stage) -> str:
@@ -199,7 +199,7 @@ def the_schemas_are_away(stage: Stage) -> str:
         stage.recovered()
     stage.all_decided()
     assert stage.verdicts()["newer", "OPEN"] == CALLS, stage.verdicts()
-    return f"times from its return; then {CALLS} calls in a newer schema were opened; {keeper.told()}"
+    return f"measured from its return; then {CALLS} calls in a newer schema were opened; {keeper.told()}"
 
 
 class _SmallFileSystem:

@@ -60,7 +60,7 @@ def a_frozen_coordinator(stage: Stage) -> str:
             users.work_again()
         stage.brokers.wait_whole()
         users.work_again()
-    return f"times from its removal by the cluster; {users.told}"
+    return f"measured from its removal by the cluster; {users.told}"
 
 
 def the_group_coordinator_leaves(stage: Stage) -> str:
@@ -91,7 +91,7 @@ def all_brokers_killed(stage: Stage) -> str:
             stage.brokers.launch(node)
         stage.brokers.wait_whole()
         users.work_again()
-    return f"times from their return; {users.told}"
+    return f"measured from their return; {users.told}"
 
 
 def partitions_move(stage: Stage) -> str:

@@ -32,7 +32,7 @@ def a_silent_network(stage: Stage) -> str:
         stage.proxy.swallow(SILENT_S)
         stage.strike()
         stage.recovered()
-    return f"{SILENT_S:.0f} s; times from its end; {keeper.told()}"
+    return f"{SILENT_S:.0f} s; measured from its end; {keeper.told()}"
 
 
 def cut_connections(stage: Stage) -> str:

@@ -79,7 +79,7 @@ def _suspended(stage: Stage, point: str) -> str:
         before = len(sleeper.readies())
         stage.until(lambda: bool(keeper.ends) or len(sleeper.readies()) > before, "it has noticed")
         stage.decided_more(100)
-    return f"times from SIGSTOP; the stopped processor: {keeper.told()}; the second one: {heir.told()}"
+    return f"measured from SIGSTOP; the stopped processor: {keeper.told()}; the second one: {heir.told()}"
 
 
 def rolling_restart_of_workers(stage: Stage) -> str:

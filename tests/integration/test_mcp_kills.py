@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from epochfence.agents.proxy.started_calls import started_in
+from epochfence.agents.mcp_proxy.started_calls import started_in
 from epochfence.clients import connect
 from epochfence.protocol.records import CallRecord
 from epochfence.protocol.vocabulary import Outcome

@@ -4,8 +4,8 @@ import asyncio
 import json
 from collections.abc import AsyncIterator
 
-from epochfence.agents.proxy.fence import Clock
-from epochfence.agents.proxy.session import PERSON_S, NoFence, Session, to_line
+from epochfence.agents.mcp_proxy.fence import Clock
+from epochfence.agents.mcp_proxy.session import PERSON_S, NoFence, Session, to_line
 from epochfence.testing import run
 
 

@@ -5,8 +5,8 @@ from typing import Any
 
 import pytest
 
-from epochfence.agents.proxy.config import config_of
-from epochfence.agents.proxy.paths import MISSING, fill
+from epochfence.agents.mcp_proxy.config import config_of
+from epochfence.agents.mcp_proxy.paths import MISSING, fill
 from epochfence.errors import UsageError
 
 SERVER = '[server]\nname = "seats"\ncommand = ["seats"]\n'

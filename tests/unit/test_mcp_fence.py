@@ -10,11 +10,11 @@ from typing import Any, TypeVar
 
 import pytest
 
-from epochfence.agents.proxy import fence as module
-from epochfence.agents.proxy.config import config_of
-from epochfence.agents.proxy.fence import Fence
-from epochfence.agents.proxy.session import Session, to_line
-from epochfence.agents.proxy.state_directory import Place
+from epochfence.agents.mcp_proxy import fence as module
+from epochfence.agents.mcp_proxy.config import config_of
+from epochfence.agents.mcp_proxy.fence import Fence
+from epochfence.agents.mcp_proxy.session import Session, to_line
+from epochfence.agents.mcp_proxy.state_directory import Place
 from epochfence.clients import FileJournal
 from epochfence.testing import MemoryCluster, run
 from tests.unit.test_mcp_clock import AskingServer

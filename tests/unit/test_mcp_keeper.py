@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from epochfence.agents.proxy import keeper as module
-from epochfence.agents.proxy.config import Config, config_of
-from epochfence.agents.proxy.keeper import IDLE_S, Keeper
-from epochfence.agents.proxy.session import NoFence, ServerGoneError, Session
-from epochfence.agents.proxy.state_directory import Place
+from epochfence.agents.mcp_proxy import keeper as module
+from epochfence.agents.mcp_proxy.config import Config, config_of
+from epochfence.agents.mcp_proxy.keeper import IDLE_S, Keeper
+from epochfence.agents.mcp_proxy.session import NoFence, ServerGoneError, Session
+from epochfence.agents.mcp_proxy.state_directory import Place
 from epochfence.errors import EpochfenceError
 from epochfence.testing import run
 from tests import mcp_server

@@ -6,11 +6,11 @@ from pathlib import Path
 
 import pytest
 
-from epochfence.agents.proxy.config import FencedTool
-from epochfence.agents.proxy.fence import PERSON_S
-from epochfence.agents.proxy.session import NoFence, Session, to_line
-from epochfence.agents.proxy.started_calls import Bodies, Notes
-from epochfence.agents.proxy.undo import Patience, Undoer
+from epochfence.agents.mcp_proxy.config import FencedTool
+from epochfence.agents.mcp_proxy.fence import PERSON_S
+from epochfence.agents.mcp_proxy.session import NoFence, Session, to_line
+from epochfence.agents.mcp_proxy.started_calls import Bodies, Notes
+from epochfence.agents.mcp_proxy.undo import Patience, Undoer
 from epochfence.clients import Compensated, Compensator, Permit, Planner
 from epochfence.clients.journal.file import MemoryJournal
 from epochfence.testing import MemoryCluster, run

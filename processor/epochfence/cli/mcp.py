@@ -12,9 +12,9 @@ from typer.core import TyperGroup
 from epochfence.errors import UsageError
 
 if TYPE_CHECKING:  # `serve` starts with each client, and needs none of these
-    from epochfence.agents.proxy.check import Finding
-    from epochfence.agents.proxy.probe import Step
-    from epochfence.agents.proxy.status import ConfigStatus
+    from epochfence.agents.mcp_proxy.check import Finding
+    from epochfence.agents.mcp_proxy.probe import Step
+    from epochfence.agents.mcp_proxy.status import ConfigStatus
 
 
 class _FileFirst(TyperGroup):
@@ -40,7 +40,10 @@ def register(app: typer.Typer) -> None:
 def serve(
     file: File,
     observe: Annotated[
-        bool, typer.Option("--observe", help="Do not fence calls. Observe them for a better draft of `mcp check`.")
+        bool,
+        typer.Option(
+            "--observe", help="Do not fence calls. Watch their answers, so that `mcp check` can suggest an undo."
+        ),
     ] = False,
     listen: Annotated[
         str | None,
@@ -61,12 +64,12 @@ def serve(
     - 1: FILE is wrong, the server could not be started, or the process that holds the fence has ended.
     """
     if listen is not None:
-        from epochfence.agents.proxy.http_clients import serve as serve_http
+        from epochfence.agents.mcp_proxy.http_clients import serve as serve_http
 
         # the real servers do not get the token
         serve_http(file, listen, os.environ.pop("EPOCHFENCE_MCP_TOKEN", None), observe=observe)
         return
-    from epochfence.agents.proxy.pipe import attach
+    from epochfence.agents.mcp_proxy.pipe import attach
 
     raise typer.Exit(attach(file, observe=observe))
 
@@ -91,7 +94,7 @@ def check(
     - 0: the config fits the server.
     - 1: there are warnings.
     """
-    from epochfence.agents.proxy import check as checking
+    from epochfence.agents.mcp_proxy import check as checking
 
     first = checking.first_lines(file, server) if server else ""
     if file.exists():
@@ -121,7 +124,7 @@ def status(
     - 1: a person must look at a call.
     - 3: the log does not answer. The command shows what this machine remembers.
     """
-    from epochfence.agents.proxy import status as config_status
+    from epochfence.agents.mcp_proxy import status as config_status
     from epochfence.errors import ClusterError
     from epochfence.logger import configure_logs
 
@@ -153,7 +156,7 @@ def probe(
     - 0: with the fence, nothing was left.
     - 1: an effect could not be undone, or the server failed.
     """
-    from epochfence.agents.proxy.probe import Probe
+    from epochfence.agents.mcp_proxy.probe import Probe
     from epochfence.logger import configure_logs
 
     configure_logs()
@@ -186,7 +189,7 @@ def as_object(text: str) -> dict[str, Any]:
 
 def _print_findings(findings: "list[Finding]", first: str, file: Path, *, applied: bool, as_json: bool) -> None:
     """Print the tools, the warnings and the draft. `first`: the first lines of a new config."""
-    from epochfence.agents.proxy.check import completions, draft
+    from epochfence.agents.mcp_proxy.check import completions, draft
     from epochfence.cli._lines import Cell, Lines, to_copy
     from epochfence.printable import printable
 

@@ -10,7 +10,7 @@ from typing import Annotated, Any
 
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationError, model_validator
 
-from epochfence.agents.proxy.paths import PathError, is_path, paths_in, steps_of, uses
+from epochfence.agents.mcp_proxy.paths import PathError, is_path, paths_in, steps_of, uses
 from epochfence.errors import UsageError
 from epochfence.text_input import read_file
 

@@ -12,15 +12,15 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from epochfence.agents.proxy.check import greeted
-from epochfence.agents.proxy.config import Config, FencedTool, read_config
-from epochfence.agents.proxy.fence import Fence
-from epochfence.agents.proxy.paths import MISSING, fill, paths_in, steps_of, text_of
-from epochfence.agents.proxy.replies import error_of
-from epochfence.agents.proxy.servers import RealServer
-from epochfence.agents.proxy.session import Answer, FencedCalls, Message, Session, message_in, to_line
-from epochfence.agents.proxy.state_directory import Place
-from epochfence.agents.proxy.undo import failure_of_undo, values_for_undo
+from epochfence.agents.mcp_proxy.check import greeted
+from epochfence.agents.mcp_proxy.config import Config, FencedTool, read_config
+from epochfence.agents.mcp_proxy.fence import Fence
+from epochfence.agents.mcp_proxy.paths import MISSING, fill, paths_in, steps_of, text_of
+from epochfence.agents.mcp_proxy.replies import error_of
+from epochfence.agents.mcp_proxy.servers import RealServer
+from epochfence.agents.mcp_proxy.session import Answer, FencedCalls, Message, Session, message_in, to_line
+from epochfence.agents.mcp_proxy.state_directory import Place
+from epochfence.agents.mcp_proxy.undo import failure_of_undo, values_for_undo
 from epochfence.clients.asyncio_compat import timeout
 from epochfence.errors import EpochfenceError, UsageError
 from epochfence.settings import load_settings
@@ -104,14 +104,14 @@ class Probe:
         fenced = config.tools.get(tool)
         if fenced is None:
             raise UsageError(f"{path} does not fence {tool!r}: it has {', '.join(config.tools) or 'no tool'}")
-        if fenced.undo is None:
+        if (undo := fenced.undo) is None:
             raise UsageError(f"nothing undoes {tool!r}, so the probe could not undo its call")
         fenced = fenced.model_copy(update={"timeout_s": DEADLINE_S, "key": None})
         self._path, self._tool, self._arguments, self._show = path, tool, arguments, show
         self._fenced: FencedTool = fenced
         self._config: Config = config.model_copy(update={"tools": {tool: fenced}})
         self._since_s = time.monotonic()
-        self.undo = fenced.undo
+        self.undo: str = undo
         """The tool that undoes the probed tool."""
 
     def _tell(self, who: str, what: str) -> None:

@@ -16,10 +16,10 @@ from typing import Any, Final, NamedTuple
 
 from pydantic import ValidationError
 
-from epochfence.agents.proxy.pipe import END, link_to_keeper
-from epochfence.agents.proxy.servers import LINE_MAX_BYTES
-from epochfence.agents.proxy.session import Message, protocol_error, to_line
-from epochfence.agents.proxy.state_directory import place_of
+from epochfence.agents.mcp_proxy.pipe import END, link_to_keeper
+from epochfence.agents.mcp_proxy.servers import LINE_MAX_BYTES
+from epochfence.agents.mcp_proxy.session import Message, protocol_error, to_line
+from epochfence.agents.mcp_proxy.state_directory import place_of
 from epochfence.clients.asyncio_compat import timeout
 from epochfence.errors import EpochfenceError, UsageError, extra
 from epochfence.logger import Log

@@ -8,7 +8,7 @@ from typing import Any, Final, NamedTuple
 
 from pydantic import ValidationError
 
-from epochfence.agents.proxy.session import PARSE_ERROR, protocol_error, to_line
+from epochfence.agents.mcp_proxy.session import PARSE_ERROR, protocol_error, to_line
 from epochfence.errors import extra
 from epochfence.logger import Log
 

@@ -7,13 +7,13 @@ from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from typing import Any, NamedTuple, TypeVar
 
-from epochfence.agents.proxy import replies
-from epochfence.agents.proxy.config import Config, FencedTool
-from epochfence.agents.proxy.paths import MISSING, fill, uses
-from epochfence.agents.proxy.session import PERSON_S, Answer, Message, ServerGoneError, Session
-from epochfence.agents.proxy.started_calls import Bodies, Notes, Started
-from epochfence.agents.proxy.state_directory import Place
-from epochfence.agents.proxy.undo import LiveCall, Patience, Undoer, values_for_undo
+from epochfence.agents.mcp_proxy import replies
+from epochfence.agents.mcp_proxy.config import Config, FencedTool
+from epochfence.agents.mcp_proxy.paths import MISSING, fill, uses
+from epochfence.agents.mcp_proxy.session import PERSON_S, Answer, Message, ServerGoneError, Session
+from epochfence.agents.mcp_proxy.started_calls import Bodies, Notes, Started
+from epochfence.agents.mcp_proxy.state_directory import Place
+from epochfence.agents.mcp_proxy.undo import LiveCall, Patience, Undoer, values_for_undo
 from epochfence.clients import (
     CallConflictError,
     CallOutcome,

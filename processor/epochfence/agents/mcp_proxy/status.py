@@ -5,9 +5,9 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from epochfence.agents.proxy.config import read_config
-from epochfence.agents.proxy.started_calls import not_over_in
-from epochfence.agents.proxy.state_directory import Place, all_places, place_of
+from epochfence.agents.mcp_proxy.config import read_config
+from epochfence.agents.mcp_proxy.started_calls import not_over_in
+from epochfence.agents.mcp_proxy.state_directory import Place, all_places, place_of
 from epochfence.clients import connect
 from epochfence.clients.asyncio_compat import timeout
 from epochfence.clients.connection import ListsCalls

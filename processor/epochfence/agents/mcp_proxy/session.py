@@ -7,8 +7,8 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple, Protocol
 
-from epochfence.agents.proxy.observed import Observed
-from epochfence.agents.proxy.servers import RealServer
+from epochfence.agents.mcp_proxy.observed import Observed
+from epochfence.agents.mcp_proxy.servers import RealServer
 from epochfence.errors import EpochfenceError
 
 Message = dict[str, Any]
