@@ -280,7 +280,7 @@ def _open_door(place: Place) -> socket.socket:
 
 
 def main() -> None:
-    """`python -m epochfence.agents.mcp_proxy.keeper CONFIG DESCRIPTOR`: writes `ready` or an error to the descriptor."""
+    """`python -m epochfence.agents.mcp_proxy.keeper CONFIG DESCRIPTOR` writes `ready` or an error to DESCRIPTOR."""
     path, answer = Path(sys.argv[1]), int(sys.argv[2])
     configure_logs()
     # Look for the log's settings beside the config, wherever the client was started.
