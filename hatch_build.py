@@ -60,23 +60,27 @@ from concurrent.futures import ThreadPoolExecutor
 
 from mypyc.build import mypycify
 from setuptools import setup
-from setuptools._distutils.ccompiler import CCompiler
-
-one_by_one = CCompiler.compile
+from setuptools.command.build_ext import build_ext
 
 
-def at_once(self, sources, *arguments, **named):
-    with ThreadPoolExecutor({jobs}) as pool:
-        found = pool.map(lambda source: one_by_one(self, [source], *arguments, **named), sources)
-        return [compiled for some in found for compiled in some]
+class AtOnce(build_ext):
+    def build_extensions(self):
+        one_by_one = self.compiler.compile
+
+        def at_once(sources, *arguments, **named):
+            with ThreadPoolExecutor({jobs}) as pool:
+                found = pool.map(lambda source: one_by_one([source], *arguments, **named), sources)
+                return [compiled for some in found for compiled in some]
+
+        self.compiler.compile = at_once
+        super().build_extensions()
 
 
-CCompiler.compile = at_once
 options = ["--ignore-missing-imports", "--follow-imports=silent", *{paths}]
 hot = mypycify(options, opt_level="3", debug_level="0", group_name="epochfence.hot", multi_file=True)
 for extension in hot:
     extension.include_dirs.append("build/epochfence")  # mypyc puts the header where the group's name says
-setup(name="hot", ext_modules=hot)
+setup(name="hot", ext_modules=hot, cmdclass=dict(build_ext=AtOnce))
 """
 _VALUE = "dataclass(slots=True)"
 _CONSTANT = re.compile(r"^(_?[A-Z][A-Z0-9_]*)(?:: ([^=]+))? = ", re.MULTILINE)
