@@ -69,7 +69,7 @@ class HeldProcessor(OtherProcessor):
         told: tuple[str, ...] = (),
         **options: Any,
     ) -> None:
-        assert point in POINTS
+        assert point in (*POINTS, "close")
         self.gate = directory / f"{point}.gate"
         super().__init__(cluster, prefix, directory, module=module, told=[*told, point, str(self.gate)], **options)
 
@@ -120,6 +120,11 @@ class _HeldConsumer(Consumer):
             _Gate.has_fetched = True
             _Gate.pass_by("fetched")
         return messages
+
+    def close(self) -> None:
+        _Gate.has_fetched = True  # this point needs no record
+        _Gate.pass_by("close")
+        super().close()
 
 
 class _HeldProducer(Producer):

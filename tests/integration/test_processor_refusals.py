@@ -107,3 +107,18 @@ def test_a_log_that_is_not_what_was_decided(corner: Corner, damage: Callable[[Co
     assert f"{corner.prefix}{topic}[" in line
     assert "Nothing was written" in line
     assert corner.ends() == before
+
+
+def test_a_consumer_that_hangs_at_its_close_does_not_hide_the_refusal(corner: Corner) -> None:
+    """librdkafka may hang there after a rebalance (confluentinc/librdkafka#4884). Exit code 3 would mean: try again."""
+    load, processor = corner.apply().load(seed=21), corner.held_processor("close")
+    load.wave(40)
+    processor.start()
+    corner.wait_decided(load.total, processor)
+    assert processor.stop() == 0
+    topic = an_input_made_anew(corner)
+    processor.hold()
+    code, line = refusal(processor)
+    assert processor.is_held()
+    assert code == LOG
+    assert f"{corner.prefix}{topic}[" in line

@@ -11,7 +11,8 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
-from epochfence.errors import ClusterError
+from epochfence.errors import ClusterError, EpochfenceError
+from epochfence.printable import printable
 
 _LOOK_EVERY_S = 1.0
 
@@ -28,6 +29,8 @@ class Overseer:
 
     def __init__(self, amiss: Callable[[], str | None] = _nothing) -> None:
         self._amiss = amiss
+        self.failure: EpochfenceError | None = None
+        """The error with which the process is already ending. If its cleanup hangs, the user still gets this error."""
         self._watched: tuple[str, float] | None = None
         """The current step, and when it must be over, in monotonic seconds."""
         self._looker: threading.Thread | None = None
@@ -59,7 +62,8 @@ class Overseer:
             why = self._overdue() or self._amiss()
             # After a pause the process gets a moment to notice that the call has returned.
             if why is not None and why == before:
-                _end(why)
+                advice = "A new start continues, and no event is lost or decided twice"
+                _end(self.failure or ClusterError(f"{why}. {advice}"))
             before = why
 
     def _overdue(self) -> str | None:
@@ -69,7 +73,6 @@ class Overseer:
         return f"could not {watched[0]}: librdkafka has not returned within its time limit"
 
 
-def _end(why: str) -> None:
-    line = f"epochfence: {why}. A new start continues, and no event is lost or decided twice"
-    print(line, file=sys.stderr, flush=True)
-    os._exit(ClusterError.exit_code)
+def _end(error: EpochfenceError) -> None:
+    print(f"epochfence: {printable(str(error))}", file=sys.stderr, flush=True)
+    os._exit(error.exit_code)

@@ -245,7 +245,11 @@ class Worker:
             self._work()
             self._leave_group()
         except (KafkaException, FencedError) as error:
-            raise self._why_to_leave(error) from None
+            self._overseer.failure = self._why_to_leave(error)
+            raise self._overseer.failure from None
+        except EpochfenceError as error:
+            self._overseer.failure = error
+            raise
         finally:
             self._let_go()
 
