@@ -72,7 +72,7 @@ explore: setup ## Explore more orders of events than `make test`: ten minutes
 	  $(BIN)/epochfence explore --orphans $$orphans --policy REPLAY --deliveries 1 --duplicates 0 --hostile 1; \
 	done
 	@$(BIN)/epochfence explore --two-calls --epochs 2 --deliveries 1 --duplicates 0 --states 3000000
-	@$(BIN)/python -m tests.model.seal_orders
+	@$(BIN)/epochfence explore --seal
 
 seeds: setup ## Simulate whole runs with random faults: 5,000 runs in some minutes (SEEDS=100)
 	@$(BIN)/python -m tests.seeded --seeds $(or $(SEEDS),5000)

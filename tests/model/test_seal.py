@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterator
+from functools import partial
 from random import Random
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from typer.testing import CliRunner
 
+from epochfence.cli.main import app
 from epochfence.protocol.seal import Head as ProductHead
 from epochfence.protocol.seal import Seal as ProductSeal
-from tests.independent.seal import Head, Seal
-from tests.model.seal_model import (
+from epochfence.simulation.seal_model import (
     ALL,
     PARTITIONS,
     START,
@@ -23,10 +26,9 @@ from tests.model.seal_model import (
     Rules,
     Slot,
     WrongError,
-    seal_of,
-    take,
 )
-from tests.model.seal_orders import Order, Race, Story, every_order, failures
+from epochfence.simulation.seal_orders import Order, Race, Story, every_order, failures
+from tests.independent.seal import Head, Seal
 
 PART = 29
 """Each so many-th order is tried: a prime, so that every kind of order is among them."""
@@ -45,8 +47,36 @@ def races(rules: Rules = ALL) -> Iterator[Race]:
     return (Race(seed, rules) for seed in RACES)
 
 
+def take(seal: Seal[Decision], decision: Decision) -> list[Decision]:
+    checkpoint = decision.checkpoint
+    if checkpoint is None:
+        return seal.take(decision, decision.seq)
+    return seal.take(decision, decision.seq, checkpoint.chain, checkpoint.continues)
+
+
 def without(*names: str) -> Rules:
-    return ALL._replace(**dict.fromkeys(names, False))
+    """The readers use the judge's seal, from which the rules `void` and `continues` can be removed."""
+
+    def reader(head):
+        seal = Seal(head and Head(head.seq, head.chain))
+        if "void" in names:
+            seal.drop_run = lambda: None
+        if "continues" in names:
+            seal.counts = lambda continues: True
+        return partial(take, seal)
+
+    return ALL._replace(reader=reader, **dict.fromkeys(set(names) - {"void", "continues"}, False))
+
+
+def test_the_explorer_tries_the_seal_that_runs_in_production(monkeypatch: pytest.MonkeyPatch) -> None:
+    explore = partial(CliRunner().invoke, app, catch_exceptions=False)
+    sound = explore(["explore", "--seal", "--states", "100", "--json"])
+    assert sound.exit_code == 0
+    assert json.loads(sound.output) == {"orders": 100, "races": 100, "complete": False, "broken": {}}
+    monkeypatch.setattr(ProductSeal, "_drop", lambda seal: None)
+    broken = explore(["explore", "--seal", "--states", "100"])
+    assert broken.exit_code == 1
+    assert "PROPERTY FAIL" in broken.output
 
 
 def test_nothing_is_lost_or_doubled_wherever_the_request_arrives() -> None:
@@ -167,7 +197,7 @@ def as_the_product_reads(log: list[Decision]) -> tuple[list[Decision], list[Deci
 
 
 def as_the_model_reads(log: list[Decision]) -> tuple[list[Decision], list[Decision], list[Decision]]:
-    seal: Seal[Decision] = seal_of(ALL, Head(0, START.chain))
+    seal: Seal[Decision] = Seal(Head(0, START.chain))
     sealed = [one for decision in log for one in take(seal, decision)]
     return sealed, seal.void, seal.run
 

@@ -3,7 +3,7 @@
 import json
 from dataclasses import asdict
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, NoReturn
 
 import typer
 
@@ -12,6 +12,7 @@ from epochfence.protocol.vocabulary import Orphans, Policy
 from epochfence.simulation.exploration_report import as_json, diagram, is_good, report, trace_lines
 from epochfence.simulation.explorer import Explorer
 from epochfence.simulation.independence import explore_two
+from epochfence.simulation.seal_orders import explore_seal
 from epochfence.simulation.world import WHAT_IS_PROMISED, Promise, Settings
 
 _PROMISES = "; ".join(f"{promise}: {text}" for promise, text in WHAT_IS_PROMISED.items())
@@ -63,6 +64,13 @@ def explore(
         Path | None, typer.Option("--diagram", metavar="FILE", help="Write the counterexample as a Mermaid diagram.")
     ] = None,
     as_one_json: Annotated[bool, typer.Option("--json", help="Print the result as one JSON object.")] = False,
+    seal: Annotated[
+        bool,
+        typer.Option(
+            "--seal",
+            help="Explore a Kafka commit that arrives late, instead of a call. Only --states and --json apply.",
+        ),
+    ] = False,
 ) -> None:
     """Try every order in which the events of one call can arrive, up to a limit, and check the protocol's properties.
 
@@ -73,6 +81,8 @@ def explore(
     Some counterexamples contradict only the outside world: the log says "released", and the seat is taken. `simulate`
     finds no error in such a trace, because it sees only the log.
     """
+    if seal:
+        _seal(states, as_one_json)
     settings = _settings(policy, orphans, idempotent, epochs, duplicates, deliveries, hostile, broken)
     if two:
         _two_calls(settings, steps, states, as_one_json)
@@ -135,6 +145,18 @@ def _two_calls(settings: Settings, steps: int | None, states: int, as_one_json: 
             )
         )
     raise typer.Exit(found.broken is not None)
+
+
+def _seal(most: int, as_one_json: bool) -> NoReturn:
+    found = explore_seal(most)
+    if as_one_json:
+        typer.echo(json.dumps(found._asdict()))
+    else:
+        end = "every order" if found.complete else "cut off by a bound"
+        typer.echo(f"EXPLORE seal, orders={found.orders} races={found.races}: {end}")
+        failed = [f"PROPERTY FAIL: {why} ({count} times)" for why, count in found.broken.items()]
+        typer.echo("\n".join(failed) or "PROPERTY OK: readers act on exactly one decision for each input")
+    raise typer.Exit(bool(found.broken))
 
 
 def _write(path: Path | None, content: bytes) -> None:

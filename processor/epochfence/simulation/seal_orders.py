@@ -1,21 +1,15 @@
-"""Where one late EndTxn can arrive, and what may happen next, on the model of the seal (seal_model.py).
-
-    python -m tests.model.seal_orders [--races 20000]      every order, and so many races of two slots
-
-tests/model/test_seal.py tries some of them.
-"""
+"""Tries each point at which a late EndTxn can arrive, and each fault after it, on the model in seal_model.py."""
 
 from __future__ import annotations
 
-import argparse
-import sys
+import math
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from random import Random
 from typing import Any, NamedTuple
 
-from tests.model.seal_model import (
+from epochfence.simulation.seal_model import (
     ALL,
     AbortableError,
     Cluster,
@@ -26,6 +20,8 @@ from tests.model.seal_model import (
     Slot,
     WrongError,
 )
+
+_RACES = 20_000
 
 
 class Order(NamedTuple):
@@ -47,7 +43,7 @@ class Order(NamedTuple):
 
 
 def every_order() -> Iterator[Order]:
-    """All of them, to a bound."""
+    """All orders for a transaction of five decisions."""
     for late in ("commit", "abort"):
         for order in ("up", "down", "together"):
             for offsets in ("first", "last"):
@@ -76,7 +72,7 @@ class Story:
         self.readers.compare(self.slot)
 
     def run(self) -> None:
-        """Afterwards a small transaction that writes the tables, a table alone, and starts in between."""
+        """Run the transaction with the late request, then more transactions and two restarts."""
         self.decide((1, 1), "01")
         held = self.slot.epoch, "commit"
         if self.order.late == "abort":
@@ -139,10 +135,10 @@ class Race:
         self.cluster = Cluster()
         self.readers = Readers(self.cluster, rules)
         self.told: list[str] = []
-        """What happened, in order."""
+        """The steps so far."""
 
     def run(self) -> None:
-        """Until b has decided some transactions alone, and has started again."""
+        """Run until b has decided some transactions alone, and has started again."""
         a = Slot(self.cluster, self.rules)
         for step in self._steps(a, (1, 1), "01"):
             a.do(*step)
@@ -176,7 +172,7 @@ class Race:
         return slot.steps(writes, chance.choice(("up", "down", "together")), offsets)
 
     def _go_on(self, slot: Slot, steps: list[Any]) -> list[Any]:
-        """The steps that are left."""
+        """Do the first step, and return the others."""
         self._tell(slot.name, *steps[0])
         try:
             slot.do(*steps[0])
@@ -197,7 +193,7 @@ class Race:
 
 
 def failures(stories: Iterable[Story | Race]) -> Iterator[str]:
-    """What each that does not hold comes to."""
+    """The broken property of each story that fails."""
     for story in stories:
         try:
             story.run()
@@ -205,16 +201,18 @@ def failures(stories: Iterable[Story | Race]) -> Iterator[str]:
             yield str(error)
 
 
-def main() -> int:
-    """The exit code is 1 where something goes wrong."""
-    parser = argparse.ArgumentParser(prog="python -m tests.model.seal_orders")
-    parser.add_argument("--races", type=int, default=20_000, help="how many races of two slots")
-    options = parser.parse_args()
-    orders = list(every_order())
-    found = Counter(failures(map(Story, orders))) + Counter(failures(map(Race, range(options.races))))
-    print(f"{len(orders):,} orders and {options.races:,} races, {found.total()} went wrong", *found, sep="\n")
-    return 1 if found else 0
+class ExploredSeal(NamedTuple):
+    """The result of `explore_seal`. `broken` counts the orders and races for each broken property."""
+
+    orders: int
+    races: int
+    complete: bool
+    broken: dict[str, int]
 
 
-if __name__ == "__main__":
-    sys.exit(main())
+def explore_seal(most: int) -> ExploredSeal:
+    """Try the orders and the races, but not more than `most` of each."""
+    every = list(every_order())
+    orders, races = every[:: math.ceil(len(every) / most)], range(min(most, _RACES))
+    broken = Counter(failures(map(Story, orders))) + Counter(failures(map(Race, races)))
+    return ExploredSeal(len(orders), len(races), len(orders) == len(every), broken)

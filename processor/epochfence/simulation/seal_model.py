@@ -1,25 +1,27 @@
-"""The seal, small enough to try every order (protocol.md, *The seal*).
+"""A model of the seal that is small enough to try every order (protocol.md, *The seal*).
 
-A worker slot decides two partitions in one transaction after another, on a cluster that speaks the first version of
-the transaction protocol: there an EndTxn that arrives late ends whatever transaction of the same producer is open.
-Readers look on. `Rules` are what the slot and the readers hold to; each can be left out. seal_orders.py plays it.
+A slot decides two partitions, one transaction after another. The cluster uses the first version of Kafka's transaction
+protocol, in which a late EndTxn ends the producer's open transaction. The cluster and the slot are models. The readers
+use the production code of the seal. seal_orders.py runs the model.
 
-Inputs are numbers from 1 on, a call is what has the same `input % CALLS`, and a record is a digest of all that was
-decided of its call. Two decisions of one input differ, as they do where the merge order was another one.
+Inputs are numbers from 1 on. Inputs with the same `input % CALLS` belong to one call, and its record is a hash of their
+decisions. Two decisions about one input always differ, as they may after another merge order.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import lru_cache
 from itertools import zip_longest
 from typing import Any, NamedTuple
 
-from tests.independent.seal import Head, Seal
+from epochfence.protocol import decisions as stored
+from epochfence.protocol.seal import Head, Seal
 
 CALLS = 4
 PARTITIONS = "01"
 OFFSETS = "offsets"
-"""The group's, of all partitions: one more partition of the transaction."""
+"""The group's offsets are one more partition in a transaction."""
 
 
 class FencedError(Exception):
@@ -31,43 +33,11 @@ class AbortableError(Exception):
 
 
 class RefusedError(Exception):
-    """A start that does not believe the log."""
+    """The slot refuses to start on this log."""
 
 
 class WrongError(Exception):
     """A property does not hold."""
-
-
-class Rules(NamedTuple):
-    """The rules of *The seal*. Each can be left out."""
-
-    seal: bool = True
-    """Only what a checkpoint seals counts."""
-    void: bool = True
-    """Where seq falls back, what is unsealed is void."""
-    take_over: bool = True
-    """Another producer after an abort."""
-    read_again: bool = True
-    """The partitions are read from the log after an abort."""
-    offsets_name_a_checkpoint: bool = True
-    """Without it: offsets beyond the last sealed decision are taken for a loss."""
-    refuse_a_loss: bool = True
-    """Without it: offsets are not looked at."""
-    take_checkpoint_away: bool = True
-    """A write to the table begins without a checkpoint."""
-    compare_checkpoint: bool = True
-    """A table counts only at a checkpoint that a sealed decision carries."""
-    position_at_checkpoint: bool = True
-    """A reader keeps no position between two checkpoints."""
-    look_on: bool = True
-    """A look-up reads on to the checkpoint, and the last copy counts."""
-    continues: bool = True
-    """A checkpoint says which one it continues."""
-    offsets_first_and_last: bool = True
-    """The offsets go into a transaction before its first record and again after its last one."""
-
-
-ALL = Rules()
 
 
 class Checkpoint(NamedTuple):
@@ -97,42 +67,71 @@ def fold(calls: dict[int, int], decision: Decision) -> None:
     calls[call] = hash((calls.get(call, 0), decision.input, decision.attempt))
 
 
-def seal_of(rules: Rules, head: Head | None) -> Seal[Decision]:
-    """A reader's, that leaves out what the rules leave out."""
-    seal: Seal[Decision] = Seal(head)
-    if not rules.void:
-        seal.drop_run = lambda: None  # type: ignore[method-assign]
-    if not rules.continues:
-        seal.counts = lambda continues: True  # type: ignore[method-assign]
-    return seal
+Reader = Callable[[Decision], list[Decision]]
+"""Takes the next decision of a partition, and returns the run that it seals."""
 
 
-def take(seal: Seal[Decision], decision: Decision) -> list[Decision]:
-    """What the next decision seals."""
-    checkpoint = decision.checkpoint
-    if checkpoint is None:
-        return seal.take(decision, decision.seq)
-    return seal.take(decision, decision.seq, checkpoint.chain, checkpoint.continues)
+def production_reader(head: Checkpoint | None) -> Reader:
+    """A reader that begins after this checkpoint, or at an unknown one."""
+    seal: Seal[Decision] = Seal(None if head is None else Head(head.seq, _as_stored(head).chain.decisions))
+    return lambda one: seal.take(one, one.seq, None if one.checkpoint is None else _as_stored(one.checkpoint))
 
 
-def sealed(rules: Rules, log: Sequence[Decision], head: Head | None = None) -> list[Decision]:
-    """What a reader acts on. `head`: what it knows before the first of them."""
+@lru_cache(maxsize=256)
+def _as_stored(checkpoint: Checkpoint) -> stored.Checkpoint:
+    """The seal reads only the chain and `continues`."""
+    chain = stored.Chain(decisions=b"%d" % checkpoint.chain, inputs=b"")
+    return stored.Checkpoint(checkpoint.seq, (), "", 0, 0, 0, 0, chain, b"%d" % checkpoint.continues)
+
+
+class Rules(NamedTuple):
+    """The rules of *The seal*. Each can be left out."""
+
+    seal: bool = True
+    """A decision counts only if a checkpoint seals it."""
+    reader: Callable[[Checkpoint | None], Reader] = production_reader
+    """Makes a reader, which applies the rules about void decisions."""
+    take_over: bool = True
+    """The slot takes a new producer after an abort."""
+    read_again: bool = True
+    """The partitions are read from the log after an abort."""
+    offsets_name_a_checkpoint: bool = True
+    """Without it: offsets beyond the last sealed decision are taken for a loss."""
+    refuse_a_loss: bool = True
+    """Without it: offsets are not looked at."""
+    take_checkpoint_away: bool = True
+    """A write to the table begins without a checkpoint."""
+    compare_checkpoint: bool = True
+    """A table counts only at a checkpoint that a sealed decision carries."""
+    position_at_checkpoint: bool = True
+    """A reader keeps no position between two checkpoints."""
+    look_on: bool = True
+    """A look-up reads on to the checkpoint, and the last copy counts."""
+    offsets_first_and_last: bool = True
+    """The offsets go into a transaction before its first record and again after its last one."""
+
+
+ALL = Rules()
+
+
+def sealed(rules: Rules, log: Sequence[Decision], head: Checkpoint | None = None) -> list[Decision]:
+    """The decisions that a reader acts on. `head` is the checkpoint before them, if the reader knows it."""
     if not rules.seal:
         return list(log)
-    seal = seal_of(rules, head)
-    return [one for decision in log for one in take(seal, decision)]
+    take = rules.reader(head)
+    return [one for decision in log for one in take(decision)]
 
 
 # ---- the cluster -------------------------------------------------------------------------------------------------
 
 
 class Producer:
-    """What the coordinator knows of one transactional id."""
+    """The coordinator's state for one transactional id."""
 
     def __init__(self) -> None:
         self.epoch = 0
         self.state = "empty"
-        """Or ongoing, commit, abort: the last two as soon as they are decided, though markers may be missing."""
+        """empty, ongoing, commit or abort. In the last two states, markers may still be missing."""
         self.partitions: list[str] = []
         self.unmarked: list[str] = []
 
@@ -147,9 +146,9 @@ class Cluster:
         self.logs: dict[str, list[list[Any]]] = {name: [] for name in (*names, OFFSETS)}
         self.producers: dict[str, Producer] = {}
         self.generation = 0
-        """Of the group: raised when partitions go to another slot."""
+        """The group's generation. It grows when partitions go to another slot."""
         self.markers = 0
-        """Written so far. Nothing else changes what is visible."""
+        """The number of written markers. Only a marker makes records visible."""
 
     def take_over(self, name: str) -> int:
         """InitProducerId: end what is open, and fence the producer before."""
@@ -174,7 +173,7 @@ class Cluster:
         producer.partitions += [one for one in partitions if one not in producer.partitions]
 
     def write(self, name: str, epoch: int, partition: str, value: Any) -> None:
-        """Produce. Into a partition without an open transaction only after the coordinator was asked."""
+        """Produce. A partition without an open transaction first asks the coordinator."""
         producer, log = self._of(name, epoch), self.logs[partition]
         if self.verifies and not any(entry[0] is producer and entry[2] == "open" for entry in log):
             self._finish(producer)
@@ -220,7 +219,7 @@ class Cluster:
         return found
 
     def wait_for(self, partition: str) -> list[Any]:
-        """The same once no transaction is open there: those of others time out, which fences them."""
+        """The visible records after all open transactions have timed out. A timeout fences the producer."""
         for name, producer in self.producers.items():
             if any(entry[0] is producer and entry[2] == "open" for entry in self.logs[partition]):
                 self.take_over(name)
@@ -238,7 +237,7 @@ def rows_of(table: list[tuple[Any, Any]]) -> dict[Any, Any]:
 
 
 class State(NamedTuple):
-    """Of a partition, after its last commit. `lacks`: calls whose records the table does not have."""
+    """The state of a partition after its last commit. `lacks`: calls whose records the table does not have."""
 
     last: Checkpoint
     calls: dict[int, int]
@@ -258,10 +257,10 @@ class Slot:
         self.restore()
 
     def restore(self) -> None:
-        """A start; after an abort too. Each partition for itself: a transaction may be sealed in one of them alone."""
+        """Restore each partition separately, because a transaction may be sealed in only one of them."""
         offsets = self.cluster.wait_for(OFFSETS)
         for number in PARTITIONS:
-            log = sealed(self.rules, self.cluster.wait_for("decisions" + number), Head(0, START.chain))
+            log = sealed(self.rules, self.cluster.wait_for("decisions" + number), START)
             last = log[-1].checkpoint if log else START
             if last is None:
                 raise RefusedError("the last decision has no checkpoint")
@@ -269,8 +268,10 @@ class Slot:
                 self._refuse_a_loss(last, *offsets[-1][number])
             table = self.cluster.wait_for("table" + number)
             calls = self._calls(log, rows_of(table))
-            if rows_of(table) != {**calls, "checkpoint": last}:  # complete it, in a transaction of its own
-                rows = {**dict.fromkeys(rows_of(table)), **calls, "checkpoint": last}
+            wanted: dict[Any, Any] = dict(calls)
+            wanted["checkpoint"] = last
+            if rows_of(table) != wanted:  # complete it, in a transaction of its own
+                rows = dict.fromkeys(rows_of(table)) | wanted
                 self.cluster.logs["table" + number] += [[None, row, "commit"] for row in rows.items()]
             self.states[number] = State(last, calls, frozenset())
 
@@ -282,7 +283,7 @@ class Slot:
             raise RefusedError("decisions were lost")
 
     def _calls(self, log: list[Decision], rows: dict[Any, Any]) -> dict[int, int]:
-        """From the table and what it lacks; from all decisions where it does not count."""
+        """The records from the table and the newer decisions. If the table does not count, from all decisions."""
         stands: Checkpoint | None = rows.pop("checkpoint", None)
         believed = stands is not None
         if self.rules.compare_checkpoint:
@@ -294,7 +295,7 @@ class Slot:
         return calls
 
     def transaction(self, counts: Sequence[int], tables: str) -> dict[str, list[Any]]:
-        """What it writes to each partition of the topics, deciding so many inputs of each of its own partitions."""
+        """The records of a transaction, by partition. `counts` has the number of inputs for each partition."""
         Slot.attempts += 1
         writes: dict[str, list[Any]] = {}
         self.next: dict[str, State] = {}
@@ -310,7 +311,7 @@ class Slot:
             if decisions:
                 reached = Checkpoint(last.seq + count, last.next_input + count, chain, last.chain)
                 decisions[-1] = decisions[-1]._replace(checkpoint=reached)
-                last = writes.setdefault("decisions" + number, decisions)[-1].checkpoint
+                writes["decisions" + number], last = decisions, reached
             if number in tables and changed:
                 first = [("checkpoint", None)] if self.rules.take_checkpoint_away else []
                 rows = [(call, calls[call]) for call in sorted(changed)]
@@ -348,7 +349,7 @@ class Slot:
             self.cluster.write(self.name, self.epoch, *what)
 
     def abort(self) -> None:
-        """What is in memory stands as after the last commit. The log may have more."""
+        """Abort. The memory has the state of the last commit. The log may have more."""
         self.cluster.end(self.name, self.epoch, "abort")
         if self.rules.take_over:
             self.epoch = self.cluster.take_over(self.name)
@@ -369,13 +370,13 @@ class Readers:
         """(records read, decisions acted on) when a reader stopped."""
 
     def look(self) -> None:
-        """Every reader reads what there is."""
+        """Let every reader read the visible decisions."""
         if self.markers == self.cluster.markers:
             return
         self.markers = self.cluster.markers
         for number, before in self.acted_on.items():
             log = self.cluster.visible("decisions" + number)
-            counts = sealed(self.rules, log, Head(0, START.chain))
+            counts = sealed(self.rules, log, START)
             self.acted_on[number] = counts
             if counts[: len(before)] != before:
                 raise WrongError("a decision that was acted on counts no more")
@@ -388,9 +389,9 @@ class Readers:
         for read, acted_on in positions:
             if sealed(self.rules, log[read:]) != counts[acted_on:]:
                 raise WrongError("a reader that goes on from its position misses or repeats something")
-        seal, acted_on = seal_of(self.rules, Head(0, START.chain)), 0
+        take, acted_on = self.rules.reader(START), 0
         for read, decision in enumerate(log, 1):
-            run = take(seal, decision)
+            run = take(decision)
             acted_on += len(run)
             if run or not self.rules.position_at_checkpoint:
                 positions.add((read, acted_on))
@@ -411,7 +412,7 @@ class Readers:
         return None if self.rules.look_on else newest
 
     def compare(self, slot: Slot) -> None:
-        """What a slot has in memory is what the readers have seen, or will see when nothing is open any more."""
+        """If no transaction is open, the slot's memory must agree with the readers."""
         self.look()
         if any(state == "open" for log in self.cluster.logs.values() for _, _, state in log):
             return
