@@ -10,7 +10,7 @@ from epochfence.agents.mcp_proxy.config import FencedTool
 from epochfence.agents.mcp_proxy.fence import PERSON_S
 from epochfence.agents.mcp_proxy.session import NoFence, Session, to_line
 from epochfence.agents.mcp_proxy.started_calls import Bodies, Notes
-from epochfence.agents.mcp_proxy.undo import Patience, Undoer
+from epochfence.agents.mcp_proxy.undo_tool_calls import Patience, Undoer
 from epochfence.clients import Compensated, Compensator, Permit, Planner
 from epochfence.clients.journal.file import MemoryJournal
 from epochfence.testing import MemoryCluster, run

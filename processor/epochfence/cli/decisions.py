@@ -61,8 +61,8 @@ def decisions(
     """Print the committed decisions, from the first to the newest.
 
     Each line begins with the partition and the sequence number. It shows the call, the event with its epoch, and the
-    verdict with its reason. Then it shows the live epoch and the status of the call after the decision. The last column
-    is the tool run or compensation that the decision releases, or the length of the committed payload.
+    verdict with its reason. Then it shows the live epoch and the status of the call after the decision.
+    The last column shows the dispatch: run the tool, or undo it. For a commit, it shows the length of the payload.
 
     The lines are in the order of the broker's clock. Within a partition they are in the order of the sequence numbers.
     """

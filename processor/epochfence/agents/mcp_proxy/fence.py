@@ -13,7 +13,7 @@ from epochfence.agents.mcp_proxy.paths import MISSING, fill, uses
 from epochfence.agents.mcp_proxy.session import PERSON_S, Answer, Message, ServerGoneError, Session
 from epochfence.agents.mcp_proxy.started_calls import Bodies, Notes, Started
 from epochfence.agents.mcp_proxy.state_directory import Place
-from epochfence.agents.mcp_proxy.undo import LiveCall, Patience, Undoer, values_for_undo
+from epochfence.agents.mcp_proxy.undo_tool_calls import LiveCall, Patience, Undoer, values_for_undo
 from epochfence.clients import (
     CallConflictError,
     CallOutcome,
