@@ -1,9 +1,11 @@
 """The cluster of our own tests: as users have it in theirs, but local where nobody says otherwise."""
 
 import os
+import random
+import socket
 from collections.abc import Iterator
 from concurrent.futures import wait
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from confluent_kafka.admin import AdminClient
@@ -35,3 +37,25 @@ def forget(cluster: Cluster, prefix: str) -> None:
     topics = [name for name in admin.list_topics(timeout=START_TIMEOUT_S).topics if name.startswith(prefix)]
     if topics:
         wait(admin.delete_topics(topics).values(), timeout=START_TIMEOUT_S)  # whatever becomes of it
+
+
+def kafka_clients(pid: int | str = "self") -> set[str]:
+    """The Kafka clients of a process, as the ids of their main threads."""
+    found = set()
+    for thread in Path(f"/proc/{pid}/task").glob("*"):
+        with suppress(OSError):  # it has ended
+            if (thread / "comm").read_text() == "rdk:main\n":
+                found.add(thread.name)
+    return found
+
+
+def free_port_pair() -> int:
+    """The first of two free ports in a row. They are below the ports that the system gives to connections."""
+    while True:
+        port = random.SystemRandom().randrange(20_000, 32_000)
+        with (
+            suppress(OSError),
+            socket.create_server(("127.0.0.1", port)),
+            socket.create_server(("127.0.0.1", port + 1)),
+        ):
+            return port

@@ -8,10 +8,9 @@ from typing import Any
 import pytest
 
 from epochfence import __version__
-from epochfence.broker.local import free_port
 from epochfence.protocol.vocabulary import RULES_VERSION
 from tests import builders
-from tests.cluster import Cluster
+from tests.cluster import Cluster, free_port_pair
 from tests.corner import Corner, stays, until
 from tests.independent.codec import Codec
 from tests.independent.table import CHECKPOINT_KEY
@@ -226,7 +225,7 @@ def test_a_watchdogs_timeouts_are_counted(corner: Corner) -> None:
 
 
 def test_each_worker_of_several_has_a_port_of_its_own(corner: Corner) -> None:
-    port = free_port()
+    port = free_port_pair()
     run = corner.processor("--workers", "2", "--metrics-address", f"127.0.0.1:{port}")
     run.start()
     until(lambda: get(port, "/ready")[0] == 200 and get(port + 1, "/ready")[0] == 200, "both are ready")

@@ -7,9 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from epochfence.broker.local import free_port
 from tests import builders
-from tests.cluster import Cluster
+from tests.cluster import Cluster, free_port_pair
 from tests.corner import Corner, stays, until
 from tests.load import Load, pouring
 from tests.status import ANY_PORT, ports, samples
@@ -80,7 +79,7 @@ def test_a_processor_that_has_only_halted_partitions_ends(cluster: Cluster, pref
 
 
 def test_workers_leave_when_their_parent_is_killed_and_the_next_run_has_their_ports(corner: Corner) -> None:
-    ports = ("--metrics-address", f"127.0.0.1:{free_port()}")
+    ports = ("--metrics-address", f"127.0.0.1:{free_port_pair()}")
     run = corner.processor("--workers", "2", *ports)
     run.start()
     until(lambda: len(run.readies()) >= 2, "both workers have partitions")

@@ -49,7 +49,7 @@ from epochfence.protocol.events import Compensation, Result
 from epochfence.protocol.vocabulary import Outcome
 from epochfence.settings import Settings
 from tests import secure
-from tests.cluster import Cluster
+from tests.cluster import Cluster, kafka_clients
 from tests.corner import stays, until
 from tests.processor_process import RunningProcessor
 from tests.secure import PREFIX, SecureBroker
@@ -202,6 +202,20 @@ def test_a_right_that_is_taken_away_is_said_at_ready_and_work_goes_on_when_it_is
             until(lambda: str(on("results", "READ")) in why(port), "it says what else is missing")
     until(lambda: asked(port, "/ready")[0] == 200, "it is ready again")
     assert isinstance(asyncio.run(call(topics.settings("planner"))), Permit)
+
+
+def test_a_processor_that_waits_for_a_right_keeps_no_client_of_earlier_tries(
+    topics: SecureBroker, processor: RunningProcessor
+) -> None:
+    def tries() -> int:
+        return processor.stderr.read_text("utf-8").count("waiting for a right")
+
+    at_work, before, readies = len(kafka_clients(processor.pid)), tries(), len(processor.readies())
+    with topics.without("processor", slots("WRITE")):
+        verb("send", stdin=a_call())(topics.settings("planner"))
+        until(lambda: tries() >= before + 3, "it has tried three times", 60)
+        until(lambda: len(kafka_clients(processor.pid)) < at_work, "it has fewer clients than at work", 10)
+    processor.wait_ready(times=readies + 1)
 
 
 def test_a_gateway_that_may_not_answer_any_more_starts_no_tool_until_it_may(

@@ -1,6 +1,7 @@
 """The Kafka options that correctness depends on, and that nobody can take away. No cluster."""
 
 import logging
+import os
 import subprocess
 import sys
 from collections.abc import Callable
@@ -208,7 +209,7 @@ from epochfence.log.kafka.options import open_client
 
 def error_of(config):
     pages = int(Path("/proc/self/statm").read_text().split()[0])
-    most = pages * resource.getpagesize() + 100_000  # no room for the stack of a thread
+    most = pages * resource.getpagesize() + 1_000_000  # no room for the stack of a thread
     resource.setrlimit(resource.RLIMIT_AS, (most, resource.RLIM_INFINITY))
     try:
         return open_client(Producer, config)
@@ -217,7 +218,7 @@ def error_of(config):
     finally:
         resource.setrlimit(resource.RLIMIT_AS, (resource.RLIM_INFINITY, resource.RLIM_INFINITY))
 
-known = {"bootstrap.servers": "127.0.0.1:9"}
+known = {"client.id": "first"}  # without a broker no thread ends, whose stack the next thread could use
 first = open_client(Producer, known)
 for config in (known, {**known, "client.id": "another"}):
     error = error_of(config)
@@ -228,7 +229,10 @@ os._exit(0)
 
 @pytest.mark.skipif(sys.platform != "linux", reason="it reads /proc")
 def test_a_lack_of_memory_is_no_wrong_setting() -> None:
-    said = subprocess.run([sys.executable, "-c", SHORT_OF_MEMORY], capture_output=True, text=True, timeout=60)
+    # A thread's first malloc maps 128 MiB for a moment. If the program measured its size then, it would have room left.
+    variables = {**os.environ, "MALLOC_ARENA_MAX": "1"}
+    command = [sys.executable, "-c", SHORT_OF_MEMORY]
+    said = subprocess.run(command, env=variables, capture_output=True, text=True, timeout=60)
     lines = said.stdout.splitlines()
     assert len(lines) == 2, said.stderr
     for line in lines:

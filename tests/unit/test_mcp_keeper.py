@@ -181,3 +181,18 @@ def test_what_is_owed_is_undone_on_the_server_of_the_config_as_it_is_now(
         theirs.close()
 
     asyncio.run(scene())
+
+
+def test_a_socket_outside_a_long_path_leaves_no_directory_behind(tmp_path: Path) -> None:
+    place, config = Place(tmp_path / ("long" * 30)).make(), tmp_path / "config.toml"
+    with place.open_socket(config) as killed:
+        first = Path(killed.getsockname()).parent
+    door = place.open_socket(config)
+    second = Path(door.getsockname()).parent
+    assert (first.exists(), second.exists()) == (False, True)
+
+    async def scene() -> None:
+        await Hosting(config, config_of(CONFIG, tmp_path), place).run(door)
+
+    run(scene())
+    assert (second.exists(), place.folder.exists()) == (False, True)

@@ -30,6 +30,7 @@ from epochfence.log.kafka.options import (
 from epochfence.log.kafka.point_lookup import PointLookup
 from epochfence.log.kafka.producer import EventProducer
 from epochfence.log.kafka.reader import KafkaHistory
+from epochfence.log.kafka.reconnect import close_admin
 from epochfence.log.kafka.requests import ANSWER_TIMEOUT_S, list_offsets, missing_right
 from epochfence.log.kafka.rights_by_role import may
 from epochfence.log.kafka.schemas import TopicSchemaLookup
@@ -79,16 +80,20 @@ class KafkaConnection(LogConnection):
         """
         super().__init__(settings.topic_prefix)
         self._settings, self._bootstrap = settings, bootstrap
-        self._inputs = InputTopics(settings, bootstrap)
         self._admin = open_admin(settings, bootstrap)
-        self._facts = topic_facts(self._admin, settings.topic_prefix)
-        decisions = self._facts.decisions_topic
-        if not may(self._admin, "READ", decisions):
-            raise missing_right(f"read {decisions}", f"READ on the topic {decisions}")
-        self._lookup = TopicSchemaLookup(settings, bootstrap, self._admin)
-        self._points = PointLookup(settings, bootstrap, self._facts, self._lookup)
+        try:
+            self._inputs = InputTopics(settings, bootstrap, self._admin)
+            self._facts = topic_facts(self._admin, settings.topic_prefix)
+            decisions = self._facts.decisions_topic
+            if not may(self._admin, "READ", decisions):
+                raise missing_right(f"read {decisions}", f"READ on the topic {decisions}")
+            self._lookup = TopicSchemaLookup(settings, bootstrap, self._admin)
+            self._positions = self._last_stable_offsets()
+        except BaseException:
+            close_admin(self._admin)
+            raise
+        self._points = PointLookup(settings, bootstrap, self._facts, self._lookup, self._admin)
         self._producer = EventProducer(waiting_sender_config(settings, bootstrap))
-        self._positions = self._last_stable_offsets()
         self._decoder = OutputDecoder(self._lookup)
         self._sealed = SealedRecords(self._facts.decisions_topic, self._decoder)
         self._unacknowledged: set[asyncio.Future[Appended]] = set()
@@ -126,8 +131,13 @@ class KafkaConnection(LogConnection):
                     "the connection was closed before the event was acknowledged. The event may be in the log"
                 ),
             )
-        await self._loop.run_in_executor(self._lookups, self._points.close)
+        await self._loop.run_in_executor(self._lookups, self._close_clients)
         self._lookups.shutdown(wait=False)
+
+    def _close_clients(self) -> None:
+        self._points.close()
+        self._producer.close()
+        close_admin(self._admin)
 
     # ---- appending ----------------------------------------------------------------------------------------------
 

@@ -11,7 +11,6 @@ import os
 import select
 import socket
 import sys
-import tempfile
 from collections.abc import Coroutine
 from contextlib import suppress
 from importlib import import_module
@@ -29,7 +28,7 @@ from epochfence.agents.mcp_proxy.servers import (
     server_of,
 )
 from epochfence.agents.mcp_proxy.session import NoFence, Session
-from epochfence.agents.mcp_proxy.state_directory import Place, Running, fits_a_socket, place_of
+from epochfence.agents.mcp_proxy.state_directory import Place, place_of
 from epochfence.clients.asyncio_compat import timeout
 from epochfence.errors import EpochfenceError
 from epochfence.logger import Log, configure_logs
@@ -80,7 +79,7 @@ class Keeper:
             entering.cancel()
             address = door.getsockname()
             door.close()
-            Path(address).unlink(missing_ok=True)
+            self._place.remove_socket(Path(address))
         fence.leave()
         await holding
         if self._caretaker is not None:
@@ -267,18 +266,6 @@ def _is_taken(lock: TextIO) -> bool:
     return True
 
 
-def _open_door(place: Place) -> socket.socket:
-    address = place.folder / "door"
-    if not fits_a_socket(address):
-        address = Path(tempfile.mkdtemp(prefix="epochfence-")) / "door"
-    address.unlink(missing_ok=True)
-    door = socket.socket(socket.AF_UNIX)
-    door.bind(str(address))  # only its owner can open the directory
-    door.listen(128)
-    door.setblocking(False)
-    return door
-
-
 def main() -> None:
     """`python -m epochfence.agents.mcp_proxy.keeper CONFIG DESCRIPTOR` writes `ready` or an error to DESCRIPTOR."""
     path, answer = Path(sys.argv[1]), int(sys.argv[2])
@@ -287,8 +274,7 @@ def main() -> None:
     os.chdir(path.parent)
     try:
         config, place = read_config(path), place_of(path)
-        door = _open_door(place)
-        place.write_running(Running(str(path), os.getpid(), door.getsockname()))
+        door = place.open_socket(path)
         said = "ready"
     except (EpochfenceError, OSError) as error:
         said = str(error)

@@ -5,7 +5,9 @@ import json
 import os
 import secrets
 import socket
+import tempfile
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
@@ -13,6 +15,8 @@ from epochfence.errors import UsageError
 from epochfence.text_input import at_home
 
 _SOCKET_PATH_MAX_BYTES = 100
+_TEMPORARY = "epochfence-"
+"""If the path of the socket would be too long, it gets a temporary directory with this prefix."""
 
 
 class Running(NamedTuple):
@@ -63,6 +67,29 @@ class Place:
         except (OSError, ValueError, TypeError):
             return None
 
+    def open_socket(self, config: Path) -> socket.socket:
+        """Listen for clients, and store the address for them. This removes the socket of a keeper that was killed."""
+        if (earlier := self.running()) is not None and not earlier.is_alive:
+            self.remove_socket(Path(earlier.socket))
+        address = self.folder / "door"
+        if len(os.fsencode(address)) >= _SOCKET_PATH_MAX_BYTES:
+            address = Path(tempfile.mkdtemp(prefix=_TEMPORARY)) / "door"
+        address.unlink(missing_ok=True)
+        door = socket.socket(socket.AF_UNIX)
+        door.bind(str(address))  # only its owner can open the directory
+        door.listen(128)
+        door.setblocking(False)
+        self.write_running(Running(str(config), os.getpid(), str(address)))
+        return door
+
+    def remove_socket(self, address: Path) -> None:
+        """Remove a socket, and its temporary directory if it has one."""
+        with suppress(OSError):
+            if address.is_socket():
+                address.unlink()
+            if address.parent.name.startswith(_TEMPORARY):
+                address.parent.rmdir()
+
     def write_running(self, running: Running) -> None:
         """Store the data with which clients find this keeper."""
         beside = self._state.with_suffix(".new")
@@ -95,8 +122,3 @@ def all_places() -> Iterator[Place]:
 def _root() -> Path:
     state_home = os.environ.get("XDG_STATE_HOME") or "~/.local/state"
     return at_home(Path(state_home)) / "epochfence" / "mcp"
-
-
-def fits_a_socket(path: Path) -> bool:
-    """Whether the path is short enough for a socket."""
-    return len(os.fsencode(path)) < _SOCKET_PATH_MAX_BYTES

@@ -43,8 +43,10 @@ class Overseer:
             self._looker.start()
 
     def stop(self) -> None:
-        """End the checks."""
+        """End the checks, and wait for the thread."""
         self._over.set()
+        if self._looker is not None:
+            self._looker.join()
 
     @contextmanager
     def watching(self, step: str, within_s: float) -> Iterator[None]:

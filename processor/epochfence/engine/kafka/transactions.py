@@ -230,12 +230,21 @@ class Transactions:
         self.start()
 
     def _take_over_if_needed(self) -> None:
-        self._producer.poll(0)
+        self._poll()
         silent_s = time.monotonic() - self._ended_at
         if self._connections.lost is not None:
             self._take_over(self._connections.lost)
         elif silent_s > _SILENCE_S:
             self._take_over(f"no transaction for {silent_s:.0f} s")
+
+    def _poll(self) -> None:
+        """Take the producer's reports. It raises a fatal error here, even if only a right is missing."""
+        try:
+            self._producer.poll(0)
+        except KafkaException as error:
+            if error.args[0].code() in _NEEDS:
+                raise self._leave("use the transactional id", error.args[0]) from None
+            raise
 
     def _note_late(self, began: float) -> None:
         took_s = time.monotonic() - began
@@ -299,7 +308,7 @@ class Transactions:
         self._written_to.add(partition)
         self._handed_over += 1
         if self._handed_over % _POLL_EVERY == 0:
-            self._producer.poll(0)
+            self._poll()
 
     def _enqueue(self, topic: str, partition: int, key: bytes, value: bytes | None) -> None:
         deadline = time.monotonic() + self._patience_s()
@@ -378,7 +387,7 @@ class Transactions:
         self._ended()
         if not begun:
             return
-        self._producer.poll(0)
+        self._poll()
         if self._connections.lost is None:
             # This is faster than an abort by the new producer, which must wait half a second while a transaction is
             # open.

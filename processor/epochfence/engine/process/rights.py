@@ -7,6 +7,7 @@
    minutes.
 """
 
+import gc
 import threading
 import time
 from collections.abc import Callable
@@ -129,6 +130,7 @@ def work(
                     raise
             if asked():
                 return
+            gc.collect()  # a worker refers to itself, so only this frees its tables and closes its clients
             log.warning("waiting for a right", slot=slot, why=health.lacking)
             try_again_s = time.monotonic() + _TRY_AGAIN_S
             while (watch.missing or time.monotonic() < try_again_s) and not asked():

@@ -16,6 +16,7 @@ from epochfence.log.interface import CommittedRecord, Span
 from epochfence.log.kafka.first_connection import open_admin
 from epochfence.log.kafka.options import reader_config
 from epochfence.log.kafka.reader import CommittedReader, committed_record
+from epochfence.log.kafka.reconnect import close_admin
 from epochfence.log.kafka.requests import ANSWER_TIMEOUT_S, failed_with, list_offsets, wait
 from epochfence.log.kafka.schemas import TopicSchemaLookup
 from epochfence.log.sealed_records import SealedRecords
@@ -73,6 +74,7 @@ class CommittedLog:
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
         self._consumer.close()
+        close_admin(self.admin)
 
     def _describe(self) -> int:
         (future,) = self.admin.describe_topics(TopicCollection([self.topic]), request_timeout=ANSWER_TIMEOUT_S).values()

@@ -14,6 +14,7 @@ import socket
 import ssl
 import struct
 import time
+import weakref
 from collections.abc import Iterator, Mapping
 from concurrent import futures
 from typing import Any, NamedTuple
@@ -58,6 +59,16 @@ def open_admin(settings: Settings, bootstrap: str) -> AdminClient:
     heard: list[KafkaError] = []
     config = admin_config(settings, bootstrap)
     admin = open_client(AdminClient, {**config, "error_cb": heard.append})
+    try:
+        _reach(weakref.proxy(admin), config, heard)
+        return lasting_admin(config, admin)
+    finally:
+        # The traceback of an error keeps the variables of both functions. A client would go on connecting there.
+        del admin
+
+
+def _reach(admin: AdminClient, config: Mapping[str, Any], heard: list[KafkaError]) -> None:
+    """Wait for the first answer. Each poll adds the client's errors to `heard`."""
     answer = admin.describe_cluster(request_timeout=ANSWER_TIMEOUT_S)
     began_s = time.monotonic()
     look_at_listener_s = began_s + _LISTENER_AFTER_S
@@ -79,9 +90,9 @@ def open_admin(settings: Settings, bootstrap: str) -> AdminClient:
         # The request itself only reports that its time is over.
         reasons = [_reason(error) for error in heard if error.code() != KafkaError._ALL_BROKERS_DOWN]
         raise no_answer(
-            f"reach the cluster at {bootstrap}", next(iter(reasons), f"no answer in {ANSWER_TIMEOUT_S:.0f} s")
+            f"reach the cluster at {config['bootstrap.servers']}",
+            next(iter(reasons), f"no answer in {ANSWER_TIMEOUT_S:.0f} s"),
         )
-    return lasting_admin(config, admin)
 
 
 def _refuses_us(error: KafkaError) -> bool:

@@ -52,8 +52,8 @@ class InputTopics:
     Raises UsageError if one of the four is missing, ClusterError if no broker answers within 10 s.
     """
 
-    def __init__(self, settings: Settings, bootstrap: str) -> None:
-        admin = open_admin(settings, bootstrap)
+    def __init__(self, settings: Settings, bootstrap: str, admin: AdminClient | None = None) -> None:
+        admin = open_admin(settings, bootstrap) if admin is None else admin
         self._topics = {name: topic_name(settings.topic_prefix, name) for name in INPUT_TOPICS}
         wanted = list(self._topics.values())
         self._admin = admin

@@ -6,6 +6,8 @@ from collections.abc import Callable, Generator
 from contextlib import closing
 from typing import NamedTuple
 
+from confluent_kafka.admin import AdminClient
+
 from epochfence.errors import LogError
 from epochfence.log.decisions import CommittedDecision, decision_of
 from epochfence.log.interface import CommittedRecord, TopicFacts
@@ -42,11 +44,18 @@ class _Progress(NamedTuple):
 class PointLookup:
     """Finds single records of `decisions` and `tool-calls`. Threads may share it; one waits for another."""
 
-    def __init__(self, settings: Settings, bootstrap: str, facts: TopicFacts, lookup: SchemaLookup) -> None:
+    def __init__(
+        self,
+        settings: Settings,
+        bootstrap: str,
+        facts: TopicFacts,
+        lookup: SchemaLookup,
+        admin: AdminClient | None = None,
+    ) -> None:
         self._facts = facts
         self._lock = threading.Lock()
         self._config = lookup_config(settings, bootstrap)
-        self._admin = open_admin(settings, bootstrap)
+        self._admin = open_admin(settings, bootstrap) if admin is None else admin
         self._readers: dict[str, CommittedReader] = {}
         """One reader for each topic."""
         self._decoder = OutputDecoder(lookup)

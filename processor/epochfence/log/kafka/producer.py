@@ -117,6 +117,12 @@ class EventProducer:
             self._serve(lambda producer, left_s=left_s: producer.flush(min(_ASK_EVERY_S, left_s)))  # type: ignore[misc]
             self.poll(0)
 
+    def close(self) -> None:
+        """Close the connections. Records without a result get none."""
+        with self._lock:
+            self._producer = self._ended = None
+            self._is_open.clear()
+
     def _serve(self, serve: Callable[[Producer], int]) -> None:
         producer = self._producer
         if producer is None:

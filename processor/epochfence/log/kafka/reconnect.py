@@ -253,31 +253,80 @@ def lasting_admin(config: Mapping[str, Any], first: AdminClient | None = None) -
     return cast(AdminClient, _LastingAdmin(dict(config), first))
 
 
+def close_admin(admin: AdminClient) -> None:
+    """Close the connections of a `lasting_admin`. This blocks for a moment. A later request opens new ones."""
+    cast(_LastingAdmin, admin).close()
+
+
+class _Requests:
+    """The open requests of one admin client.
+
+    librdkafka's thread calls `_done`, so this object must not refer to the client. A client ends with its last
+    reference, and librdkafka aborts the process if that happens in its own thread.
+    """
+
+    def __init__(self) -> None:
+        self.open: set[Future[Any]] = set()
+        self.had_no_answer = False
+
+    def add(self, future: "Future[Any]") -> None:
+        self.open.add(future)
+        future.add_done_callback(self._done)
+
+    def _done(self, future: "Future[Any]") -> None:
+        self.note(future.exception())
+        self.open.discard(future)
+
+    def note(self, error: BaseException | None) -> None:
+        if isinstance(error, KafkaException) and error.args[0].code() in NO_ANSWER:
+            self.had_no_answer = True
+
+    @property
+    def are_done(self) -> bool:
+        return all(future.done() for future in list(self.open))
+
+
 class _LastingAdmin:
     def __init__(self, config: dict[str, Any], first: AdminClient | None) -> None:
-        self._config, self._client, self._asked_at_s = config, first, time.monotonic()
+        self._config, self._asked_at_s = config, time.monotonic()
+        self._lock = threading.Lock()
+        self._requests = _Requests()
+        self._clients = {} if first is None else {self._requests: first}
+        """The present client, and earlier ones that still owe an answer."""
 
     def __getattr__(self, name: str) -> Callable[..., Any]:
         return partial(self._ask, name)
 
-    def _ask(self, name: str, *arguments: Any, **options: Any) -> Any:
-        client, now_s = self._client, time.monotonic()
-        if client is None or now_s - self._asked_at_s > _IDLE_S:
-            self._client = client = open_client(AdminClient, self._config)
-        self._asked_at_s = now_s
-        try:
-            answer = getattr(client, name)(*arguments, **options)
-        except KafkaException as error:
-            self._heard(error)
-            raise
-        for future in _futures_in(answer):
-            # Keep the client alive until it has answered.
-            future.add_done_callback(lambda done, client=client: self._heard(done.exception()))  # type: ignore[misc]
-        return answer
+    def close(self) -> None:
+        with self._lock:
+            self._requests = _Requests()
+            self._drop_earlier()
 
-    def _heard(self, error: BaseException | None) -> None:
-        if isinstance(error, KafkaException) and error.args[0].code() in NO_ANSWER:
-            self._client = None
+    def _drop_earlier(self) -> None:
+        for requests in list(self._clients):
+            if requests is not self._requests and requests.are_done:
+                del self._clients[requests]
+
+    def _ask(self, name: str, *arguments: Any, **options: Any) -> Any:
+        asking: Future[None] = Future()  # while it is open, no other thread drops the client
+        with self._lock:
+            if self._requests.had_no_answer or time.monotonic() - self._asked_at_s > _IDLE_S:
+                self._requests = _Requests()
+            self._drop_earlier()
+            requests, self._asked_at_s = self._requests, time.monotonic()
+            if requests not in self._clients:
+                self._clients[requests] = open_client(AdminClient, self._config)
+            requests.add(asking)
+        try:
+            answer = getattr(self._clients[requests], name)(*arguments, **options)
+            for future in _futures_in(answer):
+                requests.add(future)
+            return answer
+        except KafkaException as error:
+            requests.note(error)
+            raise
+        finally:
+            asking.set_result(None)
 
 
 def _futures_in(answer: Any) -> Iterator["Future[Any]"]:
