@@ -35,15 +35,18 @@ COMPUTING = ("property", "model", "replay", "compiled", "packaging")
 AT_ONCE = {
     "unit": ["-n", "3", "--dist", "worksteal"],
     "model": ["-n", "2", "--dist", "worksteal"],
-    "integration": ["-n", "4", "--dist", "loadfile"],
+    "integration": ["-n", "5", "--dist", "loadfile"],
 }
 ONE_PLUGIN = {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTEST_ADDOPTS": "-p pytest_timeout"}
 """For a pytest that a test starts: the one plugin that pyproject.toml has settings for. All take a second to start."""
+QUICK_JAVA_START = "-XX:+UnlockDiagnosticVMOptions -XX:-BytecodeVerificationRemote -XX:MetaspaceSize=200m"
+"""The tests start Java about forty times. It need not verify the same classes, or collect garbage while it loads."""
 _COLLECTED_NOTHING = 5
 
 COMPILED = ROOT / "build" / "compiled"
 """What `make compiled` leaves: the package as a wheel has it, its hot path as machine code."""
-# The tests of the modules that hatch_build.py compiles. Their own rings run them on the source.
+# The tests of the modules that hatch_build.py compiles. Their own rings run them on the source, except
+# those with the mark `once`.
 TESTS_OF_COMPILED = [
     *(
         f"tests/unit/test_{name}.py"
@@ -110,7 +113,7 @@ def run_ring(ring: str, *targets: Path, options: Sequence[str] = (), **variables
         command += [*AT_ONCE.get(ring, []), *options]
         is_beside = ring in COMPUTING
         ran = subprocess.run(
-            ["nice", "-n", "5", *command] if is_beside else command,
+            ["nice", "-n", "7", *command] if is_beside else command,
             cwd=ROOT,
             env={**os.environ, **variables},
             stdout=subprocess.PIPE if is_beside else None,
@@ -160,23 +163,25 @@ def run_compiled() -> Outcome:
     return run_ring("compiled", *targets, options=here, **{PACKAGE_VARIABLE: str(COMPILED)})
 
 
-def run_named(ring: str) -> Outcome:
-    """Run one ring with all that it needs."""
+def run_named(ring: str, options: Sequence[str]) -> Outcome:
+    """Run one ring with all that it needs. `options` are for the rings that test the source."""
     if ring == "compiled":
         return run_compiled()
     with what_users_run() if ring == "integration" else nullcontext({}) as variables:
-        return run_ring(ring, ROOT / "tests" / ring, **variables)
+        return run_ring(ring, ROOT / "tests" / ring, options=options, **variables)
 
 
 def run_rings(rings: list[str]) -> list[Outcome]:
     """Run them all, also after one that failed: a person wants the whole list."""
     outcomes = []
+    options = ["-m", "not once"] if "compiled" in rings and is_compiled() else []
     with ThreadPoolExecutor(1) as thread:
-        beside = {ring: thread.submit(run_named, ring) for ring in rings if ring in COMPUTING}
+        beside = {ring: thread.submit(run_named, ring, options) for ring in rings if ring in COMPUTING}
         try:
-            for ring in sorted(rings, key=lambda ring: ring in beside):
+            # The integration ring waits most, so it runs while the computing rings have work left.
+            for ring in sorted(rings, key=lambda ring: (ring in beside, ring != "integration")):
                 print(f"\n--- ring {ring}", flush=True)
-                outcomes.append(beside[ring].result() if ring in beside else run_named(ring))
+                outcomes.append(beside[ring].result() if ring in beside else run_named(ring, options))
                 print(outcomes[-1].output, end="", flush=True)
         finally:
             thread.shutdown(cancel_futures=True)  # after Ctrl-C no further ring starts
@@ -195,7 +200,7 @@ def main() -> int:
     if unknown:
         print(f"no such ring: {', '.join(unknown)}; there are {', '.join(RINGS)}", file=sys.stderr)
         return 2
-    os.environ["JDK_JAVA_OPTIONS"] = SHORT_LIVED_JAVA
+    os.environ["JDK_JAVA_OPTIONS"] = f"{SHORT_LIVED_JAVA} {QUICK_JAVA_START}"
     outcomes = run_rings(wanted)
     print()
     for outcome in outcomes:

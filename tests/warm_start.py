@@ -27,7 +27,21 @@ IS_WANTED = sys.platform == "linux" and os.environ.get("EPOCHFENCE_TEST_COLD_STA
 
 ColdPopen = subprocess.Popen
 _ROOT = Path(__file__).parents[1]
-_VERBS = ("main", "run", "send", "decisions", "table", "audit", "doctor", "repair", "resolve", "fold", "simulate")
+_VERBS = (
+    "main",
+    "run",
+    "send",
+    "decisions",
+    "table",
+    "audit",
+    "doctor",
+    "repair",
+    "resolve",
+    "fold",
+    "simulate",
+    "topics",
+    "mcp",
+)
 _COMMAND_LINE = (*(f"epochfence.cli.{verb}" for verb in _VERBS), "structlog")
 _WITH_COMMAND_LINE = ("epochfence", "tests.held_processor", "tests.torn_processor", "tests.leaving_processor")
 _READ_AT_START = ("PYTHON", "LANG", "LC_", "LD_", "TZ")
@@ -46,6 +60,8 @@ def _imports_of(command):
             return ("mcp.server.mcpserver", "uvicorn")
         case [sys.executable, "-m", "tests.view_process", *_]:
             return ("epochfence.clients.reading.view", "epochfence.clients.kafka_connection", "structlog")
+        case [sys.executable, "-m", "epochfence", "mcp", "status" | "check" | "probe", *_]:
+            return (*_COMMAND_LINE, *(f"epochfence.agents.mcp_proxy.{verb}" for verb in ("status", "check", "probe")))
         case [sys.executable, "-m", module, *_] if module in _WITH_COMMAND_LINE:
             return _COMMAND_LINE
     return None

@@ -45,7 +45,9 @@ class ChainCheck:
                 self.end(record, decision["checkpoint"], decision)
 
     def take(self, record: Record, decision: Decision) -> None:
-        self.bodies.append(self.check.codec.changed(record.value or b"", {"decided_at_ms": 0, "checkpoint": None}))
+        self.bodies.append(
+            self.check.codec.changed(record.value or b"", {"decided_at_ms": 0, "checkpoint": None}, decision)
+        )
         source = decision["input"]
         found = self.check.inputs.get((source["topic"], source["offset"]))
         if found is not None:  # else it has been found already, and the hash of the inputs will not hold

@@ -29,9 +29,11 @@ class Codec:
 
     def __init__(self) -> None:
         self.schemas = load_schemas()
+        self._own = {name: schema.fingerprint() for name, schema in self.schemas.items()}
         earlier = [avro.schema.parse(path.read_text("utf-8")) for path in (SCHEMA_FOLDER / "earlier").rglob("*.avsc")]
         self.by_fingerprint: dict[bytes, avro.schema.Schema] = {
-            schema.fingerprint(): schema for schema in (*earlier, *self.schemas.values())
+            **{schema.fingerprint(): schema for schema in earlier},
+            **{self._own[name]: schema for name, schema in self.schemas.items()},
         }
 
     def learn(self, schema_topic: Iterable[tuple[bytes | None, bytes | None]]) -> list[str]:
@@ -75,10 +77,14 @@ class Codec:
         avro.io.DatumWriter(self.schemas[name]).write(datum, avro.io.BinaryEncoder(out))
         return out.getvalue()
 
-    def changed(self, value: bytes, fields: dict[str, Any]) -> bytes:
-        """The Avro bytes of a value, without framing, with other fields, by the schema that it was written with."""
-        writer = self.by_fingerprint[value[2:HEADER_BYTES]]
-        datum = avro.io.DatumReader(writer, writer).read(avro.io.BinaryDecoder(io.BytesIO(value[HEADER_BYTES:])))
+    def changed(self, value: bytes, fields: dict[str, Any], decoded: dict[str, Any] | None = None) -> bytes:
+        """The Avro bytes of a value, without framing, with other fields, by the schema that it was written with.
+
+        `decoded` is what `decode` gave for it. That saves reading it again, unless it has another schema.
+        """
+        writer, datum = self.by_fingerprint[value[2:HEADER_BYTES]], decoded
+        if datum is None or value[2:HEADER_BYTES] not in self._own.values():
+            datum = avro.io.DatumReader(writer, writer).read(avro.io.BinaryDecoder(io.BytesIO(value[HEADER_BYTES:])))
         assert isinstance(datum, dict)
         out = io.BytesIO()
         avro.io.DatumWriter(writer).write(datum | fields, avro.io.BinaryEncoder(out))
@@ -86,8 +92,7 @@ class Codec:
 
     def encode(self, name: str, datum: dict[str, Any]) -> bytes:
         """A whole value: marker, fingerprint, body."""
-        fingerprint: bytes = self.schemas[name].fingerprint()
-        return MARKER + fingerprint + self.body(name, datum)
+        return MARKER + self._own[name] + self.body(name, datum)
 
     def decode_event(self, kind: str, value: bytes | None) -> dict[str, Any]:
         """An input as the reference takes it. An enum symbol UNRECOGNIZED makes it undecodable."""

@@ -60,8 +60,9 @@ def read_log(bootstrap_servers: str, prefix: str) -> Log:
             raise LogError(f"there is no topic {prefix}{name}")
         counts[name] = len(metadata[prefix + name].partitions)
     # Decisions first: what is decided after that is then at worst an input too many, never a decision too many.
-    names = ["decisions", "epoch-table", "schemas", *INPUTS]
-    topics = {name: _read_topic(bootstrap_servers, prefix + name, counts[name]) for name in names}
+    topics = {}
+    for names in (["decisions"], ["epoch-table", "schemas", *INPUTS]):
+        topics |= _read_topics(bootstrap_servers, prefix, {name: counts[name] for name in names})
     return Log(prefix, topics, _topic_ids(admin, prefix))
 
 
@@ -73,13 +74,13 @@ def _topic_ids(admin: Any, prefix: str) -> dict[str, str]:
     return {name.removeprefix(prefix): str(future.result().topic_id) for name, future in futures.items()}
 
 
-def _read_topic(bootstrap_servers: str, topic: str, partition_count: int) -> list[list[Record]]:
+def _read_topics(bootstrap_servers: str, prefix: str, counts: dict[str, int]) -> dict[str, list[list[Record]]]:
     from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, TopicPartition
 
     consumer = Consumer(
         {
             "bootstrap.servers": bootstrap_servers,
-            "group.id": f"independent-checker-{topic}",  # required by the client; nothing is committed under it
+            "group.id": f"independent-checker-{prefix}",  # required by the client; nothing is committed under it
             "isolation.level": "read_committed",
             "enable.auto.commit": False,
             "enable.partition.eof": True,
@@ -88,31 +89,27 @@ def _read_topic(bootstrap_servers: str, topic: str, partition_count: int) -> lis
             "fetch.wait.max.ms": 20,  # an end is told after an empty fetch, which waits at the broker
         }
     )
-    compacted = topic.endswith(("epoch-table", "schemas"))
-    first = OFFSET_BEGINNING if compacted else 0
-    records: list[list[Record]] = [[] for _ in range(partition_count)]
-    at_end: set[int] = set()
+    first = dict.fromkeys(counts, 0) | dict.fromkeys(("epoch-table", "schemas"), OFFSET_BEGINNING)  # they are compacted
+    records: dict[str, list[list[Record]]] = {name: [[] for _ in range(count)] for name, count in counts.items()}
+    unread = {(name, partition) for name, count in counts.items() for partition in range(count)}
     try:
-        consumer.assign([TopicPartition(topic, p, first) for p in range(partition_count)])
+        consumer.assign([TopicPartition(prefix + name, partition, first[name]) for name, partition in unread])
         deadline = time.monotonic() + STALL_S
-        while len(at_end) < partition_count:
-            # consume() waits for a full batch, so the timeout is what the end of every topic costs.
+        while unread:
+            # consume() waits for a full batch, so the last one takes the whole timeout.
             for message in consumer.consume(10_000, timeout=0.05):
                 deadline = time.monotonic() + STALL_S
+                name = (message.topic() or "").removeprefix(prefix)
                 error, partition, offset = message.error(), message.partition(), message.offset()
-                assert partition is not None
                 if error is None:
-                    assert offset is not None
                     record = Record(offset, int(message.timestamp()[1]), message.key(), message.value())
-                    records[partition].append(record)
+                    records[name][partition].append(record)
                 elif error.code() == KafkaError._PARTITION_EOF:
-                    at_end.add(partition)
+                    unread.discard((name, partition))
                 else:
-                    raise LogError(f"{topic}[{partition}]: {error.str()}")
+                    raise LogError(f"{prefix}{name}[{partition}]: {error}")
             if time.monotonic() > deadline:
-                raise LogError(
-                    f"{topic}: no record and no end for {STALL_S:.0f} s in {set(range(partition_count)) - at_end}"
-                )
+                raise LogError(f"{prefix}: no end of {sorted(unread)} within {STALL_S:.0f} s")
     finally:
         consumer.close()
     return records

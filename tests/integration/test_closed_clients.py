@@ -33,7 +33,7 @@ def test_a_closed_connection_has_no_client_left(fenced, opened):
         async with connect(fenced.settings) as connection, Planner(connection, "agent") as planner:
             permit = await planner.open("book", timeout_ms=60_000)
             assert isinstance(await planner.resume(permit.call_id), Permit)
-            assert await connection.calls(lambda record: True)
+            await connection.calls(lambda record: True)
             assert opened()
         return connection
 

@@ -19,6 +19,8 @@ from tests.independent.generate import RETENTION_MS, Generator
 from tests.independent.reference import ReferencePartition
 from tests.verbs import environment
 
+pytestmark = pytest.mark.once
+
 SEEDS = [1, 2, 3, 4]
 LINES = 4_000
 ROW_FLOOR = 20

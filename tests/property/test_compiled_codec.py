@@ -172,6 +172,7 @@ each_schema = pytest.mark.parametrize("name", sorted(SCHEMAS))
 
 @pytest.mark.parametrize("kind", KINDS)
 @each_schema
+@pytest.mark.once
 @settings(max_examples=60, deadline=None)
 @given(draw=st.data())
 def test_same_bytes_out_and_same_values_in(name: str, kind: str, draw: st.DataObject) -> None:
@@ -214,6 +215,7 @@ def test_the_products_own_encoder_refuses_what_the_schema_cannot_hold(changes: N
 
 
 @each_schema
+@pytest.mark.once
 @settings(max_examples=30, deadline=None)
 @given(draw=st.data())
 def test_encoder_without_classes_or_enums_writes_the_same(name: str, draw: st.DataObject) -> None:
@@ -223,6 +225,7 @@ def test_encoder_without_classes_or_enums_writes_the_same(name: str, draw: st.Da
 
 
 @each_schema
+@pytest.mark.once
 @settings(max_examples=30, deadline=None)
 @given(draw=st.data())
 def test_a_value_cut_short_anywhere_is_refused(name: str, draw: st.DataObject) -> None:
@@ -246,6 +249,7 @@ def check_any_bytes(tested: Rig, raw: bytes) -> None:
 
 
 @each_schema
+@pytest.mark.once
 @settings(max_examples=300, deadline=None)
 @given(
     raw=st.binary(max_size=400) | st.lists(st.sampled_from(b"\x00\x01\x02\x04\x7f\x80\xff"), max_size=200).map(bytes)
@@ -258,6 +262,7 @@ MUTATION = st.tuples(st.sampled_from(["set", "insert", "delete"]), st.integers(0
 
 
 @each_schema
+@pytest.mark.once
 @settings(max_examples=300, deadline=None)
 @given(draw=st.data(), mutations=st.lists(MUTATION, min_size=1, max_size=4))
 def test_mutated_bytes_give_a_value_or_decode_error(name: str, draw: st.DataObject, mutations: list[Any]) -> None:
@@ -350,6 +355,7 @@ def test_a_claimed_length_or_count_allocates_nothing() -> None:
 
 
 @pytest.mark.parametrize("name", ["tool_call", "timeout", "result", "compensation"])
+@pytest.mark.once
 @settings(max_examples=60, deadline=None)
 @given(draw=st.data())
 def test_unrecognized_is_refused_only_where_asked(name: str, draw: st.DataObject) -> None:

@@ -11,6 +11,7 @@ import copy
 import os
 from typing import Any, NamedTuple
 
+import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
@@ -23,6 +24,8 @@ from epochfence.protocol.records import REMEMBERED_ORPHANS, CallRecord
 from epochfence.protocol.vocabulary import Cause, Kind, Orphans, Outcome, Policy, Reason, Status, Verdict
 from epochfence.simulation.properties import check
 from tests.builders import call, compensation, result, timeout
+
+pytestmark = pytest.mark.once
 
 RETENTION_MS = 50
 MAX_BODY_BYTES = 4

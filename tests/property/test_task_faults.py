@@ -32,6 +32,8 @@ from tests.memory_log import FACTS, MemoryLog
 from tests.memory_store import MemoryStore
 from tests.unit.test_repair import Seen
 
+pytestmark = pytest.mark.once
+
 LATE_MS = 2**60
 OUTPUTS = OutputDecoder(NoLookup())
 

@@ -1,10 +1,11 @@
 """The runner of the rings decides whether CI is green, so it must not be green for the wrong reason."""
 
+import re
 from pathlib import Path
 
 import pytest
 
-from tests.rings import ONE_PLUGIN, Outcome, run_ring, verdict
+from tests.rings import ONE_PLUGIN, ROOT, TESTS_OF_COMPILED, Outcome, run_ring, verdict
 
 PASSES = "def test_it(): pass\n"
 FAILS = "def test_it(): assert False\n"
@@ -48,3 +49,11 @@ def test_where_all_rings_are_required_one_that_ran_nothing_fails_the_run(idle: O
     assert verdict([busy, idle], require_all=False)
     assert not verdict([busy, idle], require_all=True)
     assert verdict([busy], require_all=True)
+
+
+def test_the_compiled_ring_has_every_test_that_the_others_leave_to_it() -> None:
+    marked = [path for path in ROOT.glob("tests/*/test_*.py") if re.search(r"mark\.once\b", path.read_text("utf-8"))]
+    assert marked
+    for path in marked:
+        assert str(path.relative_to(ROOT)) in TESTS_OF_COMPILED
+        assert "mark.interpreted" not in path.read_text("utf-8")
