@@ -195,7 +195,7 @@ def _scale(found: dict[str, Any]) -> str:
         "[`store_directory`](deploy.md#sizes). The first start fills it, and the column "
         "*memory* is for the next one.\n\n" + table(head, tables)
     )
-    text += f"\nMemory of one call:\n\n{_bytes_per_call(scale['tables'])}\n"
+    text += f"\nMemory of one call with `orphans=REPORT`:\n\n{_bytes_per_call(scale['tables'])}\n"
     for name, title in (("bodies", "body_bytes"), ("partitions", "partitions")):
         rows = [[row[title], row["events"], row["events_per_s"], row["cpu_us_per_event"]] for row in scale[name]]
         text += "\n" + table([title.replace("_", " "), "events", "events/s", "CPU µs/event"], rows)
