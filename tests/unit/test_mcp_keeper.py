@@ -3,6 +3,7 @@
 import asyncio
 import json
 import socket
+import subprocess
 import sys
 from pathlib import Path
 
@@ -16,6 +17,7 @@ from epochfence.agents.mcp_proxy.state_directory import Place
 from epochfence.errors import EpochfenceError
 from epochfence.testing import run
 from tests import mcp_server
+from tests.verbs import environment
 
 CONFIG = '[server]\nname = "seats"\ncommand = ["seats"]\n'
 
@@ -196,3 +198,9 @@ def test_a_socket_outside_a_long_path_leaves_no_directory_behind(tmp_path: Path)
 
     run(scene())
     assert (second.exists(), place.folder.exists()) == (False, True)
+
+
+def test_the_first_client_does_not_wait_for_the_import_of_the_logs_clients() -> None:
+    program = f"import sys, {module.__name__}; print(*sys.modules)"
+    loaded = subprocess.check_output([sys.executable, "-c", program], env=environment(), text=True).split()
+    assert not {"epochfence.clients", "confluent_kafka"} & set(loaded)

@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Coroutine
 from typing import Any
 
-from epochfence.clients.asyncio_compat import timeout, timeout_at
+from epochfence.asyncio_compat import timeout, timeout_at
 from epochfence.clients.call_state import ABANDONED, CallHistory, asking_id, holder
 from epochfence.clients.compensator import MissingCompensators
 from epochfence.clients.connection import Connection, Watch

@@ -13,7 +13,7 @@ from itertools import count, takewhile
 from types import TracebackType
 from typing import NamedTuple
 
-from epochfence.clients.asyncio_compat import timeout
+from epochfence.asyncio_compat import timeout
 from epochfence.clients.connection import Connection, LooksBack
 from epochfence.clients.outcomes import (
     Answer,

@@ -16,7 +16,7 @@ from contextlib import suppress
 from heapq import heapify, heappop, heappush
 from typing import Any, ClassVar, Generic, NamedTuple, Self, TypeVar
 
-from epochfence.clients.asyncio_compat import timeout_at
+from epochfence.asyncio_compat import timeout_at
 from epochfence.clients.connection import Batch, Connection, home_of, require_right_to_write
 from epochfence.clients.journal.file import JournalError
 from epochfence.clients.open_dispatches import OpenDispatch, OpenDispatches

@@ -5,7 +5,7 @@ from collections.abc import AsyncIterator, Iterable
 from itertools import islice
 from typing import NamedTuple
 
-from epochfence.clients.asyncio_compat import timeout
+from epochfence.asyncio_compat import timeout
 from epochfence.clients.connection import Connection, ListsCalls, Watch
 from epochfence.clients.round_trip import NoSuchCallError, ask, end_tasks, new_id, question
 from epochfence.errors import EpochfenceError, UsageError

@@ -5,7 +5,7 @@ import os
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from typing import Any, TypeVar
 
-from epochfence.clients.asyncio_compat import timeout
+from epochfence.asyncio_compat import timeout
 from epochfence.clients.connection import Connection, Watch
 from epochfence.clients.outcomes import Answer
 from epochfence.errors import AccessError, ClusterError, EpochfenceError, UsageError

@@ -5,7 +5,7 @@ from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager
 from types import TracebackType
 
-from epochfence.clients.asyncio_compat import timeout
+from epochfence.asyncio_compat import timeout
 from epochfence.clients.compensator import CompensationRun, Compensator
 from epochfence.clients.connection import Appended, Batch, Connection, Watch
 from epochfence.clients.gateway import ToolGateway

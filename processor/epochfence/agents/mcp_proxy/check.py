@@ -21,7 +21,7 @@ from epochfence.agents.mcp_proxy.servers import Greeting, RealServer, server_of
 from epochfence.agents.mcp_proxy.session import FencedCalls, Message, NoFence, ServerGoneError, Session
 from epochfence.agents.mcp_proxy.state_directory import place_of
 from epochfence.agents.mcp_proxy.undo_guessing import Tool, Undo, tool_of, undo_of
-from epochfence.clients.asyncio_compat import timeout
+from epochfence.asyncio_compat import timeout
 from epochfence.errors import EpochfenceError, UsageError
 from epochfence.text_input import read_file
 

@@ -14,6 +14,7 @@ from epochfence.agents.mcp_proxy.session import PERSON_S, Answer, Message, Serve
 from epochfence.agents.mcp_proxy.started_calls import Bodies, Notes, Started
 from epochfence.agents.mcp_proxy.state_directory import Place
 from epochfence.agents.mcp_proxy.undo_tool_calls import LiveCall, Patience, Undoer, values_for_undo
+from epochfence.asyncio_compat import timeout, timeout_at
 from epochfence.clients import (
     CallConflictError,
     CallOutcome,
@@ -36,7 +37,6 @@ from epochfence.clients import (
     call_ids,
     connect,
 )
-from epochfence.clients.asyncio_compat import timeout, timeout_at
 from epochfence.clients.connection import ConnectionClosedError, LooksBack
 from epochfence.clients.threads import in_thread
 from epochfence.errors import EpochfenceError

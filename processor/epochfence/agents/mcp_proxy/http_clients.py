@@ -20,7 +20,7 @@ from epochfence.agents.mcp_proxy.pipe import END, link_to_keeper
 from epochfence.agents.mcp_proxy.servers import LINE_MAX_BYTES
 from epochfence.agents.mcp_proxy.session import Message, protocol_error, to_line
 from epochfence.agents.mcp_proxy.state_directory import place_of
-from epochfence.clients.asyncio_compat import timeout
+from epochfence.asyncio_compat import timeout
 from epochfence.errors import EpochfenceError, UsageError, extra
 from epochfence.logger import Log
 

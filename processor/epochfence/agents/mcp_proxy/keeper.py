@@ -29,7 +29,7 @@ from epochfence.agents.mcp_proxy.servers import (
 )
 from epochfence.agents.mcp_proxy.session import NoFence, Session
 from epochfence.agents.mcp_proxy.state_directory import Place, place_of
-from epochfence.clients.asyncio_compat import timeout
+from epochfence.asyncio_compat import timeout
 from epochfence.errors import EpochfenceError
 from epochfence.logger import Log, configure_logs
 

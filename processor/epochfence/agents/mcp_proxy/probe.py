@@ -21,7 +21,7 @@ from epochfence.agents.mcp_proxy.servers import RealServer
 from epochfence.agents.mcp_proxy.session import Answer, FencedCalls, Message, Session, message_in, to_line
 from epochfence.agents.mcp_proxy.state_directory import Place
 from epochfence.agents.mcp_proxy.undo_tool_calls import failure_of_undo, values_for_undo
-from epochfence.clients.asyncio_compat import timeout
+from epochfence.asyncio_compat import timeout
 from epochfence.errors import EpochfenceError, UsageError
 from epochfence.settings import load_settings
 

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import BinaryIO, NamedTuple, Protocol
 
 from epochfence.agents.mcp_proxy.config import Server
-from epochfence.clients.asyncio_compat import timeout
+from epochfence.asyncio_compat import timeout
 from epochfence.errors import EpochfenceError
 from epochfence.logger import Log
 

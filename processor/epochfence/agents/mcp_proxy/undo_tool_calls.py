@@ -11,8 +11,8 @@ from epochfence.agents.mcp_proxy.paths import MISSING, fill, paths_in, steps_of,
 from epochfence.agents.mcp_proxy.replies import EXCERPT_CHARACTERS, error_of
 from epochfence.agents.mcp_proxy.session import Answer, ServerGoneError, Session
 from epochfence.agents.mcp_proxy.started_calls import Bodies, Notes
+from epochfence.asyncio_compat import timeout
 from epochfence.clients import CallOutcome, Compensated, CompensationRun, NotCompensated, Permit
-from epochfence.clients.asyncio_compat import timeout
 from epochfence.clients.threads import in_thread
 from epochfence.errors import EpochfenceError
 from epochfence.logger import Log
