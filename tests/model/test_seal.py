@@ -13,6 +13,7 @@ import pytest
 from typer.testing import CliRunner
 
 from epochfence.cli.main import app
+from epochfence.errors import UsageError
 from epochfence.protocol.seal import Head as ProductHead
 from epochfence.protocol.seal import Seal as ProductSeal
 from epochfence.simulation.seal_model import (
@@ -77,6 +78,13 @@ def test_the_explorer_tries_the_seal_that_runs_in_production(monkeypatch: pytest
     broken = explore(["explore", "--seal", "--states", "100"])
     assert broken.exit_code == 1
     assert "PROPERTY FAIL" in broken.output
+
+
+@pytest.mark.parametrize("options", ["--seal --break final", "--seal --two-calls", "--seal --trace t.jsonl"])
+def test_an_option_without_an_effect_is_refused(options: str) -> None:
+    mode, ignored, *_ = options.split()
+    with pytest.raises(UsageError, match=f"{ignored} has no effect with {mode}"):
+        CliRunner().invoke(app, ["explore", "--states", "1", *options.split()], catch_exceptions=False)
 
 
 def test_nothing_is_lost_or_doubled_wherever_the_request_arrives() -> None:

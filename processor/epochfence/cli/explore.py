@@ -24,6 +24,7 @@ def register(app: typer.Typer) -> None:
 
 
 def explore(
+    context: typer.Context,
     policy: Annotated[
         str, typer.Option(metavar="POLICY", help="Policy of the call: COMPENSATE or REPLAY.")
     ] = "COMPENSATE",
@@ -82,6 +83,7 @@ def explore(
     finds no error in such a trace, because it sees only the log.
     """
     if seal:
+        _refuse_options_of_a_call(context)
         _seal(states, as_one_json)
     settings = _settings(policy, orphans, idempotent, epochs, duplicates, deliveries, hostile, broken)
     if two:
@@ -93,6 +95,13 @@ def explore(
         _write(diagram_file, diagram(explored.counterexample).encode())
     typer.echo(json.dumps(as_json(explored)) if as_one_json else "\n".join(report(explored)))
     raise typer.Exit(0 if is_good(explored) else 1)
+
+
+def _refuse_options_of_a_call(context: typer.Context) -> None:
+    for option in context.command.params:
+        is_given = context.params[option.name or ""] != option.default
+        if is_given and option.opts[0] not in ("--seal", "--states", "--json", "--config"):
+            raise UsageError(f"{option.opts[0]} has no effect with --seal: leave it out")
 
 
 def _settings(
