@@ -7,11 +7,14 @@ import sys
 
 import pytest
 
+from epochfence.audit import open_cluster, read_timeline
 from epochfence.broker.local import free_port
 from epochfence.clients import Permit, Planner, connect
+from epochfence.clients.connection import ConnectionClosedError
 from epochfence.errors import AccessError, UsageError
 from epochfence.log.kafka.committed_log import CommittedLog
 from epochfence.log.topics import DECISIONS
+from tests import builders
 from tests.cluster import kafka_clients
 from tests.corner import until
 from tests.verbs import environment
@@ -60,6 +63,79 @@ def test_a_closed_reader_has_no_client_left(fenced, opened):
         kept.all_of([0])
         assert opened()
     until(lambda: not opened(), f"{kept} has no client", 5)
+
+
+def test_an_archive_takes_its_client_with_it(fenced, opened):
+    read_timeline(open_cluster(fenced.settings), "7")
+    until(lambda: not opened(), "the archive's client has ended", 5)
+
+
+def test_a_cancelled_connect_leaves_no_client(fenced, opened):
+    async def scene():
+        connecting = asyncio.create_task(connect(fenced.settings).__aenter__())
+        while not opened():
+            await asyncio.sleep(0)
+        assert connecting.cancel()
+        await asyncio.to_thread(until, lambda: not opened(), "its client has ended", 10)
+
+    asyncio.run(scene())
+
+
+def test_a_cancelled_close_still_closes(fenced, opened):
+    async def scene():
+        with pytest.raises(TimeoutError):  # noqa: PT012
+            async with asyncio.timeout(None) as limit, connect(fenced.settings) as connection:
+                await connection.append(builders.call(call_id="cancelled"))
+                await connection.max_body_bytes()
+                limit.reschedule(0)
+        return connection
+
+    kept = asyncio.run(scene())
+    until(lambda: not opened(), f"{kept} has no client", 5)
+
+
+def test_a_close_refuses_lookups_and_events_that_have_not_begun(fenced, opened, caplog):
+    async def again_and_again(ask):
+        with pytest.raises(ConnectionClosedError):  # noqa: PT012
+            while True:
+                await ask()
+
+    async def scene():
+        async with connect(fenced.settings) as connection:
+            asks = [connection.max_body_bytes, lambda: connection.append(builders.call(call_id="again"))] * 3
+            asking = asyncio.gather(*map(again_and_again, asks))
+            await connection.max_body_bytes()
+        await asking
+        await again_and_again(connection.max_body_bytes)
+        return connection
+
+    kept = asyncio.run(scene())
+    until(lambda: not opened(), f"{kept} has no client", 5)
+    gc.collect()
+    assert "never retrieved" not in caplog.text
+
+
+FORKED = """
+import os, signal, sys
+from epochfence.audit import open_cluster
+from epochfence.log.kafka.committed_log import CommittedLog
+from epochfence.settings import load_settings
+
+settings = load_settings(bootstrap_servers=sys.argv[1], topic_prefix=sys.argv[2])
+archive = open_cluster(settings)
+with CommittedLog(settings, sys.argv[1], "decisions") as log:
+    if (child := os.fork()) == 0:
+        signal.alarm(20)
+        archive = open_cluster(settings)
+        sys.exit(0)
+    print(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]), list(log.all_of([0])))
+"""
+
+
+def test_a_forked_process_leaves_the_clients_of_its_parent_alone(fenced):
+    command = [sys.executable, "-c", FORKED, fenced.corner.bootstrap, fenced.corner.prefix]
+    ran = subprocess.run(command, env=environment(), capture_output=True, text=True, timeout=60, check=False)
+    assert ran.stdout == "0 [0]\n", ran.stderr
 
 
 ABANDONED = """

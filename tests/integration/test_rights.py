@@ -210,11 +210,16 @@ def test_a_processor_that_waits_for_a_right_keeps_no_client_of_earlier_tries(
     def tries() -> int:
         return processor.stderr.read_text("utf-8").count("waiting for a right")
 
-    at_work, before, readies = len(kafka_clients(processor.pid)), tries(), len(processor.readies())
+    async def call() -> None:
+        async with connect(topics.settings("planner")) as connection:
+            await Planner(connection, "agent").open("book", timeout_ms=LONG_MS)
+
+    asyncio.run(call())  # so the right is lost between two transactions of one producer
+    before, readies = tries(), len(processor.readies())
     with topics.without("processor", slots("WRITE")):
         verb("send", stdin=a_call())(topics.settings("planner"))
-        until(lambda: tries() >= before + 3, "it has tried three times", 60)
-        until(lambda: len(kafka_clients(processor.pid)) < at_work, "it has fewer clients than at work", 10)
+        until(lambda: tries() >= before + 2, "it has tried twice", 60)
+        until(lambda: len(kafka_clients(processor.pid)) <= 2, "only the checks of rights and lag have clients", 10)
     processor.wait_ready(times=readies + 1)
 
 

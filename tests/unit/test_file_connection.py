@@ -165,3 +165,19 @@ def test_a_program_with_thousands_of_open_files_can_start_a_processor(folder: Pa
         while opened.enter_context(Path(os.devnull).open()).fileno() < 1_024:
             pass
         connect_to_processor(folder / "agent.epochfence", OPTIONS).close()
+
+
+def test_a_cancelled_close_still_ends_the_appends_that_wait(folder: Path) -> None:
+    async def scene() -> None:
+        with ExitStack() as afterwards, pytest.raises(TimeoutError):  # noqa: PT012
+            async with asyncio.timeout(None) as limit, connect(address(folder)) as connection:
+                for processor in processors_of(folder / "agent.epochfence"):
+                    os.kill(processor, signal.SIGSTOP)
+                    afterwards.callback(os.kill, processor, signal.SIGCONT)
+                appending = asyncio.create_task(connection.append(call()))
+                await asyncio.sleep(0)
+                limit.reschedule(0)
+        with pytest.raises(ClusterError, match="closed before the event was acknowledged"):
+            await appending
+
+    run(scene)

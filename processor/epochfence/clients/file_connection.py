@@ -192,18 +192,20 @@ class FileConnection(LogConnection):
             return
         self._closing = True
         places = [one.place for one in self._unacknowledged.values() if not one.place.done()]
-        if places:
-            await asyncio.wait(places, timeout=_CLOSE_S)
         assert self._staying is not None
-        self._staying.cancel()
+        try:
+            if places:
+                await asyncio.wait(places, timeout=_CLOSE_S)
+        finally:  # also if this task is cancelled
+            self._staying.cancel()
+            self._fail_appends(
+                ClusterError("the connection was closed before the event was acknowledged. It may be in the log")
+            )
+            self._watches.fail(ConnectionClosedError())
+            for reader in self._readers:
+                reader.wake()
+            self._hang_up()
         await asyncio.gather(self._staying, return_exceptions=True)
-        self._fail_appends(
-            ClusterError("the connection was closed before the event was acknowledged. It may be in the log")
-        )
-        self._watches.fail(ConnectionClosedError())
-        for reader in self._readers:
-            reader.wake()
-        self._hang_up()
 
     def _hang_up(self) -> None:
         if self._transport is not None:

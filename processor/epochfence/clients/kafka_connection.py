@@ -4,9 +4,9 @@ import asyncio
 import math
 import time
 from collections.abc import AsyncIterator, Callable, Mapping
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from confluent_kafka import IsolationLevel, KafkaError, KafkaException, Message, TopicPartition
 from confluent_kafka.admin import OffsetSpec
@@ -46,6 +46,8 @@ if TYPE_CHECKING:
     from epochfence.clients.file_connection import FileConnection
 
 log = Log()
+
+Answer = TypeVar("Answer")
 
 _POLL_S = 0.1
 _POLLING_S = 1.0
@@ -112,32 +114,48 @@ class KafkaConnection(LogConnection):
         return self
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, at: Any) -> None:
-        """Wait up to 10 s for the acknowledgements of appended events, then close the clients."""
+        """Wait for running requests, and up to 10 s more for acknowledgements. Then close the clients."""
         if not self.home.is_this_process:
             return
         self._closing = True
         self._watches.fail(ConnectionClosedError())
-        await asyncio.gather(*self._tasks, return_exceptions=True)
         try:
+            await asyncio.gather(*self._tasks, return_exceptions=True)
             await self._loop.run_in_executor(self._poller, self._producer.flush, ANSWER_TIMEOUT_S)
         except Exception as error:  # noqa: BLE001 - events without an acknowledgement fail below
             log.warning("not every event was acknowledged", why=str(error), kind=type(error).__name__)
-        self._poller.shutdown(wait=False)
-        await asyncio.sleep(0)  # callbacks of the flush run first
-        for pending in list(self._unacknowledged):
-            _fail(
-                pending,
-                ClusterError(
-                    "the connection was closed before the event was acknowledged. The event may be in the log"
-                ),
-            )
-        await self._loop.run_in_executor(self._lookups, self._close_clients)
-        self._lookups.shutdown(wait=False)
+        finally:
+            why = "the connection was closed before the event was acknowledged. The event may be in the log"
+            for pending in list(self._unacknowledged):
+                _fail(pending, ClusterError(why))
+            # The threads close the clients even if this task is cancelled.
+            closed = [
+                self._last_job(self._poller, self._producer.close),
+                self._last_job(self._lookups, self._end_lookups),
+            ]
+        await asyncio.shield(asyncio.gather(*map(asyncio.wrap_future, closed)))
 
-    def _close_clients(self) -> None:
+    @staticmethod
+    def _last_job(thread: ThreadPoolExecutor, job: Callable[[], None]) -> "Future[None]":
+        done = thread.submit(job)
+        thread.shutdown(wait=False)
+        return done
+
+    def _end_lookups(self) -> None:
         self._points.close()
-        self._producer.close()
         close_admin(self._admin)
+
+    async def _look_up(self, ask: Callable[..., Answer], *arguments: Any) -> Answer:
+        """Ask in the thread of the lookups. A close waits only for the lookup that has begun."""
+
+        def unless_closed() -> Answer:
+            if self._closing:
+                raise ConnectionClosedError
+            return ask(*arguments)
+
+        if self._closing:
+            raise ConnectionClosedError
+        return await self._loop.run_in_executor(self._lookups, unless_closed)
 
     # ---- appending ----------------------------------------------------------------------------------------------
 
@@ -147,8 +165,6 @@ class KafkaConnection(LogConnection):
             await self.require_right_to_write(type(event))
         outgoing = self._inputs.outgoing(event)
         acknowledged: asyncio.Future[Appended] = self._loop.create_future()
-        self._unacknowledged.add(acknowledged)
-        acknowledged.add_done_callback(self._unacknowledged.discard)
 
         def delivered(error: KafkaError | None, message: Message | None) -> None:
             if error is not None:
@@ -161,12 +177,14 @@ class KafkaConnection(LogConnection):
 
         while not self._produce(outgoing, delivered):
             await asyncio.sleep(_FULL_PAUSE_S)
+        self._unacknowledged.add(acknowledged)
+        acknowledged.add_done_callback(self._unacknowledged.discard)
         return await acknowledged
 
     async def require_right_to_write(self, kind: type[Event]) -> None:
         """See KnowsRights."""
         if not self._inputs.is_writable(kind, _RIGHT_ASKED_EVERY_S):
-            await self._loop.run_in_executor(self._lookups, self._inputs.require_right_to_write, kind)
+            await self._look_up(self._inputs.require_right_to_write, kind)
 
     def _acknowledge(self, acknowledged: "asyncio.Future[Appended]", place: Appended) -> None:
         self._written[place.topic, place.partition] = place.offset  # a partition acknowledges in its order
@@ -258,6 +276,8 @@ class KafkaConnection(LogConnection):
 
     async def read(self, start: Mapping[int, int]) -> AsyncIterator[Batch]:
         """See Connection."""
+        if self._closing:
+            raise ConnectionClosedError
         begin, end = await in_thread(self._bounds)
         positions = {number: start.get(number, offset) for number, offset in begin.items()}
         behind = {number for number, offset in positions.items() if offset < end[number]}
@@ -298,25 +318,25 @@ class KafkaConnection(LogConnection):
 
     async def decision(self, partition: int, seq: int) -> CommittedDecision:
         """See Connection."""
-        return await self._loop.run_in_executor(self._lookups, self._points.decision, partition, seq)
+        return await self._look_up(self._points.decision, partition, seq)
 
     async def decisions_before(
         self, found: CommittedDecision, enough: Callable[[CommittedDecision], bool]
     ) -> list[CommittedDecision]:
         """See LooksBack."""
-        return await self._loop.run_in_executor(self._lookups, self._points.before, found, enough)
+        return await self._look_up(self._points.before, found, enough)
 
     async def max_body_bytes(self) -> int:
         """See LooksBack."""
         for number in range(self.partition_count):
-            checkpoint = await self._loop.run_in_executor(self._lookups, self._points.newest_checkpoint, number)
+            checkpoint = await self._look_up(self._points.newest_checkpoint, number)
             if checkpoint is not None:
                 return checkpoint.max_body_bytes
         return self._settings.max_body_bytes
 
     async def tool_call(self, partition: int, offset: int) -> ToolCall:
         """See Connection."""
-        return await self._loop.run_in_executor(self._lookups, self._points.tool_call, partition, offset)
+        return await self._look_up(self._points.tool_call, partition, offset)
 
     async def calls(self, wanted: Callable[[CallRecord], bool]) -> list[CallRecord]:
         """See ListsCalls."""

@@ -290,7 +290,7 @@ class Transactions:
         try:
             self._producer.begin_transaction()
         except KafkaException as error:
-            self._failed("begin a transaction", error.args[0])
+            self._failed("begin a transaction", error)
 
     def _hand_over_kept(self) -> None:
         kept, self._kept = self._kept, []
@@ -304,7 +304,7 @@ class Transactions:
             if error.args[0].code() == KafkaError.MSG_SIZE_TOO_LARGE:
                 size = len(key) + len(value or b"")
                 raise TooLargeError(f"a record of {size} bytes for {topic}[{partition}]") from None
-            self._failed("produce", error.args[0])
+            self._failed("produce", error)
         self._written_to.add(partition)
         self._handed_over += 1
         if self._handed_over % _POLL_EVERY == 0:
@@ -338,7 +338,7 @@ class Transactions:
             with self._bounded("commit"):
                 self._producer.commit_transaction(self._patience_s())
         except KafkaException as error:
-            self._failed("commit", error.args[0])
+            self._failed("commit", error)
         self._note_late(self._begun_at)
         if self._is_long and self.records > _LONG_RECORDS:
             self._is_long = False
@@ -352,7 +352,7 @@ class Transactions:
             with self._bounded("send offsets"):
                 self._producer.send_offsets_to_transaction(offsets, group, self._patience_s())
         except KafkaException as error:
-            self._failed("send offsets", error.args[0])
+            self._failed("send offsets", error)
         return began
 
     def _ended(self) -> None:
@@ -366,8 +366,10 @@ class Transactions:
     def _bounded(self, step: str) -> AbstractContextManager[None]:
         return self._overseer.watching(step, self._patience_s() + _OVERDUE_S)
 
-    def _failed(self, step: str, error: KafkaError) -> NoReturn:
+    def _failed(self, step: str, raised: KafkaException) -> NoReturn:
         """Abort after any error, because only the log shows whether the transaction was committed."""
+        # If the abort meets a fatal error, confluent-kafka 2.16 never frees `raised`. Its traceback holds the worker.
+        error: KafkaError = raised.with_traceback(None).args[0]
         if error.code() in _FENCED_CODES:
             self._ended()  # another process may have the id, so abort nothing
             raise self._leave(step, error)

@@ -63,5 +63,5 @@ class CommittedReading:
         except ClusterError:  # it has never fetched
             self._consumer.close()
         else:
-            await closing
+            await asyncio.shield(closing)
         self._thread.shutdown(wait=False)

@@ -21,6 +21,7 @@ from typing import Any, NamedTuple
 
 from confluent_kafka import KafkaError, KafkaException, Message, Producer
 
+from epochfence.log.kafka.fork_guard import ClientOwner
 from epochfence.log.kafka.options import open_client
 from epochfence.log.kafka.reconnect import ANY_TOPIC, ASK_TIMEOUT_S
 from epochfence.log.kafka.requests import topic_is_there
@@ -46,11 +47,12 @@ class _Record(NamedTuple):
     on_delivery: Delivered
 
 
-class EventProducer:
+class EventProducer(ClientOwner):
     """A producer that opens with the first record, because some clients write nothing. Threads may share it; only one
     of them polls."""
 
     def __init__(self, config: dict[str, Any]) -> None:
+        super().__init__()
         self._config = config
         self._lock = threading.Lock()
         self._producer: Producer | None = None

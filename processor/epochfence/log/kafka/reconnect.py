@@ -18,6 +18,7 @@ from confluent_kafka.admin import AdminClient
 
 from epochfence.errors import ClusterError, starting_a_thread
 from epochfence.log.kafka.errors import NO_ANSWER
+from epochfence.log.kafka.fork_guard import ClientOwner
 from epochfence.log.kafka.options import open_client
 from epochfence.logger import Log
 
@@ -135,7 +136,7 @@ def _close_aside(consumer: Consumer) -> None:
         threading.Thread(target=consumer.close, name="old consumer", daemon=True).start()
 
 
-class LastingConsumer:
+class LastingConsumer(ClientOwner):
     """A confluent_kafka.Consumer for one thread, with the methods that readers need.
 
     A new consumer that replaces a lost one continues at the same positions. In a group it joins again and gets its
@@ -143,6 +144,7 @@ class LastingConsumer:
     """
 
     def __init__(self, config: Mapping[str, Any]) -> None:
+        super().__init__()
         self._config = dict(config)
         self._consumer = open_client(Consumer, self._config)
         self._hearing = Hearing()
@@ -245,7 +247,8 @@ class LastingConsumer:
 
     def close(self) -> None:
         """See Consumer."""
-        self._consumer.close()
+        if not self.is_inherited:
+            self._consumer.close()
 
 
 def lasting_admin(config: Mapping[str, Any], first: AdminClient | None = None) -> AdminClient:
@@ -286,8 +289,9 @@ class _Requests:
         return all(future.done() for future in list(self.open))
 
 
-class _LastingAdmin:
+class _LastingAdmin(ClientOwner):
     def __init__(self, config: dict[str, Any], first: AdminClient | None) -> None:
+        super().__init__()
         self._config, self._asked_at_s = config, time.monotonic()
         self._lock = threading.Lock()
         self._requests = _Requests()
@@ -298,13 +302,15 @@ class _LastingAdmin:
         return partial(self._ask, name)
 
     def close(self) -> None:
+        if self.is_inherited:
+            return
         with self._lock:
             self._requests = _Requests()
             self._drop_earlier()
 
     def _drop_earlier(self) -> None:
         for requests in list(self._clients):
-            if requests is not self._requests and requests.are_done:
+            if requests is not self._requests and requests.are_done and not self.is_inherited:
                 del self._clients[requests]
 
     def _ask(self, name: str, *arguments: Any, **options: Any) -> Any:

@@ -1,7 +1,9 @@
 """Finds the schemas of other writers: in the topic `schemas`, and in a registry if one is set."""
 
 import time
+import weakref
 from collections.abc import Callable
+from functools import partial
 from typing import TypeVar
 
 from confluent_kafka import TopicCollection
@@ -37,7 +39,9 @@ class TopicSchemaLookup:
     def __init__(self, settings: Settings, bootstrap: str, admin: AdminClient) -> None:
         self._topic = topic_name(settings.topic_prefix, SCHEMAS)
         self._deadline = 0.0
-        self._history = KafkaHistory(0, admin, reader_config(settings, bootstrap), self._too_late, LOOKUP_TIMEOUT_S)
+        # With a reference to itself, this object would keep the admin client open until a garbage collection.
+        too_late = partial(TopicSchemaLookup._too_late, weakref.proxy(self))
+        self._history = KafkaHistory(0, admin, reader_config(settings, bootstrap), too_late, LOOKUP_TIMEOUT_S)
         self._admin = admin
         self._read_id = ""
         """The id of the topic that was read."""
@@ -49,9 +53,7 @@ class TopicSchemaLookup:
         self._unknown_ids: set[int] = set()
         """Ids that the registry did not have at the last question since then."""
         url = settings.schema_registry_url
-        self._registry = (
-            Registry(url, self._too_late, log.warning, timeout_ms=int(LOOKUP_TIMEOUT_S * 1000)) if url else None
-        )
+        self._registry = Registry(url, too_late, log.warning, timeout_ms=int(LOOKUP_TIMEOUT_S * 1000)) if url else None
 
     def _too_late(self) -> bool:
         return time.monotonic() > self._deadline

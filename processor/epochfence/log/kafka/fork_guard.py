@@ -1,0 +1,29 @@
+"""Keeps a forked process from closing the Kafka clients of its parent.
+
+Their threads do not exist in the child. If such a client is closed or freed there, librdkafka hangs or aborts.
+"""
+
+import ctypes
+import os
+import weakref
+
+
+class ClientOwner:
+    """The base of a class that holds Kafka clients. A forked process never frees its parent's objects of this class."""
+
+    def __init__(self) -> None:
+        self.is_inherited = False
+        """Whether the clients belong to a parent process. Then do not close them."""
+        _owners.add(self)
+
+
+_owners: "weakref.WeakSet[ClientOwner]" = weakref.WeakSet()
+
+
+def _keep_in_child() -> None:
+    for owner in list(_owners):
+        owner.is_inherited = True
+        ctypes.pythonapi.Py_IncRef(ctypes.py_object(owner))  # Python would free a list of them at its exit
+
+
+os.register_at_fork(after_in_child=_keep_in_child)
