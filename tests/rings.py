@@ -113,7 +113,7 @@ def run_ring(ring: str, *targets: Path, options: Sequence[str] = (), **variables
         command += [*AT_ONCE.get(ring, []), *options]
         is_beside = ring in COMPUTING
         ran = subprocess.run(
-            ["nice", "-n", "7", *command] if is_beside else command,
+            ["nice", "-n", "5", *command] if is_beside else command,
             cwd=ROOT,
             env={**os.environ, **variables},
             stdout=subprocess.PIPE if is_beside else None,
