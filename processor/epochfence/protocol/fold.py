@@ -251,7 +251,7 @@ R25 = Row(25, "Compensation OK", "COMPENSATING or ESCALATED", _V.COMMIT, _R.NONE
           Orphan.NO, _commit_compensation)
 R26 = Row(26, "Compensation OK", "a clean-up in flight", _V.SETTLE, _R.NONE, "the commit stands", Orphan.NO, _settle)
 R27 = Row(27, "Compensation", "any", _V.FENCE, _R.COMPENSATION_FAILED,
-          "as row 17; at max_epochs as row 15, with its reason", Orphan.NO, _retry_compensation)
+          "as row 17; at max_epochs ESCALATE EPOCHS_EXHAUSTED", Orphan.NO, _retry_compensation)
 # fmt: on
 
 # fmt: off
