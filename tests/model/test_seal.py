@@ -10,8 +10,10 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+import typer
 from typer.testing import CliRunner
 
+from epochfence.cli import explore as explore_verb
 from epochfence.cli.main import app
 from epochfence.errors import UsageError
 from epochfence.protocol.seal import Head as ProductHead
@@ -85,6 +87,12 @@ def test_an_option_without_an_effect_is_refused(options: str) -> None:
     mode, ignored, *_ = options.split()
     with pytest.raises(UsageError, match=f"{ignored} has no effect with {mode}"):
         CliRunner().invoke(app, ["explore", "--states", "1", *options.split()], catch_exceptions=False)
+
+
+def test_a_program_calls_the_verbs_function_as_in_0_1_0(capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(typer.Exit):
+        explore_verb.explore(states=5)
+    assert "EXPLORE" in capsys.readouterr().out
 
 
 def test_nothing_is_lost_or_doubled_wherever_the_request_arrives() -> None:

@@ -218,7 +218,7 @@ def error_of(config):
     finally:
         resource.setrlimit(resource.RLIMIT_AS, (resource.RLIM_INFINITY, resource.RLIM_INFINITY))
 
-known = {"client.id": "first"}  # without a broker no thread ends, whose stack the next thread could use
+known = {"client.id": "first"}  # no broker, because a broker's thread may end and leave a free stack
 first = open_client(Producer, known)
 for config in (known, {**known, "client.id": "another"}):
     error = error_of(config)

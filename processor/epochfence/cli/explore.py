@@ -24,7 +24,6 @@ def register(app: typer.Typer) -> None:
 
 
 def explore(
-    context: typer.Context,
     policy: Annotated[
         str, typer.Option(metavar="POLICY", help="Policy of the call: COMPENSATE or REPLAY.")
     ] = "COMPENSATE",
@@ -72,6 +71,7 @@ def explore(
             help="Explore a Kafka commit that arrives late, instead of a call. Only --states and --json apply.",
         ),
     ] = False,
+    context: typer.Context = None,  # type: ignore[assignment]  # Typer gives it, and only --seal needs it
 ) -> None:
     """Try every order in which the events of one call can arrive, up to a limit, and check the protocol's properties.
 

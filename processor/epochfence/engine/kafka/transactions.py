@@ -238,7 +238,7 @@ class Transactions:
             self._take_over(f"no transaction for {silent_s:.0f} s")
 
     def _poll(self) -> None:
-        """Take the producer's reports. It raises a fatal error here, even if only a right is missing."""
+        """Take the producer's reports. Raises AccessError if the producer has failed because a right is missing."""
         try:
             self._producer.poll(0)
         except KafkaException as error:

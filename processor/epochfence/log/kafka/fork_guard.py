@@ -23,7 +23,7 @@ _owners: "weakref.WeakSet[ClientOwner]" = weakref.WeakSet()
 def _keep_in_child() -> None:
     for owner in list(_owners):
         owner.is_inherited = True
-        ctypes.pythonapi.Py_IncRef(ctypes.py_object(owner))  # Python would free a list of them at its exit
+        ctypes.pythonapi.Py_IncRef(ctypes.py_object(owner))  # otherwise Python frees it at its exit
 
 
 os.register_at_fork(after_in_child=_keep_in_child)
