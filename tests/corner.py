@@ -10,12 +10,8 @@ from typing import Any, TypeVar
 from confluent_kafka import OFFSET_BEGINNING, Consumer, IsolationLevel, KafkaError, Producer, TopicPartition
 from confluent_kafka.admin import (
     AdminClient,
-    AlterConfigOpType,
-    ConfigEntry,
-    ConfigResource,
     NewPartitions,
     OffsetSpec,
-    ResourceType,
 )
 
 from epochfence.log.kafka.options import LIBRDKAFKA_LOGGER, admin_config, reader_config, sender_config
@@ -32,6 +28,7 @@ from tests.independent.checker import Report, check
 from tests.independent.log import Record
 from tests.load import Load
 from tests.processor_process import RunningProcessor
+from tests.topic_changes import delete_topic, set_topic
 
 _DECODER = OutputDecoder(NoLookup())
 Processor = TypeVar("Processor", bound=RunningProcessor)
@@ -220,15 +217,11 @@ class Corner:
 
     def delete(self, name: str) -> None:
         """Delete a topic and wait until it has gone."""
-        topic = self.prefix + name
-        self.admin.delete_topics([topic])[topic].result(timeout=10)
-        until(lambda: topic not in self.admin.list_topics(timeout=10).topics, f"{topic} has gone")
+        delete_topic(self.admin, self.prefix + name)
 
     def alter(self, name: str, setting: str, value: str) -> None:
         """Set one of Kafka's settings of a topic."""
-        entry = ConfigEntry(setting, value, incremental_operation=AlterConfigOpType.SET)
-        resource = ConfigResource(ResourceType.TOPIC, self.prefix + name, incremental_configs=[entry])
-        self.admin.incremental_alter_configs([resource])[resource].result(timeout=10)
+        set_topic(self.admin, self.prefix + name, setting, value)
 
     def add_partitions(self, name: str, count: int) -> None:
         """Let a topic have `count` partitions."""

@@ -17,9 +17,6 @@ from confluent_kafka.admin import (
     AclOperation,
     AclPermissionType,
     AdminClient,
-    AlterConfigOpType,
-    ConfigEntry,
-    ConfigResource,
     ResourcePatternType,
     ResourceType,
 )
@@ -29,6 +26,7 @@ from epochfence.log.kafka.rights_by_role import Right
 from epochfence.settings import Settings, load_settings
 from tests.cluster import START_TIMEOUT_S, Cluster, cannot
 from tests.processor_process import RunningProcessor
+from tests.topic_changes import set_topic
 from tests.verbs import command_line, environment
 
 SHARED_VARIABLE = "EPOCHFENCE_TEST_SECURE_BROKER"
@@ -82,9 +80,7 @@ class SecureBroker:
 
     def set_topic(self, topic: str, setting: str, value: str) -> None:
         """Set one of Kafka's settings of a topic."""
-        entry = ConfigEntry(setting, value, incremental_operation=AlterConfigOpType.SET)
-        resource = ConfigResource(ResourceType.TOPIC, topic, incremental_configs=[entry])
-        self.admin.incremental_alter_configs([resource])[resource].result(10)
+        set_topic(self.admin, topic, setting, value)
 
     @contextmanager
     def without(self, role: str, right: Right) -> Iterator[None]:

@@ -23,7 +23,6 @@ from confluent_kafka.admin import (
     AlterConfigOpType,
     ConfigEntry,
     ConfigResource,
-    NewTopic,
     OffsetSpec,
     ResourceType,
 )
@@ -39,6 +38,7 @@ from epochfence.log.file.paths import path_of
 from epochfence.log.kafka.requests import list_offsets
 from epochfence.settings import load_settings
 from tests.cluster import cannot
+from tests.topic_changes import create_topic
 
 pytestmark = pytest.mark.integration
 
@@ -106,7 +106,7 @@ def until(condition: Callable[[], bool], timeout_s: float = 30) -> None:
 
 def commit_one_record(bootstrap_servers: str, topic: str) -> None:
     admin = AdminClient({"bootstrap.servers": bootstrap_servers})
-    admin.create_topics([NewTopic(topic, 1)])[topic].result(10)
+    create_topic(admin, topic)
     producer = Producer({"bootstrap.servers": bootstrap_servers, "transactional.id": topic})
     producer.init_transactions(10)
     producer.begin_transaction()
@@ -186,7 +186,7 @@ def test_a_start_ends_the_transactions_that_a_stop_has_left_open(ran_before: Pat
     if running.clients is not None:
         access |= Security(ran_before).superuser_access()
     for topic, commits in (("committed", True), ("aborted", False)):
-        admin.create_topics([NewTopic(topic, 2)])[topic].result(10)
+        create_topic(admin, topic, 2)
         leave_open(access, topic, commits=commits)
 
     def ends(admin: AdminClient, level: IsolationLevel) -> list[int]:

@@ -2,9 +2,10 @@
 
 import pytest
 from confluent_kafka import Consumer, KafkaException, Producer, TopicPartition
-from confluent_kafka.admin import AdminClient, NewTopic
+from confluent_kafka.admin import AdminClient
 
 from tests.cluster import Cluster
+from tests.topic_changes import create_topic
 
 pytestmark = pytest.mark.integration
 
@@ -12,7 +13,7 @@ pytestmark = pytest.mark.integration
 def test_the_broker_keeps_what_exactly_once_needs(cluster: Cluster, prefix: str) -> None:
     topic = f"{prefix}kept"
     admin = AdminClient({"bootstrap.servers": cluster.bootstrap_servers})
-    admin.create_topics([NewTopic(topic, 1, 1)])[topic].result(10)
+    create_topic(admin, topic)
     config = {"bootstrap.servers": cluster.bootstrap_servers, "transactional.id": topic}
     zombie, live = Producer(config), Producer(config)
 

@@ -6,7 +6,6 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from confluent_kafka.admin import NewTopic
 
 from epochfence.clients.call_ids import for_business_key
 from epochfence.log.running_hash import START
@@ -20,6 +19,7 @@ from tests.cluster import Cluster
 from tests.corner import Corner, until
 from tests.faust_worker import FaustWorker
 from tests.fenced import Fenced
+from tests.topic_changes import create_topic
 
 pytestmark = pytest.mark.integration
 
@@ -66,7 +66,7 @@ def corner(cluster: Cluster, prefix: str, tmp_path: Path) -> Iterator[Corner]:
 
 def make_orders(corner: Corner) -> None:
     topic = f"{corner.prefix}orders"
-    corner.admin.create_topics([NewTopic(topic, corner.partitions, 1)])[topic].result(10)
+    create_topic(corner.admin, topic, corner.partitions)
 
 
 def order(corner: Corner, *numbers: str) -> None:

@@ -5,13 +5,13 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
-from confluent_kafka.admin import NewTopic
 
 from epochfence.log.kafka.schemas import TopicSchemaLookup
 from epochfence.settings import load_settings
 from epochfence.wire.fingerprint import schema_key
 from tests.cluster import Cluster
 from tests.corner import Corner
+from tests.topic_changes import create_topic
 
 pytestmark = pytest.mark.integration
 
@@ -48,7 +48,7 @@ def made_anew_and_longer(corner: Corner) -> None:
 def made_anew(corner: Corner) -> None:
     corner.delete("schemas")
     topic = corner.prefix + "schemas"
-    corner.admin.create_topics([NewTopic(topic, 1, 1)])[topic].result(timeout=10)
+    create_topic(corner.admin, topic)
 
 
 def write(corner: Corner, name: str) -> None:

@@ -11,11 +11,12 @@ from typing import Any
 
 import pytest
 from confluent_kafka import Message
-from confluent_kafka.admin import AdminClient, NewTopic
+from confluent_kafka.admin import AdminClient
 
 from tests.cluster import Cluster
 from tests.independent.codec import Codec
 from tests.independent.murmur2 import partition_of
+from tests.topic_changes import create_topic
 from tests.topic_reading import read_topic
 from tests.verbs import command_line, environment, run_verb, start_verb
 from tests.written_log import make_topics, where
@@ -191,11 +192,8 @@ def test_an_event_that_its_topic_refuses_is_named_and_no_other_is_blamed(cluster
     admin = AdminClient({"bootstrap.servers": cluster.bootstrap_servers})
     limit = {"max.message.bytes": "4000"}
     names = ("tool-calls", "timeouts", "results", "compensations")
-    made = admin.create_topics(
-        [NewTopic(prefix + n, num_partitions=1, replication_factor=1, config=limit) for n in names]
-    )
-    for future in made.values():
-        future.result(timeout=10)
+    for name in names:
+        create_topic(admin, prefix + name, config=limit)
     incompressible = os.urandom(4_500).hex()
     events = [tool_call(str(n), arguments=os.urandom(500).hex()) for n in range(20)]
     events.insert(7, tool_call("too-large", arguments=incompressible))

@@ -1,7 +1,6 @@
 """`topics apply` and `topics check` against a real broker, as a person would use them."""
 
 import json
-import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
@@ -9,7 +8,7 @@ from typing import Any
 import pytest
 import typer
 from confluent_kafka import Producer, TopicPartition
-from confluent_kafka.admin import AdminClient, ConfigResource, NewTopic, OffsetSpec, ResourceType
+from confluent_kafka.admin import AdminClient, ConfigResource, OffsetSpec, ResourceType
 from typer.testing import CliRunner
 
 from epochfence.cli import topics as topics_verb
@@ -28,6 +27,7 @@ from epochfence.log.kafka.topic_setup import (
 from epochfence.resources import schema_text
 from epochfence.settings import Settings, load_settings
 from tests.cluster import Cluster
+from tests.topic_changes import create_topic, delete_topic
 
 pytestmark = pytest.mark.integration
 
@@ -49,20 +49,10 @@ class Topics:
         return check_topics(self.admin, self.reader, self.prefix, **options)
 
     def make(self, name: str, partitions: int = 4, **config: str) -> None:
-        new = NewTopic(self.prefix + name, num_partitions=partitions, replication_factor=1, config=config)
-        self.admin.create_topics([new])[self.prefix + name].result(timeout=10)
-        self.until(lambda: name in self.counts())
+        create_topic(self.admin, self.prefix + name, partitions, config)
 
     def delete(self, name: str) -> None:
-        self.admin.delete_topics([self.prefix + name])[self.prefix + name].result(timeout=10)
-        self.until(lambda: name not in self.counts())
-
-    def until(self, seen: Callable[[], bool]) -> None:
-        """A broker hears from its controller a moment after the controller has answered."""
-        deadline = time.monotonic() + 10
-        while not seen():
-            assert time.monotonic() < deadline
-            time.sleep(0.02)
+        delete_topic(self.admin, self.prefix + name)
 
     def counts(self) -> dict[str, int]:
         there = self.admin.list_topics(timeout=10).topics

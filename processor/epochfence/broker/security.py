@@ -33,6 +33,7 @@ from confluent_kafka.admin import (
 from epochfence.broker.configuration import BROKER_NAME, SCRAM, SUPERUSER, as_properties
 from epochfence.broker.process import run
 from epochfence.errors import ClusterError, UsageError
+from epochfence.log.kafka.propagation import wait_until_known
 
 _VALID_DAYS = 3650
 _RENEWED_BEFORE_S = 30 * 86_400
@@ -120,6 +121,7 @@ class Security:
         try:
             for set_ in admin.alter_user_scram_credentials(wanted, request_timeout=_SCRAM_TIMEOUT_S).values():
                 set_.result(_SCRAM_TIMEOUT_S + 1)
+            wait_until_known(lambda: passwords.keys() <= _users_on_broker(admin))
         except (KafkaException, TimeoutError) as error:
             raise ClusterError(f"the broker's users could not be set: {error}") from None
         for name, password in passwords.items():
@@ -180,6 +182,11 @@ def _ends_at_s(certificate: Path) -> float:
         return float(ssl.cert_time_to_seconds(str(found["notAfter"])))
     except (OSError, ValueError):
         return 0.0
+
+
+def _users_on_broker(admin: AdminClient) -> set[str]:
+    listed: Any = admin.describe_user_scram_credentials(request_timeout=_SCRAM_TIMEOUT_S)
+    return set(listed.result(_SCRAM_TIMEOUT_S + 1))
 
 
 def _keytool(command: list[str]) -> str:

@@ -18,6 +18,7 @@ from confluent_kafka.admin import (
 )
 
 from epochfence.errors import UsageError
+from epochfence.log.kafka.propagation import wait_until_known
 from epochfence.log.kafka.requests import ANSWER_TIMEOUT_S, wait
 from epochfence.log.kafka.rights_by_role import GROUP, ROLES, TOPIC, TRANSACTIONAL_ID, Right, rights_of
 from epochfence.log.topics import Role
@@ -160,6 +161,17 @@ def apply_grants(admin: AdminClient, grants: Sequence[Grant]) -> list[Grant]:
 
     Raises AccessError if this client may not set rights, ClusterError if the cluster does not answer.
     """
+    there = _rights_on_cluster(admin)
+    lacking = {_binding(grant): grant for grant in grants if _binding(grant) not in there}
+    if lacking:
+        for binding, made in admin.create_acls(list(lacking), request_timeout=ANSWER_TIMEOUT_S).items():
+            wait(f"give {binding.principal} {lacking[binding].right}", made, "ALTER on the cluster")
+        # The library cannot send this request to a chosen broker, so other brokers may still be behind.
+        wait_until_known(lambda: lacking.keys() <= _rights_on_cluster(admin))
+    return list(lacking.values())
+
+
+def _rights_on_cluster(admin: AdminClient) -> set[AclBinding]:
     any_name: Any = None  # the library uses None for this, but its types do not
     anything = AclBindingFilter(
         ResourceType.ANY,
@@ -171,12 +183,7 @@ def apply_grants(admin: AdminClient, grants: Sequence[Grant]) -> list[Grant]:
         AclPermissionType.ALLOW,
     )
     listed = admin.describe_acls(anything, request_timeout=ANSWER_TIMEOUT_S)
-    there = set(wait("read the rights on the cluster", listed, "DESCRIBE on the cluster"))
-    lacking = {_binding(grant): grant for grant in grants if _binding(grant) not in there}
-    if lacking:
-        for binding, made in admin.create_acls(list(lacking), request_timeout=ANSWER_TIMEOUT_S).items():
-            wait(f"give {binding.principal} {lacking[binding].right}", made, "ALTER on the cluster")
-    return list(lacking.values())
+    return set(wait("read the rights on the cluster", listed, "DESCRIBE on the cluster"))
 
 
 def _binding(grant: Grant) -> AclBinding:

@@ -14,6 +14,7 @@ from epochfence.engine.process.supervisor import worker_command
 from epochfence.errors import ClusterError, EpochfenceError, FencedError, LogError, UsageError
 from epochfence.log.kafka.first_connection import open_admin
 from epochfence.log.kafka.options import reader_config, sender_config
+from epochfence.log.kafka.propagation import wait_for_every_broker
 from epochfence.log.kafka.requests import ANSWER_TIMEOUT_S, ask
 from epochfence.log.kafka.topic_setup import apply_topics, load_topic_specs, topic_name
 from epochfence.settings import Settings
@@ -52,11 +53,13 @@ def _delete(admin: AdminClient, prefix: str, progress: Progress) -> None:
     """Delete the topics and the group. A failure is only reported, because an error would hide the original one."""
     names = [topic_name(prefix, name) for name in load_topic_specs()]
     try:
-        there = admin.list_topics(timeout=ANSWER_TIMEOUT_S).topics
-        doomed = [name for name in names if name in there]
-        if doomed:
-            for future in admin.delete_topics(doomed, request_timeout=ANSWER_TIMEOUT_S).values():
-                future.result(timeout=ANSWER_TIMEOUT_S + 1)
+        listed = admin.list_topics(timeout=ANSWER_TIMEOUT_S)
+        # Delete all names, because the list may lack a topic that was created a moment ago.
+        for name, deleted in admin.delete_topics(names, request_timeout=ANSWER_TIMEOUT_S).items():
+            failure = deleted.exception(timeout=ANSWER_TIMEOUT_S + 1)
+            if failure is not None and name in listed.topics:
+                raise failure
+        wait_for_every_broker(admin, listed.brokers, dict.fromkeys(names))
         _delete_group(admin, f"{prefix}processor")
     except (KafkaException, TimeoutError) as error:
         # A killed processor stays a member until its session ends. Kafka drops an empty group later.

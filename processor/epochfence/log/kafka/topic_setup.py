@@ -21,6 +21,7 @@ from confluent_kafka.admin import (
 )
 
 from epochfence.errors import UsageError
+from epochfence.log.kafka.propagation import wait_for_every_broker
 from epochfence.log.kafka.requests import (
     ANSWER_TIMEOUT_S,
     failed_with,
@@ -80,7 +81,7 @@ class Difference:
 class _Cluster:
     """The topics of this prefix on the cluster, by their names without the prefix."""
 
-    brokers: int
+    brokers: list[int]
     topics: Mapping[str, TopicDescription]
 
     def partitions(self, name: str) -> int:
@@ -90,7 +91,7 @@ class _Cluster:
         return min(len(partition.replicas) for partition in self.topics[name].partitions)
 
     def default_replication(self, spec: TopicSpec) -> int:
-        return spec.replication.cluster if self.brokers >= spec.replication.cluster else spec.replication.laptop
+        return spec.replication.cluster if len(self.brokers) >= spec.replication.cluster else spec.replication.laptop
 
 
 def apply_topics(
@@ -123,9 +124,11 @@ def apply_topics(
             number = count if name in CALL_TOPICS else spec.partitions
             if _create(admin, topic_name(prefix, name), spec, number, copies):
                 done.append(f"created {topic_name(prefix, name)}: partitions {number}, replication {copies}")
+    wait_for_every_broker(admin, cluster.brokers, {topic_name(prefix, name): {} for name in load_topic_specs()})
     _wait_for_leaders(admin, prefix, where)
     if fix_config:
-        done += _fix_config(admin, _config_differences(admin, prefix, _describe(admin, prefix, where)))
+        cluster = _describe(admin, prefix, where)
+        done += _fix_config(admin, cluster.brokers, _config_differences(admin, prefix, cluster))
     schemas = topic_name(prefix, SCHEMAS)
     missing = missing_schemas(admin, reader_config, schemas)
     if missing:
@@ -183,7 +186,7 @@ def _describe(admin: AdminClient, prefix: str, where: str) -> _Cluster:
     described = admin.describe_cluster(request_timeout=ANSWER_TIMEOUT_S)
     topics = admin.describe_topics(TopicCollection(list(names)), request_timeout=ANSWER_TIMEOUT_S)
     return _Cluster(
-        brokers=len(wait(f"reach the cluster at {where}", described).nodes),
+        brokers=[node.id for node in wait(f"reach the cluster at {where}", described).nodes],
         topics={
             names[full]: wait(f"describe {full}", topic, to_describe(full))
             for full, topic in topics.items()
@@ -301,8 +304,9 @@ def _is_safe(setting: str, actual: str, expected: str) -> bool:
     return setting != "max.message.bytes" or int(expected) > int(actual)
 
 
-def _fix_config(admin: AdminClient, differences: list[Difference]) -> list[str]:
+def _fix_config(admin: AdminClient, brokers: list[int], differences: list[Difference]) -> list[str]:
     done = []
+    changed: dict[str, dict[str, str]] = {}
     for difference in differences:
         if difference.remedy != _FIX:
             continue
@@ -312,4 +316,7 @@ def _fix_config(admin: AdminClient, differences: list[Difference]) -> list[str]:
         needs = f"ALTER_CONFIGS on the topic {difference.topic}"
         wait(f"set {difference.what} of {difference.topic}", altered, needs)
         done.append(f"set {difference.what} of {difference.topic}: {difference.expected}, was {difference.actual}")
+        changed.setdefault(difference.topic, {})[difference.what] = difference.expected
+    if changed:
+        wait_for_every_broker(admin, brokers, changed)
     return done

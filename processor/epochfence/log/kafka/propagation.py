@@ -1,0 +1,48 @@
+"""Waits until the brokers know of a change to topics, settings, rights or users.
+
+The controller confirms a change before the brokers hear of it. Until then they answer with the old state. The change is
+stored in any case, so a wait that reaches its time limit raises no error.
+"""
+
+import time
+from collections.abc import Callable, Collection, Mapping
+from concurrent import futures
+
+from confluent_kafka import KafkaError
+from confluent_kafka.admin import AdminClient, ConfigEntry, ConfigResource, ResourceType
+
+from epochfence.log.kafka.requests import ANSWER_TIMEOUT_S, failed_with
+
+_POLL_S = 0.05
+
+
+def wait_until_known(is_known: Callable[[], bool]) -> None:
+    """Ask until the answer is True, or until ANSWER_TIMEOUT_S have passed."""
+    deadline = time.monotonic() + ANSWER_TIMEOUT_S
+    while not is_known() and time.monotonic() < deadline:
+        time.sleep(_POLL_S)
+
+
+def wait_for_every_broker(
+    admin: AdminClient, brokers: Collection[int], topics: Mapping[str, Mapping[str, str] | None]
+) -> None:
+    """Wait until every broker has these topics with these settings. None stands for a deleted topic.
+
+    One broker is not enough, because the next request may go to another one.
+    """
+    resources = [ConfigResource(ResourceType.TOPIC, topic) for topic in topics]
+
+    def all_know() -> bool:
+        asked = [admin.describe_configs(resources, broker=one, request_timeout=ANSWER_TIMEOUT_S) for one in brokers]
+        wanted = {answer: topics[topic.name] for answers in asked for topic, answer in answers.items()}
+        answered, _ = futures.wait(wanted, ANSWER_TIMEOUT_S + 1)
+        return not any(_is_old(answer, wanted[answer]) for answer in answered)
+
+    wait_until_known(all_know)
+
+
+def _is_old(answer: "futures.Future[dict[str, ConfigEntry]]", wanted: Mapping[str, str] | None) -> bool:
+    if answer.exception() is not None:
+        # Other errors say nothing about the topic: the broker is down, or this client may not read settings.
+        return wanted is not None and failed_with(answer, KafkaError.UNKNOWN_TOPIC_OR_PART)
+    return wanted is None or any(str(answer.result()[setting].value) != value for setting, value in wanted.items())
