@@ -1,6 +1,7 @@
 """Changes a topic, and waits until every broker knows it."""
 
 import time
+from itertools import count
 
 from confluent_kafka import KafkaError
 from confluent_kafka.admin import AlterConfigOpType, ConfigEntry, ConfigResource, NewTopic, ResourceType
@@ -8,6 +9,7 @@ from confluent_kafka.admin import AlterConfigOpType, ConfigEntry, ConfigResource
 from epochfence.log.kafka.requests import failed_with
 
 _TIMEOUT_S = 30
+_harmless_values = count(60_001)
 
 
 def create_topic(admin, topic, partitions=1, config=None):
@@ -21,6 +23,12 @@ def delete_topic(admin, topic):
 
 
 def set_topic(admin, topic, setting, value):
+    _set(admin, topic, setting, value)
+    # A broker shows a setting before its partitions use it. They do use it when the broker shows the next change.
+    _set(admin, topic, "file.delete.delay.ms", str(next(_harmless_values)))
+
+
+def _set(admin, topic, setting, value):
     entry = ConfigEntry(setting, value, incremental_operation=AlterConfigOpType.SET)
     resource = ConfigResource(ResourceType.TOPIC, topic, incremental_configs=[entry])
     admin.incremental_alter_configs([resource])[resource].result(_TIMEOUT_S)
