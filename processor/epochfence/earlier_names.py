@@ -153,7 +153,12 @@ ELSEWHERE = {
 }
 """Names that moved to another module than the rest of their module."""
 
-RENAMED = {"clients.reading.decisions.read_decisions": "list_decisions"}
+RENAMED = {
+    "agents.mcp_proxy.config.FencedTool": "ToolConfig",
+    "agents.mcp_proxy.fence.Fence": "ProxyFence",
+    "agents.mcp_proxy.session.Answer": "ServerAnswer",
+    "clients.reading.decisions.read_decisions": "list_decisions",
+}
 """Names that changed when their module moved."""
 
 _PACKAGE = "epochfence."
@@ -219,7 +224,10 @@ class _Finder:
         return ModuleSpec(fullname, cast(Any, self), is_package=is_package) if name in MOVED or is_package else None
 
     def create_module(self, spec: ModuleSpec) -> ModuleType:
-        return _Moved(spec.name)
+        module = _Moved(spec.name)
+        if spec.submodule_search_locations is not None:
+            module.__path__ = []  # with the path of today's package, its modules would be loaded a second time
+        return module
 
     def exec_module(self, module: ModuleType) -> None:
         """The module has nothing to execute."""

@@ -57,6 +57,20 @@ def test_status_shows_an_owed_undo_until_a_person_has_looked(tmp_path: Path) -> 
         assert "open calls: 0" in fence.verb("status").stdout
 
 
+def test_status_does_not_say_that_a_call_runs_or_is_being_undone_without_a_keeper(tmp_path: Path) -> None:
+    with Fence(tmp_path / "own", BOOK + "[tools.mail]\n", **log_in_file(tmp_path)) as fence, fence.client() as client:
+        client.begin("mail", to="somebody", say_when="never")
+        until(lambda: fence.done() != [], "the mail to be sent")
+        late(client, "book", seat="1", say_when="never")
+        fence.kill_keeper()
+        status = fence.verb("status", "--json")
+        with fence.client():
+            pass  # its keeper ends the server of the killed one
+    calls = json.loads(status.stdout)["calls"]
+    assert (status.returncode, [one["state"] for one in calls]) == (1, ["was cut off", "is not undone yet"])
+    assert all("start the client" in one["waits"] for one in calls)
+
+
 def test_observed_calls_complete_the_draft(tmp_path: Path) -> None:
     with Fence(tmp_path, "", **log_in_file(tmp_path)) as fence:
         assert "[tools.book]\nundo" not in fence.verb("check").stdout

@@ -11,7 +11,7 @@ import pytest
 
 from epochfence.mcp_proxy import fence as module
 from epochfence.mcp_proxy.config import config_of
-from epochfence.mcp_proxy.fence import Fence
+from epochfence.mcp_proxy.fence import ProxyFence
 from epochfence.mcp_proxy.session import Account, Message, Session, to_line
 from epochfence.mcp_proxy.state_directory import Place
 from epochfence.testing import MemoryCluster
@@ -96,7 +96,7 @@ class StoreServer(AskingServer):
 class Client:
     """One client with a server of its own."""
 
-    def __init__(self, fence: Fence, server: AskingServer, environment: str = "") -> None:
+    def __init__(self, fence: ProxyFence, server: AskingServer, environment: str = "") -> None:
         self.told: list[Message] = []
         self.session = Session(server, fence, self._take)
         self.session.account = Account("", environment)
@@ -123,7 +123,7 @@ class Client:
 @asynccontextmanager
 async def held(
     folder: Path, tools: str, cluster: MemoryCluster, caretaker: Callable[[], AskingServer]
-) -> AsyncIterator[Fence]:
+) -> AsyncIterator[ProxyFence]:
     """A fence that is held. `caretaker` makes the server for an undo whose own server has ended."""
 
     async def session_for(_: str | None) -> Session:
@@ -131,7 +131,7 @@ async def held(
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(module, "connect", lambda _: cluster.connect())
-        fence = Fence(config_of(HEAD + tools, folder / "config.toml"), Place(folder / "place").make(), session_for)
+        fence = ProxyFence(config_of(HEAD + tools, folder / "config.toml"), Place(folder / "place").make(), session_for)
         holding = asyncio.create_task(fence.run())
         await fence.wait_until_held()
         yield fence

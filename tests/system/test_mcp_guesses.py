@@ -11,7 +11,7 @@ import pytest
 
 from epochfence.errors import EpochfenceError, UsageError
 from epochfence.mcp_proxy import check, probe
-from epochfence.mcp_proxy.config import FencedTool, read_config
+from epochfence.mcp_proxy.config import ToolConfig, read_config
 from epochfence.mcp_proxy.drafts import first_lines
 from epochfence.mcp_proxy.undo_plan import NeedsPersonError, undo_request
 from tests.mcp_peers import store_server
@@ -41,11 +41,11 @@ class Store:
     def state(self) -> Any:
         return json.loads(self.file.read_text())
 
-    def check(self) -> dict[str, FencedTool]:
+    def check(self) -> dict[str, ToolConfig]:
         check.apply_draft(self.config, "", asyncio.run(check.examine(self.config)))
         return read_config(self.config).tools
 
-    def probe(self, tool: str, **arguments: Any) -> FencedTool:
+    def probe(self, tool: str, **arguments: Any) -> ToolConfig:
         """The half of the probe that judges the undo. Returns the table after the next check."""
         acted = probe.Probe(self.config, tool, arguments, lambda _: None)
         asyncio.run(acted.without())

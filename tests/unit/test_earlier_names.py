@@ -13,7 +13,7 @@ from unittest import mock
 import pytest
 
 import epochfence
-from epochfence.earlier_names import ELSEWHERE, MOVED
+from epochfence.earlier_names import ELSEWHERE, MOVED, RENAMED
 
 RELEASES = Path(__file__).parents[1] / "releases"
 
@@ -103,3 +103,9 @@ def test_an_earlier_module_runs_with_python_m(monkeypatch, capsys) -> None:
     with pytest.raises(SystemExit):
         runpy.run_module("epochfence.earlier_main", run_name="__main__")
     assert epochfence.__version__ in capsys.readouterr().out
+
+
+@pytest.mark.parametrize("earlier", RENAMED)
+def test_a_renamed_class_or_function_has_its_earlier_name_too(earlier: str) -> None:
+    module, _, name = earlier.rpartition(".")
+    assert getattr(import_module(f"epochfence.{module}"), name).__name__ == RENAMED[earlier]

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from epochfence.errors import UsageError
-from epochfence.mcp_proxy.config import FencedTool, config_of
+from epochfence.mcp_proxy.config import ToolConfig, config_of
 from epochfence.mcp_proxy.misfits import in_itself, with_the_server
 from epochfence.mcp_proxy.paths import MISSING, fill
 from epochfence.mcp_proxy.undo_guessing import Tool
@@ -114,7 +114,7 @@ def test_a_value_that_cannot_be_meant_is_told(value: str, why: str) -> None:
     tools = {"book": Tool("book", takes, {"properties": {"seats": {"type": "array"}}}), "free": Tool("free")}
 
     def told(value: str) -> str:
-        fenced = FencedTool(undo="free", undo_arguments={"id": value})
+        fenced = ToolConfig(undo="free", undo_arguments={"id": value})
         return "".join([*in_itself(fenced), *with_the_server("book", fenced, tools)])
 
     assert why in told(value)
@@ -122,14 +122,14 @@ def test_a_value_that_cannot_be_meant_is_told(value: str, why: str) -> None:
 
 
 def test_an_undo_is_not_sent_with_an_empty_list_of_things() -> None:
-    tool = FencedTool(undo="delete", undo_arguments={"ids": "$.result.structuredContent.made[*].id"})
+    tool = ToolConfig(undo="delete", undo_arguments={"ids": "$.result.structuredContent.made[*].id"})
     assert undo_request(tool, {"result": {"structuredContent": {"made": []}}}) is None
     assert undo_request(tool, {"result": {"structuredContent": {"made": [{"id": 1}]}}}) == ("delete", {"ids": [1]})
 
 
 @pytest.mark.parametrize("old", ["Key not found: k", "(nil)", "", "Error retrieving key k: WRONGTYPE", "PNG\ufffd"])
 def test_a_notice_or_a_damaged_text_is_never_written_back(old: str) -> None:
-    tool = FencedTool(before="get", undo="set", undo_arguments={"value": "$.before.text"})
+    tool = ToolConfig(before="get", undo="set", undo_arguments={"value": "$.before.text"})
     assert undo_request(tool, {"before": {"content": [{"text": "old"}]}}) == ("set", {"value": "old"})
     with pytest.raises(NeedsPersonError):
         undo_request(tool, {"before": {"content": [{"text": old}]}})

@@ -12,7 +12,7 @@ import pytest
 
 from epochfence.clients import FileJournal, Permit, Planner
 from epochfence.mcp_proxy import fence as module
-from epochfence.mcp_proxy.fence import Fence
+from epochfence.mcp_proxy.fence import ProxyFence
 from epochfence.mcp_proxy.owed_calls import owed_in
 from epochfence.mcp_proxy.session import PERSON_S, Message, to_line
 from epochfence.mcp_proxy.state_directory import Place
@@ -44,7 +44,7 @@ class World:
     def __init__(self, folder: Path) -> None:
         self.folder, self.store, self.cluster = folder, dict[str, str](), MemoryCluster()
 
-    def held(self, tools: str) -> AbstractAsyncContextManager[Fence]:
+    def held(self, tools: str) -> AbstractAsyncContextManager[ProxyFence]:
         return held(self.folder, tools, self.cluster, self.server)
 
     def server(self, **instead: Any) -> StoreServer:

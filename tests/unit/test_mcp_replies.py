@@ -2,12 +2,12 @@
 
 import pytest
 
-from epochfence.mcp_proxy.config import FencedTool
+from epochfence.mcp_proxy.config import ToolConfig
 from epochfence.mcp_proxy.replies import had_no_effect
-from epochfence.mcp_proxy.session import Answer
+from epochfence.mcp_proxy.session import ServerAnswer
 from epochfence.mcp_proxy.transport import Fault, fault_error
 
-CAREFUL = FencedTool(harmless="sold out")
+CAREFUL = ToolConfig(harmless="sold out")
 TYPESCRIPT = "MCP error -32602: "
 BEFORE_THE_TOOL = [
     TYPESCRIPT + "Input validation error: Invalid arguments for tool book: seat is required",
@@ -28,13 +28,13 @@ AFTER_AN_EFFECT = [
 ]
 
 
-def as_result(said: str) -> Answer:
-    return Answer({"id": 1, "result": {"isError": True, "content": [{"type": "text", "text": said}]}}, b"")
+def as_result(said: str) -> ServerAnswer:
+    return ServerAnswer({"id": 1, "result": {"isError": True, "content": [{"type": "text", "text": said}]}}, b"")
 
 
-def as_error(said: str) -> Answer:
+def as_error(said: str) -> ServerAnswer:
     code = -32601 if "-32601" in said else -32602
-    return Answer({"id": 1, "error": {"code": code, "message": said}}, b"")
+    return ServerAnswer({"id": 1, "error": {"code": code, "message": said}}, b"")
 
 
 @pytest.mark.parametrize("said", BEFORE_THE_TOOL)
@@ -57,31 +57,31 @@ def test_a_tool_may_miss_a_tool_of_its_own() -> None:
 @pytest.mark.parametrize(
     ("tool", "said", "did_nothing"),
     [
-        (FencedTool(), "it exists already", True),
-        (FencedTool(doubtful="gateway"), "it exists already", True),
-        (FencedTool(doubtful="gateway"), "bad gateway", False),
+        (ToolConfig(), "it exists already", True),
+        (ToolConfig(doubtful="gateway"), "it exists already", True),
+        (ToolConfig(doubtful="gateway"), "bad gateway", False),
         (CAREFUL, "sold out", True),
         (CAREFUL, "it exists already", False),
-        (FencedTool(harmless=r"^(\w+\s?)+ not found$"), "a pattern that backtracks is stopped here and then.", False),
+        (ToolConfig(harmless=r"^(\w+\s?)+ not found$"), "a pattern that backtracks is stopped here and then.", False),
     ],
 )
-def test_an_error_did_nothing_unless_the_config_doubts_it(tool: FencedTool, said: str, did_nothing: bool) -> None:
+def test_an_error_did_nothing_unless_the_config_doubts_it(tool: ToolConfig, said: str, did_nothing: bool) -> None:
     assert had_no_effect(as_result(said), tool) is did_nothing
     assert had_no_effect(as_error(said), tool) is did_nothing
 
 
 @pytest.mark.parametrize("code", [-32020, -32021, -32022, -32042])
 def test_a_refusal_of_the_protocol_is_never_an_effect(code: int) -> None:
-    assert had_no_effect(Answer({"error": {"code": code, "message": "no"}}, b""), FencedTool(doubtful=""))
+    assert had_no_effect(ServerAnswer({"error": {"code": code, "message": "no"}}, b""), ToolConfig(doubtful=""))
 
 
 def test_an_error_on_the_way_is_not_the_servers_answer() -> None:
-    assert had_no_effect(Answer(fault_error(1, Fault.SIGN_IN, "401"), b""), FencedTool(doubtful=""))
-    assert not had_no_effect(Answer(fault_error(1, Fault.LOST, "sold out"), b""), CAREFUL)
-    assert not had_no_effect(as_error("MCP error -32001: Request timed out"), FencedTool())
+    assert had_no_effect(ServerAnswer(fault_error(1, Fault.SIGN_IN, "401"), b""), ToolConfig(doubtful=""))
+    assert not had_no_effect(ServerAnswer(fault_error(1, Fault.LOST, "sold out"), b""), CAREFUL)
+    assert not had_no_effect(as_error("MCP error -32001: Request timed out"), ToolConfig())
 
 
 def test_a_normal_answer_may_be_a_refusal() -> None:
-    answer = Answer({"result": {"content": [{"type": "text", "text": "Error: it exists"}]}}, b"")
-    assert had_no_effect(answer, FencedTool(refused="^Error"))
-    assert not had_no_effect(answer, FencedTool())
+    answer = ServerAnswer({"result": {"content": [{"type": "text", "text": "Error: it exists"}]}}, b"")
+    assert had_no_effect(answer, ToolConfig(refused="^Error"))
+    assert not had_no_effect(answer, ToolConfig())

@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from epochfence.mcp_proxy.config import FencedTool
+from epochfence.mcp_proxy.config import ToolConfig
 from epochfence.mcp_proxy.observed import NOTHING_SEEN, Seen
 from epochfence.mcp_proxy.undo_guessing import Undo, tool_of, undo_of, without_overwriting, words_of
 from epochfence.mcp_proxy.undo_plan import NeedsPersonError, undo_request
@@ -127,7 +127,7 @@ def test_a_call_that_may_overwrite_is_not_undone_from_its_answer() -> None:
     create = tool_of(listed("create_chart", "title", "replace_existing", gives={"id": {}}))
     undo = undo_of(create, {"create_chart": create, "delete_chart": tool_of(listed("delete_chart", "id"))})
     assert undo is not None
-    fenced = FencedTool(**undo.as_table(), **without_overwriting(create))
+    fenced = ToolConfig(**undo.as_table(), **without_overwriting(create))
     made = {"result": {"structuredContent": {"id": 7}}}
     assert undo_request(fenced, made | {"arguments": {"title": "a", "replace_existing": False}}) is not None
     with pytest.raises(NeedsPersonError, match="replace_existing"):

@@ -210,10 +210,10 @@ def probe(
     """
     from epochfence.logger import configure_logs
     from epochfence.mcp_proxy.probe import Probe
-    from epochfence.mcp_proxy.undo_plan import Request
+    from epochfence.mcp_proxy.undo_plan import ToolRequest
 
     configure_logs()
-    asked = [Request(name, as_object(text or "{}")) for name, _, text in (one.partition(" ") for one in read or [])]
+    asked = [ToolRequest(name, as_object(text or "{}")) for name, _, text in (one.partition(" ") for one in read or [])]
     acted = Probe(file, tool, as_object(arguments or "{}"), _print_step, asked, ignore or ())
     if not apply:
         undo = acted.undo or "the guess of `mcp check`"

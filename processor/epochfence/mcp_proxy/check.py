@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 from epochfence.clients.asyncio_compat import timeout
 from epochfence.errors import EpochfenceError, UsageError
 from epochfence.mcp_proxy import drafts, misfits
-from epochfence.mcp_proxy.config import Config, FencedTool, config_of, read_config
+from epochfence.mcp_proxy.config import Config, ToolConfig, config_of, read_config
 from epochfence.mcp_proxy.drafts import Table
 from epochfence.mcp_proxy.observed import NOTHING_SEEN, seen_in
 from epochfence.mcp_proxy.paths import uses
@@ -94,7 +94,7 @@ class Finding(NamedTuple):
     """
 
     tool: Tool
-    fenced: FencedTool | None
+    fenced: ToolConfig | None
     drafted: Undo | None
     warnings: list[str]
     active: Table
@@ -105,7 +105,7 @@ class Finding(NamedTuple):
         """The undo of the tool, or a possible one, in a few words."""
         if not self.tool.has_effect and self.fenced is None:
             return "only reads"
-        fenced = self.fenced if self.fenced is not None and self.fenced.has_undo else FencedTool(**self.active)
+        fenced = self.fenced if self.fenced is not None and self.fenced.has_undo else ToolConfig(**self.active)
         if fenced.has_undo:
             undo = fenced.undo or fenced.undo_new
             if undo == self.tool.name and uses(fenced.undo_arguments, "before"):
@@ -120,7 +120,7 @@ class Finding(NamedTuple):
 
     def as_json(self) -> dict[str, Any]:
         """The finding as JSON."""
-        is_active = FencedTool(**self.active).has_undo
+        is_active = ToolConfig(**self.active).has_undo
         return {
             "tool": self.tool.name,
             "has_effect": self.tool.has_effect,
@@ -206,7 +206,7 @@ def apply_draft(path: Path, first: str, findings: list[Finding]) -> None:
     """Write the draft and the completions. `first`: the first lines of a new config. Raises UsageError."""
     text = first or read_file(path)
     for one in _completed(findings):
-        is_replaced = bool(one.comment) or FencedTool(**one.active).has_undo
+        is_replaced = bool(one.comment) or ToolConfig(**one.active).has_undo
         lines = [*drafts.key_lines(one.active), *one.comment]
         text = drafts.with_lines(text, one.tool.name, lines, keep_comment=not is_replaced)
     if first or completions(findings) or draft(findings):

@@ -70,7 +70,7 @@ class _Table(BaseModel):
     model_config = ConfigDict(extra="forbid", frozen=True)
 
 
-class FencedTool(_Table):
+class ToolConfig(_Table):
     """The rules for one fenced tool. Without `undo`, a person is asked."""
 
     timeout_s: float = Field(default=30, gt=0, le=86_400)
@@ -115,7 +115,7 @@ class FencedTool(_Table):
     """If this matches an error or an answer of `lookup`, it has found nothing. See `undo_plan` for the default."""
 
     @model_validator(mode="after")
-    def _fits_together(self) -> "FencedTool":
+    def _fits_together(self) -> "ToolConfig":
         undo = "undo_new" if self.undo_new else "undo"
         needs = {
             "undo_arguments": "undo",
@@ -202,7 +202,7 @@ class Server(_Table):
     """Sent with each request to the URL. `${NAME}` is a variable from the client's environment."""
     oauth: OAuth = OAuth()
     doubtful: Pattern | None = None
-    """The default of `FencedTool.doubtful`."""
+    """The default of `ToolConfig.doubtful`."""
     linger_s: float = Field(default=60, ge=0, le=86_400)
     """Time for which a call may run on after its client has gone or its deadline is over. Then it is undone without an
     answer."""
@@ -232,11 +232,11 @@ class Config(_Table):
     """The whole file."""
 
     server: Server
-    tools: dict[str, FencedTool] = {}
+    tools: dict[str, ToolConfig] = {}
 
     @field_validator("tools")
     @classmethod
-    def _with_defaults(cls, tools: dict[str, FencedTool], known: ValidationInfo) -> dict[str, FencedTool]:
+    def _with_defaults(cls, tools: dict[str, ToolConfig], known: ValidationInfo) -> dict[str, ToolConfig]:
         doubtful = known.data["server"].doubtful if "server" in known.data else None
         return {
             name: tool.model_copy(update={"doubtful": doubtful}) if doubtful and tool.doubtful is None else tool
@@ -267,7 +267,7 @@ def _misfits(error: ValidationError) -> Iterator[str]:
         is_oauth = place[:2] == ["server", "oauth"]
         depth = 2 if is_oauth or place[:1] == ["tools"] else 1
         table, key = place[:depth], ".".join(place[depth:])
-        model: type[_Table] = OAuth if is_oauth else Server if depth == 1 else FencedTool
+        model: type[_Table] = OAuth if is_oauth else Server if depth == 1 else ToolConfig
         where = f"[{'.'.join(table)}]" if table else "the file"
         if each["type"] == "extra_forbidden":
             known = Config.model_fields if not key and depth == 1 else model.model_fields

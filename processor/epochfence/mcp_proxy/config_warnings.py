@@ -8,7 +8,7 @@ from typing import Any
 
 from epochfence.logger import Log
 from epochfence.mcp_proxy import misfits
-from epochfence.mcp_proxy.config import Config, FencedTool
+from epochfence.mcp_proxy.config import Config, ToolConfig
 from epochfence.mcp_proxy.state_directory import Place
 from epochfence.mcp_proxy.undo_guessing import Tool, tool_of
 from epochfence.text.printable import printable
@@ -42,7 +42,7 @@ class ConfigWarnings:
             for name, fenced in self._config.tools.items():
                 self._tell(name, misfits.with_the_server(name, fenced, self._tools))
 
-    def _is_news(self, name: str, fenced: FencedTool) -> bool:
+    def _is_news(self, name: str, fenced: ToolConfig) -> bool:
         """Whether no client was told of this table yet."""
         mark = self._place.warned / hashlib.sha256(repr((name, fenced.calls)).encode()).hexdigest()[:16]
         is_news = not mark.exists()

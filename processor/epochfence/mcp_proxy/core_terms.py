@@ -19,7 +19,7 @@ from typing import Any
 from epochfence.calls import Key, Tool
 from epochfence.calls.call_log import CallLog, is_absent, read
 from epochfence.clients import call_ids
-from epochfence.mcp_proxy.config import FencedTool
+from epochfence.mcp_proxy.config import ToolConfig
 from epochfence.mcp_proxy.paths import MISSING, fill, uses
 from epochfence.mcp_proxy.session import PERSON_S
 from epochfence.mcp_proxy.undo_plan import Values
@@ -51,7 +51,7 @@ class PausingTool(Tool):
         return max(timeout_in_log_ms - PAUSE_MS, 1), timeout_in_log_ms
 
 
-def undo_target(tool: FencedTool, body: Values) -> bytes | None:
+def undo_target(tool: ToolConfig, body: Values) -> bytes | None:
     """A digest of the undo and its arguments. None if there is no undo, or if it is made from the tool's answer.
 
     Two calls with the same target do not run at the same time, because the undo of one would remove the effect of the
@@ -64,12 +64,12 @@ def undo_target(tool: FencedTool, body: Values) -> bytes | None:
     return _digest([undo, fill(known, body), body.get("account")])
 
 
-def target_of(tool: FencedTool, body: Values) -> bytes:
+def target_of(tool: ToolConfig, body: Values) -> bytes:
     """See `Tool.target`. Without a target of the undo, a call waits for a given-up call with equal arguments."""
     return undo_target(tool, body) or _digest([body.get("arguments"), body.get("account")])
 
 
-def resources_of(server: str, tool: FencedTool, body: Values, meta: dict[str, Any]) -> list[str]:
+def resources_of(server: str, tool: ToolConfig, body: Values, meta: dict[str, Any]) -> list[str]:
     """The names of a call's resources in the log. Without `resource`, the thing that `before` reads is one."""
     world = {"arguments": body["arguments"], "meta": meta}
     named = []

@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Callable
 
 from epochfence.calls.runs import Run
-from epochfence.mcp_proxy.config import FencedTool
+from epochfence.mcp_proxy.config import ToolConfig
 from epochfence.mcp_proxy.session import PERSON_S
 
 _TICK_S = 1.0
@@ -17,7 +17,7 @@ class Deadline:
     tick that finds it true does not count. In all, the clock stops for up to PERSON_S.
     """
 
-    def __init__(self, run: Run, tool: FencedTool, is_paused: Callable[[], bool]) -> None:
+    def __init__(self, run: Run, tool: ToolConfig, is_paused: Callable[[], bool]) -> None:
         self._run, self._tool, self._is_paused = run, tool, is_paused
         self._loop = asyncio.get_running_loop()
         self._ticked_s = now_s = self._loop.time()

@@ -22,7 +22,7 @@ from epochfence.errors import EpochfenceError
 from epochfence.logger import Log
 from epochfence.mcp_proxy import core_terms, replies
 from epochfence.mcp_proxy.bodies import Bodies
-from epochfence.mcp_proxy.config import Config, FencedTool
+from epochfence.mcp_proxy.config import Config, ToolConfig
 from epochfence.mcp_proxy.core_terms import PAUSE_MS, AccountKey, PausingTool
 from epochfence.mcp_proxy.fenced_call import FencedCall
 from epochfence.mcp_proxy.owed_calls import Owed, ReleasedNotes, write_owed
@@ -51,7 +51,7 @@ _ESCAPED = 6
 """In a ledger, a character of the old state may take this many bytes."""
 
 
-class Fence:
+class ProxyFence:
     """The fence for all clients of a config. `run` it in a task.
 
     `settings`: of the log. The default is `load_settings()`.
@@ -189,7 +189,7 @@ class Fence:
         tools = [self._tool(config, name, fenced, undoer) for name, fenced in config.tools.items()]
         return {tool.name: tool for tool in tools}
 
-    def _tool(self, config: Config, name: str, fenced: FencedTool, undoer: Undoer) -> PausingTool:
+    def _tool(self, config: Config, name: str, fenced: ToolConfig, undoer: Undoer) -> PausingTool:
         server = config.server
         return PausingTool(
             f"{server.name}/{name}",

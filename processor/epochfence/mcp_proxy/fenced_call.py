@@ -12,10 +12,10 @@ from epochfence.calls.runs import Run
 from epochfence.clients import Cancelled, Committed, Compensated, Escalated, Failed, NoEffect
 from epochfence.mcp_proxy import replies
 from epochfence.mcp_proxy.bodies import Bodies
-from epochfence.mcp_proxy.config import FencedTool
+from epochfence.mcp_proxy.config import ToolConfig
 from epochfence.mcp_proxy.deadline import Deadline
 from epochfence.mcp_proxy.patterns import matches
-from epochfence.mcp_proxy.session import OWN_ID, Answer, Message, Session, to_line
+from epochfence.mcp_proxy.session import OWN_ID, Message, ServerAnswer, Session, to_line
 from epochfence.mcp_proxy.tasks import Task, is_handle
 from epochfence.mcp_proxy.transport import object_in
 from epochfence.mcp_proxy.undo_plan import NeedsPersonError, Values, undo_for
@@ -34,7 +34,7 @@ class FencedCall:
     """See the module. `give_up` cancels an open call in the log."""
 
     def __init__(
-        self, session: Session, request: Message, line: bytes, tool: FencedTool, give_up: Callable[[str], None]
+        self, session: Session, request: Message, line: bytes, tool: ToolConfig, give_up: Callable[[str], None]
     ) -> None:
         self.session, self.request, self.tool = session, request, tool
         self._line, self._give_up = line, give_up
@@ -52,7 +52,7 @@ class FencedCall:
         self.waits_for = "the log is slow"
         """The reason for the client, if the tool does not start in time."""
         self.old_state: Values = {}
-        self._answer: Answer | None = None
+        self._answer: ServerAnswer | None = None
         self._task: Task | None = None
         self._is_told = False
 
@@ -96,7 +96,7 @@ class FencedCall:
         self.session.on_progress[token] = deadline.progress
         return token
 
-    async def _follow(self, task: Task, handle: Answer, deadline: Deadline) -> Answer:
+    async def _follow(self, task: Task, handle: ServerAnswer, deadline: Deadline) -> ServerAnswer:
         if not self.reply.done():
             self._task = self.session.tasks[task.task_id] = task
             self.reply.set_result(handle.line)

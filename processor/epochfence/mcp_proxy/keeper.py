@@ -39,7 +39,7 @@ from epochfence.mcp_proxy.state_directory import Place, place_of
 from epochfence.mcp_proxy.transport import MESSAGE_MAX_BYTES, LongLine, lines_of
 
 if TYPE_CHECKING:
-    from epochfence.mcp_proxy.fence import Fence
+    from epochfence.mcp_proxy.fence import ProxyFence
 
 log = Log()
 
@@ -54,7 +54,7 @@ class Keeper:
 
     def __init__(self, path: Path, config: Config, place: Place) -> None:
         self._path, self._config, self._place = path, config, place
-        self._fence: asyncio.Future[Fence] = asyncio.get_running_loop().create_future()
+        self._fence: asyncio.Future[ProxyFence] = asyncio.get_running_loop().create_future()
         self._clients: set[asyncio.Task[None]] = set()
         self._fenced_tasks: dict[str, dict[str, FencedTask]] = {}
         self._caretakers = Caretakers(config.server)
@@ -81,14 +81,14 @@ class Keeper:
         await self._caretakers.close()
         log.info("the keeper ends, because there is no work")
 
-    async def _load(self) -> "Fence":
+    async def _load(self) -> "ProxyFence":
         """Import the fence in a thread, because this takes longer than the start of a server."""
         module = await asyncio.get_running_loop().run_in_executor(None, import_module, "epochfence.mcp_proxy.fence")
-        fence: Fence = module.Fence(self._config, self._place, self._caretakers.session_for)
+        fence: ProxyFence = module.ProxyFence(self._config, self._place, self._caretakers.session_for)
         self._fence.set_result(fence)
         return fence
 
-    async def _was_idle(self, fence: "Fence") -> bool:
+    async def _was_idle(self, fence: "ProxyFence") -> bool:
         """Wait until there was no work for a minute. Returns whether this is still so."""
         loop = asyncio.get_running_loop()
         until_s = loop.time() + IDLE_S
@@ -98,7 +98,7 @@ class Keeper:
             await asyncio.sleep(1)
         return not self._clients and fence.is_idle
 
-    async def _is_alone(self, fence: "Fence", door: socket.socket) -> bool:
+    async def _is_alone(self, fence: "ProxyFence", door: socket.socket) -> bool:
         """Whether no client has connected since. Call this only while the start lock is held."""
         is_awaited = bool(select.select([door], [], [], 0)[0])
         await asyncio.sleep(0)  # now a client that has just connected is in `_clients`

@@ -5,7 +5,7 @@ from collections.abc import Iterator, Mapping
 from difflib import get_close_matches
 from typing import Any
 
-from epochfence.mcp_proxy.config import FencedTool
+from epochfence.mcp_proxy.config import ToolConfig
 from epochfence.mcp_proxy.paths import EACH, MAKE, is_optional, is_path, parts_of, paths_in, steps_of, uses
 from epochfence.mcp_proxy.patterns import is_slow
 from epochfence.mcp_proxy.undo_guessing import Tool
@@ -24,7 +24,7 @@ _PATTERNS = (
 )
 
 
-def in_itself(fenced: FencedTool) -> Iterator[str]:
+def in_itself(fenced: ToolConfig) -> Iterator[str]:
     """The mistakes that show without the server."""
     for template in fenced.templates:
         for value in parts_of(template):
@@ -57,7 +57,7 @@ def _has_a_loose_item(template: Any) -> bool:
     return any(map(_has_a_loose_item, template)) if isinstance(template, list) else uses(template, "item")
 
 
-def with_the_server(name: str, fenced: FencedTool, tools: Mapping[str, Tool]) -> Iterator[str]:
+def with_the_server(name: str, fenced: ToolConfig, tools: Mapping[str, Tool]) -> Iterator[str]:
     """The mistakes that the server's list of tools shows."""
     tool = tools.get(name)
     if tool is None:
@@ -87,7 +87,7 @@ def _wrong_arguments(other: Tool, arguments: Mapping[str, Any]) -> Iterator[str]
         yield from (f"{other.name} needs {one!r}" for one in other.required if one not in arguments)
 
 
-def dropped_options(tool: Tool, fenced: FencedTool, tools: Mapping[str, Tool]) -> Iterator[tuple[str, str]]:
+def dropped_options(tool: Tool, fenced: ToolConfig, tools: Mapping[str, Tool]) -> Iterator[tuple[str, str]]:
     """The optional arguments that say where or how much, and that a reading or an undo from arguments does not get."""
     for key, (other, arguments) in fenced.calls.items():
         if other in tools and other != tool.name and not uses(arguments, "result") and not uses(arguments, "before"):
@@ -123,7 +123,7 @@ def _not_in_the_schema(path: str, tool: Tool, reader: Tool | None) -> str | None
     return None
 
 
-def risks(tool: Tool, fenced: FencedTool) -> Iterator[str]:
+def risks(tool: Tool, fenced: ToolConfig) -> Iterator[str]:
     """The ways in which a config that fits its server could take away too much."""
     if tool.is_read_only:
         yield "the server says that it only reads, so there is nothing to undo"
@@ -136,7 +136,7 @@ def risks(tool: Tool, fenced: FencedTool) -> Iterator[str]:
         yield "the undo overwrites what others write after the call"
 
 
-def is_an_old_guess(fenced: FencedTool) -> bool:
+def is_an_old_guess(fenced: ToolConfig) -> bool:
     """Whether a table has the form in which version 0.2.0 wrote an undo that it had guessed from arguments."""
     keys = fenced.model_fields_set - {"timeout_s", "doubtful", "before", "before_arguments"}
     values = list(fenced.undo_arguments.values())

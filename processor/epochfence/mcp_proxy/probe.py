@@ -21,16 +21,16 @@ from epochfence.errors import EpochfenceError, UsageError
 from epochfence.mcp_proxy.check import described, greeted
 from epochfence.mcp_proxy.config import read_config
 from epochfence.mcp_proxy.drafts import remember_proof
-from epochfence.mcp_proxy.fence import Fence
+from epochfence.mcp_proxy.fence import ProxyFence
 from epochfence.mcp_proxy.paths import text_of
 from epochfence.mcp_proxy.readings import answer_to, difference, read_state, steady
 from epochfence.mcp_proxy.replies import error_of
 from epochfence.mcp_proxy.servers import RealServer
-from epochfence.mcp_proxy.session import Answer, FencedCalls, Message, Session, message_in, to_line
+from epochfence.mcp_proxy.session import FencedCalls, Message, ServerAnswer, Session, message_in, to_line
 from epochfence.mcp_proxy.state_directory import Place
 from epochfence.mcp_proxy.trial import Trial, WrongUndoError, not_restored
 from epochfence.mcp_proxy.undo_guessing import undo_of
-from epochfence.mcp_proxy.undo_plan import Request
+from epochfence.mcp_proxy.undo_plan import ToolRequest
 from epochfence.settings import load_settings
 
 DEADLINE_S = 1.0
@@ -92,7 +92,7 @@ class Held:
         async for line in self._server.lines():
             message = message_in(line) or {"method": None}
             if "method" not in message and (name := self._called.pop(str(message.get("id")), None)):
-                answer = Answer(message, line)
+                answer = ServerAnswer(message, line)
                 said = error_of(answer)
                 self._tell("server", f"{name} {'says' if said is None else 'fails'}: {said or text_of(answer.result)}")
             yield line
@@ -118,7 +118,7 @@ class Probe:
         tool: str,
         arguments: dict[str, Any],
         show: Callable[[Step], None],
-        asked: list[Request] | None = None,
+        asked: list[ToolRequest] | None = None,
         ignored: Collection[str] = (),
     ) -> None:
         self._config = read_config(path)
@@ -162,9 +162,9 @@ class Probe:
             held.quiet = {one.tool for one in self._trial.readings_for(self._arguments)}
             await self._trial.run(self._arguments, partial(self._given_up, session, held))
 
-    async def _given_up(self, session: Session, held: Held, arguments: dict[str, Any]) -> Answer:
+    async def _given_up(self, session: Session, held: Held, arguments: dict[str, Any]) -> ServerAnswer:
         held.holds_next = True
-        calling = asyncio.create_task(answer_to(session, Request(self._tool, arguments)))
+        calling = asyncio.create_task(answer_to(session, ToolRequest(self._tool, arguments)))
         await asyncio.sleep(DEADLINE_S)
         self._tell("client", "gives up: the deadline is over")
         await held.let_go()
@@ -180,7 +180,7 @@ class Probe:
         config = self._config.model_copy(update={"tools": {self._tool: tool}})
         with tempfile.TemporaryDirectory(prefix="epochfence-probe-") as folder:
             settings = load_settings(log=f"file:{folder}/probe.epochfence", bootstrap_servers=None)
-            fence = Fence(config, Place(Path(folder) / "place").make(), self._caretaker, settings)
+            fence = ProxyFence(config, Place(Path(folder) / "place").make(), self._caretaker, settings)
             holding = asyncio.create_task(fence.run())
             try:
                 async with timeout(_WAIT_S):
@@ -197,7 +197,7 @@ class Probe:
             raise WrongUndoError(not_restored(left))
         return needs_a_person
 
-    async def _late_call(self, fence: Fence) -> str | None:
+    async def _late_call(self, fence: ProxyFence) -> str | None:
         """Returns the difference between the state before the call and after its undo."""
         said: asyncio.Queue[Message] = asyncio.Queue()
 

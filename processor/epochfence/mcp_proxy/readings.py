@@ -9,11 +9,11 @@ from epochfence.clients.asyncio_compat import timeout
 from epochfence.errors import EpochfenceError
 from epochfence.mcp_proxy.paths import IN, MATCH, MISSING, fill, json_in, parts_of, step, text_of
 from epochfence.mcp_proxy.replies import error_of
-from epochfence.mcp_proxy.session import Answer, Session
+from epochfence.mcp_proxy.session import ServerAnswer, Session
 from epochfence.mcp_proxy.tasks import call_to_the_end
 from epochfence.mcp_proxy.transport import object_in
 from epochfence.mcp_proxy.undo_guessing import BODIES, NAMES, Tool
-from epochfence.mcp_proxy.undo_plan import Request
+from epochfence.mcp_proxy.undo_plan import ToolRequest
 
 State = dict[str, str]
 """A reading's tool and arguments -> its answer."""
@@ -28,7 +28,7 @@ _TIME = re.compile(
 """An undo cannot restore the time of the last change."""
 
 
-def readings_for(arguments: dict[str, Any], tools: Mapping[str, Tool]) -> list[Request]:
+def readings_for(arguments: dict[str, Any], tools: Mapping[str, Tool]) -> list[ToolRequest]:
     """The calls of reading tools that can be made from the arguments of a call. The most specific ones come first."""
     names = [value for name, value in arguments.items() if isinstance(value, str) and name not in BODIES]
     found = []
@@ -36,13 +36,13 @@ def readings_for(arguments: dict[str, Any], tools: Mapping[str, Tool]) -> list[R
         known = {name: value for name, value in arguments.items() if name in tool.parameters and name not in BODIES}
         lacking = [name for name in tool.takes.get("required") or [] if name not in known]
         if not lacking:
-            found.append(Request(tool.name, known))
+            found.append(ToolRequest(tool.name, known))
         elif len(lacking) == 1 and lacking[0] in NAMES:
-            found += [Request(tool.name, known | {lacking[0]: name}) for name in names]
+            found += [ToolRequest(tool.name, known | {lacking[0]: name}) for name in names]
     return sorted(found, key=lambda one: -len(one.arguments))[:_READINGS]
 
 
-async def answer_to(session: Session, request: Request) -> Answer:
+async def answer_to(session: Session, request: ToolRequest) -> ServerAnswer:
     """Call a tool. Raises EpochfenceError if it does not answer."""
     try:
         async with timeout(_ANSWER_S):
@@ -51,12 +51,12 @@ async def answer_to(session: Session, request: Request) -> Answer:
         raise EpochfenceError(f"{request.tool} did not answer within {_ANSWER_S:.0f} s") from None
 
 
-def words_in(answer: Answer) -> str:
+def words_in(answer: ServerAnswer) -> str:
     """The text of an answer, or of its error."""
     return error_of(answer) or text_of(answer.result)
 
 
-async def read_state(session: Session, readings: list[Request]) -> State:
+async def read_state(session: Session, readings: list[ToolRequest]) -> State:
     """The answers of the readings, without times. Binary parts are left out, because they may hold times."""
     state = {}
     for one in readings:
@@ -68,14 +68,14 @@ async def read_state(session: Session, readings: list[Request]) -> State:
     return state
 
 
-async def steady(session: Session, readings: list[Request]) -> tuple[list[Request], State]:
+async def steady(session: Session, readings: list[ToolRequest]) -> tuple[list[ToolRequest], State]:
     """The readings that give the same answer twice, and their answers. The others can prove nothing."""
     first, second = await read_state(session, readings), await read_state(session, readings)
     kept = [one for one in readings if first[_label(one)] == second[_label(one)]]
     return kept, {_label(one): first[_label(one)] for one in kept}
 
 
-def _label(reading: Request) -> str:
+def _label(reading: ToolRequest) -> str:
     return f"{reading.tool} {json.dumps(reading.arguments, ensure_ascii=False)}"
 
 

@@ -4,10 +4,10 @@ not invite the model to repeat it."""
 import re
 from typing import Any
 
-from epochfence.mcp_proxy.config import FencedTool
+from epochfence.mcp_proxy.config import ToolConfig
 from epochfence.mcp_proxy.paths import text_of
 from epochfence.mcp_proxy.patterns import matches
-from epochfence.mcp_proxy.session import Answer, Message, to_line
+from epochfence.mcp_proxy.session import Message, ServerAnswer, to_line
 
 _LEAVE_IT = "Do not call it again for this request: tell the user, and let the user decide."
 EXCERPT_CHARACTERS = 1_000
@@ -82,7 +82,7 @@ def result_line(request: Message, result: dict[str, Any], era: dict[str, Any]) -
     return to_line({"jsonrpc": "2.0", "id": request["id"], "result": result})
 
 
-def error_of(answer: Answer) -> str | None:
+def error_of(answer: ServerAnswer) -> str | None:
     """The text of the tool's error, or None if it succeeded."""
     error = answer.message.get("error")
     if error is not None:
@@ -90,7 +90,7 @@ def error_of(answer: Answer) -> str | None:
     return text_of(answer.result)[:EXCERPT_CHARACTERS] if answer.result.get("isError") else None
 
 
-def had_no_effect(answer: Answer, tool: FencedTool) -> bool:
+def had_no_effect(answer: ServerAnswer, tool: ToolConfig) -> bool:
     """Whether an answer means that the call did nothing.
 
     An error is the server's own answer, and the call did nothing. There are two exceptions: the request may have been
@@ -108,7 +108,7 @@ def had_no_effect(answer: Answer, tool: FencedTool) -> bool:
     return not is_lost(answer) if tool.harmless is None else matches(tool.harmless, said)
 
 
-def never_ran(answer: Answer) -> bool:
+def never_ran(answer: ServerAnswer) -> bool:
     """Whether the transport, the protocol or the server's SDK has refused the request before the tool started."""
     said, error = error_of(answer) or "", answer.message.get("error")
     if isinstance(error, dict):
@@ -119,6 +119,6 @@ def never_ran(answer: Answer) -> bool:
     return _NEVER_RAN.match(said) is not None
 
 
-def is_lost(answer: Answer) -> bool:
+def is_lost(answer: ServerAnswer) -> bool:
     """Whether an error comes from the way to the server, so that the tool may still run."""
     return answer.is_lost or ("error" in answer.message and _LOST.match(error_of(answer) or "") is not None)

@@ -52,7 +52,7 @@ class Account(NamedTuple):
     environment: str = ""
 
 
-class Answer(NamedTuple):
+class ServerAnswer(NamedTuple):
     """The real server's answer to a request, and the line that contained it."""
 
     message: Message
@@ -136,7 +136,7 @@ class Session:
         observed: Observed | None = None,
     ) -> None:
         self._server, self._fenced, self._to_client, self._observed = server, fenced, to_client, observed
-        self._answers: dict[str, asyncio.Future[Answer]] = {}
+        self._answers: dict[str, asyncio.Future[ServerAnswer]] = {}
         self._running: dict[object, asyncio.Task[None]] = {}
         self._asked: dict[str, asyncio.TimerHandle] = {}
         """Questions of the server to the client, by their ids. Each is forgotten after PERSON_S, because some servers
@@ -329,7 +329,7 @@ class Session:
             if waiting is not None and self._silent:
                 self._silent = {token: its for token, its in self._silent.items() if its != _text(number)}
             if waiting is not None and not waiting.done():
-                waiting.set_result(Answer(message, line))
+                waiting.set_result(ServerAnswer(message, line))
             return waiting is not None
         if number is not None:
             if self._to_client is None:
@@ -372,20 +372,20 @@ class Session:
 
     # ---- our own requests -----------------------------------------------------------------------------------------
 
-    async def request(self, message: Message, line: bytes | None = None) -> Answer:
+    async def request(self, message: Message, line: bytes | None = None) -> ServerAnswer:
         """Send a request to the real server and return its answer. Raises ServerGoneError if the server ends first."""
         if not self.is_alive:
             raise ServerGoneError
-        answer: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
+        answer: asyncio.Future[ServerAnswer] = asyncio.get_running_loop().create_future()
         self._answers[_text(message["id"])] = answer
         await self._server.send(line or to_line(message))
         return await answer
 
-    async def call_tool(self, name: str, arguments: dict[str, Any]) -> Answer:
+    async def call_tool(self, name: str, arguments: dict[str, Any]) -> ServerAnswer:
         """Call a tool for epochfence itself, to read data or to undo a call."""
         return await self.ask("tools/call", {"name": name, "arguments": arguments})
 
-    async def ask(self, method: str, params: dict[str, Any]) -> Answer:
+    async def ask(self, method: str, params: dict[str, Any]) -> ServerAnswer:
         """Send a request of epochfence itself. Raises SignInNeededError, and the errors of `request`."""
         self._own += 1
         params = {**params, **({"_meta": self.era} if self.era else {})}

@@ -5,6 +5,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
+from epochfence.calls.call_log import NOBODY
 from epochfence.clients import connect
 from epochfence.clients.asyncio_compat import timeout
 from epochfence.clients.connections.interface import ListsCalls
@@ -16,9 +17,11 @@ from epochfence.protocol.records import CallRecord
 from epochfence.protocol.vocabulary import Status
 
 _LOG_S = 15.0
-UNDONE, LOOK = "is being undone", "a person must look"
+RUNS, UNDONE, LOOK = "is running", "is being undone", "a person must look"
+_WITHOUT_A_KEEPER = {RUNS: "was cut off", UNDONE: "is not undone yet"}
+_START_A_CLIENT = "its undo waits for the next keeper: start the client that made the call"
 _STATES = {
-    Status.INFLIGHT: "is running",
+    Status.INFLIGHT: RUNS,
     Status.COMPENSATING: UNDONE,
     Status.COMMITTED: UNDONE,
     Status.ESCALATED: LOOK,
@@ -34,7 +37,7 @@ class OpenCall(NamedTuple):
     by: str
     state: str
     waits: str | None = None
-    """What its undo waits for: a client of its account, or a sign-in."""
+    """What its undo waits for: a keeper, a client of its account, or a sign-in."""
 
 
 class ConfigStatus(NamedTuple):
@@ -71,9 +74,7 @@ async def _status_of(path: Path, place: Place) -> ConfigStatus:
         # The keeper reads the settings beside its config, so this must do the same.
         with contextlib.chdir(path.parent):
             async with timeout(_LOG_S):
-                return ConfigStatus(
-                    str(path), runs, await _in_log(name, {one.call_id: one.waits for one in owed_in(place)}), None
-                )
+                calls = await _in_log(name, {one.call_id: one.waits for one in owed_in(place)})
     except UsageError as error:
         return ConfigStatus(str(path), runs, [], str(error))
     except (TimeoutError, ClusterError) as error:
@@ -81,6 +82,16 @@ async def _status_of(path: Path, place: Place) -> ConfigStatus:
             OpenCall(one.call_id, one.tool, one.since_ms, place.keeper_name(), "is not known") for one in owed_in(place)
         ]
         return ConfigStatus(str(path), runs, calls, str(error) or "the log does not answer")
+    if running is not None and not runs:
+        calls = [_left_behind(one) if one.by in (place.keeper_name(), NOBODY) else one for one in calls]
+    return ConfigStatus(str(path), runs, calls, None)
+
+
+def _left_behind(call: OpenCall) -> OpenCall:
+    """The log does not know that a keeper has ended. Nothing happens to its calls until the next one starts."""
+    if call.state not in _WITHOUT_A_KEEPER:
+        return call
+    return call._replace(state=_WITHOUT_A_KEEPER[call.state], waits=_START_A_CLIENT)
 
 
 async def _in_log(server: str, waiting: dict[str, str | None]) -> list[OpenCall]:

@@ -13,7 +13,7 @@ from contextlib import suppress
 from typing import Any
 
 from epochfence.clients.asyncio_compat import timeout
-from epochfence.mcp_proxy.session import Answer, Message, Session, SignInNeededError, to_line
+from epochfence.mcp_proxy.session import Message, ServerAnswer, Session, SignInNeededError, to_line
 from epochfence.mcp_proxy.transport import Fault, fault_error, fault_of, object_in
 
 _RUNNING = ("working", "input_required")
@@ -25,12 +25,12 @@ _FAILED_POLLS = 60
 _OF_AN_END = ("result", "error", "inputRequests", "statusMessage", "_meta")
 
 
-def is_handle(answer: Answer) -> bool:
+def is_handle(answer: ServerAnswer) -> bool:
     """Whether an answer is the handle of a task."""
     return answer.result.get("resultType") == "task"
 
 
-async def call_to_the_end(session: Session, name: str, arguments: dict[str, Any]) -> Answer:
+async def call_to_the_end(session: Session, name: str, arguments: dict[str, Any]) -> ServerAnswer:
     """Call a tool for epochfence itself. Raises the errors of `Session.ask`."""
     answer = await session.call_tool(name, arguments)
     return await Task(session, answer).follow() if is_handle(answer) else answer
@@ -39,7 +39,7 @@ async def call_to_the_end(session: Session, name: str, arguments: dict[str, Any]
 class Task:
     """A task of a server. See `FencedTask` for the methods that a session uses."""
 
-    def __init__(self, session: Session, handle: Answer, give_up: Callable[[], None] = lambda: None) -> None:
+    def __init__(self, session: Session, handle: ServerAnswer, give_up: Callable[[], None] = lambda: None) -> None:
         self.session, self.give_up = session, give_up
         self.task_id = str(handle.result.get("taskId"))
         self.state = handle.result
@@ -53,7 +53,7 @@ class Task:
 
     # ---- towards the server -----------------------------------------------------------------------------------------
 
-    async def follow(self, on_progress: Callable[[], None] = lambda: None) -> Answer:
+    async def follow(self, on_progress: Callable[[], None] = lambda: None) -> ServerAnswer:
         """Ask until the task has ended. Returns its result as the answer of a call. Raises ServerGoneError."""
         failed = 0
         try:
@@ -87,7 +87,7 @@ class Task:
                 await self._wanted.wait()
         self._wanted.clear()
 
-    def _as_answer(self) -> Answer:
+    def _as_answer(self) -> ServerAnswer:
         status = self.state.get("status")
         if status == "completed" and isinstance(self.state.get("result"), dict):
             message = {"result": self.state["result"]}
@@ -95,7 +95,7 @@ class Task:
             message = {"error": self.state["error"]}
         else:
             message = fault_error(None, Fault.LOST, "its task has ended without a result")
-        return Answer(message, to_line(message))
+        return ServerAnswer(message, to_line(message))
 
     @property
     def waits_for_input(self) -> bool:

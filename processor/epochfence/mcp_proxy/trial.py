@@ -13,17 +13,17 @@ from typing import Any
 
 from epochfence.errors import EpochfenceError, UsageError
 from epochfence.mcp_proxy import readings
-from epochfence.mcp_proxy.config import FencedTool
+from epochfence.mcp_proxy.config import ToolConfig
 from epochfence.mcp_proxy.drafts import Table, key_lines
 from epochfence.mcp_proxy.misfits import dropped_options
 from epochfence.mcp_proxy.paths import MISSING, fill, is_optional, paths_in, steps_of, uses
 from epochfence.mcp_proxy.readings import State, answer_to, difference, pattern_for, read_state, words_in
 from epochfence.mcp_proxy.replies import error_of, had_no_effect
-from epochfence.mcp_proxy.session import Answer, Session
+from epochfence.mcp_proxy.session import ServerAnswer, Session
 from epochfence.mcp_proxy.undo_guessing import BODIES, NAMES, Tool, Undo
 from epochfence.mcp_proxy.undo_plan import (
     NeedsPersonError,
-    Request,
+    ToolRequest,
     Values,
     failure_of_undo,
     read_values,
@@ -37,7 +37,7 @@ from epochfence.mcp_proxy.undo_plan import (
 _SUCCESS_CHARACTERS = 200
 
 Arguments = dict[str, Any]
-Call = Callable[[Arguments], Awaitable[Answer]]
+Call = Callable[[Arguments], Awaitable[ServerAnswer]]
 
 
 class WrongUndoError(EpochfenceError):
@@ -61,9 +61,9 @@ class Trial:
         session: Session,
         name: str,
         tools: Mapping[str, Tool],
-        fenced: FencedTool,
+        fenced: ToolConfig,
         guess: Undo | None,
-        asked: list[Request],
+        asked: list[ToolRequest],
         tell: Callable[[str], None],
     ) -> None:
         self._session, self._name, self._tools, self._asked, self._tell = session, name, tools, asked, tell
@@ -76,19 +76,19 @@ class Trial:
         self._was_written_back = False
 
     @property
-    def fenced(self) -> FencedTool:
+    def fenced(self) -> ToolConfig:
         """The table as it is tried."""
-        return FencedTool(**(self.learned | self._own))
+        return ToolConfig(**(self.learned | self._own))
 
-    def readings_for(self, arguments: Arguments) -> list[Request]:
+    def readings_for(self, arguments: Arguments) -> list[ToolRequest]:
         """The calls that read the state around a call."""
         before = self._reading(arguments)
         return [*self._asked, *filter(None, [before]), *readings.readings_for(arguments, self._tools)]
 
-    def _reading(self, arguments: Arguments) -> Request | None:
+    def _reading(self, arguments: Arguments) -> ToolRequest | None:
         table = self.learned | self._own
         asked = fill(table.get("before_arguments", {}), {"arguments": arguments})
-        return None if "before" not in table or asked is MISSING else Request(table["before"], asked)
+        return None if "before" not in table or asked is MISSING else ToolRequest(table["before"], asked)
 
     async def run(self, arguments: Arguments, call: Call) -> None:
         """Try the undo. `call` makes the call with the user's own arguments.
@@ -132,12 +132,12 @@ class Trial:
                 found[first[0]] = first[1]
         return ("|".join(found), list(found.values())) if found else None
 
-    async def _read_made_up(self, reading: Request, name: str) -> tuple[str, Values] | None:
+    async def _read_made_up(self, reading: ToolRequest, name: str) -> tuple[str, Values] | None:
         """An error may have any cause, so it counts only if it reads like "not found"."""
         made_up = _with_another_name(reading.arguments, [name])
         if made_up is None:
             return None
-        answer = await answer_to(self._session, Request(reading.tool, made_up))
+        answer = await answer_to(self._session, ToolRequest(reading.tool, made_up))
         said = words_in(answer)
         if error_of(answer) is not None:
             said = said.partition(". ")[0]  # the next sentence often lists the things that exist
@@ -208,8 +208,8 @@ class Trial:
 
     # ---- the scenes -------------------------------------------------------------------------------------------------
 
-    async def _call(self, arguments: Arguments) -> Answer:
-        return await answer_to(self._session, Request(self._name, arguments))
+    async def _call(self, arguments: Arguments) -> ServerAnswer:
+        return await answer_to(self._session, ToolRequest(self._name, arguments))
 
     async def _try_another_name(self, arguments: Arguments) -> None:
         """The user's thing exists. Try a new one first, where a wrong undo destroys nothing."""
@@ -256,7 +256,7 @@ class Trial:
             if changed == first or await read_state(self._session, asked) != first:
                 await self._clean_up(values, asked, first)
 
-    async def _try_again(self, arguments: Arguments, asked: list[Request], state: State) -> None:
+    async def _try_again(self, arguments: Arguments, asked: list[ToolRequest], state: State) -> None:
         """The thing exists now. The undo of a second call must leave it as the first call made it."""
         self._tell("tries a thing that exists")
         values = await values_before(self._session, self.fenced, _with_other_content(arguments))
@@ -277,7 +277,7 @@ class Trial:
                 f"the undo is WRONG for a thing that existed before the call: {left}. See also --ignore"
             )
 
-    async def _clean_up(self, values: Values, asked: list[Request], state: State) -> None:
+    async def _clean_up(self, values: Values, asked: list[ToolRequest], state: State) -> None:
         self._tell("cleans up")
         try:
             await self._undo(values)
@@ -293,8 +293,8 @@ class Trial:
         if (left := difference(state, await read_state(self._session, asked))) is not None:
             raise WrongUndoError(not_restored(left))
 
-    def _request(self, values: Values) -> Request:
-        return undo_request(self.fenced, values) or Request("", {})
+    def _request(self, values: Values) -> ToolRequest:
+        return undo_request(self.fenced, values) or ToolRequest("", {})
 
     async def _undo(self, values: Values) -> None:
         """Raises NeedsPersonError and WrongUndoError."""

@@ -7,11 +7,11 @@ import re
 from contextlib import suppress
 from typing import Any, NamedTuple
 
-from epochfence.mcp_proxy.config import FencedTool
+from epochfence.mcp_proxy.config import ToolConfig
 from epochfence.mcp_proxy.paths import MISSING, fill, paths_in, steps_of, text_of, uses
 from epochfence.mcp_proxy.patterns import matches
 from epochfence.mcp_proxy.replies import EXCERPT_CHARACTERS, error_of
-from epochfence.mcp_proxy.session import Answer, ServerGoneError, Session, SignInNeededError
+from epochfence.mcp_proxy.session import ServerAnswer, ServerGoneError, Session, SignInNeededError
 from epochfence.mcp_proxy.tasks import call_to_the_end
 
 Values = dict[str, Any]
@@ -29,7 +29,7 @@ _NOTICE_CHARACTERS = 300
 """A longer text is content, and not a notice that there is none."""
 
 
-class Request(NamedTuple):
+class ToolRequest(NamedTuple):
     """A call of a tool."""
 
     tool: str
@@ -40,7 +40,7 @@ class NeedsPersonError(Exception):
     """The reason why no request is known to undo a call safely."""
 
 
-def values_of_request(tool: FencedTool, arguments: dict[str, Any], meta: dict[str, Any]) -> Values:
+def values_of_request(tool: ToolConfig, arguments: dict[str, Any], meta: dict[str, Any]) -> Values:
     """The values of a request for the log. `_meta` may hold secrets, so it keeps only the names of the config."""
     values: Values = {"arguments": arguments}
     paths = paths_in([template for key, (_, template) in tool.calls.items() if key != "before"])
@@ -50,7 +50,7 @@ def values_of_request(tool: FencedTool, arguments: dict[str, Any], meta: dict[st
     return values
 
 
-async def old_state(session: Session, tool: FencedTool, arguments: dict[str, Any], meta: dict[str, Any]) -> Values:
+async def old_state(session: Session, tool: ToolConfig, arguments: dict[str, Any], meta: dict[str, Any]) -> Values:
     """Read the content that a call will overwrite. Empty if it cannot be read."""
     asked = fill(tool.before_arguments, {"arguments": arguments, "meta": meta})
     if tool.before is not None and asked is not MISSING:
@@ -59,12 +59,12 @@ async def old_state(session: Session, tool: FencedTool, arguments: dict[str, Any
     return {}
 
 
-async def values_before(session: Session, tool: FencedTool, arguments: dict[str, Any]) -> Values:
+async def values_before(session: Session, tool: ToolConfig, arguments: dict[str, Any]) -> Values:
     """All values that are known before a call without `_meta`."""
     return values_of_request(tool, arguments, {}) | await old_state(session, tool, arguments, {})
 
 
-def read_values(answer: Answer) -> Values:
+def read_values(answer: ServerAnswer) -> Values:
     """The values from an answer of `before`."""
     said = error_of(answer)
     if answer.never_ran or answer.is_lost or answer.result.get("resultType") == "input_required":
@@ -77,14 +77,14 @@ def says_nothing_is_there(text: str) -> bool:
     return len(text) <= _NOTICE_CHARACTERS and _NOTHING.search(text) is not None
 
 
-def was_absent(tool: FencedTool, values: Values) -> bool:
+def was_absent(tool: ToolConfig, values: Values) -> bool:
     """Whether `before` has found nothing, by `before_absent`."""
     if "before" in values:
         return matches(tool.before_absent, text_of(values["before"]), whole=True)
     return "before_error" in values and matches(tool.before_absent, values["before_error"])
 
 
-def undo_request(tool: FencedTool, values: Values) -> Request | None:
+def undo_request(tool: ToolConfig, values: Values) -> ToolRequest | None:
     """The request that undoes a call. None if the call's answer shows that it made nothing.
 
     Raises NeedsPersonError.
@@ -102,10 +102,10 @@ def undo_request(tool: FencedTool, values: Values) -> Request | None:
     made = [fill(path, values) for path in paths_in(template) if steps_of(path)[0] == "result"]
     if made and all(one == [] for one in made):
         return None  # some tools take an empty list for "all"
-    return Request(name, arguments)
+    return ToolRequest(name, arguments)
 
 
-def undo_for(tool: FencedTool, values: Values) -> tuple[str, dict[str, Any]]:
+def undo_for(tool: ToolConfig, values: Values) -> tuple[str, dict[str, Any]]:
     """The undoing tool and the template of its arguments. Raises NeedsPersonError."""
     is_new = was_absent(tool, values)
     if is_new and tool.undo_new is not None:
@@ -127,7 +127,7 @@ def undo_for(tool: FencedTool, values: Values) -> tuple[str, dict[str, Any]]:
     return tool.undo, tool.undo_arguments
 
 
-def failure_of_undo(tool: FencedTool, answer: Answer) -> str | None:
+def failure_of_undo(tool: ToolConfig, answer: ServerAnswer) -> str | None:
     """The error in the answer of an undo. None if the effect is gone."""
     said = error_of(answer)
     if answer.never_ran or answer.is_lost:  # the transport's "404 Not Found" is not the tool's "not found"
@@ -139,15 +139,17 @@ def failure_of_undo(tool: FencedTool, answer: Answer) -> str | None:
     return None if said is not None and matches(tool.absent, said) else said
 
 
-def reading_after_undo(tool: FencedTool, values: Values) -> Request | None:
+def reading_after_undo(tool: ToolConfig, values: Values) -> ToolRequest | None:
     """The reading that checks an undo. Without `before_absent`, its answer could be misread."""
     asked = fill(tool.before_arguments, values)
     return (
-        None if tool.before is None or tool.before_absent is None or asked is MISSING else Request(tool.before, asked)
+        None
+        if tool.before is None or tool.before_absent is None or asked is MISSING
+        else ToolRequest(tool.before, asked)
     )
 
 
-def is_restored(tool: FencedTool, values: Values, reading: Answer) -> bool | None:
+def is_restored(tool: ToolConfig, values: Values, reading: ServerAnswer) -> bool | None:
     """Whether the reading after an undo shows the old state. None if it does not tell."""
     now = read_values(reading)
     if "before" not in now and not was_absent(tool, now):
@@ -160,7 +162,7 @@ def is_restored(tool: FencedTool, values: Values, reading: Answer) -> bool | Non
     return bool(fill(tool.undo_arguments, others | now) == fill(tool.undo_arguments, values))
 
 
-def lookup_found_nothing(tool: FencedTool, answer: Answer) -> bool:
+def lookup_found_nothing(tool: ToolConfig, answer: ServerAnswer) -> bool:
     """Whether the answer of `lookup` says that the call has no effect so far."""
     if answer.never_ran or answer.is_lost:
         return False

@@ -13,15 +13,15 @@ from epochfence.clients.asyncio_compat import timeout
 from epochfence.errors import EpochfenceError
 from epochfence.mcp_proxy.bodies import Bodies
 from epochfence.mcp_proxy.caretakers import NoClientError
-from epochfence.mcp_proxy.config import FencedTool
+from epochfence.mcp_proxy.config import ToolConfig
 from epochfence.mcp_proxy.owed_calls import ReleasedNotes
 from epochfence.mcp_proxy.paths import MISSING, fill
 from epochfence.mcp_proxy.replies import error_of
-from epochfence.mcp_proxy.session import Answer, ServerGoneError, Session, SignInNeededError
+from epochfence.mcp_proxy.session import ServerAnswer, ServerGoneError, Session, SignInNeededError
 from epochfence.mcp_proxy.tasks import call_to_the_end
 from epochfence.mcp_proxy.undo_plan import (
     NeedsPersonError,
-    Request,
+    ToolRequest,
     Values,
     failure_of_undo,
     is_restored,
@@ -133,7 +133,7 @@ class Undoer:
             return sent.session
         return await self._caretaker(values.get("environment"))
 
-    async def _send(self, effect: Effect, values: Values, request: Request) -> Answer:
+    async def _send(self, effect: Effect, values: Values, request: ToolRequest) -> ServerAnswer:
         """Raises CannotUndoNow, NotCompensated if the request was not sent, and NoReplyError."""
         try:
             session = await self._session(effect, values)
@@ -154,7 +154,7 @@ class Undoer:
 
     # ---- undo and lookup --------------------------------------------------------------------------------------------
 
-    async def undo(self, tool: FencedTool, effect: Effect) -> None:
+    async def undo(self, tool: ToolConfig, effect: Effect) -> None:
         """Returns when the effect is absent. Raises PersonNeeded, NotCompensated and the errors of `_send`."""
         values = self._values(effect)
         if self._needs_no_undo(effect, values):
@@ -176,7 +176,7 @@ class Undoer:
         if (sent := self._sent.get(values.get("request", ""))) is not None:
             sent.is_undone = True
 
-    async def lookup(self, tool: FencedTool, effect: Effect) -> bytes | None:
+    async def lookup(self, tool: ToolConfig, effect: Effect) -> bytes | None:
         """Returns the answer of the lookup if it has found the effect. Raises an error if that is not known."""
         assert tool.lookup is not None
         values = self._values(effect)
@@ -185,7 +185,7 @@ class Undoer:
         arguments = fill(tool.lookup_arguments, values)
         if arguments is MISSING:
             raise PersonNeeded(f"{tool.lookup} needs a value that the call did not have")
-        answer = await self._send(effect, values, Request(tool.lookup, arguments))
+        answer = await self._send(effect, values, ToolRequest(tool.lookup, arguments))
         if lookup_found_nothing(tool, answer):
             return None
         if (said := error_of(answer)) is not None:
