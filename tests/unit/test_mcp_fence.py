@@ -215,6 +215,23 @@ async def test_a_call_waits_for_another_tool_on_its_resource(world):
         assert world.store == {"k": "old!", "other": "!"}
 
 
+@pytest.mark.parametrize(("takes_s", "is_kept"), [(3, True), (7, False)])
+@scene
+async def test_a_call_waits_for_another_tool_with_the_same_undo(world, takes_s, is_kept):
+    async def note(server, params):
+        seen.append(dict(world.store))
+        return await server.run(params | {"name": "put"})
+
+    seen = []
+    async with world.held(DELETE + DELETE.replace("put]\ntimeout_s = 5", "note]")) as fence:
+        first = asyncio.create_task(Client(fence, world.server()).call("put", key="k", value="first", after_s=takes_s))
+        await asyncio.sleep(1)
+        assert await Client(fence, world.server(note=note)).call("note", key="k", value="second") == "done"
+        await asyncio.sleep(60)
+        assert (await first == "done", seen) == (is_kept, [{"k": "first"} if is_kept else {}])
+        assert (world.store, world.open_calls) == ({"k": "second"}, [])
+
+
 @scene
 async def test_a_target_is_free_again_when_the_fence_was_lost_over_an_undo(world, monkeypatch):
     disk = {"full": False}

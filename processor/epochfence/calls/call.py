@@ -7,7 +7,7 @@
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping, Sequence
 from contextlib import aclosing, nullcontext, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -21,7 +21,7 @@ from epochfence.calls.resources import BusyError, Free, Resources, Turn
 from epochfence.calls.runs import Happened, Lineage, Phase, Run, RunningCall
 from epochfence.calls.taking_back import TakingBack
 from epochfence.calls.tools import Effect, Tool
-from epochfence.calls.unfinished import Unfinished, equal_calls_ledger, target_of
+from epochfence.calls.unfinished import Unfinished, as_target, equal_calls_ledger, target_of
 from epochfence.clients import spans
 from epochfence.clients.asyncio_compat import timeout_at
 from epochfence.clients.call_run import CallRun, RunningTools
@@ -66,6 +66,9 @@ class Request:
       that is a JSON object with `"asks"`, the tool has asked a question, and its next run keeps the inner calls.
     - `outer`: the run within which this call is made.
     - `before`: reads the old state, as UTF-8, when the call has its `resources`.
+    - `alone_on`: values of `Tool.target`, the call's own first. The call also waits for open calls with these targets.
+      Unlike `resources`, this costs no request to the log, and it sees another process's call only once that is read.
+    - `last_arguments`: gives the arguments anew when nothing is in the call's way any more.
     - `note`: further fields for the call's entry in its conversation.
     - `undo_if_cancelled`: give the call up when the last request that waits for it is cancelled.
     """
@@ -81,6 +84,8 @@ class Request:
     labels: Mapping[str, str] = field(default_factory=dict)
     note: Mapping[str, Any] = field(default_factory=dict)
     undo_if_cancelled: bool = False
+    alone_on: Sequence[bytes] = ()
+    last_arguments: Callable[[], Awaitable[bytes]] | None = None
 
 
 class Ended(NamedTuple):
@@ -233,7 +238,9 @@ class Call:
 
     async def _way(self, call_id: str, until_s: float | None) -> list[Free] | None:
         """The call's resources, once nothing is in its way. None if something is, and `until_s` is None."""
-        if self.request.resources:
+        if self.request.alone_on and not await self._is_alone(call_id, until_s):
+            return None
+        if self.request.resources or self.request.alone_on:
             return await self._turn.take(until_s)
         unfinished = self._shared.unfinished
         target = target_of(self._tool, self.request.arguments) if unfinished.has_targets else None
@@ -244,6 +251,19 @@ class Call:
                 return None
             await self._outwait(earlier[0], until_s)
         return []
+
+    async def _is_alone(self, call_id: str, until_s: float | None) -> bool:
+        """Wait for the calls with a target of `Request.alone_on`. The open ones of this process stand in a queue."""
+        with_target = self._shared.unfinished.with_target
+        targets = [as_target(self._tool, one) for one in self.request.alone_on]
+        if not await self._turn.join((targets[0][1].hex(), targets[0][0]), until_s):
+            return False
+        while earlier := [one for target in targets for one in with_target(target) if one != call_id]:
+            if until_s is None:
+                self._turn.leave()
+                return False
+            await self._outwait(earlier[0], until_s)
+        return True
 
     async def _is_in_the_way(self, call_id: str) -> bool:
         """Whether an equal call is given up, or is open in this conversation. Its process may have died."""
@@ -279,6 +299,8 @@ class Call:
         """Send the ToolCall. Returns the call's state, and whether its bytes are those of this request."""
         shared, request, calls = self._shared, self.request, self._calls
         self._stop_following()
+        if request.last_arguments is not None:
+            request.arguments = await request.last_arguments()
         shared.unfinished.follow(call_id)
         self._followed, self._history = call_id, CallHistory(calls.connection, call_id)
         call_run = CallRun(calls.connection, self._history, calls.source, calls.answer_timeout_ms, shared.running)

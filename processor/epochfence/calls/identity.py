@@ -110,15 +110,20 @@ class Key(Identity):
     async def choose(self, calls: CallLog) -> None:
         """See Identity. An earlier call_id counts only while one of its runs may have an effect."""
         while self._earlier:
-            earlier, number = self._earlier.pop(0), 0
-            while is_absent(state := await calls.state(again_id(earlier, number))):
-                number += 1
-            if state is not None:
+            earlier = self._earlier.pop(0)
+            if await standing_run(calls, partial(again_id, earlier)) is not None:
                 self.first_id, self._earlier = earlier, []
 
     async def is_ours(self, calls: CallLog, state: Standing) -> bool:
         """See Identity."""
         return True
+
+
+async def standing_run(calls: CallLog, run_id: Callable[[int], str], number: int = 0) -> Standing | None:
+    """The state of a key's first run from `number` on that may have had an effect. None if there is no such run."""
+    while is_absent(state := await calls.state(run_id(number))):
+        number += 1
+    return state
 
 
 async def newest_run(calls: CallLog, first_id: str) -> int:

@@ -211,13 +211,20 @@ class Turn:
         self._group = next((run.call_id for run in around if run.resources), "")
         self._joined: list[tuple[str, str]] = []
 
+    async def join(self, place: tuple[str, str], until_s: float | None) -> bool:
+        """See `Resources.join_queue`. A call that does not get its turn leaves all queues."""
+        if place not in self._joined:
+            if not await self._resources.join_queue(place, until_s):
+                self.leave()
+                return False
+            self._joined.append(place)
+        return True
+
     async def take(self, until_s: float | None) -> list[Free] | None:
         """See `Resources.free`."""
-        for name in self._names[len(self._joined) :]:
-            if not await self._resources.join_queue((name, self._group), until_s):
-                self.leave()
+        for name in self._names:
+            if not await self.join((name, self._group), until_s):
                 return None
-            self._joined.append((name, self._group))
         free = []
         for name in self._names:
             one = await self._resources.free(name, self._own, until_s)

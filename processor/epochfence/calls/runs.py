@@ -116,8 +116,18 @@ class Run:
     def opened(self, incarnation: int, lineage: Lineage | None) -> None:
         """The call is open, and its timeout starts."""
         self.incarnation, self.lineage = incarnation, lineage or Lineage(self.call_id, incarnation)
-        self._recorded_s = now_s = self._loop.time()
-        self.deadline_s, self._latest_s = now_s + self.tool.timeout_ms / 1000, now_s + self.tool.longest_ms / 1000
+        self._recorded_s = self._loop.time()
+        self.restart(self.tool.longest_ms / 1000)
+
+    def restart(self, longest_s: float) -> None:
+        """Start the timeout now. Heartbeats move the deadline up to `longest_s` from now."""
+        now_s = self._loop.time()
+        self.deadline_s, self._latest_s = now_s + self.tool.timeout_ms / 1000, now_s + longest_s
+
+    def postpone(self, seconds: float) -> None:
+        """Do not count this time. The tool's `max_timeout_ms` must include it."""
+        self.deadline_s += seconds
+        self._latest_s += seconds
 
     def heartbeat(self) -> None:
         """Start the timeout anew, up to the tool's `max_timeout_ms`. After the deadline it does nothing."""

@@ -60,8 +60,9 @@ class Tool:
     - `linger_ms`: the first undo waits this long for a tool that still runs.
     - `target`: makes the arguments comparable. A call waits for a given-up call with the same target. None from it
       means that the call waits for no other.
+    - `target_scope`: tools with the same text here share their targets. By default a tool has its own.
     - `can_undo`: gets an effect and the call_id of its compensation. While it returns False, this process leaves the
-      undo to others, and asks again each second. The wait is no failure.
+      undo to others, and asks again each second. The wait is no failure, unless it raises NotCompensated.
     """
 
     name: str
@@ -74,6 +75,7 @@ class Tool:
     linger_ms: int = 0
     target: Callable[[bytes], bytes | None] = bytes
     can_undo: Callable[[Effect, str], Awaitable[bool]] | None = None
+    target_scope: str = ""
 
     def __post_init__(self) -> None:
         if not self.name:

@@ -25,7 +25,12 @@ Target = tuple[str, bytes]
 def target_of(tool: Tool, arguments: bytes | None) -> Target | None:
     """The target of a call, or None if no undo of it can meet another call."""
     named = None if tool.undo is None else tool.target(arguments or b"")
-    return None if named is None else (tool.name, sha256(named).digest())
+    return None if named is None else as_target(tool, named)
+
+
+def as_target(tool: Tool, named: bytes) -> Target:
+    """The target for a value of `Tool.target`."""
+    return tool.target_scope or tool.name, sha256(named).digest()
 
 
 def equal_calls_ledger(target: Target) -> str:

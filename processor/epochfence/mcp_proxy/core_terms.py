@@ -64,9 +64,9 @@ def undo_target(tool: ToolConfig, body: Values) -> bytes | None:
     return _digest([undo, fill(known, body), body.get("account")])
 
 
-def target_of(tool: ToolConfig, body: Values) -> bytes:
+def target_of(name: str, tool: ToolConfig, body: Values) -> bytes:
     """See `Tool.target`. Without a target of the undo, a call waits for a given-up call with equal arguments."""
-    return undo_target(tool, body) or _digest([body.get("arguments"), body.get("account")])
+    return undo_target(tool, body) or _digest([name, body.get("arguments"), body.get("account")])
 
 
 def resources_of(server: str, tool: ToolConfig, body: Values, meta: dict[str, Any]) -> list[str]:

@@ -6,7 +6,6 @@ import secrets
 from collections.abc import Coroutine
 from contextlib import suppress
 from functools import partial
-from hashlib import sha256
 from typing import Any
 
 from epochfence.calls import BusyError, Calls, Ended, Identity, Request, RunningCall
@@ -29,7 +28,7 @@ from epochfence.mcp_proxy.owed_calls import Owed, ReleasedNotes, write_owed
 from epochfence.mcp_proxy.paths import MISSING, fill
 from epochfence.mcp_proxy.session import Message, Session
 from epochfence.mcp_proxy.state_directory import Place
-from epochfence.mcp_proxy.undo_plan import Values, old_state, values_of_request
+from epochfence.mcp_proxy.undo_plan import Values, values_of_request
 from epochfence.mcp_proxy.undo_tool_calls import Caretaker, Undoer
 from epochfence.operations.receivers import Command
 from epochfence.settings import Settings
@@ -46,7 +45,6 @@ _KEEP_TRYING_MS = 900_000
 """For an undo that keeps failing, a keeper without clients stays this long."""
 _NOTE_EVERY_S = 0.5
 _POLL_S = 0.02
-_SAME_OBJECT = "an earlier call with an undo for the same object is not over yet"
 _ESCAPED = 6
 """In a ledger, a character of the old state may take this many bytes."""
 
@@ -66,7 +64,6 @@ class ProxyFence:
         self._tools: dict[str, PausingTool] = {}
         self._asked: dict[tuple[Session, object], FencedCall] = {}
         self._at_work: set[FencedCall] = set()
-        self._targets: set[bytes] = set()
         self._tasks: set[asyncio.Task[None]] = set()
         self._ready, self._leaving = asyncio.Event(), asyncio.Event()
         self._why = "it is being opened"
@@ -199,8 +196,9 @@ class ProxyFence:
             max_timeout_ms=int((fenced.max_timeout_s or fenced.timeout_s) * 1000) + PAUSE_MS,
             lookup=partial(undoer.lookup, fenced) if fenced.lookup else None,
             linger_ms=int(server.linger_s * 1000),
-            target=lambda arguments: core_terms.target_of(fenced, self._bodies.whole(arguments)),
+            target=lambda arguments: core_terms.target_of(name, fenced, self._bodies.whole(arguments)),
             can_undo=lambda effect, call_id: undoer.can_undo(self._calls, effect, call_id),
+            target_scope=server.name,
         )
 
     # ---- a call -----------------------------------------------------------------------------------------------------
@@ -273,54 +271,31 @@ class ProxyFence:
         body |= {"account": account.name, "environment": account.environment}
         self._undoer.remember(body["request"], call.sent)
         identity = Identity() if key is None else AccountKey(tool.name, canonical_json(key), account.name)
-        target = await self._take_target(call, body)
-        try:
-            ended = await self._run(call, tool, body, identity)
-        finally:
-            self._targets.discard(target)
+        ended = await self._run(call, tool, body, identity)
         if isinstance(ended.outcome, Committed) and ended.run is None and self.config.server.account is None:
             first = read((await self._calls.log.tool_call(ended.outcome.call_id, ended.outcome.incarnation)).arguments)
             if first.get("environment", account.environment) != account.environment:
                 return replies.perhaps_another_account(call.name)
         return call.words_for(ended, self._bodies.whole)
 
-    async def _take_target(self, call: FencedCall, body: Values) -> bytes:
-        """Wait for the calls with the same undo, of whichever tool. A call of version 0.2.0 has no account."""
-        target, unfinished = core_terms.undo_target(call.tool, body), self._calls.unfinished
-        if target is None:
-            return b""
-        either = [target, core_terms.undo_target(call.tool, body | {"account": None}) or b""]
-        while target in self._targets or (
-            unfinished.has_targets
-            and any(unfinished.with_target((tool, sha256(one).digest())) for tool in self._tools for one in either)
-        ):
-            call.waits_for = _SAME_OBJECT
-            await asyncio.sleep(_POLL_S)
-        self._targets.add(target)
-        return target
-
     async def _run(self, call: FencedCall, tool: PausingTool, body: Values, identity: Identity) -> Ended:
-        resources = core_terms.resources_of(self.config.server.name, call.tool, body, call.meta)
         request = Request(tool, await self._bodies.for_log(body), partial(self._execute, call), identity)
-        request.resources, request.before = resources, partial(self._before, call) if call.tool.before else None
-        is_shared = resources or self._calls.unfinished.has_targets
-        call.waits_for = "an earlier call on the same object is not over yet" if is_shared else "the log is slow"
+        request.resources = core_terms.resources_of(self.config.server.name, call.tool, body, call.meta)
+        request.before = partial(self._before, call, {}, _ESCAPED) if call.tool.before else None
+        # A call of version 0.2.0 has no account.
+        bodies = [body, body | {"account": None}] if self._calls.unfinished.has_targets else [body]
+        request.alone_on = [target for one in bodies if (target := core_terms.undo_target(call.tool, one))]
         try:
-            return await self._calls.run(request)
+            return await call.run_in(self._calls, request)
         except LedgersUnavailableError:
             if call.tool.resource:
                 raise
         # The processor is held at rules without ledgers. As in version 0.2.0, the old state goes into the arguments.
-        body = body | await self._old_state(call)
-        return await self._calls.run(Request(tool, await self._bodies.for_log(body), request.execute, identity))
+        request.resources, request.before, request.last_arguments = (), None, partial(self._before, call, body, 1)
+        return await call.run_in(self._calls, request)
 
-    async def _old_state(self, call: FencedCall) -> Values:
-        call.waits_for = f"{call.tool.before} did not answer in time"
-        call.old_state = await old_state(call.session, call.tool, call.arguments, call.meta)
-        return call.old_state
-
-    async def _before(self, call: FencedCall) -> bytes:
-        return await self._bodies.for_log(await self._old_state(call), share=_ESCAPED)
+    async def _before(self, call: FencedCall, body: Values, share: int) -> bytes:
+        return await self._bodies.for_log(body | await call.read_old_state(), share)
 
     async def _execute(self, call: FencedCall, running: RunningCall) -> bytes:
         self._at_work.add(call)

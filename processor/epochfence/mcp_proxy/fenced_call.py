@@ -7,20 +7,21 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from epochfence.calls import Ended, RunningCall
+from epochfence.calls import Calls, Ended, Request, RunningCall
+from epochfence.calls.call import Call
 from epochfence.calls.runs import Run
 from epochfence.clients import Cancelled, Committed, Compensated, Escalated, Failed, NoEffect
 from epochfence.mcp_proxy import replies
 from epochfence.mcp_proxy.bodies import Bodies
 from epochfence.mcp_proxy.config import ToolConfig
-from epochfence.mcp_proxy.deadline import Deadline
 from epochfence.mcp_proxy.patterns import matches
-from epochfence.mcp_proxy.session import OWN_ID, Message, ServerAnswer, Session, to_line
+from epochfence.mcp_proxy.session import OWN_ID, PERSON_S, Message, ServerAnswer, Session, to_line
 from epochfence.mcp_proxy.tasks import Task, is_handle
 from epochfence.mcp_proxy.transport import object_in
-from epochfence.mcp_proxy.undo_plan import NeedsPersonError, Values, undo_for
+from epochfence.mcp_proxy.undo_plan import NeedsPersonError, Values, old_state, undo_for
 from epochfence.mcp_proxy.undo_tool_calls import Sent
 
+_TICK_S = 1.0
 _TASK_KEPT_S = 3600.0
 """After its end, the fence answers for a task this long, if the server names no longer time."""
 _TASK_KEPT_MAX_S = 30 * 24 * 3600.0
@@ -49,28 +50,42 @@ class FencedCall:
         self.run: Run | None = None
         """Set when the server gets the request."""
         self.is_cancelled = False
-        self.waits_for = "the log is slow"
-        """The reason for the client, if the tool does not start in time."""
-        self.old_state: Values = {}
+        self._is_reading = False
+        self._in_core: Call | None = None
+        self._old_state: Values = {}
         self._answer: ServerAnswer | None = None
         self._task: Task | None = None
         self._is_told = False
 
     # ---- the tool ---------------------------------------------------------------------------------------------------
 
+    async def run_in(self, calls: Calls, request: Request) -> Ended:
+        """See `Calls.run`."""
+        started = calls.start(request)
+        self._in_core = started.call
+        return await calls.wait(started)
+
+    async def read_old_state(self) -> Values:
+        """Ask the tool `before`."""
+        self._is_reading = True
+        self._old_state = await old_state(self.session, self.tool, self.arguments, self.meta)
+        self._is_reading = False
+        return self._old_state
+
     async def execute(self, bodies: Bodies, running: RunningCall) -> bytes:
         """See `Request.execute`."""
         if self.reply.done():  # the client was told that nothing was done
             raise NoEffect
         self.run, self.sent.is_started = running.run, True
-        deadline = Deadline(running.run, self.tool, self._waits_for_the_client)
-        token = self._listen_for_progress(deadline)
+        self.run.restart(self.tool.max_timeout_s or self.tool.timeout_s)
+        self._tick(self.run, asyncio.get_running_loop().time(), PERSON_S)
+        token = self._listen_for_progress(self.run)
         try:
             answer = await self.session.request(self.request, self._line)
             if is_handle(answer):
-                answer = await self._follow(Task(self.session, answer, self.cancel), answer, deadline)
+                answer = await self._follow(Task(self.session, answer, self.cancel), answer, running.run)
         finally:
-            deadline.stop()
+            self._ticking.cancel()
             self.session.on_progress.pop(token, None)
             self.tool_ended.set_result(None)
         self._answer, said = answer, replies.error_of(answer)
@@ -81,10 +96,16 @@ class FencedCall:
             raise ToolError
         return await bodies.for_log(answer.result)
 
-    def _waits_for_the_client(self) -> bool:
-        return self.session.asks_client.is_set() or (self._task is not None and self._task.waits_for_input)
+    def _tick(self, run: Run, ticked_s: float, pause_left_s: float) -> None:
+        """Stop the deadline's clock while the server waits for the client, its model or a person."""
+        loop, paused_s = asyncio.get_running_loop(), 0.0
+        if not run.is_given_up:
+            if self.session.asks_client or (self._task is not None and self._task.waits_for_input):
+                run.postpone(paused_s := min(loop.time() - ticked_s, pause_left_s))
+            tick_s = min(self.tool.timeout_s / 4, _TICK_S)
+            self._ticking = loop.call_later(tick_s, self._tick, run, loop.time(), pause_left_s - paused_s)
 
-    def _listen_for_progress(self, deadline: Deadline) -> object:
+    def _listen_for_progress(self, run: Run) -> object:
         """A server reports progress only if the request has a token. The client does not get that of our own token."""
         if self.tool.max_timeout_s is None:
             return None
@@ -93,16 +114,16 @@ class FencedCall:
             token = f"{OWN_ID}{secrets.token_hex(8)}"
             params = self.request["params"] | {"_meta": self.meta | {"progressToken": token}}
             self._line = to_line(self.request | {"params": params})
-        self.session.on_progress[token] = deadline.progress
+        self.session.on_progress[token] = run.heartbeat
         return token
 
-    async def _follow(self, task: Task, handle: ServerAnswer, deadline: Deadline) -> ServerAnswer:
+    async def _follow(self, task: Task, handle: ServerAnswer, run: Run) -> ServerAnswer:
         if not self.reply.done():
             self._task = self.session.tasks[task.task_id] = task
             self.reply.set_result(handle.line)
         self.session.own_tasks.add(task)
         try:
-            return await task.follow(deadline.progress if self.tool.max_timeout_s else lambda: None)
+            return await task.follow(run.heartbeat if self.tool.max_timeout_s else lambda: None)
         finally:
             self.session.own_tasks.discard(task)
 
@@ -132,6 +153,14 @@ class FencedCall:
             forget = partial(self.session.tasks.pop, self._task.task_id, self._task)
             asyncio.get_running_loop().call_later(min(kept_s, _TASK_KEPT_MAX_S), forget)
 
+    @property
+    def waits_for(self) -> str:
+        """The reason for the client, if the tool does not start in time."""
+        if self._is_reading:
+            return f"{self.tool.before} did not answer in time"
+        is_behind = self._in_core is not None and (self._in_core.is_waiting or self._in_core.call_id is not None)
+        return "an earlier call on the same object is not over yet" if is_behind else "the log is slow"
+
     def not_started(self, why: str) -> str:
         """The text if this request has not reached the server."""
         return (replies.nothing_done if self.tool.key is None else replies.perhaps_by_another)(self.name, why)
@@ -159,7 +188,7 @@ class FencedCall:
         if self.run is None:
             return self.tool.has_undo
         try:
-            undo_for(self.tool, {"arguments": self.arguments, **self.old_state})
+            undo_for(self.tool, {"arguments": self.arguments, **self._old_state})
         except NeedsPersonError:
             return False
         is_result_lost = self.tool_ended.done() and (self._answer is None or replies.error_of(self._answer) is not None)

@@ -123,10 +123,7 @@ def to_line(message: object) -> bytes:
 
 class Session:
     """The session of one client with its server. `to_client` is None if there is no client, to undo calls of earlier
-    clients.
-
-    `asks_client` is set while the server waits for an answer of the client, its model or a person.
-    """
+    clients."""
 
     def __init__(
         self,
@@ -162,9 +159,11 @@ class Session:
         """The tasks that this session's server still runs."""
         self._soon: set[asyncio.Task[None]] = set()
         self.is_alive = True
-        self.asks_client = asyncio.Event()
-        self.asks_nothing = asyncio.Event()
-        self.asks_nothing.set()
+
+    @property
+    def asks_client(self) -> bool:
+        """Whether the server waits for an answer of the client, its model or a person."""
+        return bool(self._asked)
 
     # ---- from the client ------------------------------------------------------------------------------------------
 
@@ -367,8 +366,6 @@ class Session:
         if asked:
             forget = partial(self._note_asked, number, asked=False)
             self._asked[_text(number)] = asyncio.get_running_loop().call_later(PERSON_S, forget)
-        (self.asks_client if self._asked else self.asks_nothing).set()
-        (self.asks_nothing if self._asked else self.asks_client).clear()
 
     # ---- our own requests -----------------------------------------------------------------------------------------
 

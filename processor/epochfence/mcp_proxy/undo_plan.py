@@ -142,11 +142,9 @@ def failure_of_undo(tool: ToolConfig, answer: ServerAnswer) -> str | None:
 def reading_after_undo(tool: ToolConfig, values: Values) -> ToolRequest | None:
     """The reading that checks an undo. Without `before_absent`, its answer could be misread."""
     asked = fill(tool.before_arguments, values)
-    return (
-        None
-        if tool.before is None or tool.before_absent is None or asked is MISSING
-        else ToolRequest(tool.before, asked)
-    )
+    if tool.before is None or tool.before_absent is None or asked is MISSING:
+        return None
+    return ToolRequest(tool.before, asked)
 
 
 def is_restored(tool: ToolConfig, values: Values, reading: ServerAnswer) -> bool | None:
