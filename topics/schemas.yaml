@@ -7,7 +7,7 @@ value: avro_schema
 partitions: 1
 replication: {laptop: 1, cluster: 3}
 min_insync_replicas: {laptop: 1, cluster: 2}
-writers: [admin, processor]
+writers: [admin, processor, archiver]
 readers: [admin, processor, agent, planner, gateway, compensator, reader, auditor, operator, publisher]
 describers: [admin, processor, operator]
 config:

@@ -7,7 +7,7 @@ value: timeout
 partitions: 4
 replication: {laptop: 1, cluster: 3}
 min_insync_replicas: {laptop: 1, cluster: 2}
-writers: [agent, planner, processor, operator]
+writers: [agent, planner, processor, operator, archiver]
 readers: [processor, agent, auditor, operator]
 describers: [admin, processor, operator]
 config:

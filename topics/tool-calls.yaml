@@ -7,7 +7,7 @@ value: tool_call
 partitions: 4
 replication: {laptop: 1, cluster: 3}
 min_insync_replicas: {laptop: 1, cluster: 2}
-writers: [agent, planner]
+writers: [agent, planner, archiver]
 readers: [processor, agent, planner, auditor, operator, publisher]
 describers: [admin, processor, operator]
 config:

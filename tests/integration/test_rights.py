@@ -44,8 +44,10 @@ from epochfence.engine.process.health import Health
 from epochfence.engine.process.metrics import Metrics
 from epochfence.engine.process.rights import refuse_unfit_topics, work
 from epochfence.errors import AccessError
+from epochfence.log.clock import wall_clock_ms
 from epochfence.log.kafka.rights_by_role import ROLES, Right, rights_of
 from epochfence.log.topics import Role
+from epochfence.operations.archive_cluster import ClusterArchiver
 from epochfence.protocol.events import Compensation, Result
 from epochfence.protocol.vocabulary import Outcome
 from epochfence.settings import Settings
@@ -311,6 +313,12 @@ def test_each_role_does_its_work_with_its_rights(
     good("auditor", "audit", "verify")
     good("auditor", "audit", "export", str(tmp_path / "export"))
     good("repair", "repair", "--apply")
+    settings = topics.settings("archiver")
+    archiver = ClusterArchiver(settings, find_cluster(settings), tmp_path / "archive", 86_400_000)
+    archiver._older_than_ms = 0  # no record is a day old
+    with topics.without("archiver", on("decisions", "DELETE")), pytest.raises(AccessError, match="DELETE on the topic"):
+        archiver.run(wall_clock_ms())
+    archiver.run(wall_clock_ms())
 
 
 # ---- without a right ----------------------------------------------------------------------------------------------

@@ -11,7 +11,7 @@ from epochfence.engine.file import decider
 from epochfence.log.clock import wall_clock_ms
 from epochfence.log.file.database import TOPICS
 from epochfence.log.file.messages import Said
-from epochfence.operations.archiving import FileArchiver
+from epochfence.operations.archive_file import FileArchiver
 from epochfence.protocol import ledgers
 from epochfence.protocol.admission import UNTIL_ARCHIVED_MS, Parameters
 from epochfence.protocol.events import Result, ToolCall
@@ -49,9 +49,9 @@ class FastLog:
     def order(self, word, value):
         return self.decider.carry_out(word, value)[0]
 
-    def archive(self, folder, days, order=None):
+    def archive(self, folder, days, order=None, **options):
         with closing(FileArchiver(self.path, self.prefix, folder, int(days * DAY_MS))) as archiver:
-            return archiver.run(order or self.order, self.now_ms)
+            return archiver.run(order or self.order, self.now_ms, **options)
 
     def new_id(self):
         return self.chance.randbytes(16).hex()

@@ -15,13 +15,14 @@ from epochfence.clients.ledgers import Ledgers
 from epochfence.errors import LogError, UsageError
 from epochfence.log.file import archived, records
 from epochfence.log.file.database import LogFile
-from epochfence.operations import archiving
+from epochfence.operations import archive_file, archive_folder
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.events import Compensation, Timeout
 from epochfence.protocol.vocabulary import Cause, Orphans, Outcome, Verdict
 from epochfence.settings import load_settings
 from tests.logs.file_clock import DAY_MS, FastLog, records_of
 from tests.logs.file_log import PATIENCE_S, end_processors
+from tests.logs.personal_data import give_up
 from tests.processes.verbs import run_verb
 
 OLD = [f"old-{number}" for number in range(24)]
@@ -45,10 +46,6 @@ def assert_verified(archive):
 
 def is_remembered(log, call_id):
     return log.send(Timeout(log.new_id(), call_id, 1, -1, Cause.OPERATOR, "test", log.now_ms))[0].status is not None
-
-
-def give_up(log, opened):
-    return log.send(Timeout(log.new_id(), opened.call_id, 1, opened.incarnation, Cause.DEADLINE, "test", log.now_ms))
 
 
 def test_programs_go_on_while_the_command_archives(path, tmp_path):
@@ -87,8 +84,8 @@ def test_programs_go_on_while_the_command_archives(path, tmp_path):
 
 
 def test_a_run_that_is_stopped_after_any_order_loses_nothing(path, tmp_path, monkeypatch):
-    monkeypatch.setattr(archiving, "SEGMENT_DECISIONS", 6)
-    monkeypatch.setattr(archiving, "_DROP_DECISIONS", 2)
+    monkeypatch.setattr(archive_folder, "SEGMENT_DECISIONS", 6)
+    monkeypatch.setattr(archive_file, "_DROP_DECISIONS", 2)
     with FastLog(path, 100) as log:
         for day in range(8):
             log.calls([f"{day}/{number}" for number in range(6)], 900, 900)
@@ -207,3 +204,15 @@ def test_a_wrong_folder_or_age_is_refused(path, tmp_path):
     assert_verified(whole(path))
     with FastLog(tmp_path / "other") as other, pytest.raises(UsageError, match="another log"):
         other.archive(tmp_path / "moved", 5)
+
+
+def test_a_resource_in_use_keeps_only_its_newest_entry(path, tmp_path):
+    with FastLog(path, 100) as log:
+        for day in range(10):
+            [entered] = log.send(log.entry("resource/stock", b"claim %d" % day, keep_ms=30 * DAY_MS))
+            log.now_ms += DAY_MS
+        log.now_ms += 10 * DAY_MS
+        log.archive(tmp_path / "archive", 5)
+    with LogFile(path) as file:
+        kept = file.of_key("decisions", entered.input.partition, entered.call_id.encode())
+        assert [row[0] + 1 for row in kept] == [entered.seq]

@@ -18,6 +18,7 @@ from epochfence.log.file.database import LogFile
 from epochfence.log.file.history import FileHistory, FileSchemaLookup
 from epochfence.log.file.paths import is_file, path_of
 from epochfence.log.interface import LOOK_BACK, Bounds, History, LogRecord, SearchableHistory, TopicFacts
+from epochfence.log.kafka.archive_note import noted_folder
 from epochfence.log.kafka.first_connection import open_admin
 from epochfence.log.kafka.options import reader_config
 from epochfence.log.kafka.reader import KafkaHistory
@@ -89,6 +90,12 @@ class ClusterArchive:
     def partition(self, number: int) -> History:
         """See Archive."""
         return KafkaHistory(number, self._admin, self._reader, self._stop)
+
+    @property
+    def archive_folder(self) -> Path | None:
+        """The place of its archived records, if it has lost decisions. See export_archive.py."""
+        is_cut = any(self.partition(number).bounds(self.facts.decisions_topic).earliest for number in self.partitions)
+        return noted_folder(self._admin, self._reader, self.facts) if is_cut else None
 
 
 class FileArchive:

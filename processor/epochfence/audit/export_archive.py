@@ -5,32 +5,40 @@ positions of the blocks that it has read, so that a later read can begin there.
 """
 
 import hashlib
+import re
 import sys
 from bisect import bisect_right
 from collections.abc import Callable, Collection, Iterator, Mapping
 from functools import lru_cache
 from pathlib import Path
 from stat import S_ISREG
+from typing import Generic, TypeVar
 
-from epochfence.audit.archive import Archive, Extent, FileArchive, archive_of
+from epochfence.audit.archive import Archive, ClusterArchive, Extent, FileArchive, archive_of
+from epochfence.audit.erasure import marked
 from epochfence.audit.export_files import ContainerReader, RecordDecoder
 from epochfence.audit.export_manifest import NAME, ExportedFile, read_manifest
 from epochfence.audit.times import offset_at
 from epochfence.errors import LogError, UsageError
 from epochfence.log.file.history import FileHistory
 from epochfence.log.file.paths import address_of, default_path
-from epochfence.log.interface import Bounds, History, LogRecord
+from epochfence.log.interface import Bounds, History, LogRecord, TopicFacts
+from epochfence.log.kafka.reader import KafkaHistory
 from epochfence.log.topics import SCHEMAS
 from epochfence.logger import Log
 from epochfence.settings import Settings, load_settings
-from epochfence.wire.codec import SchemaLookup
+from epochfence.wire.codec import OutputDecoder, SchemaLookup
 from epochfence.wire.errors import DecodeError
 from epochfence.wire.fingerprint import fingerprint_key, is_under_its_key
 
 log = Log()
 
 _DIGITS = 6
+WITHOUT_BODIES = "-without-bodies"
+_SEGMENT = re.compile(rf"[0-9]{{{_DIGITS}}}({WITHOUT_BODIES}|-erased-before-[0-9]+)?")
 _NOTHING = Bounds(0, 0)
+
+Own = TypeVar("Own", FileHistory, KafkaHistory)
 
 
 class DirectoryArchive:
@@ -179,17 +187,33 @@ class _ExportedSchemas:
 
 # ---- an archive folder ------------------------------------------------------------------------------------------
 # `epochfence archive` writes *segments* into the folder: exports named 000001, 000002, and so on. Each begins where
-# the one before it ends. The log begins within the last segment or at its end.
+# the one before it ends. The log begins within the last segment or at its end. If bodies are erased (erasure.py), the
+# name gets an ending. Of several folders with one number, the last in the order of names counts.
 
 
-def segment_name(number: int) -> str:
+def segment_name(number: int, erased_before_ms: int | None = None, *, is_all_erased: bool = False) -> str:
     """The name of a segment's folder."""
-    return f"{number:0{_DIGITS}}"
+    ending = "" if erased_before_ms is None else f"-erased-before-{erased_before_ms:013}"
+    return f"{number:0{_DIGITS}}{WITHOUT_BODIES if is_all_erased else ending}"
+
+
+def segment_number(path: Path) -> int:
+    """The number in a segment's name."""
+    return int(path.name[:_DIGITS])
+
+
+def _named_like_segments(folder: Path) -> list[Path]:
+    return sorted(path for path in folder.glob("[0-9]*") if _SEGMENT.fullmatch(path.name))
 
 
 def segments_in(folder: Path) -> list[Path]:
     """The segments of a folder, oldest first."""
-    return sorted(folder.glob("[0-9]" * _DIGITS))
+    return list({segment_number(path): path for path in _named_like_segments(folder)}.values())
+
+
+def outdated_segments_in(folder: Path) -> set[Path]:
+    """The segments that have a successor with fewer bodies."""
+    return set(_named_like_segments(folder)) - set(segments_in(folder))
 
 
 class ArchiveFolder:
@@ -227,7 +251,12 @@ class _Segments:
         self._folder, self._number = folder, number
 
     def earliest(self, topic: str) -> int:
-        return self._folder.first.partition(self._number).bounds(topic).earliest
+        """A retention may have deleted events before they were archived. Then the topic begins after the last gap."""
+        earliest, end = self._folder.first.partition(self._number).bounds(topic)
+        for _, segment in self._folder.segments() if topic in self._folder.facts.input_topics else ():
+            first, after = segment.partition(self._number).bounds(topic)
+            earliest, end = first if first > end else earliest, after
+        return earliest
 
     def bounds(self, topic: str) -> Bounds:
         *_, (_, last) = self._folder.segments()
@@ -260,42 +289,88 @@ class _Segments:
 
 
 class LogWithArchive:
-    """A log in a file, with its archived records before its own. See archive.Archive."""
+    """A log with its archived records before its own. See archive.Archive."""
 
-    def __init__(self, file: FileArchive, folder: ArchiveFolder) -> None:
-        self._file, self._folder = file, folder
-        self.prefix, self.facts, self.lookup = file.prefix, file.facts, file.lookup
+    def __init__(self, log: Archive, folder: ArchiveFolder) -> None:
+        self._log, self._folder = log, folder
+        self.prefix, self.facts, self.lookup = log.prefix, log.facts, log.lookup
         self.partitions: Mapping[int, Extent] = {
             number: Extent(extent.begins_after) for number, extent in folder.partitions.items()
         }
 
     def partition(self, number: int) -> History:
         """See Archive."""
-        own = self._file.partition(number)
-        assert isinstance(own, FileHistory)
-        return _Joined(_Segments(self._folder, number), own, self.facts.table_topic, self.prefix + "schemas")
+        old, own = _Segments(self._folder, number), self._log.partition(number)
+        if isinstance(own, FileHistory):
+            return _JoinedFile(old, own, self._log)
+        assert isinstance(own, KafkaHistory)
+        return _JoinedCluster(old, own, self.facts)
 
 
-class _Joined:
-    """See History, TimedHistory and SearchableHistory. The topics in `not_archived` are only in the log."""
+class _Joined(Generic[Own]):
+    """See History and TimedHistory."""
 
-    def __init__(self, old: _Segments, own: FileHistory, *not_archived: str) -> None:
-        self._old, self._own, self._not_archived = old, own, not_archived
+    def __init__(self, old: _Segments, own: Own, facts: TopicFacts) -> None:
+        self._old, self._facts = old, facts
+        self._own: Own = own
+
+    def _with_old(self, topic: str, own: Bounds) -> Bounds:
+        if topic not in (self._facts.decisions_topic, *self._facts.input_topics):
+            return own
+        old = self._old.bounds(topic)
+        is_after_retention = topic != self._facts.decisions_topic and old.high_watermark < own.earliest
+        return own if is_after_retention else own._replace(earliest=min(own.earliest, old.earliest))
 
     def bounds(self, topic: str) -> Bounds:
-        own = self._own.bounds(topic)
-        return (
-            own if topic in self._not_archived else own._replace(earliest=min(own.earliest, self._old.earliest(topic)))
-        )
+        return self._with_old(topic, self._own.bounds(topic))
+
+    def _archived(self, topic: str, start: int, end: int) -> Iterator[LogRecord]:
+        return self._old.read(topic, start, end, to_the_end=True)
 
     def _both(self, topic: str, start: int, end: int, own: Callable[[int], Iterator[LogRecord]]) -> Iterator[LogRecord]:
-        begin = self._own.bounds(topic).earliest
-        if start < begin:
-            yield from self._old.read(topic, start, min(begin, end), to_the_end=True)
+        bounds = self._own.bounds(topic)
+        begin = bounds.earliest
+        if start < begin and self._with_old(topic, bounds).earliest < begin:
+            yield from self._archived(topic, start, min(begin, end))
         yield from own(max(start, begin))
 
     def read(self, topic: str, start: int, end: int) -> Iterator[LogRecord]:
         return self._both(topic, start, end, lambda at: self._own.read(topic, at, end))
+
+    def offset_at(self, topic: str, timestamp_ms: int) -> int:
+        own, found = self._own.bounds(topic), self._own.offset_at(topic, timestamp_ms)
+        earliest = self._with_old(topic, own).earliest
+        if earliest == own.earliest or found > own.earliest:
+            return found
+        old = self._old.offset_at(topic, timestamp_ms)
+        return max(earliest, old) if old < own.earliest else found
+
+
+class _JoinedCluster(_Joined[KafkaHistory]):
+    """See LiveHistory."""
+
+    def stable_end(self, topic: str) -> int:
+        return self._own.stable_end(topic)
+
+
+class _JoinedFile(_Joined[FileHistory]):
+    """See SearchableHistory."""
+
+    def __init__(self, old: _Segments, own: FileHistory, log: Archive) -> None:
+        super().__init__(old, own, log.facts)
+        self._decoder = OutputDecoder(log.lookup)
+
+    def _archived(self, topic: str, start: int, end: int) -> Iterator[LogRecord]:
+        """A record that the file has kept replaces the archive's copy, which may have lost its bodies."""
+        kept = self._own.kept(topic, start, end)
+        waiting = next(kept, None)
+        for record in super()._archived(topic, start, end):
+            while waiting is not None and waiting.offset < record.offset:
+                waiting = next(kept, None)
+            if waiting is None or waiting.offset != record.offset:
+                yield record
+            else:  # only an erased ledger has another key
+                yield waiting if waiting.key == record.key else marked(waiting, self._decoder)
 
     def with_keys(self, topic: str, start: int, end: int, keys: Collection[bytes]) -> Iterator[LogRecord]:
         return self._both(topic, start, end, lambda at: self._own.with_keys(topic, at, end, keys))
@@ -306,31 +381,26 @@ class _Joined:
     def unfinished(self) -> Iterator[LogRecord]:
         return self._own.unfinished()
 
-    def offset_at(self, topic: str, timestamp_ms: int) -> int:
-        begin, found = self._own.bounds(topic).earliest, self._own.offset_at(topic, timestamp_ms)
-        if found > begin or topic in self._not_archived:
-            return found
-        return min(begin, self._old.offset_at(topic, timestamp_ms))
-
 
 # ---- opening ----------------------------------------------------------------------------------------------------
 
 
 def with_its_archive(archive: Archive) -> Archive:
     """A log with its archived records. If their folder is gone, it warns and returns the log alone."""
-    if not isinstance(archive, FileArchive) or archive.archive_folder is None:
+    path = archive.archive_folder if isinstance(archive, FileArchive | ClusterArchive) else None
+    if path is None:
         return archive
-    if not segments_in(archive.archive_folder):
-        log.warning("the archive of this log is missing, so older calls are left out", path=str(archive.archive_folder))
+    if not segments_in(path):
+        log.warning("the archive of this log is missing, so older calls are left out", path=str(path))
         return archive
-    folder = ArchiveFolder(archive.archive_folder)
+    folder = ArchiveFolder(path)
     if folder.facts != archive.facts:
-        raise LogError(f"{archive.archive_folder} has the archive of another log")
+        raise LogError(f"{path} has the archive of another log")
     return LogWithArchive(archive, folder)
 
 
 def open_cluster(settings: Settings | None = None) -> Archive:
-    """The topics of a cluster, or of a log in a file with its archive. Without `settings` those in force apply.
+    """The topics of a cluster or of a file, with their archive. Without `settings` those in force apply.
 
     They come from epochfence.toml and the EPOCHFENCE_… variables. If they name no log, it is the file in the user's
     data folder, if there is one; a local broker must be named. Raises UsageError if there is none or a topic is

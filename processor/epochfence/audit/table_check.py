@@ -11,6 +11,7 @@ from dataclasses import fields
 
 from epochfence.audit.archive import Archive
 from epochfence.audit.findings import first_difference
+from epochfence.log.archive_marks import is_taken_up
 from epochfence.log.interface import TABLE_MAX_BEHIND, History
 from epochfence.protocol.decisions import Checkpoint
 from epochfence.protocol.records import CallRecord
@@ -114,7 +115,7 @@ class Table:
         except DecodeError as error:
             self._report(call_id, f"its record cannot be read: {error}", None, None, None)
             return True
-        if folded is None and record.seq <= after_seq:
+        if (folded is None and record.seq <= after_seq) or is_taken_up(record):
             return False
         if folded is None:
             self._report(call_id, "the table has a call that the fold does not have", "call_id", call_id, None)

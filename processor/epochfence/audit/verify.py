@@ -19,6 +19,7 @@ After a fault it continues with the state that the log states, so that each faul
 
 If inputs were deleted, their calls cannot be folded again, but checks 1, 3 and 5 still work. If the first decisions are
 missing, the walk begins after the first checkpoint. Calls and ledgers from before are not folded.
+If bodies were erased (erasure.py), checks 1, 2 and 3 still work.
 
 It holds in memory: a transaction, the bytes of the epoch table, the calls that the processor itself remembers, and a
 few numbers for each undo call.
@@ -36,6 +37,7 @@ from typing import NamedTuple
 
 from epochfence.audit.archive import Archive, Extent, absent_partitions, decision_reader
 from epochfence.audit.call_rules import CallRules
+from epochfence.audit.erasure import NOT_RECOMPUTED, is_marked
 from epochfence.audit.export_archive import DirectoryArchive
 from epochfence.audit.findings import (
     NEED_INPUTS,
@@ -58,7 +60,7 @@ from epochfence.log.running_hash import RunningChain
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.decisions import Chain, Checkpoint, Decision
 from epochfence.protocol.events import Event
-from epochfence.protocol.ledgers import is_about_ledger, key_in_table
+from epochfence.protocol.ledgers import is_about_ledger, is_ledger_key, key_in_table
 from epochfence.protocol.partition import Partition
 from epochfence.protocol.seal import Head
 from epochfence.protocol.vocabulary import RULES_VERSION, Reason, Verdict
@@ -397,6 +399,14 @@ def tell_unverified(
 # ---- the proof --------------------------------------------------------------------------------------------------
 
 
+_NEED_BODIES = {
+    FindingKind.DECISIONS_CHAIN,
+    FindingKind.INPUTS_CHAIN,
+    FindingKind.REFOLD,
+    FindingKind.TABLE,
+    FindingKind.UNDONE_EARLY,
+    FindingKind.UNDONE_TWICE,
+}
 _FIELDS = tuple(field.name for field in fields(Decision))
 
 Progress = Callable[[int, int, int], None]
@@ -479,6 +489,14 @@ class _PartitionProof:
         """The seq before the first verified decision; 0 if the log is complete from its beginning."""
         self._first_incarnation = 0
         """Calls with a lower incarnation opened before that."""
+        self._is_erased = False
+        """Whether the current transaction has lost its bodies."""
+        self._erased = 0
+        """The number of decisions in such transactions."""
+        self._ledgers_from = 0
+        """Ledgers with a lower incarnation are not folded."""
+        self._table_after = 0
+        """The table's records up to this seq are not compared."""
 
     def run(self, progress: Progress) -> None:
         topic = self._facts.decisions_topic
@@ -558,8 +576,8 @@ class _PartitionProof:
     def _begin_after(self, checkpoint: Checkpoint) -> None:
         """Begin after this checkpoint and take it as it is."""
         stated = self._stated_offsets(checkpoint)
-        self._begun_after = self._partition.seq = checkpoint.seq
-        self._first_incarnation = stated[INPUT_TOPICS.index("tool-calls")]
+        self._begun_after = self._table_after = self._partition.seq = checkpoint.seq
+        self._first_incarnation = self._ledgers_from = stated[INPUT_TOPICS.index("tool-calls")]
         self._partition.stream_time_ms = self._counting.newest_ms = checkpoint.stream_time_ms
         self._partition.parameters = Parameters(checkpoint.retention_ms, checkpoint.max_body_bytes)
         self._partition.commit()
@@ -586,6 +604,9 @@ class _PartitionProof:
             self._answers.deleted,
             self._unknown_schemas,
         )
+        if self._erased:
+            self._proof.partly |= _NEED_BODIES
+            self._proof.unverified.append(f"{self._number}: {self._erased:,} decisions {NOT_RECOMPUTED}")
 
     # ---- a transaction ----------------------------------------------------------------------------------------------
 
@@ -601,10 +622,13 @@ class _PartitionProof:
         assert first is not None
         assert last is not None
         clock_ms, deleted_before = last.decided_at_ms, self._answers.deleted
+        self._is_erased = self._has_lost_bodies(transaction, checkpoint)
+        if self._is_erased:
+            self._begin_erased(len(transaction), checkpoint)
         for logged in transaction:
             self._one(logged)
         self._repairs.end(self._stated_offsets(checkpoint))
-        lacking = self._answers.deleted > deleted_before
+        lacking = self._is_erased or self._answers.deleted > deleted_before
         # Decisions that were not folded also count for stream time.
         newest_ms = max(logged.decision.input.timestamp_ms for logged in transaction if logged.decision is not None)
         moved_ms = min(newest_ms, checkpoint.stream_time_ms)
@@ -626,8 +650,22 @@ class _PartitionProof:
         if self._partition.seq == self._table.at_seq:
             same = checkpoint if self._proof.findings_by_kind[FindingKind.CHECKPOINT] == told_before else None
             self._proof.table_calls += self._table.compare(
-                same, self._partition.calls, self._untrusted, self._begun_after
+                same, self._partition.calls, self._untrusted, self._table_after
             )
+
+    def _has_lost_bodies(self, transaction: list[LoggedDecision], checkpoint: Checkpoint) -> bool:
+        if not any(logged.decision is not None and is_marked(logged.decision) for logged in transaction):
+            return False
+        bare = (self._outputs.chained(logged.value, logged.decision) for logged in transaction if logged.decision)
+        return sha256(self._chain.head.decisions + b"".join(bare)).digest() != checkpoint.chain.decisions
+
+    def _begin_erased(self, decisions: int, checkpoint: Checkpoint) -> None:
+        """An erased request does not name its ledger, so no earlier ledger can be folded."""
+        self._erased += decisions
+        self._ledgers_from = self._stated_offsets(checkpoint)[INPUT_TOPICS.index("tool-calls")]
+        self._table_after = checkpoint.seq
+        for key in [key for key in self._partition.calls if is_ledger_key(key)]:
+            self._partition.drop_ledger(key)
 
     def _untrusted(self, call_id: str) -> bool:
         return call_id in self._diverged or call_id in self._unverifiable or call_id in self._unfoldable_ledgers
@@ -643,7 +681,7 @@ class _PartitionProof:
         def differs(kind: FindingKind, detail: str, name: str, logged: object, ours: object) -> None:
             self._report(kind, last.offset, last.decision, detail, *difference(name, logged, ours))
 
-        if computed.decisions != stated.chain.decisions:
+        if not self._is_erased and computed.decisions != stated.chain.decisions:
             differs(FindingKind.DECISIONS_CHAIN, where, "chain.decisions", stated.chain.decisions, computed.decisions)
         if not lacking and computed.inputs != stated.chain.inputs:
             differs(FindingKind.INPUTS_CHAIN, where, "chain.inputs", stated.chain.inputs, computed.inputs)
@@ -717,10 +755,12 @@ class _PartitionProof:
     def _answered(self, logged: LoggedDecision, decision: Decision) -> Event | None:
         """Fold the event of the decision again and return it, or None."""
         said, is_lost = self._answers.find(logged, decision)
-        if is_lost:
+        if is_lost or self._is_erased:
             self._lose(decision)
         if said is None:
             return None
+        if self._is_erased:
+            return said.event
         record = said.record
         self._chain.add_input(self._topic_bytes[said.number], record.offset, record.key, record.value)
         unreadable = said.event is None and decision.reason is not Reason.UNDECODABLE
@@ -743,7 +783,7 @@ class _PartitionProof:
         call_id = logged_bare.call_id
         if not logged_bare.call_seq and is_about_ledger(logged_bare):
             call_id = key_in_table(call_id)
-            if not self._unfoldable_ledgers.follow(logged_bare, self._first_incarnation, is_lost=False):
+            if not self._unfoldable_ledgers.follow(logged_bare, self._ledgers_from, is_lost=False):
                 return
         elif call_id in self._unverifiable:
             return

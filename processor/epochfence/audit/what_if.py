@@ -14,6 +14,7 @@ from itertools import chain
 from typing import Any, NamedTuple
 
 from epochfence.audit.archive import Archive, lacking, read_decisions
+from epochfence.audit.erasure import is_marked
 from epochfence.audit.findings import first_difference
 from epochfence.errors import LogError, UsageError
 from epochfence.protocol.admission import Parameters
@@ -416,7 +417,7 @@ class _Comparison:
     # ---- a decision -------------------------------------------------------------------------------------------------
 
     def _answer(self, decision: Decision) -> InputRecord | None:
-        """The input of the decision. None if it was deleted, or its schema is unknown now."""
+        """The input of the decision. None if it was deleted or erased, or its schema is unknown now."""
         if decision.reason is Reason.REPAIRED:
             return None  # about deleted records, without an event
         place, answered, _ = self._walk.answer(decision)
@@ -425,6 +426,8 @@ class _Comparison:
             place, answered, _ = self._walk.answer(decision)
         if answered is None and place is not Place.DELETED:
             raise self._contradiction(decision, "it answers a record that does not exist")
+        if is_marked(decision):
+            return None
         if answered is None or answered.event is not None or decision.reason is Reason.UNDECODABLE:
             return answered
         return None if unknown_schema(answered.record.value, self._archive.lookup) is not None else answered

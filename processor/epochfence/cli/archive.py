@@ -1,7 +1,7 @@
-"""`epochfence archive`: moves old records from a log in a file into a folder."""
+"""`epochfence archive`: moves old records from the log into a folder."""
 
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import Annotated
 
@@ -10,11 +10,15 @@ import typer
 from epochfence.audit.times import parse_duration_ms, when
 from epochfence.cli._options import BootstrapServers, Prefix
 from epochfence.cli._progress import progress_shown
+from epochfence.clients.journal.file import FileJournal
 from epochfence.errors import UsageError
 from epochfence.log.choice import find_log
 from epochfence.log.clock import wall_clock_ms
 from epochfence.log.file.paths import is_file, path_of
-from epochfence.operations.archiving import Archived, FileArchiver, orders_to_processor
+from epochfence.logger import configure_logs
+from epochfence.operations.archive_cluster import ClusterArchiver
+from epochfence.operations.archive_file import FileArchiver, orders_to_processor
+from epochfence.operations.archive_folder import Archived
 from epochfence.settings import load_settings
 from epochfence.text.printable import printable
 
@@ -32,52 +36,81 @@ def archive(
         str, typer.Option(metavar="AGE", help="Archive the calls that ended before this age, such as 90d. At least 1d.")
     ],
     apply: Annotated[bool, typer.Option("--apply", help="Archive. Without it, the command only shows what.")] = False,
-    without_bodies: Annotated[bool, typer.Option("--without-bodies", hidden=True)] = False,
+    without_bodies: Annotated[
+        bool,
+        typer.Option(
+            "--without-bodies",
+            help="Erase the arguments, answers, labels and error texts of these calls, also in earlier archives.",
+        ),
+    ] = False,
+    journal: Annotated[
+        list[Path] | None,
+        typer.Option(
+            metavar="FILE",
+            help="With --without-bodies: also write this journal again without old answers. You can repeat the option.",
+        ),
+    ] = None,
     bootstrap_servers: BootstrapServers = None,
     prefix: Prefix = None,
 ) -> None:
-    """Move old calls from a log in a file into a folder. The log forgets them and their keys, and the file shrinks.
+    """Move old calls from the log into a folder. The log forgets them and their keys, and becomes smaller.
 
     The log may be in use. You can stop the command at any moment, and run it again. `audit` still finds the calls.
 
     Exit codes:
 
-    - 1: an old call needs a person, so later calls were not archived.
+    - 1: an old call is still needed, so later calls were not archived.
     - 4: the log or the archive is damaged. Nothing unverified was deleted.
     """
-    if without_bodies:
-        raise UsageError(
-            "this version cannot remove bodies from an archive or a journal, and has changed nothing. Archive without "
-            "the option, and delete the old segments: docs/backup.md says what remains then"
-        )
-    older_than_ms = parse_duration_ms(older_than)
+    older_than_ms, now_ms = parse_duration_ms(older_than), wall_clock_ms()
     settings = load_settings(bootstrap_servers=bootstrap_servers, topic_prefix=prefix)
     address = find_log(settings)
-    if not is_file(address):
-        raise UsageError("this version archives only a log in a file. `epochfence audit export` copies a cluster's log")
-    path, now_ms = path_of(address), wall_clock_ms()
-    with closing(FileArchiver(path, settings.topic_prefix, directory, older_than_ms)) as archiver:
-        if apply:
-            with progress_shown() as progress:
-                done = archiver.run(orders_to_processor(path, settings, archiver.parameters()), now_ms, progress)
+    configure_logs()
+    for path in journal or ():
+        if not without_bodies:
+            raise UsageError("--journal needs --without-bodies")
+        if not path.is_file():
+            raise UsageError(f"there is no journal at {path}")
+    with ExitStack() as stack:
+        journals = [stack.enter_context(FileJournal(path)) for path in (journal or () if apply else ())]
+        progress = stack.enter_context(progress_shown())
+        if is_file(address):
+            path = path_of(address)
+            file = stack.enter_context(closing(FileArchiver(path, settings.topic_prefix, directory, older_than_ms)))
+            order = orders_to_processor(path, settings, file.parameters())
+            done = file.run(order, now_ms, progress, without_bodies=without_bodies) if apply else file.plan(now_ms)
         else:
-            done = archiver.plan(now_ms)
-    for line in _summary(done, directory, now_ms - older_than_ms, is_applied=apply):
+            cluster = ClusterArchiver(settings, address, directory, older_than_ms)
+            done = cluster.run(now_ms, progress, without_bodies=without_bodies) if apply else cluster.plan(now_ms)
+        for each in journals:
+            each.erase_bodies(done.before_ms)
+    lines = [*_summary(done, directory, is_applied=apply, without_bodies=without_bodies)]
+    for line in (*lines, *_why_later_calls_stay(done, now_ms - older_than_ms, on_a_file=is_file(address))):
         typer.echo(printable(line))
     raise typer.Exit(code=1 if done.held_by else 0)
 
 
-def _summary(done: Archived, directory: Path, wanted_ms: int, *, is_applied: bool) -> Iterator[str]:
-    what = f"{done.decisions:,} decisions and their events from before {when(max(0, done.before_ms))}"
-    if is_applied:
-        yield f"archived {what} in {directory}"
+def _summary(done: Archived, directory: Path, *, is_applied: bool, without_bodies: bool) -> Iterator[str]:
+    what = f"{done.decisions:,} decisions and their events from before {when(max(0, done.before_ms))} in {directory}"
+    yield f"archived {what}" if is_applied else f"--apply would archive {what}. The log forgets their calls and keys"
+    if without_bodies:
+        erased = "erased" if is_applied else "it would erase for ever"
+        yield f"{erased} the arguments, answers, labels and error texts of all archived calls from before that time"
+    if done.size_bytes is not None:
         yield f"the log had {done.size_bytes[0]:,} bytes, and has {done.size_bytes[1]:,}"
-    else:
-        yield f"--apply would archive {what} in {directory}, and forget their calls and keys"
-    if done.held_by:
+
+
+def _why_later_calls_stay(done: Archived, wanted_ms: int, *, on_a_file: bool) -> Iterator[str]:
+    if done.held_by and on_a_file:
         yield (
             f"later calls stay, because {len(done.held_by):,} old calls need a person, first {done.held_by[0]!r}: "
             "`epochfence doctor` says what to do"
         )
+    elif done.held_by:
+        yield (
+            f"some old calls stay with their bodies, because the processor remembers {len(done.held_by):,} earlier "
+            f"calls or ledgers of their partitions, such as {done.held_by[0]!r}. These are open, need a person, are "
+            "still in use, or are within retention_ms. `epochfence doctor` lists the calls that need a person"
+        )
     elif done.before_ms < wanted_ms - _NEARLY_MS:
-        yield "later calls stay, because retention_ms is longer, or the machine was restarted or its clock was set"
+        yield "later calls stay, because retention_ms is longer, or the machine was restarted or a clock was set"

@@ -18,7 +18,7 @@ from epochfence.clients.bodies import Body, as_payload, must_be_functions
 from epochfence.clients.connections.interface import Batch, Connection, home_of
 from epochfence.clients.dispatch_loop import DispatchLoop, Grouped
 from epochfence.clients.handlers import Said, end_of, records_messages, warn_of_outcome, with_message
-from epochfence.clients.journal.interfaces import Done, DoneJournal, Journal
+from epochfence.clients.journal.interfaces import Done, DoneJournal, ErasesAnswers, Journal
 from epochfence.clients.open_dispatches import OpenDispatch
 from epochfence.clients.round_trip import again_and_again, new_id
 from epochfence.clients.threads import in_thread
@@ -29,7 +29,7 @@ from epochfence.log.interface import TooLargeError
 from epochfence.logger import Log
 from epochfence.protocol.decisions import Dispatch
 from epochfence.protocol.events import Compensation
-from epochfence.protocol.vocabulary import Action, EventType, Outcome, Reason
+from epochfence.protocol.vocabulary import Action, EventType, Outcome, Reason, Verdict
 from epochfence.stories import remarks
 from epochfence.stories.sentences import command
 
@@ -38,6 +38,7 @@ log = Log()
 REMEMBER_MS = 30 * 24 * 3600 * 1000
 """Time until the journal forgets a done key. If a call is still unsettled then, its compensation may run again."""
 _FORGET_EVERY_MS = 3600 * 1000
+_ACCEPTED = (Verdict.COMMIT, Verdict.SETTLE)
 _KEEPS_FAILING = 3
 """The number of the failed try that is logged as an error."""
 OTHERS_FIRST_MS = 3_000
@@ -166,6 +167,9 @@ class Compensator(DispatchLoop):
         self._warned: set[str] = set()
         self._unread: dict[str, Compensation] = {}
         """event_id -> answer with a payload whose decision has not been read."""
+        self._keys_with_payload: dict[str, str] = {}
+        """execution_id -> a done key whose payload the journal has, until the log has accepted it."""
+        self._keys_to_erase: list[str] = []
         self._forgot_at_ms = 0
         self._written_before: dict[tuple[str, int], int] = {}
         self._decided: dict[tuple[str, int], int] = {}
@@ -222,6 +226,9 @@ class Compensator(DispatchLoop):
     async def _save(self, positions: Mapping[int, int]) -> None:
         now_ms = self._connection.now_ms()
         await in_thread(self._keys.move, self._attention.held(positions))
+        if (keys := list(self._keys_to_erase)) and isinstance(self._keys, ErasesAnswers):
+            await in_thread(self._keys.erase, keys)
+        del self._keys_to_erase[: len(keys)]
         if now_ms - self._forgot_at_ms > _FORGET_EVERY_MS:
             self._forgot_at_ms = now_ms
             await in_thread(self._keys.forget, now_ms - REMEMBER_MS)
@@ -299,9 +306,14 @@ class Compensator(DispatchLoop):
         dispatch = await self._dispatch(opened)
         done = await self._looking.do(dispatch.idempotency_key)
         if done is not None:
+            self._erase_later(done)
             await self._answer(opened, done.execution_id, Outcome.OK, done.payload)
         elif self._open.standing(opened.call_id, opened.token) is not None:
             await self._compensate(function, opened, dispatch)
+
+    def _erase_later(self, done: Done) -> None:
+        if done.payload:
+            self._keys_with_payload[done.execution_id] = done.key
 
     def _finish(self, done_at_ms: Sequence[tuple[Done, int]]) -> list[Done]:
         return self._keys.finish([done for done, _ in done_at_ms], done_at_ms[-1][1])
@@ -332,7 +344,8 @@ class Compensator(DispatchLoop):
         if outcome is Outcome.OK:
             # If another compensator was first, use its execution in the answer.
             done = Done(dispatch.idempotency_key, execution_id, payload)
-            _, execution_id, payload = await self._finishing.do((done, self._connection.now_ms()))
+            _, execution_id, payload = done = await self._finishing.do((done, self._connection.now_ms()))
+            self._erase_later(done)
         elif opened.attempt == _KEEPS_FAILING and not why.startswith(remarks.REFUSED):
             see = command("audit timeline", run.call_id, log_options(self._connection))
             log.error("an undo keeps failing", tool=run.tool, call_id=run.call_id, why=why.partition("\n")[0], see=see)
@@ -381,6 +394,8 @@ class Compensator(DispatchLoop):
         self._attention.take(found)
         decision = found.decision
         self._decided[decision.input.topic, decision.input.partition] = decision.input.offset
+        if decision.verdict in _ACCEPTED and (key := self._keys_with_payload.pop(decision.execution_id or "", None)):
+            self._keys_to_erase.append(key)
         event = self._unread.get(decision.input.event_id)
         if event is None or decision.call_id != event.call_id or decision.event is not EventType.COMPENSATION:
             return

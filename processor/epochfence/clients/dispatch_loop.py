@@ -17,7 +17,7 @@ from heapq import heapify, heappop, heappush
 from typing import Any, ClassVar, Generic, NamedTuple, Self, TypeVar
 
 from epochfence.clients.asyncio_compat import timeout_at
-from epochfence.clients.connections.interface import Batch, Connection, home_of, require_right_to_write
+from epochfence.clients.connections.interface import Batch, Connection, KnowsArchive, home_of, require_right_to_write
 from epochfence.clients.journal.file import JournalError
 from epochfence.clients.open_dispatches import OpenDispatch, OpenDispatches
 from epochfence.clients.round_trip import again_and_again, end_tasks, pauses_s
@@ -332,8 +332,21 @@ class DispatchLoop(ABC):
                     pauses = pauses_s()
             except (ClusterError, AccessError) as error:
                 log.warning("decisions cannot be read at the moment", name=self.name, why=str(error))
+            except LogError:
+                if not await self._skip_archived(positions):
+                    raise
             self._caught_up = False
             await asyncio.sleep(next(pauses))
+
+    async def _skip_archived(self, positions: dict[int, int]) -> bool:
+        """Move the positions past archived decisions, which have no open dispatch. Returns whether one has moved."""
+        if not isinstance(self._connection, KnowsArchive):
+            return False
+        begins = await again_and_again(self._connection.archived_to)
+        moved = {number: begin for number, begin in begins.items() if positions.get(number, 0) < begin}
+        self._open.drop_before(moved)
+        positions |= moved
+        return bool(moved)
 
     def _take(self, batch: Batch) -> None:
         for found in batch.decisions:

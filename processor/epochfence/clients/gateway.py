@@ -17,7 +17,7 @@ from epochfence.clients.compensator import MissingCompensators
 from epochfence.clients.connections.interface import Connection
 from epochfence.clients.dispatch_loop import DispatchLoop, Grouped
 from epochfence.clients.handlers import NoEffect, ToolFunction, ToolRun, records_messages, run_tool
-from epochfence.clients.journal.interfaces import Entry, Journal, RecordedAnswer, Start, StartJournal
+from epochfence.clients.journal.interfaces import Entry, ErasesAnswers, Journal, RecordedAnswer, Start, StartJournal
 from epochfence.clients.open_dispatches import OpenDispatch
 from epochfence.clients.round_trip import again_and_again, new_id
 from epochfence.clients.threads import in_thread
@@ -154,6 +154,8 @@ class ToolGateway(DispatchLoop):
             self._answer_what_may_not_run_again()
         settled, now_ms = list(self._settled), self._connection.now_ms()
         await in_thread(self._starts.settle, settled, now_ms)
+        if settled and isinstance(self._starts, ErasesAnswers):
+            await in_thread(self._starts.erase, settled)
         del self._settled[: len(settled)]
         await in_thread(self._starts.move, positions)
         if now_ms - self._forgot_at_ms > _FORGET_EVERY_MS:

@@ -84,6 +84,11 @@ class OpenDispatches:
         """Set for each partition the offset up to which `take` has got all decisions."""
         self._next_offsets |= next_offsets
 
+    def drop_before(self, offsets: Mapping[int, int]) -> None:
+        """End the dispatches before these offsets. The decisions that have ended them were archived unread."""
+        for opened in [one for one in self if one.offset < offsets.get(one.partition, 0)]:
+            self._drop(opened)
+
     def _add(self, found: CommittedDecision, dispatch: Dispatch) -> None:
         fits = self._held_bytes + _body_bytes(dispatch) <= self._held_max_bytes
         opened = OpenDispatch(

@@ -6,6 +6,7 @@ are decided again. `epoch-table` is a cache with a checkpoint of its own:
 - If it has the last sealed checkpoint, the start loads the table, and that is all.
 - If it has an older one, the start folds the missing decisions again from their inputs and compares them with the log.
 - If it has none, or one that no sealed decision carries, the start builds the table again from all decisions.
+  If the first ones are archived, it begins at the checkpoint that the archive has stated (log/archive_marks.py).
 
 If needed decisions or inputs are missing, or belong to other topics, the processor does not start. It writes nothing.
 
@@ -28,6 +29,7 @@ from epochfence.engine.table_topic import (
 )
 from epochfence.engine.task import TaskState
 from epochfence.errors import LogError
+from epochfence.log.archive_marks import TIMEOUTS, stated_cuts
 from epochfence.log.interface import Bounds, History, LogRecord, TopicFacts, further_back
 from epochfence.log.running_hash import START, RunningChain
 from epochfence.logger import Log
@@ -312,8 +314,20 @@ class Recovery:
         if base is not None:
             log.warning("the table is built again: no sealed decision has its checkpoint", partition=self._number)
         # Without a checkpoint the age of its records is unknown, so none is used.
+        cut = self._cut(bounds, last)
+        if cut is not None and (missing := self._decisions_after(cut, bounds)) is not None:
+            return self._rolled_forward(self._state(cut, Table(cut, {})), table.records, missing, last, cut)
         state = TaskState(Partition(self._configured), RunningChain(START), [0] * len(INPUT_TOPICS))
         return self._rolled_forward(state, table.records, self._decisions_after(None, bounds) or iter(()), last)
+
+    def _cut(self, bounds: Bounds, last: Checkpoint) -> Checkpoint | None:
+        """The oldest checkpoint that an archive has stated, of those whose later decisions are all there."""
+        first = next(self._history.read(self._facts.decisions_topic, *bounds), None) if bounds.earliest else None
+        if first is None:
+            return None
+        lowest = self._readable(first, self._outputs.glance).seq - 1
+        cuts = stated_cuts(self._history, self._facts, self._decoders[TIMEOUTS], self._outputs)
+        return min((cut for cut in cuts if lowest <= cut.seq < last.seq), key=lambda cut: cut.seq, default=None)
 
     def _state(self, checkpoint: Checkpoint, table: Table) -> TaskState:
         parameters = Parameters(checkpoint.retention_ms, checkpoint.max_body_bytes)
@@ -325,11 +339,16 @@ class Recovery:
         return TaskState(partition, RunningChain(checkpoint.chain), offsets, table.stored)
 
     def _rolled_forward(
-        self, state: TaskState, stale: Mapping[str, CallRecord], runs: Iterator[list[LoggedDecision]], last: Checkpoint
+        self,
+        state: TaskState,
+        stale: Mapping[str, CallRecord],
+        runs: Iterator[list[LoggedDecision]],
+        last: Checkpoint,
+        cut: Checkpoint | None = None,
     ) -> Recovered:
         """Fold the decisions after the table's checkpoint again. `stale` are records of the table to delete."""
         self._refuse_to_fold_without(state.next_offsets)
-        refold = Refold(self._number, self._history, self._facts, self._decoders, self._outputs, state, last)
+        refold = Refold(self._number, self._history, self._facts, self._decoders, self._outputs, state, last, cut)
         changed = refold.run(runs)
         if state.partition.seq != last.seq:
             raise self._gap(f"seq {state.partition.seq + 1} is missing before seq {last.seq}")

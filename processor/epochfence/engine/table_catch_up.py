@@ -10,9 +10,11 @@ from dataclasses import fields
 from epochfence.engine.stored_table import keep
 from epochfence.engine.task import TaskState
 from epochfence.errors import LogError
+from epochfence.log.archive_marks import taken_up
 from epochfence.log.interface import Bounds, History, TopicFacts
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.decisions import Checkpoint, Decision
+from epochfence.protocol.ledgers import key_in_table, ledger_answer
 from epochfence.protocol.vocabulary import Reason
 from epochfence.replay.sealed_runs import LoggedDecision
 from epochfence.replay.walk import InputRecord, Inputs, Place, Walk
@@ -29,7 +31,11 @@ _PLACES = {
 
 
 class Refold:
-    """Brings `state` up to the checkpoint `last`."""
+    """Brings `state` up to the checkpoint `last`.
+
+    With `cut`, the state is empty at that checkpoint, because earlier decisions are archived. The calls from before
+    were forgotten since, so their decisions are skipped. A ledger from before is taken up at its next entry.
+    """
 
     def __init__(
         self,
@@ -40,7 +46,9 @@ class Refold:
         outputs: OutputDecoder,
         state: TaskState,
         last: Checkpoint,
+        cut: Checkpoint | None = None,
     ) -> None:
+        self._first_incarnation = None if cut is None else cut.inputs[0].next_offset
         self._number = number
         self._facts = facts
         self._outputs = outputs
@@ -73,6 +81,8 @@ class Refold:
             assert logged.decision is not None
             self._one(logged.decision, checkpoint)
             self._state.chain.add_decision(self._outputs.chained(logged.value, logged.decision))
+        if self._first_incarnation is not None:  # a skipped decision may have moved it
+            partition.stream_time_ms = max(partition.stream_time_ms, checkpoint.stream_time_ms)
         # The processor's clock limited the stream time. The checkpoint has the result.
         ended = partition.end_transaction(checkpoint.stream_time_ms, in_force)
         head = self._state.chain.next_head()
@@ -99,9 +109,25 @@ class Refold:
             self._passed_over(logged, checkpoint)
             return
         said = self._said(logged)
-        self._compare(said.fold_again(partition, logged), logged)
+        if self._first_incarnation is not None and self._skips(logged, said, self._first_incarnation):
+            partition.seq = logged.seq
+        else:
+            self._compare(said.fold_again(partition, logged), logged)
         record = said.record
         self._state.chain.add_input(logged.input.topic.encode(), record.offset, record.key, record.value)
+
+    def _skips(self, logged: Decision, said: InputRecord, first_incarnation: int) -> bool:
+        """Whether the decision is about a call or a ledger from before the cut, and cannot be folded."""
+        partition, answer = self._state.partition, ledger_answer(logged)
+        if answer is None:
+            return logged.call_seq > 1 and partition.record(logged.call_id) is None
+        key, incarnation = key_in_table(logged.call_id), answer.ledger.incarnation
+        if incarnation is None or incarnation >= first_incarnation or partition.record(key) is not None:
+            return False
+        if answer.body is None or said.event is None:
+            return True
+        partition.take_up_ledger(taken_up(answer, said.event, logged.input))
+        return False
 
     def _passed_over(self, logged: Decision, checkpoint: Checkpoint) -> None:
         """Apply a repair. The checkpoint of its transaction says how far it goes."""

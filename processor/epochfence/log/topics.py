@@ -43,6 +43,7 @@ Role = Literal[
     "operator",
     "repair",
     "publisher",
+    "archiver",
 ]
 
 BESIDE_BODIES_BYTES = 128 << 10

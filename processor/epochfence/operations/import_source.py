@@ -9,6 +9,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from epochfence.audit.archive import lacking, read_sealed
+from epochfence.audit.erasure import NOT_RECOMPUTED
 from epochfence.audit.export_archive import DirectoryArchive
 from epochfence.audit.export_manifest import read_manifest
 from epochfence.audit.verify import prove
@@ -51,7 +52,7 @@ class ImportSource:
         )
         if proof.contradiction is not None:
             raise LogError(f"{directory} is damaged: {proof.contradiction}. Nothing was written")
-        self._refuse_a_part(directory, proof.unverified)
+        self._refuse_a_part(directory, [one for one in proof.unverified if NOT_RECOMPUTED not in one])
         self.calls = proof.counts["calls"]
         self.retention_ms = 0
         """The longest retention that the old log had at its end."""

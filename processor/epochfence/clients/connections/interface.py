@@ -215,6 +215,14 @@ class LooksBack(Protocol):
 
 
 @runtime_checkable
+class KnowsArchive(Protocol):
+    """A connection to a log that has every open dispatch after its archived decisions."""
+
+    async def archived_to(self) -> Mapping[int, int]:
+        """For each partition the first offset of `decisions`. It is empty if the log has no archive."""
+
+
+@runtime_checkable
 class ReadsNearby(Protocol):
     """A connection for which one read of many decisions is cheaper than a lookup of each."""
 

@@ -20,6 +20,7 @@ from epochfence.clients.threads import in_thread
 from epochfence.errors import AccessError, ClusterError, EpochfenceError
 from epochfence.log.committed_decision import CommittedDecision, decision_of
 from epochfence.log.interface import LOOK_BACK
+from epochfence.log.kafka.archive_note import noted_folder
 from epochfence.log.kafka.async_reader import CommittedReading
 from epochfence.log.kafka.first_connection import open_admin
 from epochfence.log.kafka.input_topics import InputTopics, Outgoing
@@ -299,6 +300,11 @@ class KafkaConnection(LogConnection):
                 reading.pause(sealed.to_pause(positions))
                 behind -= {number for number, offset in found.read_to.items() if offset >= end[number]}
                 yield Batch([decision_of(topic, one, decoder) for one in found.records], found.next_offsets, not behind)
+
+    async def archived_to(self) -> Mapping[int, int]:
+        """See KnowsArchive."""
+        folder = await in_thread(noted_folder, self._admin, reader_config(self._settings, self._bootstrap), self._facts)
+        return {} if folder is None else (await in_thread(self._bounds))[0]
 
     def share(self, group: str, positions_of: PositionsOf) -> SharedReading:
         """Read decisions as a member of the group `<prefix>view.<group>`. The caller closes it."""

@@ -24,7 +24,15 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from types import TracebackType
 
-from epochfence.clients.journal.statements import FORMAT, TABLES, Execute, SqlDoneJournal, SqlStartJournal, Value
+from epochfence.clients.journal.statements import (
+    ERASE_BODIES,
+    FORMAT,
+    TABLES,
+    Execute,
+    SqlDoneJournal,
+    SqlStartJournal,
+    Value,
+)
 from epochfence.errors import ClusterError, EpochfenceError, UsageError
 from epochfence.log.file.sqlite_fork_lock import sqlite_use
 from epochfence.log.file.sqlite_side_files import (
@@ -45,6 +53,8 @@ BUSY_TIMEOUT_S = 30.0
 _BUSY_PAUSE_S = 0.01
 _LOG_BYTES = 4 << 20
 """If the write-ahead log is longer, it is copied back into the file."""
+_LOG_S = 3_600.0
+"""It is also copied back after this time, because it has answers that the journal has dropped."""
 _READERS_MS = 1_000
 """Time for which copying back waits for readers. Other writers wait during this time."""
 _MOUNTS = Path("/proc/self/mountinfo")
@@ -134,6 +144,15 @@ class FileJournal:
         """See Journal."""
         return SqlDoneJournal(self, topic_id, name)
 
+    def erase_bodies(self, before_ms: int) -> None:
+        """Drop the answers from before a time, and write the file again without deleted bytes. Raises JournalError."""
+        self.run(lambda execute: [execute(statement, {"before_ms": before_ms}) for statement in ERASE_BODIES])
+        try:
+            with self._file.turn():
+                self._file.write_anew()
+        except sqlite3.Error as error:
+            raise JournalError(f"the journal {self._path} cannot be written again: {error}") from error
+
     def run(self, work: Callable[[Execute], Value]) -> Value:
         """See Store. Raises JournalError."""
         with self.transaction() as execute:
@@ -172,7 +191,7 @@ class _File:
         """A thread that waits for a fork has only the first lock."""
         self._inode: Inode | None = None
         self._is_connected = False
-        self._copy_back_at = _LOG_BYTES
+        self._copy_back_at, self._copy_back_at_s = _LOG_BYTES, time.monotonic() + _LOG_S
 
     @contextmanager
     def turn(self) -> Iterator[None]:
@@ -293,6 +312,7 @@ class _File:
         # commit. Without such a log, a commit deletes a file, and EXTRA also syncs the directory.
         execute(f"PRAGMA synchronous = {'FULL' if mode == 'wal' else 'EXTRA'}")
         execute("PRAGMA wal_autocheckpoint = 0")
+        execute("PRAGMA secure_delete = ON")  # a dropped answer must not stay in a free page
         execute("PRAGMA fullfsync = ON")  # macOS: fsync alone does not reach the disk
         self._make()
 
@@ -338,15 +358,22 @@ class _File:
                 self._connection.execute("ROLLBACK")
             raise
 
+    def write_anew(self) -> None:
+        """Write the file again, and empty the write-ahead log. Raises sqlite3.Error."""
+        self._connection.execute("VACUUM")
+        if self._connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()[0][0]:
+            raise sqlite3.OperationalError("another program is reading it")
+
     def copy_log_back(self) -> None:
-        """Copy the write-ahead log back if it is long. TRUNCATE keeps writers out meanwhile. SQLite's own copying does
-        not."""
+        """Copy the write-ahead log back if it is long or old. TRUNCATE keeps writers out meanwhile. SQLite's own
+        copying does not."""
         try:
             length = Path(f"{self._path}-wal").stat().st_size
         except OSError:
             return  # there is no write-ahead log
-        if length < self._copy_back_at:
+        if length < self._copy_back_at and time.monotonic() < self._copy_back_at_s:
             return
+        self._copy_back_at_s = time.monotonic() + _LOG_S
         with suppress(sqlite3.Error):  # the commit is durable anyway
             self._connection.execute(f"PRAGMA busy_timeout = {_READERS_MS}")
             ((is_busy, _, _),) = self._connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()

@@ -7,7 +7,7 @@ again, tokens and keys repeat. An entry of the old topic must not be used for a 
 """
 
 from collections.abc import Mapping, Sequence
-from typing import NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol, runtime_checkable
 
 from epochfence.clients.token import FenceToken
 from epochfence.protocol.vocabulary import Outcome
@@ -99,6 +99,14 @@ class DoneJournal(Positions, Protocol):
 
     def forget(self, done_before_ms: int) -> int:
         """Delete entries from before this time. Returns their number."""
+
+
+@runtime_checkable
+class ErasesAnswers(Protocol):
+    """A StartJournal or a DoneJournal that can drop answers, because they may have personal data."""
+
+    def erase(self, entries: Sequence[Any]) -> None:
+        """Drop the answers of settled starts, or of done keys. The log has them. The entries stay."""
 
 
 class Journal(Protocol):

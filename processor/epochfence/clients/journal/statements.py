@@ -55,6 +55,13 @@ TABLES = (
     f"INSERT INTO epochfence_journal_format (version) VALUES ({FORMAT})",
 )
 
+_ERASE_ANSWER = "UPDATE epochfence_journal_starts SET payload = NULL, event_id = ''"
+"""An event_id may have the text of an error."""
+ERASE_BODIES = (
+    f"{_ERASE_ANSWER} WHERE settled_at_ms < :before_ms",
+    "UPDATE epochfence_journal_done SET payload = NULL WHERE done_at_ms < :before_ms",
+)
+
 _OWN = "topic_id = :topic_id AND runner = :runner"
 _TOKEN = f"{_OWN} AND call_id = :call_id AND incarnation = :incarnation AND epoch = :epoch"
 _ENTRY = (
@@ -235,6 +242,11 @@ class SqlStartJournal:
         for start in starts:
             self._owed.pop(_key(start), None)
 
+    def erase(self, entries: Sequence[Start]) -> None:
+        """See ErasesAnswers."""
+        statement = f"{_ERASE_ANSWER} WHERE {_TOKEN} AND owner = :owner AND settled_at_ms IS NOT NULL"
+        self._run(lambda execute: [execute(statement, self._values(start)) for start in entries])
+
     def forget(self, settled_before_ms: int) -> int:
         """See StartJournal."""
         statement = (
@@ -343,6 +355,12 @@ class SqlDoneJournal:
         statement = "DELETE FROM epochfence_journal_done WHERE topic_id = :topic_id AND done_at_ms < :before_ms"
         before = {"topic_id": self._topic_id, "before_ms": done_before_ms}
         return self._store.run(lambda execute: execute(statement, before).rowcount)
+
+    def erase(self, entries: Sequence[str]) -> None:
+        """See ErasesAnswers."""
+        statement = "UPDATE epochfence_journal_done SET payload = NULL WHERE topic_id = :topic_id AND key = :key"
+        values = [{"topic_id": self._topic_id, "key": key.encode()} for key in sorted(entries)]
+        self._store.run(lambda execute: [execute(statement, one) for one in values])
 
     def _standing(self, execute: Execute, key: str) -> Done | None:
         rows = execute(

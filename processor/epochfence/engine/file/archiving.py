@@ -8,10 +8,11 @@ from collections.abc import Callable
 
 from epochfence.engine.stored_table import is_late
 from epochfence.errors import LogError
+from epochfence.log.archive_marks import needs_only_newest_entry
 from epochfence.log.file.archived import FOLDER_NOTE, Step, checkpoint_note
 from epochfence.log.file.database import LogFile, Row
 from epochfence.log.file.records import PACKED_TOPICS
-from epochfence.protocol.ledgers import PREFIX, key_in_table, ledger_answer
+from epochfence.protocol.ledgers import PREFIX, key_in_table, ledger_answer, ledger_of
 from epochfence.wire.codec import OutputDecoder, encode_checkpoint, is_ledger_row
 
 _FORGET_AT_ONCE = 5_000
@@ -83,6 +84,9 @@ def _needed(log: LogFile, decoder: OutputDecoder, number: int) -> Callable[[str,
         answer = ledger_answer(decoder.decision(row[3])) if found else None
         if answer is None or answer.body is None:
             return False
-        return answer.ledger.incarnation == decoder.record(found[0][1]).incarnation
+        ledger = ledger_of(decoder.record(found[0][1]))
+        if needs_only_newest_entry(PREFIX + answer.name):
+            return answer.ledger.newest_seq == ledger.newest_seq
+        return answer.ledger.incarnation == ledger.incarnation
 
     return needed

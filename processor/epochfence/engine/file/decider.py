@@ -3,7 +3,6 @@
 import json
 import time
 from collections.abc import Callable, Sequence
-from itertools import count
 from pathlib import Path
 from typing import NamedTuple
 
@@ -11,6 +10,7 @@ from epochfence.engine.file import archiving
 from epochfence.engine.file.partition import FilePartition
 from epochfence.engine.task import Committed, PartitionTask
 from epochfence.errors import EpochfenceError, LogError, UsageError
+from epochfence.log.archive_marks import TIMEOUTS, question
 from epochfence.log.clock import wall_clock_ms
 from epochfence.log.file import archived
 from epochfence.log.file.archived import Step
@@ -20,9 +20,7 @@ from epochfence.log.file.history import FileSchemaLookup
 from epochfence.log.file.messages import Decided, Said, Taken
 from epochfence.logger import Log
 from epochfence.protocol.admission import ARCHIVED_AFTER_MS, UNTIL_ARCHIVED_MS, Parameters
-from epochfence.protocol.events import Timeout
 from epochfence.protocol.ledgers import FIRST_RULES
-from epochfence.protocol.vocabulary import Cause
 from epochfence.wire.codec import OutputDecoder, encode_event
 from epochfence.wire.routing import partition_of
 from epochfence.wire.schemas import INPUT_TOPICS, TOPIC_OF_EVENT
@@ -154,6 +152,8 @@ class Decider:
             return archiving.sweep(self._log, self._outputs, **values), []
         if word == archived.SHRINK:
             return Step(self._log.shrink()), []
+        if word in (archived.WRITE_ANEW, archived.EMPTY_WAL):
+            return Step(not (self._log.write_anew() if word == archived.WRITE_ANEW else self._log.empty_wal())), []
         raise UsageError(f"the processor of {self._path} is older than this command: end the programs that use it")
 
     def _forget(self, older_than_ms: int) -> tuple[Step, list[Decided]]:
@@ -188,11 +188,8 @@ class Decider:
         return Step(step_ms < before_ms, step_ms), decided
 
     def _question(self, number: int, now_ms: int) -> tuple[int, bytes, bytes]:
-        """An event for this partition that changes nothing: a Timeout for an incarnation that no call has."""
-        keys = (f"~archive/{one}".encode() for one in count())
-        key = next(key for key in keys if partition_of(key, self.facts.partition_count) == number)
-        event = Timeout(f"archive:{now_ms}", key.decode(), 1, -1, Cause.OPERATOR, "archive", now_ms)
-        return INPUT_TOPICS.index(TOPIC_OF_EVENT[Timeout]), key, encode_event(event)
+        event = question(number, self.facts.partition_count, now_ms)
+        return TIMEOUTS, event.call_id.encode(), encode_event(event)
 
     # ---- the watchdog -----------------------------------------------------------------------------------------------
 

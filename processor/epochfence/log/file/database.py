@@ -47,6 +47,8 @@ _APPLICATION = 0x65706F63
 FORMAT = PACKS_FORMAT
 """The format of a new file."""
 _BUSY_S = 10.0
+_READERS_MS = 100
+"""The processor decides nothing while it waits for readers."""
 _WAL_PAGES = 4_000
 """How many pages of 4 KiB the write-ahead log collects before they go into the file. That takes two more writes to the
 disk."""
@@ -334,12 +336,25 @@ class LogFile:
         """See `Records.pack`."""
         return self._records.pack(number, input_ends)
 
-    def write_anew(self) -> None:
-        """Write the file again without free space, outside of a transaction. It needs room for two more copies."""
+    def write_anew(self) -> bool:
+        """Write the file again without free space, outside of a transaction. It needs room for two more copies.
+
+        Returns the result of `empty_wal`.
+        """
+        self.require_side_files()
         with sqlite_use, errors_named(self.path):
             self._db.execute("PRAGMA auto_vacuum = INCREMENTAL")
             self._db.execute("VACUUM")
-            self._db.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()
+        return self.empty_wal()
+
+    def empty_wal(self) -> bool:
+        """Move the write-ahead log into the file, and cut it off. Returns False if a reader has prevented that."""
+        with sqlite_use, errors_named(self.path):
+            self._db.execute(f"PRAGMA busy_timeout = {_READERS_MS}")
+            try:
+                return not self._one("PRAGMA wal_checkpoint(TRUNCATE)")
+            finally:
+                self._db.execute(f"PRAGMA busy_timeout = {int(_BUSY_S * 1000)}")
 
     # ---- archiving --------------------------------------------------------------------------------------------------
 

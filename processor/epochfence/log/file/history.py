@@ -29,6 +29,10 @@ class FileHistory:
             return map(LogRecord._make, self._log.table_rows(self._number, start))
         return map(LogRecord._make, self._log.rows(name, self._number, start, end, whole=True))
 
+    def kept(self, topic: str, start: int, end: int) -> Iterator[LogRecord]:
+        """The records in a range before the beginning that an archive has left, because the table needs them."""
+        return map(LogRecord._make, self._log.rows(self._name(topic), self._number, start, end))
+
     def offset_at(self, topic: str, timestamp_ms: int) -> int:
         """See TimedHistory."""
         return self._log.since(self._name(topic), self._number, timestamp_ms)

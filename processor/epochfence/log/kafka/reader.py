@@ -144,7 +144,13 @@ class KafkaHistory:
         """See TimedHistory. The broker finds the offset in its index of times."""
         latest = self._offset(topic, _LATEST)  # read first, so that records that arrive meanwhile are not lost
         found = self._offset(topic, OffsetSpec.for_timestamp(timestamp_ms))
-        return latest if found < 0 else found
+        if found >= 0:
+            return found
+        # The broker searches only the first file of the partition that has such a time. It finds nothing there if the
+        # file's records were deleted, and the file is not removed yet.
+        earliest = self._offset(topic, _EARLIEST)
+        first = next(self.read(topic, earliest, self.stable_end(topic)), None) if earliest else None
+        return earliest if first is not None and first.timestamp_ms >= timestamp_ms else latest
 
     def stable_end(self, topic: str) -> int:
         """See LiveHistory. This is Kafka's last stable offset."""

@@ -14,7 +14,7 @@ from confluent_kafka.admin import AdminClient
 from epochfence.errors import AccessError
 from epochfence.log.kafka.errors import NOT_ALLOWED
 from epochfence.log.kafka.requests import ANSWER_TIMEOUT_S
-from epochfence.log.topics import OUTCOMES, Role, load_topic_specs, topic_name
+from epochfence.log.topics import DECISIONS, INPUT_TOPICS, OUTCOMES, Role, load_topic_specs, topic_name
 
 TOPIC, GROUP, TRANSACTIONAL_ID = "topic", "group", "transactional id"
 
@@ -30,6 +30,7 @@ ROLES: Mapping[Role, str] = {
     "operator": "`doctor`, `table`, `resolve`, `repair`",
     "repair": "`repair --apply`, and all that an operator does",
     "publisher": "`publish`",
+    "archiver": "`archive --apply`",
 }
 """The programs of each role."""
 assert tuple(ROLES) == get_args(Role)
@@ -49,7 +50,7 @@ class Right(NamedTuple):
 
 def rights_of(role: Role, prefix: str) -> list[Right]:
     """The rights of a role for topics with this prefix, in the order of the topics."""
-    roles = {role, "operator"} if role == "repair" else {role}
+    roles = {role, "operator"} if role == "repair" else {role, "auditor"} if role == "archiver" else {role}
     return [*_on_topics(roles, prefix), *_on_others(roles, prefix)]
 
 
@@ -63,6 +64,7 @@ def _on_topics(roles: Set[str], prefix: str) -> Iterator[Right]:
         operations += ["DESCRIBE"] if (roles, name) == ({"planner"}, "results") else []
         operations += ["DESCRIBE_CONFIGS"] if roles & set(spec.describers) else []
         operations += ["CREATE", "ALTER_CONFIGS"] if "admin" in roles else []
+        operations += ["DELETE"] if "archiver" in roles and name in (*INPUT_TOPICS, DECISIONS) else []
         yield from (Right(TOPIC, topic_name(prefix, name), operation) for operation in operations)
 
 
@@ -71,6 +73,8 @@ def _on_others(roles: Set[str], prefix: str) -> Iterator[Right]:
         yield from (Right(TOPIC, topic_name(prefix, OUTCOMES), operation) for operation in ("WRITE", "CREATE"))
     if "reader" in roles:  # views that share their partitions: Decisions(shared=True)
         yield Right(GROUP, f"{prefix}view.", "READ", prefixed=True)
+    if "archiver" in roles:
+        yield Right(GROUP, f"{prefix}processor", "DESCRIBE")
     decides = bool(roles & {"processor", "repair"})
     if decides or "operator" in roles:
         yield Right(GROUP, f"{prefix}processor", "READ" if decides else "DESCRIBE")

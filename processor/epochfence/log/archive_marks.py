@@ -1,0 +1,66 @@
+"""What an archive and a processor agree on: the questions of an archive, and the entries that a ledger needs."""
+
+from collections.abc import Iterator
+from contextlib import suppress
+from itertools import count
+
+from epochfence.log.interface import History, TopicFacts
+from epochfence.protocol.decisions import Checkpoint
+from epochfence.protocol.events import Event, Input, Timeout
+from epochfence.protocol.ledgers import PREFIX, LedgerAnswer, is_ledger_key, key_in_table
+from epochfence.protocol.records import CallRecord, cancelled
+from epochfence.protocol.vocabulary import Cause
+from epochfence.wire.codec import EventDecoder, OutputDecoder, encode_checkpoint
+from epochfence.wire.errors import DecodeError
+from epochfence.wire.routing import partition_of
+from epochfence.wire.schemas import INPUT_TOPICS
+
+TIMEOUTS = INPUT_TOPICS.index("timeouts")
+KEY_LEDGERS = f"{PREFIX}key/"
+_ONLY_NEWEST = (f"{PREFIX}resource/", KEY_LEDGERS)
+_CALL_ID, _CUT = "~archive/", "archive after:"
+
+
+def needs_only_newest_entry(call_id: str) -> bool:
+    """Whether the readers of this ledger use no earlier entry. Such a ledger may be in use for years."""
+    return call_id.startswith(_ONLY_NEWEST)
+
+
+def taken_up(answer: LedgerAnswer, event: Event, at: Input) -> CallRecord:
+    """The record of a ledger before the entry in `answer`, if its beginning is archived. It lacks that time."""
+    record = cancelled(event, at, answer.previous_seq)
+    record.call_id, record.opened_at_ms = key_in_table(event.call_id), 0
+    record.incarnation, record.live_epoch = answer.ledger.incarnation, answer.ledger.entries - 1
+    record.commit_seq = answer.previous_seq or None
+    return record
+
+
+def is_taken_up(record: CallRecord) -> bool:
+    """Whether the record comes from `taken_up`, so that a fold of the whole log gives another one."""
+    return record.opened_at_ms == 0 and is_ledger_key(record.call_id)
+
+
+def question(number: int, partition_count: int, now_ms: int, cut: Checkpoint | None = None) -> Timeout:
+    """An event for a partition that changes nothing: a Timeout for an incarnation that no call has.
+
+    With `cut` it states that every remembered call has opened after this checkpoint. So the table can be built again
+    from there.
+    """
+    call_ids = (f"{_CALL_ID}{one}" for one in count())
+    call_id = next(one for one in call_ids if partition_of(one.encode(), partition_count) == number)
+    event_id = f"archive:{now_ms}" if cut is None else _CUT + encode_checkpoint(cut).hex()
+    return Timeout(event_id, call_id, 1, -1, Cause.OPERATOR, "archive", now_ms)
+
+
+def stated_cuts(
+    history: History, facts: TopicFacts, decode: EventDecoder, outputs: OutputDecoder
+) -> Iterator[Checkpoint]:
+    """The checkpoints of these topics that the questions in a partition state. `decode` reads `timeouts`."""
+    topic, name = facts.input_topics[TIMEOUTS], facts.decisions_topic
+    for _, _, key, value in history.read(topic, *history.bounds(topic)):
+        event = decode(key, value) if (key or b"").startswith(_CALL_ID.encode()) else None
+        if event is not None and event.event_id.startswith(_CUT):
+            with suppress(DecodeError, ValueError):
+                cut = outputs.checkpoint(bytes.fromhex(event.event_id.removeprefix(_CUT)))
+                if cut.topic_ids(name)[name] == facts.decisions_topic_id:
+                    yield cut

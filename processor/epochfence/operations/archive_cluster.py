@@ -1,0 +1,292 @@
+"""Moves the old records of a cluster into an archive folder.
+
+Kafka deletes only the beginning of a partition. So each partition is *cut* at a checkpoint, and everything that its
+table needs lies after the cut. The processor forgets calls by its `retention_ms`, as without an archive.
+
+1. Each partition gets a question. So a partition without other events also forgets its old calls.
+2. The table gives the cut. A call that opens later is after the cut anyway.
+3. A second question states the cut, so that the table can be built again from there.
+4. The records before the cut are written into segments, verified, and compared with the log.
+5. The cluster deletes them, the decisions first: a decision without its event could not be verified.
+
+A kill after any step leaves a sound log. A new run begins with steps 4 and 5 for the last segment.
+"""
+
+import time
+from collections.abc import Iterable, Mapping
+from functools import partial
+from pathlib import Path
+from typing import NamedTuple
+
+from confluent_kafka import KafkaError, Message, Producer, TopicPartition
+
+from epochfence.audit.archive import ClusterArchive, Extent
+from epochfence.audit.export_archive import DirectoryArchive
+from epochfence.audit.times import offset_at
+from epochfence.errors import LogError
+from epochfence.log import archive_marks
+from epochfence.log.interface import LogRecord, further_back
+from epochfence.log.kafka.archive_note import note_key
+from epochfence.log.kafka.first_connection import open_admin
+from epochfence.log.kafka.options import open_client, sender_config
+from epochfence.log.kafka.requests import ANSWER_TIMEOUT_S, as_person_reads, ask, no_answer, wait
+from epochfence.log.kafka.rights_by_role import TOPIC, missing_rights, refuse_without
+from epochfence.log.topics import SCHEMAS
+from epochfence.logger import Log
+from epochfence.operations.archive_folder import Archived, Progress, SegmentWriter, checkpoints_in, require_age
+from epochfence.operations.processors_group import describe_group
+from epochfence.protocol import ledgers
+from epochfence.protocol.decisions import Checkpoint
+from epochfence.protocol.events import Event
+from epochfence.protocol.records import CallRecord
+from epochfence.settings import Settings
+from epochfence.wire.codec import CHECKPOINT_KEY, OutputDecoder, encode_event
+from epochfence.wire.errors import DecodeError
+from epochfence.wire.routing import partition_of
+from epochfence.wire.schemas import TOPIC_OF_EVENT
+
+log = Log()
+
+_TABLE_WAIT_S = 30.0
+"""The time for a processor to decide some events and to write its table."""
+_ASK_EVERY_S = 0.25
+_NO_LIMIT = 1 << 62
+
+
+class _Need(NamedTuple):
+    """The cut must not be after this offset of `tool-calls`, and must be before this seq and this stream time."""
+
+    offset: int = _NO_LIMIT
+    seq: int = _NO_LIMIT
+    time_ms: int = _NO_LIMIT
+
+    def allows(self, cut: Checkpoint) -> bool:
+        return cut.inputs[0].next_offset <= self.offset and cut.seq < self.seq and cut.stream_time_ms < self.time_ms
+
+
+class _Cut(NamedTuple):
+    """A partition may begin at the offset `to` of `decisions`, after `checkpoint`. None: it stays as it is."""
+
+    to: int
+    checkpoint: Checkpoint | None
+    decisions: int
+    held_by: list[str]
+    keys_to_carry: dict[int, str]
+    """The table's keys of those ledgers of keys whose newest entry is old, by the seq of that entry."""
+
+
+class ClusterArchiver:
+    """Archives the records of the topics that are older than `older_than_ms`.
+
+    Raises UsageError if the topics, the folder or the age is not fit, AccessError, ClusterError, and LogError if the
+    log or a segment is damaged. Nothing unverified is deleted then.
+    """
+
+    def __init__(self, settings: Settings, bootstrap: str, folder: Path, older_than_ms: int) -> None:
+        require_age(older_than_ms)
+        self._settings, self._bootstrap, self._older_than_ms = settings, bootstrap, older_than_ms
+        self._admin, self._log = open_admin(settings, bootstrap), ClusterArchive(settings, bootstrap)
+        self._facts, self._decoder = self._log.facts, OutputDecoder(self._log.lookup)
+        self._segments = SegmentWriter(self._log, folder)
+        self._noted = self._log.archive_folder
+        self._segments.refuse_other_folder(self._noted)
+
+    def plan(self, now_ms: int) -> Archived:
+        """What `run` would do. This writes nothing."""
+        before_ms = now_ms - self._older_than_ms
+        cuts = [self._cut(number, before_ms, now_ms=now_ms) for number in self._log.partitions]
+        return Archived(before_ms, sum(cut.decisions for cut in cuts), held_by=_held_by(cuts))
+
+    def run(self, now_ms: int, progress: Progress = lambda words: None, *, without_bodies: bool = False) -> Archived:
+        """Archive."""
+        refuse_without("archiver", missing_rights(self._admin, "archiver", self._log.prefix, [TOPIC]))
+        self._producer = open_client(Producer, sender_config(self._settings, self._bootstrap))
+        with self._segments.locked():
+            self._segments.refuse_other_folder(self._noted)  # again, because another run may have ended meanwhile
+            progress("reading the table")
+            count = self._facts.partition_count
+            broker_ms = self._decide([archive_marks.question(number, count, now_ms) for number in range(count)])
+            done = Archived(min(now_ms, broker_ms) - self._older_than_ms)  # one wrong clock archives nothing
+            if (last := self._segments.last) is not None:
+                self._delete(last, progress)
+            cuts = self._cuts(done.before_ms, now_ms)
+            done.decisions, done.held_by = sum(cut.decisions for cut in cuts.values()), _held_by(cuts.values())
+            stated = {number: cut.checkpoint for number, cut in cuts.items() if cut.checkpoint is not None}
+            self._send_events([archive_marks.question(number, count, now_ms, cut) for number, cut in stated.items()])
+            limits = {number: cut.to for number, cut in cuts.items()}
+            while (path := self._segments.write_next(limits, self._extents(), progress)) is not None:
+                done.segments.append(path)
+                self._delete(path, progress)
+            if without_bodies:
+                self._segments.erase_bodies(done.before_ms, progress)
+        return done
+
+    # ---- the cut ----------------------------------------------------------------------------------------------------
+
+    def _cuts(self, before_ms: int, now_ms: int) -> dict[int, _Cut]:
+        """The ledger of a key is kept for over a year, and would hold the archive back as long. So its newest entry is
+        appended again. The expected count keeps it from hiding a newer one."""
+        cuts = {number: self._cut(number, before_ms) for number in self._log.partitions}
+        again = [one for number, cut in cuts.items() for one in self._entries_again(number, cut, before_ms, now_ms)]
+        if not again:
+            return cuts
+        self._decide(again)
+        return {number: self._cut(number, before_ms) if cut.keys_to_carry else cut for number, cut in cuts.items()}
+
+    def _entries_again(self, number: int, cut: _Cut, before_ms: int, now_ms: int) -> Iterable[Event]:
+        history, topic = self._log.partition(number), self._facts.decisions_topic
+        for record in history.read(topic, cut.to, offset_at(history, topic, before_ms)) if cut.keys_to_carry else ():
+            if (record.key or b"").startswith(archive_marks.KEY_LEDGERS.encode()):
+                decision = self._decoder.decision(record.value)
+                answer = ledgers.ledger_answer(decision)
+                if answer is not None and cut.keys_to_carry.get(decision.seq) == ledgers.key_in_table(decision.call_id):
+                    asked = answer.name, ledgers.APPEND, answer.body, answer.ledger.entries
+                    yield ledgers.request(f"archive:{now_ms}", *asked, 0, "archive", now_ms)
+
+    def _cut(self, number: int, before_ms: int, now_ms: int | None = None) -> _Cut:
+        """With `now_ms` it is a forecast: it assumes that the processor has decided a question at that time."""
+        history, topic = self._log.partition(number), self._facts.decisions_topic
+        begin, end = history.bounds(topic).earliest, offset_at(history, topic, before_ms)
+        last, records = self._table(number, end)
+        if last is None:
+            return _Cut(begin, None, 0, [], {})
+        keys = {one.commit_seq: one.call_id for one in records if _is_key_ledger(one) and one.commit_seq is not None}
+        if now_ms is not None:
+            remembered_ms = now_ms - last.retention_ms
+            records = [one for one in records if (one.closed_at_ms or now_ms) >= remembered_ms]
+            records = [one for one in records if not _is_key_ledger(one)]
+        needs = {one.call_id: _need_of(one) for one in sorted(records, key=lambda one: one.opened_at_ms)}
+        # A start needs the transaction of the table's checkpoint.
+        start = _Need(seq=last.seq + (now_ms is not None))
+        tightest = _Need(*map(min, zip(start, *needs.values(), strict=True)))
+        to, allowed, oldest = begin, None, None
+        for offset, oldest in checkpoints_in(self._log, number, begin, end):
+            if tightest.allows(oldest):
+                to, allowed = offset, oldest
+        held_by = [key for key, need in needs.items() if oldest is not None and not need.allows(oldest)]
+        held = set(held_by)
+        keys = {seq: key for seq, key in keys.items() if key in held}
+        decisions = 0 if allowed is None else allowed.seq - self._first_seq(number, begin, to) + 1
+        return _Cut(to, allowed, decisions, held_by, keys)
+
+    def _first_seq(self, number: int, begin: int, end: int) -> int:
+        first = next(self._log.partition(number).read(self._facts.decisions_topic, begin, end))
+        return self._decoder.glance(first.value).seq
+
+    def _table(self, number: int, end: int) -> tuple[Checkpoint | None, list[CallRecord]]:
+        """The table's checkpoint, and the calls and ledgers that may have a decision before the offset `end`."""
+        history, topic = self._log.partition(number), self._facts.table_topic
+        later = checkpoints_in(self._log, number, end, history.bounds(self._facts.decisions_topic).high_watermark)
+        limit = next((checkpoint.inputs[0].next_offset for _, checkpoint in later), _NO_LIMIT)
+        last, old = None, dict[bytes | None, CallRecord]()
+        for record in history.read(topic, *history.bounds(topic)):
+            old.pop(record.key, None)
+            if record.key == CHECKPOINT_KEY:
+                last = self._checkpoint(number, record)
+            elif record.value is not None:
+                try:
+                    call = self._decoder.record(record.value)
+                except DecodeError:
+                    raise self._unreadable(number, record) from None
+                if (call.incarnation or 0) <= limit:
+                    call.arguments = call.evidence = None
+                    old[record.key] = call
+        return last, list(old.values())
+
+    def _checkpoint(self, number: int, record: LogRecord) -> Checkpoint | None:
+        try:
+            return None if record.value is None else self._decoder.checkpoint(record.value)
+        except DecodeError:
+            raise self._unreadable(number, record) from None
+
+    def _unreadable(self, number: int, record: LogRecord) -> LogError:
+        where = f"{self._facts.table_topic}[{number}]@{record.offset}"
+        return LogError(f"{where} cannot be read, so nothing is archived: `epochfence repair` builds the table again")
+
+    # ---- events -----------------------------------------------------------------------------------------------------
+
+    def _decide(self, events: list[Event]) -> int:
+        """Send events, and wait until the table has them if a processor runs. Returns the brokers' time."""
+        sent = self._send_events(events)
+        until_s = time.monotonic() + _TABLE_WAIT_S
+        waiting = {(one.topic(), one.partition() or 0): one.offset() or 0 for one in sent}
+        if not describe_group(self._admin, f"{self._log.prefix}processor").members:
+            until_s = 0.0
+        while waiting := {place: offset for place, offset in waiting.items() if not self._is_in_table(*place, offset)}:
+            if time.monotonic() > until_s:
+                log.warning("no processor decides, so the calls that it has not forgotten yet stay in the log")
+                break
+            time.sleep(_ASK_EVERY_S)
+        return min(one.timestamp()[1] for one in sent)
+
+    def _is_in_table(self, topic: str | None, number: int, offset: int) -> bool:
+        history, table = self._log.partition(number), self._facts.table_topic
+        bounds = history.bounds(table)
+        for start in further_back(bounds):
+            if found := [one for one in history.read(table, start, bounds.high_watermark) if one.key == CHECKPOINT_KEY]:
+                last = self._checkpoint(number, found[-1])
+                return last is not None and any(at.topic == topic and at.next_offset > offset for at in last.inputs)
+        return False
+
+    def _send_events(self, events: list[Event]) -> list[Message]:
+        return self._send((TOPIC_OF_EVENT[type(one)], one.call_id.encode(), encode_event(one)) for one in events)
+
+    def _send(self, records: Iterable[tuple[str, bytes, bytes]]) -> list[Message]:
+        """Write (topic without prefix, key, value), and return the acknowledgements."""
+        reports: list[tuple[KafkaError | None, Message]] = []
+        for topic, key, value in records:
+            number = 0 if topic == SCHEMAS else partition_of(key, self._facts.partition_count)
+            produce = partial(self._producer.produce, self._log.prefix + topic, value, key, number)
+            ask(f"write to {topic}", partial(produce, on_delivery=lambda *report: reports.append(report)))
+            self._producer.poll(0)
+        if unanswered := ask("write to the log", lambda: self._producer.flush(ANSWER_TIMEOUT_S)):
+            raise no_answer("write to the log", f"{unanswered} records not acknowledged")
+        for error, message in reports:
+            if error is not None:
+                raise as_person_reads(f"write to {message.topic()}", error, f"WRITE on the topic {message.topic()}")
+        return [message for _, message in reports]
+
+    # ---- segments ---------------------------------------------------------------------------------------------------
+
+    def _extents(self) -> Mapping[int, Extent]:
+        """The log begins after the last checkpoint of the last segment."""
+        if (path := self._segments.last) is None:
+            return self._log.partitions
+        segment, extents = DirectoryArchive(path), {}
+        for number, extent in segment.partitions.items():
+            begin, end = segment.partition(number).bounds(self._facts.decisions_topic)
+            ends = [checkpoint for _, checkpoint in checkpoints_in(segment, number, max(begin, end - 1), end)]
+            extents[number] = Extent(ends[-1] if ends else extent.begins_after)
+        return extents
+
+    def _delete(self, path: Path, progress: Progress) -> None:
+        if self._noted != self._segments.folder:
+            self._send([(SCHEMAS, note_key(self._facts).encode(), bytes(self._segments.folder))])
+            self._noted = self._segments.folder
+        segment = DirectoryArchive(path)
+        for number in self._log.partitions:
+            for topic, end in self._segments.compare(path, segment, number).items():
+                progress(f"segment {path.name}, partition {number}: deleting from {topic}")
+                if end > self._log.partition(number).bounds(topic).earliest:
+                    asked = [TopicPartition(topic, number, end)]
+                    [future] = self._admin.delete_records(asked, request_timeout=ANSWER_TIMEOUT_S).values()
+                    wait(f"delete old records of {topic}[{number}]", future, f"DELETE on the topic {topic}")
+
+
+def _is_key_ledger(record: CallRecord) -> bool:
+    is_open = record.settled_epoch is None
+    return is_open and record.call_id.startswith(ledgers.key_in_table(archive_marks.KEY_LEDGERS))
+
+
+def _need_of(record: CallRecord) -> _Need:
+    """A call needs all of its records. One that never opened has no ToolCall, so its time says where it began."""
+    if record.incarnation is None:
+        return _Need(time_ms=record.opened_at_ms)
+    name = record.call_id.removeprefix(ledgers.key_in_table(""))
+    if ledgers.is_ledger_key(record.call_id) and archive_marks.needs_only_newest_entry(name) and record.commit_seq:
+        return _Need(seq=record.commit_seq)
+    return _Need(offset=record.incarnation)
+
+
+def _held_by(cuts: Iterable[_Cut]) -> list[str]:
+    return [key.removeprefix(ledgers.key_in_table("")) for cut in cuts for key in cut.held_by]

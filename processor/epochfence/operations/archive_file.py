@@ -1,0 +1,188 @@
+"""Moves the old records of a log in a file into an archive folder.
+
+1. The processor forgets the old calls. It does this through `retention_ms` of one transaction, so a replay does it too.
+2. The records before that time are written into segments, and verified.
+3. Each segment is compared with the log, byte for byte.
+4. The processor deletes these records in small steps, except those that its table still needs.
+5. The processor gives the free pages back to the file system. To end bodies, it writes the whole file again, because
+   SQLite leaves deleted bytes in pages that are in use.
+
+A kill after any step leaves a sound log. A new run begins with steps 3 and 4 for the last segment.
+"""
+
+import time
+from collections.abc import Callable, Iterator
+from contextlib import closing
+from pathlib import Path
+
+from epochfence.audit.archive import FileArchive
+from epochfence.audit.export_archive import DirectoryArchive
+from epochfence.engine.file.archiving import safe_to_forget_before_ms
+from epochfence.errors import ClusterError, UsageError
+from epochfence.log.file import archived, messages
+from epochfence.log.file.archived import Step
+from epochfence.log.file.database import FORMAT, LogFile
+from epochfence.log.file.options import ProcessorOptions
+from epochfence.log.file.paths import address_of
+from epochfence.log.file.records import PACKED_TOPICS
+from epochfence.log.file.starting import connect_to_processor
+from epochfence.operations.archive_folder import Archived, Progress, SegmentWriter, checkpoints_in, require_age
+from epochfence.protocol.admission import UNTIL_ARCHIVED_MS, Parameters
+from epochfence.settings import Settings
+from epochfence.wire.codec import CHECKPOINT_KEY, OutputDecoder
+
+Order = Callable[[bytes, bytes], Step]
+"""Has the processor carry out an order, with its word and its value."""
+
+_DROP_DECISIONS = 1_000
+"""The processor decides nothing while it deletes this many decisions."""
+_ANSWER_S = 120.0
+_READERS_S = 60.0
+"""A reader keeps the write-ahead log from being emptied. It gets this time to end."""
+
+
+class FileArchiver:
+    """Archives the records of the log at `path` that are older than `older_than_ms`.
+
+    Raises UsageError if the log, the folder or the age is not fit, and the errors of LogFile.
+    """
+
+    def __init__(self, path: Path, prefix: str, folder: Path, older_than_ms: int) -> None:
+        require_age(older_than_ms)
+        self._path, self._older_than_ms = path, older_than_ms
+        self._log = LogFile(path, prefix=prefix)
+        if self._log.format < FORMAT:
+            raise UsageError(f"{path} has the format of 0.2.0: run `epochfence compact --log {address_of(path)}` first")
+        self._numbers = range(self._log.facts.partition_count)
+        self._archive = FileArchive(path)
+        self._decoder = OutputDecoder(self._archive.lookup)
+        self._segments = SegmentWriter(self._archive, folder)
+        self._segments.refuse_other_folder(self._archive.archive_folder)
+
+    def close(self) -> None:
+        """Close the file."""
+        self._log.close()
+
+    def parameters(self) -> Parameters | None:
+        """The parameters of the log's last processor, or None if it has decided nothing."""
+        rows = [row for n in self._numbers for row in self._log.in_table(n, '"key" = ?', CHECKPOINT_KEY)]
+        last = max((self._decoder.checkpoint(row[1]) for row in rows), key=lambda one: one.stream_time_ms, default=None)
+        return None if last is None else Parameters(last.retention_ms, last.max_body_bytes)
+
+    def plan(self, now_ms: int) -> Archived:
+        """What `run` would do. This writes nothing."""
+        last, age_ms = self.parameters(), self._older_than_ms
+        if last is not None and last.retention_ms != UNTIL_ARCHIVED_MS:
+            age_ms = max(age_ms, last.retention_ms)
+        before_ms = safe_to_forget_before_ms(self._log, self._decoder, now_ms - age_ms)
+        done = Archived(before_ms, held_by=self._held_by(now_ms - age_ms))
+        for number in self._numbers:
+            done.decisions += self._log.since("decisions", number, done.before_ms) - self._begin(number)
+        return done
+
+    def _held_by(self, wanted_ms: int) -> list[str]:
+        rows = [row for n in self._numbers for row in self._log.in_table(n, "is_late AND +closed_at_ms < ?", wanted_ms)]
+        return [key.decode() for key, _, _ in sorted(rows, key=lambda row: row[2] or 0)]
+
+    def _begin(self, number: int) -> int:
+        return self._log.begin("decisions", number)
+
+    def run(
+        self, order: Order, now_ms: int, progress: Progress = lambda words: None, *, without_bodies: bool = False
+    ) -> Archived:
+        """Archive. Also raises LogError if the log or a segment is damaged. Nothing unverified is deleted then."""
+        size, segments = self._log.size_bytes, self._segments
+        with segments.locked():
+            segments.refuse_other_folder(self._archive.archive_folder)  # another run may have ended meanwhile
+            progress("forgetting old calls")
+            while (step := order(archived.FORGET, archived.order_text(older_than_ms=self._older_than_ms))).has_more:
+                pass
+            done = Archived(step.result, held_by=self.plan(now_ms).held_by)
+            self._sweep(order)
+            if segments.last is not None:
+                done.decisions += self._delete(segments.last, order, progress)
+            limits = {number: self._limit(number, done.before_ms) for number in self._numbers}
+            while (path := segments.write_next(limits, FileArchive(self._path).partitions, progress)) is not None:
+                done.segments.append(path)
+                done.decisions += self._delete(path, order, progress)
+            if without_bodies:
+                segments.erase_bodies(done.before_ms, progress)
+        progress("shortening the file")
+        while order(archived.SHRINK, archived.order_text()).has_more:
+            pass
+        if without_bodies:
+            progress("writing the file again")
+            self._write_anew(order)
+        done.size_bytes = size, self._log.size_bytes
+        return done
+
+    def _write_anew(self, order: Order) -> None:
+        step, until_s = order(archived.WRITE_ANEW, archived.order_text()), time.monotonic() + _READERS_S
+        while step.has_more:
+            if time.monotonic() > until_s:
+                raise ClusterError(
+                    f"a program reads {self._path} for a long time, so old bodies are still in the file and in its "
+                    "-wal: run the command again when that program has ended"
+                )
+            time.sleep(0.2)
+            step = order(archived.EMPTY_WAL, archived.order_text())
+
+    def _sweep(self, order: Order) -> None:
+        for number in self._numbers:
+            for topic in PACKED_TOPICS:
+                step = Step(self._log.begin(topic, number) > 0)
+                while step.has_more:
+                    step = order(archived.SWEEP, archived.order_text(number=number, topic=topic, start=step.result))
+
+    def _limit(self, number: int, before_ms: int) -> int:
+        """A start needs the last transaction."""
+        return min(self._log.since("decisions", number, before_ms), self._log.end("decisions", number) - 1)
+
+    def _delete(self, path: Path, order: Order, progress: Progress) -> int:
+        """Delete the records of a segment from the log. Returns the number of decisions."""
+        segment, deleted, folder = DirectoryArchive(path), 0, str(self._segments.folder)
+        for number in self._numbers:
+            progress(f"segment {path.name}, partition {number}: deleting from the log")
+            begin = self._begin(number)
+            end = self._segments.compare(path, segment, number)[segment.facts.decisions_topic]
+            steps = [(begin, ""), *self._steps(number, begin, end)]
+            for to, chain in steps:
+                order(archived.DROP, archived.order_text(number=number, to=to, chain=chain, folder=folder))
+            deleted += steps[-1][0] - begin
+        return deleted
+
+    def _steps(self, number: int, begin: int, end: int) -> Iterator[tuple[int, str]]:
+        for to, checkpoint in checkpoints_in(self._archive, number, begin, end):
+            if to == end or to - begin >= _DROP_DECISIONS:
+                begin = to
+                yield to, checkpoint.chain.decisions.hex()
+
+
+def orders_to_processor(path: Path, settings: Settings, last: Parameters | None) -> Order:
+    """Sends orders to the processor of a log. If none runs, it starts one that goes on with the `last` parameters.
+
+    So a command without the settings of the log's programs does not change how long calls are remembered.
+    """
+    options = ProcessorOptions.of(settings)
+    if last is not None:
+        unset = {name: getattr(last, name) for name in {"retention_ms", "max_body_bytes"} - settings.model_fields_set}
+        options = options._replace(parameters=options.parameters._replace(**unset))
+
+    def order(word: bytes, value: bytes) -> Step:
+        # Each order has its own connection, because the processor sends all decisions to a connected client.
+        with closing(connect_to_processor(path, options)) as connection:
+            arrived = messages.Messages()
+            try:
+                connection.settimeout(None if word == archived.WRITE_ANEW else _ANSWER_S)
+                connection.sendall(messages.said(messages.Said(0, archived.ORDER, word, value)))
+                while piece := connection.recv(1 << 18):
+                    for message in arrived.of(piece):
+                        if isinstance(message, messages.Taken):
+                            return Step(bool(message.partition), message.offset)
+                        if isinstance(message, messages.Refused):
+                            raise message.error
+            except OSError:
+                pass
+        raise ClusterError(f"the processor of {path} has ended or does not answer: run the command again")
+
+    return order

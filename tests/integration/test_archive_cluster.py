@@ -1,0 +1,156 @@
+"""Old calls leave a cluster beside a working processor. An import gives the cluster its old records."""
+
+import asyncio
+import json
+from itertools import count
+
+import pytest
+
+from epochfence.audit import open_cluster
+from epochfence.audit.archive import ClusterArchive, FileArchive
+from epochfence.audit.export import export
+from epochfence.audit.verify import prove
+from epochfence.clients import Compensator, MemoryJournal, Planner, connect
+from epochfence.clients.ledgers import Ledgers
+from epochfence.log.clock import wall_clock_ms
+from epochfence.operations.archive_cluster import ClusterArchiver
+from epochfence.operations.import_source import ImportSource
+from epochfence.operations.import_to_cluster import ClusterImport
+from epochfence.protocol.admission import Parameters
+from epochfence.settings import load_settings
+from tests.logs.file_clock import DAY_MS, FastLog, records_of
+from tests.logs.file_log import PATIENCE_S
+from tests.logs.personal_data import SECRET, give_up, personal_calls
+from tests.processes.verbs import run_verb
+from tests.servers.corner import Corner
+from tests.system.test_archive_without_bodies import assert_verified_without_bodies
+
+RETENTION_MS = 10 * DAY_MS
+
+
+@pytest.fixture
+def corner(cluster, prefix, tmp_path):
+    with Corner(cluster, prefix, tmp_path, partitions=4, retention_ms=RETENTION_MS).apply() as corner:
+        corner.settings = load_settings(bootstrap_servers=corner.bootstrap, topic_prefix=prefix)
+        corner.where = "--bootstrap-servers", corner.bootstrap, "--prefix", prefix
+        corner.folder = tmp_path / "archive"
+        yield corner
+
+
+def past_of(corner):
+    return FastLog(corner.directory / "past", 100, Parameters(RETENTION_MS), corner.prefix)
+
+
+def move_and_start(corner):
+    export(FileArchive(corner.directory / "past"), corner.directory / "export")
+    source = ImportSource(corner.directory / "export", corner.prefix, lambda words: None)
+    ClusterImport(corner.settings, corner.bootstrap).run(source)
+    start(corner)
+
+
+def start(corner):
+    processor = corner.processor()
+    processor.start()
+    processor.wait_ready()
+
+
+def archiver(corner, days):
+    return ClusterArchiver(corner.settings, corner.bootstrap, corner.folder, days * DAY_MS)
+
+
+def with_planner(corner, scene):
+    async def run():
+        async with connect(corner.settings) as log, Planner(log, answer_timeout_ms=60_000) as planner:
+            return await scene(log, planner)
+
+    return asyncio.run(run())
+
+
+async def newest(log, name):
+    ledgers = Ledgers(log, "test", answer_timeout_ms=60_000)
+    head = await ledgers.head(name)
+    return [entry.body for entry in await ledgers.entries(head, head.count - 1)]
+
+
+def test_a_cut_log_goes_on_and_can_build_its_table_again(corner):
+    with past_of(corner) as log:
+        for number in range(8):
+            personal_calls(log, f"old-{number}")
+        log.send(log.entry("key/order-1", b"run 2", keep_ms=400 * DAY_MS))
+        log.send(log.entry("resource/stock", b"old claim", keep_ms=400 * DAY_MS))
+        [slow] = log.send(log.tool_call("slow"))
+        log.now_ms += 60 * DAY_MS
+        log.send(log.result(slow))  # this decision stays, and its call is forgotten
+        log.now_ms += 35 * DAY_MS
+        log.send(log.entry("resource/stock", b"new claim"))
+        give_up(log, *log.send(log.tool_call("owed", b"seat 12")))
+        personal_calls(log, "young", b"a young body")
+    move_and_start(corner)
+    words = "archive", str(corner.folder), "--older-than", "50d", "--without-bodies", *corner.where
+    assert b"would archive 59 decisions" in run_verb(*words).stdout
+    assert not corner.folder.exists()
+    said = run_verb(*words, "--apply")
+    assert (said.returncode, b"archived 59 decisions" in said.stdout) == (0, True), said
+    found = records_of(open_cluster(corner.settings))
+    table = {one.key: one.value for number in range(4) for one in found.pop(("epoch-table", number))}  # as compacted
+    values = (*table.values(), *(one.value for some in found.values() for one in some))
+    assert not any(SECRET in (value or b"") for value in values)
+    story = json.loads(run_verb("audit", "timeline", "old-3/undone", "--json", *corner.where).stdout)["story"]
+    assert (story["outcome"], story["arguments"]) == ("undone", None)
+    assert b"old-3/done" in run_verb("audit", "find", "old-3", "--since", "200d", *corner.where).stdout
+    assert prove(ClusterArchive(corner.settings, corner.bootstrap), at_rest=False).findings == []
+
+    corner.stop_all()
+    assert b"nothing to repair" in run_verb("repair", *corner.where).stdout
+    for number in range(4):  # the table loses its checkpoint
+        corner._sender.produce(f"{corner.prefix}epoch-table", None, b"\0checkpoint", number)
+    assert corner._sender.flush(30) == 0
+    start(corner)
+
+    async def go_on(log, planner):
+        journal, undone = MemoryJournal(), asyncio.Queue()
+
+        async def undo(run):
+            undone.put_nowait(run.arguments)
+
+        journal.done_keys(log.decisions_topic_id, "stopped for long").move(dict.fromkeys(range(4), 1))
+        async with Compensator(log, {"charge": undo}, journal=journal, name="stopped for long"):
+            assert await asyncio.wait_for(undone.get(), PATIENCE_S) == b"seat 12"
+        assert (await planner.open("charge", b"a young body", call_id="young/done")).payload == b"a young body"
+        assert [await newest(log, name) for name in ("key/order-1", "resource/stock")] == [[b"run 2"], [b"new claim"]]
+
+    with_planner(corner, go_on)
+    said = run_verb("doctor", *corner.where)
+    assert said.returncode == 0, said.stdout
+    assert assert_verified_without_bodies(open_cluster(corner.settings)).counts["calls"] == 20
+
+
+def test_a_stopped_run_is_repeated_and_an_open_call_holds_its_partition(corner):
+    with past_of(corner) as log:
+        log.calls([f"first-{number}" for number in range(12)])
+        log.now_ms += 20 * DAY_MS
+        log.calls([f"second-{number}" for number in range(12)])
+        give_up(log, *log.send(log.tool_call(corner.call_id_in(0, "owed"), b"seat 12")))
+        log.calls([corner.call_id_in(number, "third") for number in range(4)])
+    move_and_start(corner)
+    steps = count()
+
+    def stop(words):
+        if "deleting" in words and next(steps) == 6:  # partition 1 has lost its decisions, and has its events
+            raise KeyboardInterrupt
+
+    with pytest.raises(KeyboardInterrupt):
+        archiver(corner, 90).run(wall_clock_ms(), stop)
+    done = archiver(corner, 50).run(wall_clock_ms())
+    assert (done.held_by, len(done.segments)) == ([corner.call_id_in(0, "owed")], 1)
+    found = records_of(ClusterArchive(corner.settings, corner.bootstrap))
+    assert [any(b"third" in one.key for one in found["results", number]) for number in (0, 1)] == [True, False]
+
+    # The records of a real processor have markers between them. They are too young, so the age is set to zero.
+    later = ClusterArchiver(corner.settings, corner.bootstrap, corner.folder, DAY_MS)
+    for _ in range(2):
+        with_planner(corner, lambda log, planner: newest(log, "key/none"))
+        later._older_than_ms = 0
+        assert later.run(wall_clock_ms()).decisions
+    proof = prove(open_cluster(corner.settings), at_rest=False)
+    assert (proof.findings, proof.unverified, proof.counts["calls"]) == ([], [], 29)
