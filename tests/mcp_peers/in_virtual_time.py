@@ -96,10 +96,11 @@ class StoreServer(AskingServer):
 class Client:
     """One client with a server of its own."""
 
-    def __init__(self, fence: ProxyFence, server: AskingServer, environment: str = "") -> None:
+    def __init__(self, fence: ProxyFence, server: AskingServer, account: Account | None = None) -> None:
         self.told: list[Message] = []
         self.session = Session(server, fence, self._take)
-        self.session.account = Account("", environment)
+        self.warnings: list[str] = []
+        self.session.account, self.session.warn = account or Account(), self.warnings.append
         self._relaying = asyncio.create_task(self.session.relay())
         self._answers: dict[int, asyncio.Future[Message]] = {}
 

@@ -14,6 +14,7 @@ from epochfence.mcp_proxy.servers import Greeting
 from epochfence.mcp_proxy.session import Account
 from tests.mcp_peers import mcp_server
 from tests.mcp_peers.mcp_client import Fence, log_in_file, words
+from tests.mcp_peers.oauth_provider import Provider
 from tests.processes.verbs import command_line, environment
 from tests.servers.corner import until
 
@@ -47,6 +48,7 @@ def test_a_key_belongs_to_an_account(shop: Fence) -> None:
             return words(client.call("book-order", seat=seat, order="o1"))
 
     first = book("1", **ADA)
+    assert "another token has made the same call" in book("1", **BOB)
     assert "reference" in book("2", **BOB)
     assert book("3", **ADA, TERM_SESSION_ID="another terminal") == first
     assert "It is not known whether both have one account" in book("4", **ADA, STAGE="test")
@@ -83,6 +85,19 @@ def test_a_server_behind_a_url_knows_only_its_headers_and_the_user() -> None:
     assert account({}, TOKEN="a") == Account()
     assert account(bearer, TOKEN="a", OTHER_TOKEN="b") == account(bearer, TOKEN="a")
     assert len({account(bearer, TOKEN="a"), account(bearer, TOKEN="b"), account({}, "ada"), account({}, "bob")}) == 4
+
+
+def test_a_new_token_is_the_same_account_if_it_names_its_user_and_else_may_be() -> None:
+    def account(**variables: str) -> Account:
+        return account_of(Server(name="shop", command=["shop"]), Greeting(variables, "/"))
+
+    provider = Provider()
+    provider.issuer = "https://issuer.example"
+    ada, again, bob = (account(SHOP_TOKEN=provider.token_of(user)) for user in ("ada", "ada", "bob"))
+    assert (ada == again, ada.lasting == bob.lasting) == (True, False)
+    old, new = (account(API_KEY=secret, DB_URL=f"postgres://ada:{secret}@host/shop") for secret in ("old", "new"))
+    assert (old.name == new.name, old.lasting == new.lasting) == (False, True)
+    assert old.lasting != account(API_KEY="old", DB_URL="postgres://bob:old@host/shop").lasting
 
 
 def test_a_person_takes_a_success_back_in_its_own_account(shop: Fence) -> None:

@@ -188,6 +188,18 @@ def test_an_undo_waits_for_a_new_token_of_its_user(tmp_path: Path, has_session: 
         until(lambda: seats.held == {("bob", "9"), ("ada", "3")}, "the undo", 60)
 
 
+def test_a_key_does_not_run_again_for_a_renewed_token_that_names_no_user(tmp_path: Path) -> None:
+    with fenced_seats(tmp_path, makes_jwts=False) as (seats, fence), door_to(fence) as door:
+
+        def book(user: str) -> str:
+            return HttpClient(door.url, seats.provider.token_of(user), has_session=False).words("book", seat="1")
+
+        assert ("ada" in book("ada"), "bob" in book("bob")) == (True, True)
+        assert "runs for a key that a client with other credentials has used" in (tmp_path / "door.log").read_text()
+        seats.provider.expire()
+        assert ("another token has made the same call" in book("ada"), seats.bookings) == (True, 2)
+
+
 def test_claims_name_no_user_if_the_server_checks_no_signature() -> None:
     provider = Provider()
     provider.issuer = "https://issuer.example"

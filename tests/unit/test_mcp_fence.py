@@ -14,7 +14,7 @@ from epochfence.clients import FileJournal, Permit, Planner
 from epochfence.mcp_proxy import fence as module
 from epochfence.mcp_proxy.fence import ProxyFence
 from epochfence.mcp_proxy.owed_calls import owed_in
-from epochfence.mcp_proxy.session import PERSON_S, Message, to_line
+from epochfence.mcp_proxy.session import PERSON_S, Account, Message, to_line
 from epochfence.mcp_proxy.state_directory import Place
 from epochfence.mcp_proxy.transport import Fault, fault_error
 from epochfence.protocol.admission import Parameters
@@ -36,6 +36,8 @@ undo_new_arguments = {KEY}
 """
 LOOKUP = f'lookup = "get"\nlookup_arguments = {KEY}\n'
 LOST = {"error": fault_error(None, Fault.LOST, "the connection was lost")["error"]}
+LATE = {"key": "k", "value": "v", "after_s": 8}
+OLD_TOKEN, NEW_TOKEN, BOB = Account("old", "old", "ada"), Account("new", "new", "ada"), Account("bob", "bob", "bob")
 
 
 class World:
@@ -335,9 +337,9 @@ async def test_a_call_without_an_undo_needs_a_person_only_if_its_lookup_finds_it
 # ---- tasks --------------------------------------------------------------------------------------------------------
 
 
-def with_tasks(world: World) -> StoreServer:
-    """Runs each call as a task."""
-    tasks: list[asyncio.Task[Message]] = []
+def with_tasks(world: World, tasks: "list[asyncio.Task[Message]] | None" = None) -> StoreServer:
+    """Runs each call as a task. Servers with the same `tasks` know each other's tasks."""
+    tasks = [] if tasks is None else tasks
 
     def state(number: int) -> Message:
         end = {"status": "completed", **tasks[number].result()} if tasks[number].done() else {"status": "working"}
@@ -352,7 +354,7 @@ def with_tasks(world: World) -> StoreServer:
     async def get(server, params):
         return {"result": {"resultType": "complete", **state(int(params["taskId"]))}}
 
-    return world.server(put=start, delete=start, tasks_get=get)
+    return world.server(put=start, delete=start, append=start, tasks_get=get)
 
 
 @pytest.mark.parametrize("takes_s", [3, 8])
@@ -384,6 +386,100 @@ async def test_a_cancelled_task_is_undone(world):
         assert (world.store, world.open_calls, server.calls.count("delete")) == ({}, [], 1)
 
 
+@pytest.mark.parametrize("account", [OLD_TOKEN, NEW_TOKEN], ids=["same token", "new token"])
+@pytest.mark.parametrize(("takes_s", "told"), [(3, "done"), (8, "has been undone")])
+@scene
+async def test_the_next_keeper_tells_the_decided_end_of_a_task(world, account, takes_s, told):
+    tasks = []
+    async with world.held(DELETE) as fence:
+        client = Client(fence, with_tasks(world, tasks), OLD_TOKEN)
+        await client.ask("tools/call", name="put", arguments={"key": "k", "value": "v", "after_s": takes_s})
+        await asyncio.sleep(30)
+    async with world.held(DELETE) as fence:
+        client = Client(fence, server := with_tasks(world, tasks), account)
+        end = (await client.ask("tasks/get", taskId="0"))["result"]
+        assert (end["status"], end["result"].get("isError", False)) == ("completed", told != "done")
+        assert (told in end["result"]["content"][0]["text"], bool(world.store)) == (True, told == "done")
+        server.notify("tasks", taskId="0", status="completed", **tasks[0].result())
+        await asyncio.sleep(1)
+        assert client.told[-1]["params"]["result"] == end["result"]
+
+
+@scene
+async def test_an_earlier_task_is_not_shown_to_another_account_or_for_a_new_task_with_its_id(world):
+    async def unknown(server, params):
+        return {"error": {"code": -32602, "message": "no such task"}}
+
+    async with world.held(DELETE) as fence:
+        await Client(fence, with_tasks(world), OLD_TOKEN).ask("tools/call", name="put", arguments=LATE)
+        await asyncio.sleep(30)
+    async with world.held(DELETE) as fence:
+        for account in (NEW_TOKEN, BOB):
+            assert "error" in await Client(fence, world.server(tasks_get=unknown), account).ask("tasks/get", taskId="0")
+        world.store["other"], client = "", Client(fence, with_tasks(world), OLD_TOKEN)
+        await client.ask("tools/call", name="append", arguments={"key": "other", "value": "not fenced"})
+        await asyncio.sleep(1)
+        assert (await client.ask("tasks/get", taskId="0"))["result"]["result"] == text("done")["result"]
+
+
+@scene
+async def test_a_client_gets_the_end_in_place_of_a_handle_that_the_log_has_not_recorded(world, monkeypatch):
+    async def fail(*_):
+        return False
+
+    monkeypatch.setattr(module, "enter_task", fail)
+    async with world.held(DELETE) as fence:
+        assert await Client(fence, with_tasks(world)).call("put", key="k", value="v", after_s=2) == "done"
+
+
+# ---- a new token --------------------------------------------------------------------------------------------------
+
+APPEND_ONCE = '[tools.append]\nkey = "$.arguments.key"\n'
+
+
+@pytest.mark.parametrize(
+    ("account", "value", "has_left", "store", "is_warned"),
+    [
+        (NEW_TOKEN, "a", True, "a", False),
+        (NEW_TOKEN, "a", False, "aa", True),
+        (NEW_TOKEN, "b", True, "ab", True),
+        (BOB, "a", True, "aa", True),
+        (BOB, "b", True, "ab", False),
+    ],
+)
+@scene
+async def test_a_key_does_not_run_again_in_silence_for_a_new_token(world, account, value, has_left, store, is_warned):
+    world.store["k"] = ""
+    async with world.held(APPEND_ONCE) as fence:
+        first, second = Client(fence, world.server(), OLD_TOKEN), Client(fence, world.server(), account)
+        await first.call("append", key="k", value="a")
+        if has_left:
+            first.session.forget_client()
+        for _ in range(2):
+            said = await second.call("append", key="k", value=value)
+            assert said == "done" if len(store) == 2 else "another token has made the same call" in said
+        assert (world.store["k"], len(second.warnings)) == (store, is_warned)
+
+
+@scene
+async def test_a_key_is_free_for_a_new_token_after_its_undo(world):
+    async with world.held(DELETE + 'key = "$.arguments.key"') as fence:
+        await Client(fence, world.server(put=lands_after(1)), OLD_TOKEN).call("put", key="k", value="v")
+        await asyncio.sleep(60)
+    async with world.held(DELETE + 'key = "$.arguments.key"') as fence:
+        client = Client(fence, world.server(), NEW_TOKEN)
+        assert (await client.call("put", key="k", value="v"), client.warnings) == ("done", [])
+
+
+@scene
+async def test_a_key_does_not_run_again_after_the_config_has_named_the_account(world):
+    world.store["k"] = ""
+    for head, account in [("", OLD_TOKEN), ("account = []\n", Account())]:
+        async with world.held(head + APPEND_ONCE) as fence:
+            await Client(fence, world.server(), account).call("append", key="k", value="a")
+    assert world.store == {"k": "a"}
+
+
 # ---- other processes ----------------------------------------------------------------------------------------------
 
 
@@ -398,8 +494,10 @@ async def test_an_undo_with_an_expired_token_waits_and_says_so(world):
         await asyncio.sleep(600)
         assert [one.waits for one in owed_in(Place(world.folder / "place"))] == ["Ada must sign in"]
         assert (world.open_calls, fence.is_idle) == ([Status.COMPENSATING], False)
+        await asyncio.sleep(600)
+        assert world.open_calls == [Status.ESCALATED], "a person is told of a long wait"
         refusing.clear()
-        await asyncio.sleep(20)
+        await asyncio.sleep(300)
         assert (world.store, world.open_calls, fence.is_idle) == ({}, [], True)
 
 

@@ -12,7 +12,7 @@
 | `heartbeats/<call>` | the heartbeats of a call |
 | `undos/<call>` | the turns to run the undo of a call |
 
-`<call>` is `<call_id>@<incarnation>`. docs/protocol.md has the fields of each entry.
+`<call>` is `<call_id>@<incarnation>`. docs/protocol.md has the fields of each entry, and the ledgers of the MCP proxy.
 """
 
 import asyncio

@@ -9,6 +9,9 @@ environment and working directory, and the proxy cannot know which parts matter.
 3. Any other variable, and the working directory. With another value it is not known whether the account is the same.
    So the client does not get the other's answer, does not repeat its call, and does not run its undo.
 
+A token that is a JWT counts as the user whom it names. Any other token names nobody, so `account_keys` looks out for a
+key that comes again with a new one.
+
 Only short digests are stored. They are slow to compute, so that a weak password is hard to guess from them.
 """
 
@@ -18,6 +21,7 @@ import re
 from functools import lru_cache
 
 from epochfence.mcp_proxy.config import Server
+from epochfence.mcp_proxy.credentials import claims_of, user_in, without_digest
 from epochfence.mcp_proxy.servers import Greeting, environment_for, headers_for
 from epochfence.mcp_proxy.session import Account
 
@@ -34,11 +38,16 @@ _NAMES_AN_ACCOUNT = re.compile(
     r"|(API)?KEY|TOKEN|PAT|SECRET|(PG)?PASSWORD|CREDENTIALS?)(_|$)|._(USER|USERNAME|HOST)$",
     re.IGNORECASE,
 )
+_IS_A_SECRET = re.compile(
+    r"(^|[_-])((API)?KEY|TOKEN|PAT|SECRET|(PG)?PASSWORD|CREDENTIALS?|AUTH(ORIZATION)?|COOKIE)([_-]|$)", re.IGNORECASE
+)
+_PASSWORD_IN_A_URL = re.compile(r"(://[^:/@]*):[^/]*@")
+_USER = "=user"
 _DIGEST_BYTES = 8
 
 
 def account_of(server: Server, greeting: Greeting) -> Account:
-    """The account of a client. It takes some 50 ms the first time. Raises ServerNotStartedError."""
+    """The account of a client. It takes some 100 ms the first time. Raises ServerNotStartedError."""
     variables = {**environment_for(server, greeting), "PWD": greeting.directory}
     if server.account is not None:
         certain = named = {name: variables[name] for name in server.account if name in variables}
@@ -47,8 +56,29 @@ def account_of(server: Server, greeting: Greeting) -> Account:
     else:
         certain = {name: value for name, value in variables.items() if name == "PWD" or not _IGNORED.fullmatch(name)}
         named = {name: value for name, value in certain.items() if _NAMES_AN_ACCOUNT.search(name)}
-    user = {"=user": greeting.user} if greeting.user else {}
-    return Account(_digest(server.name, named | user), _digest(server.name, certain | user))
+    user = {_USER: greeting.user} if greeting.user else {}
+    lasting = _lasting(named | user) if server.account is None else _users(named) | _lasting(user)
+    return Account(*(_digest(server.name, one) for one in (_users(named) | user, _users(certain) | user, lasting)))
+
+
+def _users(values: dict[str, str]) -> dict[str, str]:
+    """The values, with its user in place of each JWT. The client runs on this machine, so its claims are believed."""
+    return {name: _user_of(value) or value for name, value in values.items()}
+
+
+def _user_of(value: str) -> str | None:
+    claims = claims_of(value) or claims_of(f"Bearer {value}")
+    return user_in(claims) if claims else None
+
+
+def _lasting(values: dict[str, str]) -> dict[str, str]:
+    lasting = {}
+    for name, value in values.items():
+        if user := value if name == _USER else _user_of(value):
+            lasting[name] = without_digest(user)
+        elif not _IS_A_SECRET.search(name):
+            lasting[name] = _PASSWORD_IN_A_URL.sub(r"\1@", value)
+    return lasting
 
 
 def _digest(server: str, values: dict[str, str]) -> str:

@@ -19,6 +19,10 @@ _GREETING_S = 60.0
 _UNUSED_S = 120.0
 """A session ends after this time without use. An undo waits less long for its answer."""
 _ACCOUNTS = 10_000
+_NO_CLIENT = (
+    "its undo waits for a client with the environment and the directory of the call: start that client. If its token "
+    "was replaced, and all clients have one account, write `account = []` into [server] first"
+)
 
 
 class NoClientError(EpochfenceError):
@@ -28,6 +32,10 @@ class NoClientError(EpochfenceError):
 class _Client(NamedTuple):
     greeting: Greeting
     session: Session
+
+
+def _is_no_user(client: _Client) -> bool:
+    return not client.greeting.user and client.greeting.passed is None
 
 
 class _Caretaker(NamedTuple):
@@ -64,12 +72,13 @@ class Caretakers:
         Raises NoClientError. Raises EpochfenceError, ServerGoneError or TimeoutError if the server does not begin a
         session. The next undo tries again.
         """
-        if environment is None or self._server.account == []:
+        if environment is None:
             environment = next(reversed(self._clients), None)
+        elif self._server.account == []:  # users who have signed in stay apart
+            newest_first = reversed(self._clients.items())
+            environment = next((name for name, one in newest_first if name == environment or _is_no_user(one)), None)
         if environment is None or environment not in self._clients:
-            raise NoClientError(
-                "its undo waits for a client with the environment and the directory of the call: start that client"
-            )
+            raise NoClientError(_NO_CLIENT)
         async with self._locks.setdefault(environment, asyncio.Lock()):
             client, one = self._clients[environment], self._caretakers.get(environment)
             if one is None or not one.session.is_alive or (one.server, one.greeting) != (self._server, client.greeting):

@@ -42,6 +42,15 @@ class ConfigWarnings:
             for name, fenced in self._config.tools.items():
                 self._tell(name, misfits.with_the_server(name, fenced, self._tools))
 
+    def of_a_call(self, warning: str) -> None:
+        """Tell a doubt about a call."""
+        log.warning("a call may take effect twice", doubt=printable(warning))
+        self._say(f"epochfence: {printable(warning)}\n")
+
+    def forget_client(self) -> None:
+        """Write no more lines to the client's standard error, which is closed next."""
+        self._say = lambda _: None
+
     def _is_news(self, name: str, fenced: ToolConfig) -> bool:
         """Whether no client was told of this table yet."""
         mark = self._place.warned / hashlib.sha256(repr((name, fenced.calls)).encode()).hexdigest()[:16]

@@ -1,4 +1,4 @@
-"""Translates a fenced tool and its calls into the terms of the core: a Tool, a key, a target and resources.
+"""Translates a fenced tool and its calls into the terms of the core: a Tool, a target and resources.
 
 The arguments of a call in the log are a JSON object:
 
@@ -16,9 +16,7 @@ import json
 from dataclasses import dataclass
 from typing import Any
 
-from epochfence.calls import Key, Tool
-from epochfence.calls.call_log import CallLog, is_absent, read
-from epochfence.clients import call_ids
+from epochfence.calls import Tool
 from epochfence.mcp_proxy.config import ToolConfig
 from epochfence.mcp_proxy.paths import MISSING, fill, uses
 from epochfence.mcp_proxy.session import PERSON_S
@@ -94,30 +92,3 @@ def _plain(value: Any) -> Any:
     if isinstance(value, float) and value.is_integer():
         return str(int(value))
     return None if value is None or value is MISSING else str(value)
-
-
-class AccountKey(Key):
-    """The key of a call within an account. Without an account, its call_ids are those of version 0.2.0."""
-
-    def __init__(self, tool: str, key: str, account: str) -> None:
-        self._tool, self._key, self._account = tool, key, account
-        self._scope = [account] if account else []
-        self._has_chosen = not account
-        super().__init__(self.run_id(0))
-
-    def run_id(self, number: int) -> str:
-        """See Identity."""
-        return call_ids.for_business_key(self._tool, self._key, str(number), *self._scope)
-
-    async def choose(self, calls: CallLog) -> None:
-        """See Identity. Version 0.2.0 knew no accounts. Its call keeps the key while that may have an effect."""
-        if self._has_chosen:
-            return
-        self._has_chosen, number = True, 0
-        while is_absent(state := await calls.state(call_ids.for_business_key(self._tool, self._key, str(number)))):
-            number += 1
-        if state is not None:
-            body = read((await calls.tool_call(state.call_id, getattr(state, "incarnation", 0))).arguments)
-            if body.get("account", self._account) == self._account:
-                self._scope = []
-                self.first_id = self.run_id(0)

@@ -46,6 +46,11 @@ def user_in(claims: dict[str, Any]) -> str:
     return f"{ascii(str(name))[1:-1][:_NAME_CHARACTERS]} ({digest(json.dumps(lasting, sort_keys=True))})"
 
 
+def without_digest(user: str) -> str:
+    """The part of a user's name that stays if a token has no claims, or claims that change and are not known here."""
+    return re.sub(rf" \(?[0-9a-f]{{{_DIGEST_CHARACTERS}}}\)?$", "", user)
+
+
 def digest(text: str) -> str:
     """A name for a text that does not reveal it."""
     return hashlib.sha256(text.encode("utf-8", "surrogatepass")).hexdigest()[:_DIGEST_CHARACTERS]

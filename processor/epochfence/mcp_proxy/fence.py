@@ -7,9 +7,9 @@ from collections.abc import Coroutine
 from contextlib import suppress
 from functools import partial
 from typing import Any
+from weakref import WeakValueDictionary
 
 from epochfence.calls import BusyError, Calls, Ended, Identity, Request, RunningCall
-from epochfence.calls.call_log import read
 from epochfence.calls.unfinished import UnfinishedCall
 from epochfence.clients import Committed, Connection, FileJournal, Permit, connect
 from epochfence.clients.asyncio_compat import timeout
@@ -20,13 +20,15 @@ from epochfence.clients.threads import in_thread
 from epochfence.errors import EpochfenceError
 from epochfence.logger import Log
 from epochfence.mcp_proxy import core_terms, replies
+from epochfence.mcp_proxy.account_keys import AccountKey, PerhapsRepeatedError
 from epochfence.mcp_proxy.bodies import Bodies
 from epochfence.mcp_proxy.config import Config, ToolConfig
-from epochfence.mcp_proxy.core_terms import PAUSE_MS, AccountKey, PausingTool
+from epochfence.mcp_proxy.core_terms import PAUSE_MS, PausingTool
+from epochfence.mcp_proxy.earlier_tasks import EarlierTask, earlier_task, enter_task
 from epochfence.mcp_proxy.fenced_call import FencedCall
 from epochfence.mcp_proxy.owed_calls import Owed, ReleasedNotes, write_owed
 from epochfence.mcp_proxy.paths import MISSING, fill
-from epochfence.mcp_proxy.session import Message, Session
+from epochfence.mcp_proxy.session import Message, ServerGoneError, Session, SignInNeededError
 from epochfence.mcp_proxy.state_directory import Place
 from epochfence.mcp_proxy.undo_plan import Values, values_of_request
 from epochfence.mcp_proxy.undo_tool_calls import Caretaker, Undoer
@@ -64,6 +66,8 @@ class ProxyFence:
         self._tools: dict[str, PausingTool] = {}
         self._asked: dict[tuple[Session, object], FencedCall] = {}
         self._at_work: set[FencedCall] = set()
+        self._with_keys: WeakValueDictionary[str, Session] = WeakValueDictionary()
+        """The name of an account -> its session that has used a key last."""
         self._tasks: set[asyncio.Task[None]] = set()
         self._ready, self._leaving = asyncio.Event(), asyncio.Event()
         self._why = "it is being opened"
@@ -226,6 +230,14 @@ class ProxyFence:
             if call.run is None and call.is_cancelled:
                 deciding.cancel()
 
+    async def earlier_task(self, session: Session, task_id: str) -> EarlierTask | None:
+        """See FencedCalls."""
+        if not self.config.tools:
+            return None
+        async with timeout(_ANSWER_S):
+            await self._ready.wait()
+            return await earlier_task(self._calls, self.config.server, session, task_id, self._bodies.whole)
+
     def _spawn(self, work: Coroutine[Any, Any, None]) -> "asyncio.Task[None]":
         task = asyncio.create_task(work)
         self._tasks.add(task)
@@ -250,6 +262,8 @@ class ProxyFence:
     async def _decide(self, call: FencedCall) -> None:
         try:
             call.tell(await self._words_for(call))
+        except PerhapsRepeatedError as error:
+            call.tell(replies.perhaps_another_account(call.name, str(error)))
         except BusyError as error:
             call.tell(call.not_started(str(error)))
         except Exception as error:  # noqa: BLE001 - such as a full disk, or half a surrogate pair in a key
@@ -270,13 +284,26 @@ class ProxyFence:
         body |= {"by": self._name, "request": next(self._request_names)}
         body |= {"account": account.name, "environment": account.environment}
         self._undoer.remember(body["request"], call.sent)
-        identity = Identity() if key is None else AccountKey(tool.name, canonical_json(key), account.name)
+        if key is None:
+            return call.words_for(await self._run(call, tool, body, Identity()), self._bodies.whole)
+        self._with_keys[account.name] = call.session
+        identity = AccountKey(
+            self.config.server, tool.name, canonical_json(key), call.session, body, self._bodies.whole, self._is_in_use
+        )
         ended = await self._run(call, tool, body, identity)
-        if isinstance(ended.outcome, Committed) and ended.run is None and self.config.server.account is None:
-            first = read((await self._calls.log.tool_call(ended.outcome.call_id, ended.outcome.incarnation)).arguments)
-            if first.get("environment", account.environment) != account.environment:
-                return replies.perhaps_another_account(call.name)
+        if isinstance(ended.outcome, Committed) and ended.run is None:
+            await identity.require_same_environment(self._calls.log, ended.outcome)
         return call.words_for(ended, self._bodies.whole)
+
+    async def _is_in_use(self, account: str) -> bool:
+        """See AccountKey. Only a server behind a URL can say that a token has ended."""
+        session = self._with_keys.get(account)
+        if session is None or not session.has_client:
+            return False
+        try:
+            return self.config.server.url is None or not (await session.ask("tools/list", {})).never_ran
+        except (SignInNeededError, ServerGoneError):
+            return False
 
     async def _run(self, call: FencedCall, tool: PausingTool, body: Values, identity: Identity) -> Ended:
         request = Request(tool, await self._bodies.for_log(body), partial(self._execute, call), identity)
@@ -300,7 +327,7 @@ class ProxyFence:
     async def _execute(self, call: FencedCall, running: RunningCall) -> bytes:
         self._at_work.add(call)
         try:
-            return await call.execute(self._bodies, running)
+            return await call.execute(self._bodies, running, partial(enter_task, self._calls.log, self.config.server))
         finally:
             self._at_work.discard(call)
 

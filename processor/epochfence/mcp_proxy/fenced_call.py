@@ -3,7 +3,7 @@
 import asyncio
 import json
 import secrets
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any
 
@@ -22,9 +22,9 @@ from epochfence.mcp_proxy.undo_plan import NeedsPersonError, Values, old_state, 
 from epochfence.mcp_proxy.undo_tool_calls import Sent
 
 _TICK_S = 1.0
-_TASK_KEPT_S = 3600.0
-"""After its end, the fence answers for a task this long, if the server names no longer time."""
-_TASK_KEPT_MAX_S = 30 * 24 * 3600.0
+
+EnterTask = Callable[[Run, Task], Awaitable[bool]]
+"""See `earlier_tasks.enter_task`."""
 
 
 class ToolError(Exception):
@@ -72,7 +72,7 @@ class FencedCall:
         self._is_reading = False
         return self._old_state
 
-    async def execute(self, bodies: Bodies, running: RunningCall) -> bytes:
+    async def execute(self, bodies: Bodies, running: RunningCall, enter_task: EnterTask) -> bytes:
         """See `Request.execute`."""
         if self.reply.done():  # the client was told that nothing was done
             raise NoEffect
@@ -83,7 +83,7 @@ class FencedCall:
         try:
             answer = await self.session.request(self.request, self._line)
             if is_handle(answer):
-                answer = await self._follow(Task(self.session, answer, self.cancel), answer, running.run)
+                answer = await self._follow(Task(self.session, answer, self.cancel), answer, running.run, enter_task)
         finally:
             self._ticking.cancel()
             self.session.on_progress.pop(token, None)
@@ -117,14 +117,18 @@ class FencedCall:
         self.session.on_progress[token] = run.heartbeat
         return token
 
-    async def _follow(self, task: Task, handle: ServerAnswer, run: Run) -> ServerAnswer:
-        if not self.reply.done():
-            self._task = self.session.tasks[task.task_id] = task
-            self.reply.set_result(handle.line)
+    async def _follow(self, task: Task, handle: ServerAnswer, run: Run, enter_task: EnterTask) -> ServerAnswer:
         self.session.own_tasks.add(task)
         try:
+            self.session.tasks[task.task_id] = task
+            if not self.reply.done() and await enter_task(run, task) and not self.reply.done():
+                self._task = task
+                self.reply.set_result(handle.line)
+            else:
+                self.session.tasks.pop(task.task_id, None)
             return await task.follow(run.heartbeat if self.tool.max_timeout_s else lambda: None)
         finally:
+            task.ended.set()
             self.session.own_tasks.discard(task)
 
     def cancel(self) -> None:
@@ -148,10 +152,8 @@ class FencedCall:
             self.reply.set_result(line)
         elif self._task is not None:
             self._task.decide(json.loads(line), said if self.is_cancelled and isinstance(said, str) else None)
-            ttl_ms = self._task.state.get("ttlMs")
-            kept_s = max(ttl_ms / 1000, _TASK_KEPT_S) if isinstance(ttl_ms, int | float) else _TASK_KEPT_MAX_S
             forget = partial(self.session.tasks.pop, self._task.task_id, self._task)
-            asyncio.get_running_loop().call_later(min(kept_s, _TASK_KEPT_MAX_S), forget)
+            asyncio.get_running_loop().call_later(self._task.kept_ms / 1000, forget)
 
     @property
     def waits_for(self) -> str:
@@ -170,10 +172,10 @@ class FencedCall:
         outcome, answer = ended.outcome, self._answer
         if isinstance(outcome, Committed):
             if answer is not None and replies.error_of(answer) is None:
-                return answer.line
+                return self._own_line(answer)
             return replies.result_line(self.request, whole(outcome.payload), self.session.era)
         if answer is not None and replies.had_no_effect(answer, self.tool):
-            return answer.line
+            return self._own_line(answer)
         if isinstance(outcome, Failed | Cancelled) or (self.run is None and ended.run is not None):
             return replies.nothing_done(self.name, "it was given up before it began")
         why = self._why_not()
@@ -182,6 +184,14 @@ class FencedCall:
         if isinstance(outcome, Escalated) or not self._can_be_undone():
             return replies.nobody_knows(self.name, why)
         return replies.being_undone(self.name, why)
+
+    def _own_line(self, answer: ServerAnswer) -> bytes:
+        """The end of a task has no id. A client without the task's handle gets it as the answer to its request."""
+        if "id" in answer.message:
+            return answer.line
+        if "result" in answer.message:
+            return replies.result_line(self.request, answer.result, self.session.era)
+        return to_line({"jsonrpc": "2.0", "id": self.request["id"], **answer.message})
 
     def _can_be_undone(self) -> bool:
         """False if it is known already that a person will be asked."""

@@ -34,7 +34,7 @@ from epochfence.mcp_proxy.servers import (
     server_of,
     with_user,
 )
-from epochfence.mcp_proxy.session import FencedTask, NoFence, Session
+from epochfence.mcp_proxy.session import FollowedTask, NoFence, Session
 from epochfence.mcp_proxy.state_directory import Place, place_of
 from epochfence.mcp_proxy.transport import MESSAGE_MAX_BYTES, LongLine, lines_of
 
@@ -56,7 +56,7 @@ class Keeper:
         self._path, self._config, self._place = path, config, place
         self._fence: asyncio.Future[ProxyFence] = asyncio.get_running_loop().create_future()
         self._clients: set[asyncio.Task[None]] = set()
-        self._fenced_tasks: dict[str, dict[str, FencedTask]] = {}
+        self._fenced_tasks: dict[str, dict[str, FollowedTask]] = {}
         self._caretakers = Caretakers(config.server)
 
     # ---- start and end ------------------------------------------------------------------------------------------
@@ -175,7 +175,7 @@ class Keeper:
             session = Session(server, NoFence(), to_client, Observed(self._place.observed))
         else:
             session = Session(server, fence, to_client)
-        session.account, session.on_tools = account, warnings.take_tools
+        session.account, session.on_tools, session.warn = account, warnings.take_tools, warnings.of_a_call
         session.tasks = self._fenced_tasks.setdefault(account.environment, {})
         self._caretakers.meet(config.server, account.environment, greeting, session)
         relaying = asyncio.create_task(session.relay())
@@ -190,6 +190,7 @@ class Keeper:
             session.cancel_all()
             await fence.until_ended(session, config.server.linger_s)
         await _end(server, relaying)
+        warnings.forget_client()
 
 
 def _warn(errors: int, line: str) -> None:

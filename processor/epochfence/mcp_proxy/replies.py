@@ -40,11 +40,11 @@ def perhaps_by_another(tool: str, why: str) -> str:
     return f"{tool} was not started by this call: {why}. {earlier}. {_LEAVE_IT}"
 
 
-def perhaps_another_account(tool: str) -> str:
-    """The key has had its effect for a client with another environment, which may or may not be the same account."""
+def perhaps_another_account(tool: str, why: str) -> str:
+    """The key was used by a client that may or may not have the same account."""
     return (
-        f"{tool} was not started: a client with another environment or directory has used the same key. It is not "
-        f"known whether both have one account; `account` in the fence's config can say it. {_LEAVE_IT}"
+        f"{tool} was not started: {why}. It is not known whether both have one account; `account` in the fence's "
+        f"config can say it for later calls. {_LEAVE_IT}"
     )
 
 
@@ -70,9 +70,19 @@ def not_recorded(tool: str) -> str:
     return f"It is not known yet whether {tool} counts as done: the fence does not answer. {_LEAVE_IT}"
 
 
-def refusal(request: Message, words: str, era: dict[str, Any]) -> bytes:
+def forgotten(tool: str) -> str:
+    """The log does not know the call any more."""
+    return f"It is not known whether {tool} counts as done: the fence has forgotten the call. {_LEAVE_IT}"
+
+
+def error_result(words: str) -> dict[str, Any]:
     """An error result of the tool with this text. Models read such results."""
-    return result_line(request, {"content": [{"type": "text", "text": words}], "isError": True}, era)
+    return {"content": [{"type": "text", "text": words}], "isError": True}
+
+
+def refusal(request: Message, words: str, era: dict[str, Any]) -> bytes:
+    """The answer to a request with an `error_result`."""
+    return result_line(request, error_result(words), era)
 
 
 def result_line(request: Message, result: dict[str, Any], era: dict[str, Any]) -> bytes:

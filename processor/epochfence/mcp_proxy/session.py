@@ -2,7 +2,8 @@
 
 import asyncio
 import json
-from collections.abc import Awaitable, Callable
+from collections import deque
+from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple, Protocol
@@ -12,6 +13,7 @@ from epochfence.errors import EpochfenceError
 from epochfence.mcp_proxy.observed import Observed
 from epochfence.mcp_proxy.transport import (
     SENDER_KEYS,
+    TRANSPORT_ERROR,
     VERSION_KEY,
     Fault,
     LongLine,
@@ -26,6 +28,7 @@ Message = dict[str, Any]
 OURSELVES = {"name": "epochfence", "version": "1"}
 _DISCOVER_S = 15.0
 _ABOUT_A_TASK = ("tasks/get", "tasks/cancel")
+_FREE_TASKS = 1_000
 OWN_ID = "epochfence-"
 """The first part of the ids of our own requests."""
 METHOD_NOT_FOUND, INVALID_REQUEST, PARSE_ERROR = -32601, -32600, -32700
@@ -45,11 +48,13 @@ class Account(NamedTuple):
     """The account of a client: see `accounts`.
 
     `name`: clients with different names have different accounts. Empty if nothing names an account. `environment`:
-    clients with the same value certainly have the same account.
+    clients with the same value certainly have the same account. `lasting`: the part of `name` that a new token leaves
+    as it is. Two names with the same `lasting` may be one account before and after its token was replaced.
     """
 
     name: str = ""
     environment: str = ""
+    lasting: str = ""
 
 
 class ServerAnswer(NamedTuple):
@@ -87,15 +92,26 @@ class FencedCalls(Protocol):
     def cancel(self, session: "Session", request_id: object) -> None:
         """The client has cancelled the request."""
 
+    async def earlier_task(self, session: "Session", task_id: str) -> "FencedTask | None":
+        """A task that is not in `Session.tasks`, if the fence answers for it. Raises EpochfenceError, TimeoutError and
+        ServerGoneError if that is not known."""
+
 
 class FencedTask(Protocol):
-    """A task of protocol 2026-07-28 for a fenced call. `ended` is set when the server has nothing more to say."""
+    """A task of protocol 2026-07-28 for a fenced call."""
 
-    ended: asyncio.Event
-    give_up: Callable[[], None]
+    @property
+    def give_up(self) -> Callable[[], None]:
+        """The function for the client's `tasks/cancel`."""
 
     async def for_client(self) -> Message:
         """The result of the client's `tasks/get`."""
+
+
+class FollowedTask(FencedTask, Protocol):
+    """A task that this keeper follows. `ended` is set when the server has nothing more to say."""
+
+    ended: asyncio.Event
 
     def hides(self, notification: Message) -> bool:
         """Whether the client must not get this notification of the server about the task."""
@@ -114,6 +130,17 @@ class NoFence:
 
     def cancel(self, session: "Session", request_id: object) -> None:
         """See FencedCalls."""
+
+    async def earlier_task(self, session: "Session", task_id: str) -> FencedTask | None:
+        """See FencedCalls."""
+        return None
+
+
+def with_state(notification: Message, state: Message) -> Message:
+    """A server's notification about a task, with another state of the task."""
+    meta = object_in(object_in(notification, "params"), "_meta")
+    params = {name: value for name, value in state.items() if name != "resultType"}
+    return notification | {"params": params | ({"_meta": meta} if meta else {})}
 
 
 def to_line(message: object) -> bytes:
@@ -153,12 +180,21 @@ class Session:
         self._listing: set[str] = set()
         self.on_progress: dict[object, Callable[[], None]] = {}
         """Progress token of a fenced call -> the function that is told of its progress."""
-        self.tasks: dict[str, FencedTask] = {}
+        self.tasks: dict[str, FollowedTask] = {}
         """The tasks of fenced calls by their ids. The sessions of an account share this: a task outlives one."""
-        self.own_tasks: set[FencedTask] = set()
+        self.own_tasks: set[FollowedTask] = set()
         """The tasks that this session's server still runs."""
+        self._free_tasks: deque[str] = deque(maxlen=_FREE_TASKS)
+        """The newest tasks of tools that are not fenced. A new server may use the id of an earlier task again."""
+        self.warn: Callable[[str], None] = lambda _: None
+        """Tells a person."""
         self._soon: set[asyncio.Task[None]] = set()
         self.is_alive = True
+
+    @property
+    def has_client(self) -> bool:
+        """Whether the client and its server are both there."""
+        return self.is_alive and self._to_client is not None
 
     @property
     def asks_client(self) -> bool:
@@ -223,7 +259,7 @@ class Session:
                 self._observed.begin(message["id"], params["name"])
             if self._fenced.is_fenced(params["name"]):
                 return True
-        elif method in _ABOUT_A_TASK and "id" in message and str(params.get("taskId")) in self.tasks:
+        elif method in _ABOUT_A_TASK and "id" in message and self._may_be_fenced(params):
             return True
         elif method == "notifications/cancelled":
             # The cancellation may come after the client's answer, while the server's answer is still expected.
@@ -231,6 +267,11 @@ class Session:
             return _is_key(number) and (number in self._running or _text(number) in self._answers)
         # The answer would be taken for the answer of a fenced call with this id. So `_call` refuses the request.
         return _is_key(message.get("id")) and _text(message["id"]) in self._answers
+
+    def _may_be_fenced(self, about_a_task: Message) -> bool:
+        task_id = about_a_task.get("taskId")
+        is_new_era = self.initialize is None or bool(self.era) or str(task_id) in self.tasks
+        return task_id is not None and is_new_era and str(task_id) not in self._free_tasks
 
     async def _call(self, request: Message, line: bytes) -> None:
         number = request["id"]
@@ -240,21 +281,24 @@ class Session:
             why = "a request needs an id that no other request has"
             await self.say(to_line(protocol_error(known, INVALID_REQUEST, why)))
             return
-        is_call = request["method"] not in _ABOUT_A_TASK
-        self._running[number] = asyncio.create_task(
-            self._answer_call(request, line)
-            if is_call
-            else self._answer_for(self.tasks[str(request["params"]["taskId"])], request)
-        )
+        answer = self._answer_for_task if request["method"] in _ABOUT_A_TASK else self._answer_call
+        self._running[number] = asyncio.create_task(answer(request, line))
 
-    async def _answer_for(self, task: FencedTask, request: Message) -> None:
+    async def _answer_for_task(self, request: Message, line: bytes) -> None:
+        number, task_id = request["id"], str(object_in(request, "params").get("taskId"))
         try:
+            task = self.tasks.get(task_id) or await self._fenced.earlier_task(self, task_id)
+            if task is None:
+                await self._server.send(line)
+                return
             if request["method"] == "tasks/cancel":
                 task.give_up()
             result = await task.for_client() if request["method"] == "tasks/get" else {"resultType": "complete"}
-            await self.say(to_line({"jsonrpc": "2.0", "id": request["id"], "result": result}))
+            await self.say(to_line({"jsonrpc": "2.0", "id": number, "result": result}))
+        except (EpochfenceError, TimeoutError, ServerGoneError):
+            await self.say(to_line(protocol_error(number, TRANSPORT_ERROR, "the fence does not answer: ask again")))
         finally:
-            del self._running[request["id"]]
+            del self._running[number]
 
     async def _answer_call(self, request: Message, line: bytes) -> None:
         number, meta = request["id"], request["params"].get("_meta")
@@ -286,7 +330,10 @@ class Session:
 
     def say_soon(self, line: bytes) -> None:
         """Like `say`, for a caller that cannot wait."""
-        task = asyncio.create_task(self.say(line))
+        self._spawn(self.say(line))
+
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
+        task = asyncio.create_task(work)
         self._soon.add(task)
         task.add_done_callback(self._soon.discard)
 
@@ -311,7 +358,7 @@ class Session:
             self._note_asked(None, asked=False)
 
     def _is_for_us(self, line: bytes) -> bool:
-        is_observed = self._listing or self.tasks or (self._observed is not None and self._observed.waits)
+        is_observed = self._listing or b'"taskId"' in line or (self._observed is not None and self._observed.waits)
         if not (self._answers or self._silent or self._asked or is_observed) and self._to_client is not None:
             return False
         message = message_in(line)
@@ -329,13 +376,14 @@ class Session:
                 self._silent = {token: its for token, its in self._silent.items() if its != _text(number)}
             if waiting is not None and not waiting.done():
                 waiting.set_result(ServerAnswer(message, line))
+            if object_in(message, "result").get("resultType") == "task":
+                self._note_task(str(message["result"].get("taskId")), is_free=waiting is None)
             return waiting is not None
         if number is not None:
             if self._to_client is None:
                 refusal = protocol_error(number, METHOD_NOT_FOUND, "the client has gone")
-                self._spawn_send(
-                    to_line({"jsonrpc": "2.0", "id": number, "result": {}} if method == "ping" else refusal)
-                )
+                answer = {"jsonrpc": "2.0", "id": number, "result": {}} if method == "ping" else refusal
+                self._spawn(self._server.send(to_line(answer)))
             elif _is_key(number):
                 self._note_asked(number, asked=True)
         return self._takes_notification(message)
@@ -348,13 +396,25 @@ class Session:
             if token in self.on_progress:
                 self.on_progress[token]()
             return token in self._silent or str(token).startswith(OWN_ID)
-        elif method == "notifications/tasks" and (task := self.tasks.get(str(params.get("taskId")))) is not None:
-            return task.hides(message)
+        elif method == "notifications/tasks" and self._may_be_fenced(params):
+            if (task := self.tasks.get(str(params["taskId"]))) is not None:
+                return task.hides(message)
+            if params.get("status") == "completed":
+                self._spawn(self._announce_earlier_task(message))
+                return True
         return False
 
-    def _spawn_send(self, line: bytes) -> None:
-        task = asyncio.create_task(self._server.send(line))
-        self._sending = task  # a reference, so that the task is not collected before it runs
+    def _note_task(self, task_id: str, *, is_free: bool) -> None:
+        if is_free:
+            self._free_tasks.append(task_id)
+        elif task_id in self._free_tasks:
+            self._free_tasks.remove(task_id)
+
+    async def _announce_earlier_task(self, notification: Message) -> None:
+        """If the fence does not answer, the notification is dropped. The client can still ask."""
+        with suppress(EpochfenceError, TimeoutError, ServerGoneError):
+            task = await self._fenced.earlier_task(self, str(notification["params"]["taskId"]))
+            await self.say(to_line(notification if task is None else with_state(notification, await task.for_client())))
 
     def _note_asked(self, number: object, *, asked: bool) -> None:
         gone = [_text(number)] if _is_key(number) else []

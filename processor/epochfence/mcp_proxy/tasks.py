@@ -13,15 +13,16 @@ from contextlib import suppress
 from typing import Any
 
 from epochfence.clients.asyncio_compat import timeout
-from epochfence.mcp_proxy.session import Message, ServerAnswer, Session, SignInNeededError, to_line
+from epochfence.mcp_proxy.session import Message, ServerAnswer, Session, SignInNeededError, to_line, with_state
 from epochfence.mcp_proxy.transport import Fault, fault_error, fault_of, object_in
 
-_RUNNING = ("working", "input_required")
+RUNNING = ("working", "input_required")
 _POLL_S = 1.0
 _SHORTEST_POLL_S, _LONGEST_POLL_S = 0.05, 5.0
 _FRESH_S = 2.0
 """A client's question waits this long for a fresh state."""
 _FAILED_POLLS = 60
+_SHORTEST_KEPT_MS, _LONGEST_KEPT_MS = 3600 * 1000, 30 * 24 * 3600 * 1000
 _OF_AN_END = ("result", "error", "inputRequests", "statusMessage", "_meta")
 
 
@@ -37,7 +38,7 @@ async def call_to_the_end(session: Session, name: str, arguments: dict[str, Any]
 
 
 class Task:
-    """A task of a server. See `FencedTask` for the methods that a session uses."""
+    """A task of a server. See `FollowedTask` for the methods that a session uses."""
 
     def __init__(self, session: Session, handle: ServerAnswer, give_up: Callable[[], None] = lambda: None) -> None:
         self.session, self.give_up = session, give_up
@@ -61,7 +62,7 @@ class Task:
                 earlier, state = self.state, await self._ask()
                 failed = failed + 1 if state is None else 0
                 self.state = state or earlier
-                if state is not None and state.get("status") not in _RUNNING:
+                if state is not None and state.get("status") not in RUNNING:
                     break
                 self._changed.set()
                 if any(self.state.get(name) != earlier.get(name) for name in ("status", "statusMessage")):
@@ -98,6 +99,13 @@ class Task:
         return ServerAnswer(message, to_line(message))
 
     @property
+    def kept_ms(self) -> int:
+        """The time for which the fence answers for the task."""
+        ttl_ms = self.state.get("ttlMs")
+        is_short = isinstance(ttl_ms, int | float) and ttl_ms < _LONGEST_KEPT_MS
+        return int(max(self.state["ttlMs"], _SHORTEST_KEPT_MS)) if is_short else _LONGEST_KEPT_MS
+
+    @property
     def waits_for_input(self) -> bool:
         """Whether the task waits for the client's model or a person."""
         return self.state.get("status") == "input_required"
@@ -127,15 +135,15 @@ class Task:
             with suppress(TimeoutError):
                 async with timeout(_FRESH_S):
                     await self._changed.wait()
-        is_running = self.state.get("status") in _RUNNING
+        is_running = self.state.get("status") in RUNNING
         state = self._decided or (self.state if is_running else self._without_an_end() | {"status": "working"})
         return state | {"resultType": "complete"}
 
     def hides(self, notification: Message) -> bool:
-        """See FencedTask."""
+        """See FollowedTask."""
         self._wanted.set()
         params = object_in(notification, "params")
-        if self._decided is None and params.get("status") in _RUNNING:
+        if self._decided is None and params.get("status") in RUNNING:
             return False
         if not self._is_announced:
             self._notification = notification
@@ -146,6 +154,4 @@ class Task:
         """A client that listens for the task's end gets the decided one, once the server has announced its own."""
         if self._decided is not None and self._notification is not None and not self._is_announced:
             self._is_announced = True
-            meta = object_in(object_in(self._notification, "params"), "_meta")
-            params = {name: value for name, value in self._decided.items() if name != "resultType"}
-            self.session.say_soon(to_line(self._notification | {"params": params | ({"_meta": meta} if meta else {})}))
+            self.session.say_soon(to_line(with_state(self._notification, self._decided)))

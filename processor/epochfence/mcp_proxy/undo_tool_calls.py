@@ -37,6 +37,8 @@ _ANSWER_S = 60.0
 """The longest time for an answer of the undo."""
 _ASK_AGAIN_S = 15.0
 """The longest pause between two tries with a token that the server has refused."""
+_TELL_AFTER_MS = 900_000
+"""After this wait for an account, an undo counts as failed until a person was asked. Then it waits again."""
 _REMEMBERED = 10_000
 """The number of requests whose sessions are known, also for a later `epochfence undo`."""
 
@@ -97,6 +99,7 @@ class Undoer:
         """Whether the undo can be sent with the rights of the call's account.
 
         Another machine's call is left to that machine for half an hour, because the server's data may be on it.
+        Raises NotCompensated if a person must be told of the wait.
         """
         values, earlier = self._values(effect), self.waiting.get(effect.call_id)
         call, now_ms = calls.unfinished.calls[call_id], calls.log.now_ms()
@@ -115,6 +118,8 @@ class Undoer:
                         await session.ask("tools/list", {})
         except (NoClientError, SignInNeededError) as error:
             self._wait(effect, error)
+            if not call.is_escalated and now_ms >= (call.given_up_ms or now_ms) + _TELL_AFTER_MS:
+                raise NotCompensated(str(error)) from None
             return False
         except (EpochfenceError, ServerGoneError, TimeoutError):
             pass  # the undo meets the same error, and reports it
