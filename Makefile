@@ -23,8 +23,9 @@ PIP_INSTALL = $(BIN)/python -m pip install --quiet --disable-pip-version-check
 # CI gives a faster installer.
 INSTALL_PACKAGES ?= $(PIP_INSTALL) --no-compile
 INSTALL_FOR_ADK ?= $(BIN)/python -m pip --python $(GOOGLE_ADK) install --quiet --disable-pip-version-check --no-compile
+INSTALL_FOR_DOCS ?= $(DOCS)/bin/python -m pip install --quiet --disable-pip-version-check --no-compile
 
-.PHONY: help setup google-adk compiled demo test test-all bench bench-check kills explore seeds coverage chaos chaos-conversations chaos-mutants chaos-backlog mutation check container-images broker-start broker-stop clean
+.PHONY: help docs setup google-adk compiled demo test test-all bench bench-check kills explore seeds coverage chaos chaos-conversations chaos-mutants chaos-backlog mutation check container-images broker-start broker-stop clean
 
 help: ## List the commands
 	@grep -E '^[a-z-]+:.*## ' Makefile | sed -E 's/^([a-z-]+):.*## /\1\t/' | expand -t 20
@@ -63,15 +64,14 @@ $(COMPILED)/.made: $(INSTALLED) hatch_build.py $(shell find processor schemas to
 demo: $(PROGRAM) ## Show the ghost write on a real broker, without the fence and with it, and verify the log
 	@$(BIN)/epochfence demo
 
-.PHONY: docs
 docs: $(DOCS)/.installed ## Build the manual and the reference of the API as a site in build/site; a dead link fails
-	@PATH="$(abspath $(DOCS))/bin:$$PATH" python -m docs.site build/site
+	@PATH="$(abspath $(DOCS))/bin:$$PATH" NO_MKDOCS_2_WARNING=1 python -m docs.site build/site
 	@echo "to read it: $(PYTHON) -m http.server --bind 127.0.0.1 --directory build/site"
 
 $(DOCS)/.installed: pyproject.toml
 	@echo "installing the tools of the site into $(DOCS)"
 	@[ -x $(DOCS)/bin/python ] || $(PYTHON) -m venv $(DOCS)
-	@EPOCHFENCE_COMPILE=0 $(DOCS)/bin/python -m pip install --quiet --disable-pip-version-check --no-compile --editable '.[docs]'
+	@EPOCHFENCE_COMPILE=0 $(INSTALL_FOR_DOCS) --editable '.[docs]'
 	@touch $@
 
 # The quick rings need no machine code. A ring that RINGS names may need it.

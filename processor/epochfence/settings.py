@@ -202,6 +202,13 @@ def load_settings(**options: Any) -> Settings:
 
     A UsageError names the setting that is wrong, but not its value, which may be secret. Unknown variables are ignored,
     and the log names them.
+
+    Example:
+
+        from epochfence.settings import load_settings
+
+        settings = load_settings(topic_prefix="bookings.")  # the others come from variables and epochfence.toml
+        assert settings.topic_prefix == "bookings."
     """
     for name in os.environ:
         if name.upper().startswith(_PREFIX):

@@ -12,6 +12,17 @@ from epochfence.agents import Fence, fenced
 from epochfence.testing.adapter_scenes import SCENES, Script, play
 from tests.frameworks.conversation import Seats, books, in_a_fence
 from tests.frameworks.on_google_adk import Drives, agent_with
+from tests.logs.file_log import address, end_processors
+from tests.processes.docstring_examples import run_example
+
+
+def test_the_example_in_the_docstring_runs(tmp_path, monkeypatch) -> None:
+    monkeypatch.setenv("EPOCHFENCE_LOG", address(tmp_path))
+    try:
+        assert run_example("epochfence.agents.google_adk")["app"].plugins
+    finally:
+        for log in tmp_path.glob("*.epochfence"):
+            end_processors(log)
 
 
 @pytest.mark.parametrize("scene", SCENES)

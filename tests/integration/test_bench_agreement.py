@@ -4,7 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from bench import agreement, java_program
+from bench import agreement
+from bench.java_build import find_javac
 from bench.stage import Stage
 from bench.workload import SMALL
 from epochfence.broker.java import find_java, find_maven
@@ -17,7 +18,7 @@ pytestmark = pytest.mark.integration
 
 def test_kafka_streams_makes_the_same_decisions(cluster: Cluster, prefix: str, tmp_path: Path) -> None:
     try:
-        find_java(), find_maven(), java_program.find_javac()
+        find_java(), find_maven(), find_javac()
     except UsageError as error:
         cannot(str(error))
     bootstrap = cluster.bootstrap_servers

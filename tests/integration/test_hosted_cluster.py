@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource, NewTopic
 
+from bench.java_build import find_javac
 from epochfence.broker import java
 from epochfence.clients import MemoryJournal, blocking
 from epochfence.errors import UsageError
@@ -17,7 +18,7 @@ from epochfence.log.kafka.broker_needs import VERIFICATION, broker_settings
 from epochfence.settings import load_settings
 from tests.chaos.brokers import Brokers
 from tests.chaos.proxy import Proxy
-from tests.processes.java_program import BUILT, FOLDER, javac
+from tests.processes.java_program import BUILT, FOLDER
 from tests.processes.processor_process import RunningProcessor
 from tests.processes.verbs import ROOT, run_verb
 from tests.servers.cluster import Cluster, cannot
@@ -49,7 +50,7 @@ def hosted():
         brokers = Brokers(BUILT.parent / f"kafka-{VERSION}", proxy.ports, PROPERTIES, VERSION)
         try:
             brokers.resolve_jars()
-            compiler = [javac(), "-cp", f"{brokers.directory}/jars/*", "-d", brokers.directory / "classes"]
+            compiler = [find_javac(), "-cp", f"{brokers.directory}/jars/*", "-d", brokers.directory / "classes"]
             java.find_java()
         except UsageError as error:
             cannot(str(error))

@@ -1,4 +1,7 @@
-"""The wheel as a stranger gets it: built by way of the sdist, installed with nothing else, used from elsewhere."""
+"""The wheel as a stranger gets it: built by way of the sdist, installed with nothing else, used from elsewhere.
+
+An editable install and one from a git address are tried too.
+"""
 
 import json
 import os
@@ -12,6 +15,8 @@ from pathlib import Path
 import pytest
 
 import epochfence
+from tests.logs.file_log import end_processors
+from tests.processes.tutorial import README_EXAMPLE, assert_output_of_the_readme
 
 pytestmark = [pytest.mark.packaging, pytest.mark.timeout(600)]
 
@@ -90,7 +95,7 @@ class Installed:
         ended = subprocess.run(
             [self.environment / "bin" / command[0], *command[1:]],
             cwd=self.elsewhere,
-            env=clean,
+            env=clean | {"EPOCHFENCE_COMPILE": "0"},
             capture_output=True,
             text=True,
             timeout=300,
@@ -123,17 +128,29 @@ def installed(wheel: Path, tmp_path_factory: pytest.TempPathFactory) -> Installe
     return made
 
 
-@pytest.fixture(scope="module")
-def editable(tmp_path_factory: pytest.TempPathFactory) -> Installed:
-    """An editable install whose dependencies are those of this environment: no network."""
-    place = tmp_path_factory.mktemp("editable")
+def with_the_packages_of_this_environment(place: Path, *what: str) -> Installed:
+    """An install that needs no network."""
     venv.create(place / "environment")
     made = Installed(place / "environment", place / "elsewhere")
     (site_packages,) = (place / "environment").glob("lib/python*/site-packages")
     # A plain path in a .pth: the .pth files in there, that of this checkout among them, are not followed.
     (site_packages / "dependencies.pth").write_text(sysconfig.get_path("purelib") + "\n")
-    made.install("--no-deps", "--no-build-isolation", "--ignore-installed", "--editable", str(REPOSITORY))
+    made.install("--no-deps", "--no-build-isolation", "--ignore-installed", *what)
     return made
+
+
+@pytest.fixture(scope="module")
+def editable(tmp_path_factory: pytest.TempPathFactory) -> Installed:
+    return with_the_packages_of_this_environment(tmp_path_factory.mktemp("editable"), "--editable", str(REPOSITORY))
+
+
+@pytest.fixture(scope="module")
+def from_git(tmp_path_factory: pytest.TempPathFactory) -> Installed:
+    """The newest commit, with an extra, in the form that docs/install.md gives."""
+    if not (REPOSITORY / ".git").exists():
+        pytest.skip("not a git checkout")
+    address = f"epochfence[console] @ git+file://localhost{REPOSITORY}"
+    return with_the_packages_of_this_environment(tmp_path_factory.mktemp("git"), "--no-compile", address)
 
 
 def test_the_only_top_level_name_is_epochfence(wheel: Path) -> None:
@@ -192,6 +209,24 @@ def test_the_command_is_there(kind: str, request: pytest.FixtureRequest) -> None
     assert made.run("epochfence", "--version") == f"epochfence {epochfence.__version__}\n"
     assert made.run("python", "-m", "epochfence", "--version") == f"epochfence {epochfence.__version__}\n"
     assert "apply" in made.run("epochfence", "topics", "--help")
+
+
+@pytest.mark.parametrize("kind", ["installed", "from_git"])
+def test_the_example_of_the_readme_runs_outside_the_checkout(kind: str, request: pytest.FixtureRequest) -> None:
+    made: Installed = request.getfixturevalue(kind)
+    place = made.run("python", "-c", "import epochfence; print(epochfence.__file__, end='')")
+    assert Path(place).is_relative_to(made.environment)
+    try:
+        assert_output_of_the_readme(made.run("python", "-c", README_EXAMPLE))
+    finally:
+        end_processors(made.elsewhere / "trips.epochfence")
+
+
+def test_a_type_checker_finds_the_types_of_the_installed_package(installed: Installed) -> None:
+    """Without `py.typed`, or with lazy names that only exist at run time, the wrong argument would pass."""
+    program = "from epochfence import Fence\nFence.open([], journal=12)  # type: ignore[arg-type]"
+    python = str(installed.environment / "bin" / "python")
+    installed.run(sys.executable, "-m", "mypy", "--strict", "--python-executable", python, "-c", program)
 
 
 def test_the_installed_version_is_the_modules(installed: Installed) -> None:

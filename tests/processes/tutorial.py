@@ -1,4 +1,4 @@
-"""Follows docs/tutorial.md as a reader does: saves its programs, types its commands, and compares their output."""
+"""Follows the README and the tutorial as a reader does: saves programs, types commands, and compares the output."""
 
 import re
 import shlex
@@ -7,12 +7,23 @@ import sys
 
 from tests.processes.verbs import ROOT, command_line
 
+README = (ROOT / "README.md").read_text("utf-8")
 PAGE = (ROOT / "docs" / "tutorial.md").read_text("utf-8")
 ON_A_FILE, _, ON_KAFKA = PAGE.partition("\n## 6. ")
 
 
 def blocks(text, language):
     return re.findall(rf"^```{language}\n(.*?)^```$", text, re.MULTILINE | re.DOTALL)
+
+
+(README_EXAMPLE,) = blocks(README, "python")
+(README_OUTPUT,) = blocks(README, "text")
+
+
+def assert_output_of_the_readme(printed):
+    """Only the last two lines have a fixed order, because a busy machine can delay the first undo."""
+    assert set(printed.splitlines()) == set(README_OUTPUT.splitlines())
+    assert printed.splitlines()[-2:] == README_OUTPUT.splitlines()[-2:]
 
 
 def save_programs(folder):

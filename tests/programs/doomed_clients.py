@@ -2,7 +2,7 @@
 
     python -m tests.programs.doomed_clients DIRECTORY
 
-It reads lives from standard input, a JSON object a line, and forks a process for each, so that a life costs no imports.
+It reads lives from standard input: see forked_lives.py.
 The lives of one `name` have one journal, one log and one world:
 
     NAME.journal   what the clients remember
@@ -12,7 +12,7 @@ The lives of one `name` have one journal, one log and one world:
 
 "kill": "gateway.py:120", "after": "_may_run" kills the life with SIGKILL before it executes that line, the first time
 after it has entered that function (null: from the beginning). Without a "kill", NAME.lines gets every such point that
-the life has come to. It answers with the exit status of each life, minus the signal.
+the life has come to.
 """
 
 import asyncio
@@ -39,16 +39,12 @@ from epochfence.clients.planner import Planner
 from epochfence.settings import load_settings
 from epochfence.testing import run as run_in_virtual_time
 from tests.logs.kept_cluster import KeptCluster
+from tests.programs.forked_lives import fork_lives, names_by_path
 
-MODULES = {
-    str(module.__file__): Path(str(module.__file__)).name
-    for module in (dispatch_loop, compensator, gateway, file, statements)
-}
+MODULES = names_by_path(dispatch_loop, compensator, gateway, file, statements)
 FUNCTIONS = ("_may_run", "_answer", "_compensate", "_save")
 """What a kill may come after."""
 LONG_MS = 600_000
-LIFE_MAX_S = 200
-"""A life that hangs is ended by SIGALRM."""
 
 
 class Fate:
@@ -155,26 +151,7 @@ def live(directory: Path, told: dict[str, Any]) -> None:
         (directory / f"{told['name']}.lines").write_text(json.dumps(sorted(fate.points, key=str)))
 
 
-def main(directory: str) -> None:
-    """Fork a life for each line that comes."""
+if __name__ == "__main__":
     # Standard output is for the answers.
     structlog.configure(logger_factory=structlog.PrintLoggerFactory(sys.stderr))
-    for line in sys.stdin:
-        child = os.fork()
-        if child == 0:
-            status = 1
-            signal.alarm(LIFE_MAX_S)
-            try:
-                live(Path(directory), json.loads(line))
-                status = 0
-            finally:
-                sys.settrace(None)
-                if status:
-                    sys.excepthook(*sys.exc_info())  # type: ignore[arg-type]
-                sys.stderr.flush()
-                os._exit(status)
-        print(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]), flush=True)
-
-
-if __name__ == "__main__":
-    main(*sys.argv[1:])
+    fork_lives(live, sys.argv[1], life_max_s=200)

@@ -2,12 +2,11 @@
 
     python -m tests.programs.doomed_processor DIRECTORY
 
-It reads lives from standard input, a JSON object a line, and forks a process for each, so that a life costs no imports.
+It reads lives from standard input: see forked_lives.py.
 "log" is the file. "kill": "server.py:120", "time": 2 kills the life with SIGKILL before it executes that line for the
 second time. Without a "kill", the file "lines" gets every line that the life has come to.
 
-The file "begun" is made when a life has the lock. A life ends when no client is there any more. The answer is its exit
-status, minus the signal.
+The file "begun" is made when a life has the lock. A life ends when no client is there any more.
 """
 
 import json
@@ -24,14 +23,10 @@ from epochfence.log.file import database, lock
 from epochfence.log.file.lock import ProcessorLock
 from epochfence.log.file.options import ProcessorOptions
 from epochfence.settings import Settings
+from tests.programs.forked_lives import fork_lives, names_by_path
 
-MODULES = {
-    str(module.__file__): Path(str(module.__file__)).name
-    for module in (decider, partition, run, server, table, database, lock)
-}
+MODULES = names_by_path(decider, partition, run, server, table, database, lock)
 LINGER_S = 0.3
-LIFE_MAX_S = 120
-"""A life that hangs is ended by SIGALRM."""
 
 
 class Fate:
@@ -70,23 +65,5 @@ def live(directory: Path, told: dict[str, Any]) -> None:
         (directory / "lines").write_text(json.dumps(sorted(fate.lines)))
 
 
-def main(directory: str) -> None:
-    """Fork a life for each line that comes."""
-    for line in sys.stdin:
-        child = os.fork()
-        if child == 0:
-            status = 1
-            signal.alarm(LIFE_MAX_S)
-            try:
-                live(Path(directory), json.loads(line))
-                status = 0
-            finally:
-                if status:
-                    sys.excepthook(*sys.exc_info())  # type: ignore[arg-type]
-                sys.stderr.flush()
-                os._exit(status)
-        print(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]), flush=True)
-
-
 if __name__ == "__main__":
-    main(*sys.argv[1:])
+    fork_lives(live, sys.argv[1], life_max_s=120)

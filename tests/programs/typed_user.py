@@ -14,6 +14,7 @@ from sqlalchemy import Engine
 import epochfence
 from epochfence import Fence, connect, fenced
 from epochfence.agents import NotDone, Undo, this_call
+from epochfence.calls import TakenBack
 from epochfence.clients import (
     CallOutcome,
     Committed,
@@ -55,6 +56,23 @@ async def book(seat: int) -> str:
 @fenced(undo=None)
 def mail(to: str) -> int:
     return len(to)
+
+
+class Shop:
+    @fenced(undo=free, key=lambda args: args["order"])
+    async def charge(self, order: int, /, *, cents: int) -> bool:
+        return cents > order
+
+
+async def methods_and_rollbacks(fence: Fence) -> None:
+    assert_type(await Shop().charge(1, cents=2), bool)
+    await Shop().charge(1, 2)  # type: ignore[call-arg]
+    async with fence.transaction("day out", timeout=60):
+        await book(12)
+    report = await fence.rollback("trip")
+    assert_type(report, TakenBack)
+    assert_type(report.undone[0].call_id, str)
+    assert_type(fence.undo_blocking("step/trip/1/a/0"), TakenBack)
 
 
 async def agent(connection: Connection) -> None:

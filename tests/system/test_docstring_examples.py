@@ -9,19 +9,24 @@ from tests.logs.file_log import address, end_processors
 from tests.processes.docstring_examples import example_of, run_example
 
 ENTRY_POINTS = {
+    "epochfence": "Fence audit fenced",
+    "epochfence.agents": "fastmcp langchain mcp openai_agents pydantic_ai",
+    "epochfence.agents.take_back": "take_back_tool",
+    "epochfence.calls": "Calls",
     "epochfence.clients": """
         Compensator DecisionFilter Decisions FenceGuard FileJournal MemoryJournal Planner Terms ToolGateway blocking
         call_ids connect faust
     """,
     "epochfence.clients.operator": "Operator",
     "epochfence.clients.token": "FenceToken",
+    "epochfence.settings": "load_settings",
     "epochfence.testing": "MemoryCluster Trace run",
 }
 REQUIRED = [f"{module}.{name}" for module, names in ENTRY_POINTS.items() for name in names.split()]
 NEED_A_SERVER = ["epochfence.clients.SqlJournal", "epochfence.testing.RealCluster"]
 """tests/integration/test_docstring_examples.py runs these."""
 IN_ANOTHER_ENVIRONMENT = "epochfence.agents.google_adk"
-"""Google's ADK is not installed beside the other frameworks."""
+"""Google's ADK has an environment of its own. tests/frameworks/google_adk_scenes.py runs its example."""
 
 
 @pytest.fixture

@@ -10,6 +10,7 @@ import pytest
 from typer.testing import CliRunner
 
 from docs import generate, verbs
+from epochfence import __version__
 from epochfence.cli.main import VERBS, app
 from epochfence.errors import EpochfenceError
 from epochfence.settings import Settings
@@ -115,6 +116,17 @@ def test_help_says_what_the_page_says(words: str) -> None:
             line = meaning.partition(" Default: ")[0].replace("¦", "|")
         if not line.startswith(("| option", "|---", "```")):
             assert line in shown
+
+
+def test_the_first_help_shows_no_value_for_a_flag() -> None:
+    shown = CliRunner().invoke(app, ["--help"]).output
+    assert "--help" in shown
+    assert "<bool>" not in shown
+
+
+def test_the_changelog_begins_with_the_version_of_the_package() -> None:
+    changelog = (ROOT / "CHANGELOG.md").read_text("utf-8")
+    assert re.search(r"^## ([\d.]*)", changelog, re.MULTILINE)[1] == __version__.partition(".dev")[0]
 
 
 def test_every_exit_code_of_an_error_is_in_the_page() -> None:

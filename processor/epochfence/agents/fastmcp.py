@@ -1,9 +1,26 @@
 """A fence for the tools of a FastMCP server.
 
-    server = FastMCP("bookings", tools=[book])
-    server.add_middleware(FenceMiddleware(fence))
-
 Add middleware that retries before this one. `epochfence.agents.mcp` says how a client repeats a request.
+
+Example:
+
+    import asyncio
+
+    from fastmcp import Client, FastMCP
+
+    from epochfence import Fence, fenced
+    from epochfence.agents.fastmcp import FenceMiddleware
+
+    @fenced(undo=None)
+    def book(seat: int) -> str:
+        return "booked"
+
+    async def main():
+        async with Fence.open([book]) as fence:
+            async with Client(FastMCP("bookings", tools=[book], middleware=[FenceMiddleware(fence)])) as client:
+                return await client.call_tool("book", {"seat": 12})
+
+    assert asyncio.run(main()).data == "booked"
 """
 
 import hashlib

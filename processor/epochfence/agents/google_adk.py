@@ -1,6 +1,17 @@
 """A fence for the tools of an agent of Google's Agent Development Kit.
 
-Runner(app=App(name="trips", root_agent=agent, plugins=[FencePlugin(fence)]), session_service=sessions)
+Example:
+
+    from google.adk import Agent, apps
+    from epochfence import Fence, fenced
+    from epochfence.agents.google_adk import FencePlugin
+
+    @fenced(undo=None)
+    def book(seat: int) -> str:
+        return "booked"
+
+    with Fence.start([book]) as fence:  # give the app to a Runner in this block
+        app = apps.App(name="trips", root_agent=Agent(name="clerk", tools=[book]), plugins=[FencePlugin(fence)])
 """
 
 from collections.abc import Sequence

@@ -1,8 +1,31 @@
 """A fence for the tools of a LangChain or LangGraph agent.
 
-    create_agent(model, [tool(book)], checkpointer=saver, middleware=[FenceMiddleware(fence)])
-
 docs/frameworks.md also shows a graph of your own, and a return to an earlier checkpoint.
+
+Example:
+
+    from langchain.agents import create_agent
+    from langchain_core.language_models import GenericFakeChatModel
+    from langchain_core.messages import AIMessage
+    from langchain_core.tools import tool
+
+    from epochfence import Fence, fenced
+    from epochfence.agents.langchain import FenceMiddleware
+
+    class Model(GenericFakeChatModel):  # in place of a real one
+        def bind_tools(self, tools, **options):
+            return self
+
+    @fenced(undo=None)
+    def book(seat: int) -> str:
+        return "booked"
+
+    asks = AIMessage("", tool_calls=[{"name": "book", "args": {"seat": 12}, "id": "a"}])
+    model = Model(messages=iter([asks, "Done"]))
+    with Fence.start([book]) as fence:
+        agent = create_agent(model, [tool(book, description="Book a seat")], middleware=[FenceMiddleware(fence)])
+        ended = agent.invoke({"messages": ["Seat 12, please"]}, {"configurable": {"thread_id": "trip-7"}})
+    assert ended["messages"][2].content == "booked"
 """
 
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
@@ -41,7 +64,8 @@ with extra("langchain"):
     from langgraph.prebuilt.tool_node import ToolCallRequest, ToolInvocationError, msg_content_output
     from langgraph.types import Command, StateSnapshot
 
-Answer: TypeAlias = ToolMessage | Command[Any]
+ToolOutput: TypeAlias = ToolMessage | Command[Any]
+Answer = ToolOutput  # its name in release 0.2.0
 
 _ANSWERED = "epochfence_answered"
 """Marks a tool's message that has come through the fence."""
@@ -73,8 +97,8 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
     # ---- tools ----------------------------------------------------------------------------------------------------
 
     async def awrap_tool_call(
-        self, request: ToolCallRequest, handler: Callable[[ToolCallRequest], Awaitable[Answer]]
-    ) -> Answer:
+        self, request: ToolCallRequest, handler: Callable[[ToolCallRequest], Awaitable[ToolOutput]]
+    ) -> ToolOutput:
         """See AgentMiddleware."""
 
         async def execute() -> Any:
@@ -86,7 +110,7 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
         except NotDone as error:
             return _marked(_refusal(request, error))
 
-    def wrap_tool_call(self, request: ToolCallRequest, handler: Callable[[ToolCallRequest], Answer]) -> Answer:
+    def wrap_tool_call(self, request: ToolCallRequest, handler: Callable[[ToolCallRequest], ToolOutput]) -> ToolOutput:
         """See AgentMiddleware."""
         try:
             with _ending_the_run():
@@ -210,11 +234,11 @@ def _has_artifact(tool: object) -> bool:
     return getattr(tool, "response_format", None) == "content_and_artifact"
 
 
-def _judged(answer: Answer) -> Answer | ErrorAnswer:
+def _judged(answer: ToolOutput) -> ToolOutput | ErrorAnswer:
     return ErrorAnswer(answer) if isinstance(answer, ToolMessage) and answer.status == "error" else answer
 
 
-def _marked(answer: Answer) -> Answer:
+def _marked(answer: ToolOutput) -> ToolOutput:
     if isinstance(answer, ToolMessage):
         answer.response_metadata[_ANSWERED] = True
     return answer

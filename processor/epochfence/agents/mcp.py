@@ -1,13 +1,32 @@
 """A fence for the tools of an MCP server.
 
-    server = MCPServer("bookings", extensions=[FencedTools(fence)])
-    server.add_tool(book)
-
-If a client may repeat a request after a timeout or a crash, it names the call in the request's `_meta`: `await
-client.call_tool("book", {"seat": 12}, meta={"dev.epochfence/idempotency-key": "trip-7/3/call_0"})`. Without this key,
-each request is a new call, and it is undone if its client cancels it.
+If a client may repeat a request after a timeout or a crash, it names the call with a key in the request's `_meta`.
+Without this key, each request is a new call, and it is undone if its client cancels it.
 
 With `"dev.epochfence/conversation": "trip-7"` in `_meta`, the call belongs to a conversation.
+
+Example:
+
+    import asyncio
+
+    from mcp import Client
+    from mcp.server.mcpserver import MCPServer
+
+    from epochfence import Fence, fenced
+    from epochfence.agents.mcp import FencedTools
+
+    @fenced(undo=None)
+    def book(seat: int) -> str:
+        return "booked"
+
+    async def main():
+        async with Fence.open([book]) as fence:
+            server = MCPServer("bookings", extensions=[FencedTools(fence)])
+            server.add_tool(book)
+            async with Client(server) as client:
+                return await client.call_tool("book", {"seat": 12}, meta={"dev.epochfence/idempotency-key": "order-7"})
+
+    assert asyncio.run(main()).content[0].text == "booked"
 """
 
 from collections import OrderedDict

@@ -1,7 +1,26 @@
 """A fence for the tools of an agent of OpenAI Agents.
 
-agent = Agent("clerk", tools=[fenced_tool(book, fence)])
-await Runner.run(agent, "Seat 12, please", session=session, run_config=fenced_run(fence, "trip-7", session=session))
+Example:
+
+    import asyncio
+
+    from agents import Agent, Runner
+    from agents.testing import ScriptedModel
+    from agents.testing.model import assistant_message, function_call
+
+    from epochfence import Fence, fenced
+    from epochfence.agents.openai_agents import fenced_run, fenced_tool
+
+    @fenced(undo=None)
+    def book(seat: int) -> str:
+        return "booked"
+
+    model = ScriptedModel([[function_call("book", {"seat": 12}, call_id="a")], [assistant_message("Done")]])
+    with Fence.start([book]) as fence:
+        agent = Agent("clerk", model=model, tools=[fenced_tool(book, fence)])
+        config = fenced_run(fence, "trip-7", tracing_disabled=True)
+        ended = asyncio.run(Runner.run(agent, "Seat 12, please", run_config=config))
+    assert ended.new_items[1].output == "booked"
 """
 
 import copy

@@ -1,8 +1,23 @@
 """A fence for the tools of a Pydantic AI agent.
 
-    Agent(model, tools=[book], capabilities=[FenceCapability(fence)])
-
 If a tool may raise ModelRetry before it does anything, declare this: `@fenced(no_effect=ModelRetry, …)`.
+
+Example:
+
+    import asyncio
+
+    from pydantic_ai import Agent
+
+    from epochfence import Fence, fenced
+    from epochfence.agents.pydantic_ai import FenceCapability
+
+    @fenced(undo=None)
+    def book(seat: int) -> str:
+        return "booked"
+
+    with Fence.start([book]) as fence:
+        agent = Agent("test", tools=[book], capabilities=[FenceCapability(fence)])  # this model calls each tool
+        assert "booked" in asyncio.run(agent.run("Seat 12, please", conversation_id="trip-7")).output
 """
 
 import hashlib

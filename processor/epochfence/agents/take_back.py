@@ -24,6 +24,24 @@ def take_back_tool(fence: Fence, *, blocking: bool = False) -> Callable[[int], A
 
     It only knows the calls of the conversation in which it is called. `blocking`: a plain function, for an agent that
     runs without an event loop.
+
+    Example:
+
+        from epochfence import Fence, fenced
+        from epochfence.agents.take_back import take_back_tool
+
+        seats = set()
+
+        @fenced(undo=lambda undo: seats.discard(undo.args["seat"]))
+        def book(seat: int) -> None:
+            seats.add(seat)
+
+        with Fence.start([book]) as fence, fence.step("trip-7", step=1, tool_call_id="a"):
+            take_back = take_back_tool(fence, blocking=True)
+            book(12)
+            print(take_back(0))  # the numbered list
+            take_back(1)
+        assert not seats
     """
 
     async def take_back(number: int) -> str:

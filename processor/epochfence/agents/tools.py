@@ -73,6 +73,21 @@ def fenced(
     - `before`: reads the old state when the call has its resources. Its value is `undo.before`.
     - `lookup`: gets what an undo gets, and returns the answer that was lost, or None.
     - `labels`: gives the labels of a call. `unlogged`: parameters that never reach the log. `name`: its name there.
+
+    Example:
+
+        from epochfence.agents import Fence, fenced, this_call
+
+        charges = {}
+
+        @fenced(undo=lambda undo: charges.pop(undo.key, None), timeout=5, key=lambda args: args["order"])
+        def charge(order: int, cents: int) -> None:
+            charges[this_call().idempotency_key] = cents
+
+        with Fence.start([charge]):
+            charge(4711, 1200)
+            charge(4711, 1200)  # the same key, so the tool does not run again
+        assert list(charges.values()) == [1200]
     """
     if function is not None:
         return fenced()(function)

@@ -1,6 +1,17 @@
 """Reads a log: what happened, and whether the log can be trusted. See docs/audit.md. Users import these names.
 
 Nothing here can write to a cluster. A test checks that no producer can be reached.
+
+Example:
+
+    from epochfence.audit import open_cluster, prove, read_timeline
+    from epochfence.clients.blocking import Planner, connect
+
+    with connect() as connection, Planner(connection, compensated_elsewhere=True) as planner:
+        planner.run(lambda run: "booked", tool="book", call_id="order-7")
+    archive = open_cluster()
+    assert prove(archive, at_rest=False).holds
+    assert [moment.decision.verdict for moment in read_timeline(archive, "order-7").moments] == ["OPEN", "COMMIT"]
 """
 
 from epochfence.audit.archive import Archive, Decided, Said, read_decisions, read_inputs

@@ -136,6 +136,12 @@ class _Verbs(TyperGroup):
     Newer releases of Typer contain their own click, so no type name fits all releases.
     """
 
+    def get_help_option(self, ctx: Any) -> Any:
+        option = super().get_help_option(ctx)
+        if option is not None:
+            option.metavar = ""  # as in _without_types_of_flags
+        return option
+
     def list_commands(self, ctx: Any) -> list[str]:
         return list(VERBS)
 
