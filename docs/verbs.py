@@ -1,6 +1,8 @@
 """The verbs of the command line as Markdown, made from the help texts that `--help` prints."""
 
+from collections import Counter
 from collections.abc import Iterator
+from functools import cache
 from typing import Any
 
 from typer.main import get_command
@@ -9,6 +11,7 @@ from epochfence.cli.main import VERBS, app
 
 COMMON = ("config", "bootstrap_servers", "log", "prefix")
 """Options of most verbs. The page has them once, in a table of their own."""
+SHARED = "[Shared](#shared-options): "
 
 
 def commands() -> Iterator[tuple[str, Any]]:
@@ -28,20 +31,39 @@ def verbs() -> str:
 def section(words: str, command: Any) -> str:
     """One command under a heading."""
     example = command.epilog.removeprefix("Example: ")
-    own = [parameter for parameter in command.params if parameter.name not in COMMON]
-    return "\n\n".join([f"### {words}", command.help, *table(own), f"```\n{example}\n```"])
+    own = [parameter for parameter in shown(command) if parameter.name not in COMMON]
+    names = [f"`{parameter.opts[0]}`" for parameter in own if row(parameter) in shared_rows()]
+    rows = [row(parameter) for parameter in own if row(parameter) not in shared_rows()]
+    shared = [f"{SHARED}{', '.join(names)}"] if names else []
+    return "\n\n".join([f"### {words}", command.help, *table(rows), *shared, f"```\n{example}\n```"])
+
+
+@cache
+def shared_rows() -> list[str]:
+    """The options that several verbs have with the same text. An option with many texts, such as `--json`, is none."""
+    options = (option for _, command in commands() for option in shown(command) if option.name not in COMMON)
+    counts = Counter((option.opts[0], row(option)) for option in options if option.param_type_name == "option")
+    texts = Counter(name for name, _ in counts)
+    return sorted(text for (name, text), count in counts.items() if count > 1 and texts[name] < count)
 
 
 def common_options() -> str:
-    """The table of the options that most verbs have."""
+    """The table of the options that most verbs have, and of those that some share."""
     (run,) = (command for words, command in commands() if words == "run")
-    return "\n".join(table([parameter for parameter in run.params if parameter.name in COMMON]))
+    return "\n".join(table([*(row(option) for option in run.params if option.name in COMMON), *shared_rows()]))
 
 
-def table(parameters: list[Any]) -> list[str]:
-    """The table of these arguments and options; nothing where there is none."""
-    shown = [parameter for parameter in parameters if not getattr(parameter, "hidden", False)]
-    rows = [f"| `{written(parameter)}` | {meaning(parameter)} |" for parameter in shown]
+def shown(command: Any) -> list[Any]:
+    """Its arguments and options, without the hidden ones."""
+    return [parameter for parameter in command.params if not getattr(parameter, "hidden", False)]
+
+
+def row(parameter: Any) -> str:
+    return f"| `{written(parameter)}` | {meaning(parameter)} |"
+
+
+def table(rows: list[str]) -> list[str]:
+    """The table of these rows; nothing where there is none."""
     return ["\n".join(["| option | meaning |", "|---|---|", *rows])] if rows else []
 
 

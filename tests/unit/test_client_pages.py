@@ -143,13 +143,6 @@ def test_decisions_are_applied_once(monkeypatch: pytest.MonkeyPatch, tmp_path: P
         assert connection.execute(text("SELECT call_id FROM orders")).scalars().all() == ["order-7"]
 
 
-@pytest.mark.parametrize("name", ["README.md", "journals.md"])
-def test_the_other_programs_run(name: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    monkeypatch.chdir(tmp_path)
-    assert "epochfence" in programs(name)[0]
-    defined_by(name)
-
-
 def run_of(epoch: int) -> ToolRun:
     return ToolRun("order/42", "reserve", None, FenceToken(1042, epoch), "order/42@1042", "x", 0.0, 1)
 

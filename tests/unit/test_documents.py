@@ -109,7 +109,10 @@ def test_help_says_what_the_page_says(words: str) -> None:
     shown = " ".join(ran.output.split())
     assert section, words
     assert "<bool>" not in shown, "a flag takes no value"
-    for line in filter(None, map(str.strip, section.splitlines())):
+    lines = [line for line in filter(None, map(str.strip, section.splitlines())) if not line.startswith(verbs.SHARED)]
+    shared = re.findall(r"`(--[\w-]+)`", section.partition(verbs.SHARED)[2].partition("\n")[0])
+    lines += [re.search(rf"^\| `{option}[ `,].*", page, re.MULTILINE)[0] for option in shared]
+    for line in lines:
         if line.startswith("| `"):
             option, meaning = line.replace(r"\|", "¦").strip("| ").split(" | ")
             assert option.strip("`").split()[0].rstrip(",") in shown

@@ -41,7 +41,8 @@ class CallIdentity:
 class ModelCall:
     """One tool call of a model, fenced or not. An adapter gives it to `Fence.around`.
 
-    - `identity`: returns the same in every try of the call. It may raise UsageError. Its scope is the conversation.
+    - `identity`: returns the same in every try of the call. Its scope is the conversation. It is only called for a
+      fenced function, and may raise UsageError.
     - `name`, `tool_call_id`, `arguments`: as the model gave them. Other arguments make a new call.
     - `tool`: the fenced tool that this call is known to be. A second start of it is a repetition. Each other fenced
       function that runs inside is a call of its own.

@@ -100,6 +100,7 @@ class Compensator(DispatchLoop):
 
     - `journal`: must survive the process. All compensators of a topic prefix share it. Two compensators may run a key
       at the same time, and still answer with one execution.
+    - `concurrency`: the largest number of functions that run at the same time.
     - `is_ours`: for several processes with the same handlers. It says whether this process has made the call with a
       call_id. The others leave the call to this process for 3 s, or half of the call's `timeout_ms`.
     - `on_attention`: gets the `epochfence.stories.Story` of each call of these tools that needs a person, at least

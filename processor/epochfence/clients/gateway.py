@@ -44,6 +44,7 @@ class ToolGateway(DispatchLoop):
     - `tools`: tool -> function.
     - `journal`: must survive the process. All gateways of a runner share it.
     - `name`: the name of this gateway, by default the runner's. Two processes with the same name fence each other.
+      Keep the name after a restart, so that the gateway finds the tools that were interrupted.
     - `idempotent`: tools that may run twice under one token.
     - `concurrency`: the largest number of functions that run at the same time.
     - `unknown_tools`: "leave" leaves the calls of other tools to other gateways and the watchdog. "fail" answers them
