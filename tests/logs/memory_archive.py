@@ -119,6 +119,10 @@ class MemoryArchive:
             number = INPUT_TOPICS.index(name)
             record = self._append(PREFIX + name, key, value)
             self._task.merge.offer(number, record.timestamp_ms, record.offset, key, value)
+        self.decide_offered()
+
+    def decide_offered(self) -> None:
+        """Decide all records that the task's merge has, in one transaction."""
         for number in range(len(INPUT_TOPICS)):
             self._task.merge.reached_end(number)
         while self._task.decide(100, self.now_ms, self):

@@ -23,19 +23,13 @@ from epochfence.log.file.paths import open_socket, reach
 from epochfence.log.file.starting import connect_to_processor
 from epochfence.settings import Settings
 from tests.logs.builders import call
-from tests.logs.file_log import address, end_processors, processors_of, run
+from tests.logs.file_log import address, processors_of, run
 
 OPTIONS = ProcessorOptions.of(Settings())
 
 
 async def nothing(run: ToolRun) -> bytes:
     return b""
-
-
-@pytest.fixture
-def folder(tmp_path: Path) -> Iterator[Path]:
-    yield tmp_path
-    end_processors(tmp_path / "agent.epochfence")
 
 
 def test_a_reader_that_was_busy_while_the_connection_closed_is_told(folder: Path) -> None:

@@ -8,7 +8,6 @@ import sqlite3
 import subprocess
 import sys
 import tempfile
-from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 
@@ -33,12 +32,6 @@ from tests.logs.file_log import address, end_processors, processors_of, proof_of
 
 async def nothing(run: ToolRun) -> bytes:
     return b""
-
-
-@pytest.fixture
-def folder(tmp_path: Path) -> Iterator[Path]:
-    yield tmp_path
-    end_processors(tmp_path / "agent.epochfence")
 
 
 def test_another_processor_decides_when_one_is_killed(folder: Path) -> None:

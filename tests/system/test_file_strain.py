@@ -32,12 +32,6 @@ async def nothing(run: ToolRun) -> bytes:
     return b""
 
 
-@pytest.fixture
-def folder(tmp_path: Path) -> Iterator[Path]:
-    yield tmp_path
-    end_processors(tmp_path / "agent.epochfence")
-
-
 @pytest.mark.skipif(
     not sys.platform.startswith("linux") or shutil.which("cc") is None, reason="needs Linux and a C compiler"
 )

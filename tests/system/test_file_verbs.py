@@ -7,7 +7,6 @@ import signal
 import sqlite3
 import subprocess
 import sys
-from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 
@@ -22,12 +21,6 @@ LATE = '{"type":"timeout","call_id":"7","epoch":1}\n'
 ANSWER = (
     '{"type":"result","call_id":"7","epoch":1,"incarnation":0,"outcome":"SUCCESS","payload":"seat 12","event_id":"r"}\n'
 )
-
-
-@pytest.fixture
-def folder(tmp_path: Path) -> Iterator[Path]:
-    yield tmp_path
-    end_processors(tmp_path / "agent.epochfence")
 
 
 def verb(folder: Path, *words: str, stdin: str = "", code: int = 0) -> str:

@@ -69,12 +69,7 @@ def act_out(
         value = record.value if event is None else encode_event(_changed(event, record.offset, change))
         newest_ms = again.now_ms = max(newest_ms, record.timestamp_ms)
         again._task.merge.offer(NAMES.index(topic), record.timestamp_ms, record.offset, record.key, value)
-        for number in range(len(NAMES)):
-            again._task.merge.reached_end(number)
-        while again._task.decide(1, again.now_ms, again):
-            pass
-        again._task.seal(again.now_ms, again)
-        again._task.committed()
+        again.decide_offered()
     return again
 
 
