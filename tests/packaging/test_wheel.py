@@ -7,7 +7,6 @@ import json
 import os
 import subprocess
 import sys
-import sysconfig
 import venv
 import zipfile
 from pathlib import Path
@@ -134,7 +133,7 @@ def with_the_packages_of_this_environment(place: Path, *what: str) -> Installed:
     made = Installed(place / "environment", place / "elsewhere")
     (site_packages,) = (place / "environment").glob("lib/python*/site-packages")
     # A plain path in a .pth: the .pth files in there, that of this checkout among them, are not followed.
-    (site_packages / "dependencies.pth").write_text(sysconfig.get_path("purelib") + "\n")
+    (site_packages / "dependencies.pth").write_text(f"{Path(pytest.__file__).parents[1]}\n")
     made.install("--no-deps", "--no-build-isolation", "--ignore-installed", *what)
     return made
 
