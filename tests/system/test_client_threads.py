@@ -1,7 +1,13 @@
 """The clients' own threads, where the system gives none."""
 
+import asyncio
 import subprocess
 import sys
+from concurrent.futures import Executor
+
+from epochfence import Fence, fenced
+from epochfence.clients import handlers
+from epochfence.testing import MemoryCluster
 
 WITHOUT_THREADS = """
 import asyncio, threading
@@ -26,6 +32,25 @@ def test_a_lack_of_threads_is_an_error_that_is_waited_for() -> None:
     assert (ran.returncode, ran.stderr) == (0, "")
     assert "can't start new thread" in ran.stdout
     assert ran.stdout.endswith("\n7\n")
+
+
+def test_a_fenced_coroutine_needs_no_thread(monkeypatch) -> None:
+    @fenced(undo=None)
+    async def book() -> str:
+        return "booked"
+
+    async def main() -> str:
+        async with Fence.open([book], connection=MemoryCluster().connect()) as fence:
+            monkeypatch.setattr(handlers._threads, "pool", NoThreads())
+            with fence.step("trip", step=1, tool_call_id="a"):
+                return await book()
+
+    assert asyncio.run(main()) == "booked"
+
+
+class NoThreads(Executor):
+    def submit(self, *_):
+        raise RuntimeError("can't start new thread")
 
 
 READING = """

@@ -144,9 +144,8 @@ async def end_of(function: Callable[[Any], Any], argument: Any, begin_before_s: 
     or get lost between threads. Raises only if the running task itself is cancelled or ends.
     """
     running = asyncio.current_task()
-    called = function if inspect.isroutine(function) else type(function).__call__
     try:
-        if inspect.iscoroutinefunction(called):
+        if _needs_no_thread(function):
             answer = await function(argument)
         else:
             context = contextvars.copy_context()
@@ -164,9 +163,14 @@ async def end_of(function: Callable[[Any], Any], argument: Any, begin_before_s: 
         return End(None, error)
 
 
+def _needs_no_thread(function: Callable[[Any], Any]) -> bool:
+    """Whether it is a coroutine function, a `partial` of one, or an object whose `__call__` is one."""
+    return inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(type(function).__call__)
+
+
 async def call_function(function: Callable[[Any], Any], argument: Any) -> Any:
     """Await a coroutine function, or run a plain function in a thread. `end_of` also handles errors."""
-    if inspect.iscoroutinefunction(function if inspect.isroutine(function) else type(function).__call__):
+    if _needs_no_thread(function):
         return await function(argument)
     answer = await in_thread(function, argument)
     return await answer if inspect.isawaitable(answer) else answer
