@@ -5,8 +5,6 @@ install, they are at the top of the repository, for all languages. The working d
 """
 
 from functools import cache
-from importlib.resources import files
-from importlib.resources.abc import Traversable
 from pathlib import Path
 
 _SCHEMA_SUFFIX = ".avsc"
@@ -71,8 +69,8 @@ def _names(folder: str, suffix: str) -> tuple[str, ...]:
     return tuple(sorted(name.removesuffix(suffix) for name in entries if name.endswith(suffix)))
 
 
-def _folder(name: str) -> Traversable:
-    packaged = files("epochfence").joinpath(name)
+def _folder(name: str) -> Path:
+    packaged = Path(__file__).resolve().parents[1] / name  # importlib.resources would take a tenth of the import
     if packaged.is_dir():
         return packaged
     checkout = Path(__file__).resolve().parents[3]

@@ -306,12 +306,11 @@ class LogFile:
         table = f'"epoch-table-{number}"'
         if gone:
             self._db.executemany(f'DELETE FROM {table} WHERE "key" = ?', ((key,) for key in gone))
-        end = self.end("epoch-table", number)
-        has_loans = self.format > 1
-        stored = [self._with_loan(number, row) if has_loans else row[:4] for row in rows]
+        has_loans = self._records.has_packs
+        stored = [(timestamp_ms, *(self._with_loan(number, row) if has_loans else row[:4])) for row in rows]
+        end = f'SELECT ifnull(max("offset") + 1, 0) FROM {table}'
         self._db.executemany(
-            f"INSERT OR REPLACE INTO {table} VALUES (?, ?, ?, ?, ?, ?{', ?' * has_loans})",
-            ((end + i, timestamp_ms, *row) for i, row in enumerate(stored)),
+            f"INSERT OR REPLACE INTO {table} VALUES (({end}), ?, ?, ?, ?, ?{', ?' * has_loans})", stored
         )
 
     def _with_loan(self, number: int, row: TableRow) -> tuple[bytes, bytes, int | None, bool, bytes | None]:

@@ -75,6 +75,14 @@ class Records:
                 if is_ours and self._db.in_transaction:
                     self._db.execute("COMMIT")
 
+    @property
+    def has_packs(self) -> bool:
+        """Whether the file has format 2 or later. A file never returns to format 1, so only that is asked again."""
+        if not self._has_packs:
+            with self.one_moment():
+                pass
+        return self._has_packs
+
     def _is_packed(self, topic: str) -> bool:
         return self._has_packs and topic in PACKED_TOPICS
 
