@@ -8,6 +8,7 @@ import pytest
 from epochfence.agents import NotDone, fenced
 from epochfence.calls import UnknownConversationError
 from epochfence.errors import UsageError
+from epochfence.testing.memory import MemoryConnection
 from tests.logs.shop import scene
 
 
@@ -176,6 +177,38 @@ async def test_the_requests_of_a_rollback_grow_in_step_with_its_calls(shop):
         await fence.rollback(str(count))
         costs.append((len(shop.cluster.decisions(ledgers=True)) - before) / count)
     assert (shop.changed, costs[1] <= costs[0] < 25) == ({}, True)
+
+
+@scene
+async def test_a_rollback_waits_for_the_log_at_most_five_times_for_each_call(shop, monkeypatch):
+    fence, add = await shop.replica(resource=None, before=None, undo=lambda undo: asyncio.sleep(0))
+    await book(shop, fence, add, "a" * 64)
+    append, clock = MemoryConnection.append, asyncio.get_running_loop().time
+
+    async def slow(connection, event):
+        await asyncio.sleep(0.01)
+        return await append(connection, event)
+
+    monkeypatch.setattr(MemoryConnection, "append", slow)
+    began_s = clock()
+    assert len((await fence.rollback("trip")).undone) == 64
+    assert (clock() - began_s) / 0.01 < 5 * 64
+
+
+@scene
+async def test_a_call_whose_undo_has_waited_for_an_hour_is_still_told_to_the_model(shop):
+    fence, add = await shop.replica()
+    await book(shop, fence, add, "ab")
+    shop.undo_fails = lambda undo: asyncio.get_running_loop().time() < 3600
+    rollback = asyncio.create_task(fence.rollback("trip"))
+    await asyncio.sleep(600)
+    early = await fence.missed("trip", is_known=lambda *_: True)
+    await rollback
+    late = await fence.missed("trip", bookmark=early.bookmark, is_known=lambda *_: True)
+    assert [[f"'{row}'" in told.text or f'"{row}"' in told.text for row in "ab"] for told in (early, late)] == [
+        [False, True],
+        [True, False],
+    ]
 
 
 # ---- transactions ----------------------------------------------------------------------------------------------------

@@ -9,8 +9,9 @@ Beyond a Compensator, it
 
 import asyncio
 import math
-from collections.abc import Mapping
+from collections.abc import Coroutine, Mapping
 from contextlib import suppress
+from typing import Any
 
 from epochfence.calls.call_log import NOBODY, CallLog
 from epochfence.calls.runs import HEARTBEATS_APART_MS
@@ -168,6 +169,10 @@ class Caretaker(Compensator):
                 self._enqueue(opened)
             return
         await super()._act_on(opened)
+
+    def beside_the_undos(self, work: Coroutine[Any, Any, None]) -> "asyncio.Task[None]":
+        """Run work that the end of this process waits for."""
+        return self._start_task(work)
 
     def live(self, run: CompensationRun) -> UnfinishedCall:
         """The call of a try. Raises NoAnswer if a newer epoch goes on, or if the call is over."""

@@ -7,7 +7,7 @@ A rollback is such a call too. Its compensation takes back the conversation's ca
 
 import asyncio
 import json
-from collections.abc import AsyncGenerator, Callable, Iterable, Mapping
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -26,7 +26,7 @@ from epochfence.calls.call_log import (
     read,
 )
 from epochfence.calls.identity import again_id
-from epochfence.calls.labels import KEY, of_user
+from epochfence.calls.labels import KEY, LINEAGE, of_user
 from epochfence.calls.tools import EPOCHS_WITHOUT_UNDO
 from epochfence.calls.unfinished import Unfinished
 from epochfence.clients import call_ids
@@ -48,8 +48,14 @@ FORGOTTEN = "the log has forgotten the call, or never knew it"
 KEPT_BY_A_PERSON = "a person has decided that its effect stays"
 RELIED_ON = "another call or transaction has got its answer by its key"
 OTHER_TOOL = "this fence does not have its tool"
+KEEP_WHILE_UNDONE_MS = 30 * 24 * 3600 * 1000
+"""A call's ledgers are kept for this long after each try of its undo, because a person may need days."""
 _ROLLBACK_EPOCH_MS = 3_600_000
 _NO_CALL = "\0"
+_AHEAD = 32
+"""The number of calls of a list whose undos are prepared together."""
+_PREPARED_FOR_S = 10.0
+"""Later the log is asked again. A conversation looks for the undo only for a minute after its entry."""
 
 Belongs = Callable[[ToolCall], bool]
 
@@ -109,6 +115,14 @@ class Entered(NamedTuple):
     """That of its entry."""
 
 
+class Success(NamedTuple):
+    """A succeeded call that this process takes back. Its conversations have been told."""
+
+    state: Committed
+    call: ToolCall
+    may_have_inner_calls: bool = True
+
+
 def first_entries(entries: Iterable[Said], agent: str) -> list[Said]:
     """The first entry of each call of an agent. A repeated call makes another entry."""
     first: dict[str, Said] = {}
@@ -134,8 +148,8 @@ class TakingBack:
 
     def __init__(self, calls: CallLog, agent: str, unfinished: Unfinished, has_tool: Callable[[str], bool]) -> None:
         self._calls, self._agent, self._unfinished, self._has_tool = calls, agent, unfinished, has_tool
-        self.successes: dict[str, Committed] = {}
-        """The succeeded calls that this process is taking back. Their undos need not ask for them again."""
+        self.successes: dict[str, Success] = {}
+        """By call_id. Their undos need not ask the log for them again."""
         self._rollbacks: dict[str, asyncio.Task[TakenBack]] = {}
 
     # ---- one call ---------------------------------------------------------------------------------------------------
@@ -168,17 +182,19 @@ class TakingBack:
             return NotUndone(call.call_id, call.tool, NO_UNDO)
         return (state, call) if self._has_tool(call.tool) else NotUndone(call.call_id, call.tool, OTHER_TOOL)
 
-    async def one(self, entered: Entered, *, wait: bool = True, group: str = "") -> Undone | NotUndone | None:
+    async def one(
+        self, entered: Entered, *, wait: bool = True, group: str = "", prepared: Success | None = None
+    ) -> Undone | NotUndone | None:
         """Take back a call, and wait until its effect is gone or a person is needed.
 
-        Returns None if it has no effect. Without `wait`, it returns Undone when the undo is durable. `group`: see
-        `all`.
+        Returns None if it has no effect. Without `wait`, it returns Undone when the undo is durable. `group` and
+        `prepared`: see `all`.
         """
         both = entered.call_id, undo_id(entered.call_id)
         for call_id in both:
             self._unfinished.follow(call_id)
         try:
-            found = await self.find(entered)
+            found = await self.find(entered) if prepared is None else (prepared.state, prepared.call)
             if found is None and entered.at_ms is not None and await self._is_opening(entered):
                 found = await self.find(entered)
             if found is None or isinstance(found, NotUndone):
@@ -187,7 +203,7 @@ class TakingBack:
             if group and isinstance(found[0], Committed) and await self._is_relied_on(*found):
                 return NotUndone(call.call_id, call.tool, RELIED_ON)
             with CallHistory(self._calls.connection, both[1]) as of_undo:
-                state = await self._begin(*found, entered.number, group, of_undo)
+                state = await self._begin(*found, entered.number, group, of_undo, prepared)
                 if isinstance(state, Failed | Cancelled) and is_absent(state):
                     return None
                 reason = NO_UNDO if isinstance(state, Committed) else None
@@ -208,7 +224,7 @@ class TakingBack:
         return True
 
     async def _begin(
-        self, state: Opened, call: ToolCall, number: int, group: str, of_undo: CallHistory
+        self, state: Opened, call: ToolCall, number: int, group: str, of_undo: CallHistory, prepared: Success | None
     ) -> Opened | Cancelled:
         """Make the undo durable. Returns the state of the call whose compensation does it."""
         now: Opened | Cancelled = state
@@ -219,8 +235,9 @@ class TakingBack:
             labels |= {name: call.labels[name] for name in (CONVERSATION,) if name in call.labels}
             labels[ORDER] = as_label(str(Order(now.incarnation, number, group if number else "")))
             key = call.idempotency_key or f"{call.call_id}@{now.incarnation}"
-            self.successes[call.call_id] = now
-            await self._tell_conversations(call, now.incarnation)
+            self.successes[call.call_id] = prepared or Success(now, call)
+            if prepared is None:
+                await self._tell_conversations(call, now.incarnation)
             undo = replace(call, call_id=undo_id(call.call_id), idempotency_key=key, labels=labels)
             now = await self._open_to_undo(undo, of_undo)
         if isinstance(now, Escalated) and not isinstance(now, Kept) and await self._calls.refusal(now) is not None:
@@ -284,10 +301,38 @@ class TakingBack:
 
         `group` names the rollback or the outer call, so that the audit can check the order.
         """
-        report = TakenBack()
-        for entered in newest_first:
-            report.add(await again_and_again(lambda: self.one(entered, group=group)))  # noqa: B023 - awaited at once
+        report, clock = TakenBack(), asyncio.get_running_loop().time
+        calls = list(newest_first)
+        for begin in range(0, len(calls), _AHEAD):
+            until_s = clock() + _PREPARED_FOR_S
+            prepared = await self._prepare(calls[begin : begin + _AHEAD])
+
+            def take_back(entered: Entered) -> Awaitable[Undone | NotUndone | None]:
+                success = prepared.get(entered.call_id) if clock() < until_s else None  # noqa: B023 - used in this turn
+                return self.one(entered, group=group, prepared=success)
+
+            for entered in calls[begin : begin + _AHEAD]:
+                report.add(await again_and_again(partial(take_back, entered)))
         return report
+
+    async def _prepare(self, some: list[Entered]) -> dict[str, Success]:
+        """Take the steps that do not depend on the order for all calls at once: find them, tell their conversations,
+        and refuse further inner calls. A keyed call is left out, because later undos decide whether it is shared.
+
+        `one` takes the steps of a call that is left out, and meets its errors.
+        """
+
+        async def prepared(state: Committed, call: ToolCall) -> Success:
+            lineage = call.labels.get(LINEAGE, f"{call.call_id}@{state.incarnation}")
+            await self._tell_conversations(call, state.incarnation)
+            head = await self._calls.close(f"inner/{as_label(lineage)}", keep_ms=KEEP_WHILE_UNDONE_MS)
+            return Success(state, call, head is None or head.count > 0)
+
+        found = await asyncio.gather(*map(self.find, some), return_exceptions=True)
+        calls = [one for one in found if isinstance(one, tuple) and not isinstance(one, NotUndone)]
+        asked = [prepared(one, call) for one, call in calls if isinstance(one, Committed) and KEY not in call.labels]
+        done = await asyncio.gather(*asked, return_exceptions=True)
+        return {one.call.call_id: one for one in done if isinstance(one, Success)}
 
     # ---- inner calls ------------------------------------------------------------------------------------------------
 

@@ -23,7 +23,7 @@ from epochfence.calls.identity import raise_newest_run
 from epochfence.calls.labels import CLAIMS, KEY, KEY_RUN, LINEAGE, of_user
 from epochfence.calls.resources import Resources
 from epochfence.calls.runs import Happened, Phase
-from epochfence.calls.taking_back import FORGOTTEN, TakingBack
+from epochfence.calls.taking_back import FORGOTTEN, KEEP_WHILE_UNDONE_MS, TakingBack
 from epochfence.calls.tools import CannotUndoNow, Effect, PersonNeeded, Tool
 from epochfence.calls.unfinished import Unfinished, UnfinishedCall, equal_calls_ledger, target_of
 from epochfence.clients import spans
@@ -41,8 +41,6 @@ from epochfence.stories.remarks import NO_UNDO
 
 log = Log()
 
-KEEP_WHILE_UNDONE_MS = 30 * 24 * 3600 * 1000
-"""A call's ledgers are kept for this long after each try of its undo, because a person may need days."""
 _OTHERS_OK_MS = 3_000
 """Time for the OK of the process that has run the last undo. A second OK would be reported as a broken promise."""
 _WORTH_A_STAGE_MS = 5_000
@@ -71,10 +69,13 @@ class _Case:
     incarnation: int
     labels: dict[str, str]
     occurred_ms: int
+    may_have_inner_calls: bool = True
     claims: dict[str, Any] | None = None
     has_tried_turn: bool = False
     has_run_last: bool = False
     doubt_until_ms: int = 0
+    last_turn: asyncio.Task[None] | None = None
+    """Writes the end of the last turn. The OK does not wait for it, because it tells the other processes more."""
 
     @property
     def name(self) -> str:
@@ -135,29 +136,38 @@ class Undoing:
         has_started = await self._close_start(case) and (ours is None or ours.phase is not Phase.NOT_STARTED)
         if kind == ROLLBACK:
             await self._taking_back.finish_rollback(run.call_id, run.arguments)
-        elif has_started or LINEAGE in case.labels:
+        elif case.may_have_inner_calls and (has_started or LINEAGE in case.labels):
             why_not = await self._take_back_inner_calls(case, [] if ours is None else ours.inner)
         if has_started and kind not in (ROLLBACK, TRANSACTION):
             await self._remove_effect(case)
         if why_not is not None:
+            if case.last_turn is not None:
+                await asyncio.shield(case.last_turn)  # the refusal is the next entry of the same ledger
             raise PersonNeeded(why_not)
         await self._finish(case)
 
     async def _case_of(self, run: CompensationRun) -> _Case:
         labels, occurred_ms = await self._opening(run.call_id, run.token.incarnation)
-        shown = run
+        shown, may_have_inner_calls = run, True
         if is_undo(run.call_id):
             undone = undone_by(run.call_id, labels) or run.call_id
-            state = self._taking_back.successes.get(undone) or await self._calls.state(undone)
+            success = self._taking_back.successes.get(undone)
+            state = await self._calls.state(undone) if success is None else success.state
             if not isinstance(state, Committed):
                 raise PersonNeeded(FORGOTTEN)
-            labels, occurred_ms = await self._opening(state.call_id, state.incarnation)
+            if success is None:
+                labels, occurred_ms = await self._opening(state.call_id, state.incarnation)
+            else:
+                labels, occurred_ms = success.call.labels, success.call.occurred_at_ms
+                may_have_inner_calls = success.may_have_inner_calls
             # A fence guard compares the tokens of one call_id. The undo's token must be above that of the success.
             token = FenceToken(state.incarnation, state.epoch + run.token.epoch)
             shown = replace(run, call_id=state.call_id, token=token, evidence=state.payload)
         key, arguments = run.call_idempotency_key, run.arguments or b""
         effect = Effect(shown.call_id, arguments, key, shown.evidence, None, of_user(labels), True, shown)
-        return _Case(run, self._tools[run.tool], effect, shown.token.incarnation, labels, occurred_ms)
+        return _Case(
+            run, self._tools[run.tool], effect, shown.token.incarnation, labels, occurred_ms, may_have_inner_calls
+        )
 
     async def _opening(self, call_id: str, incarnation: int) -> tuple[dict[str, str], int]:
         """The labels and the time of a call. The log may have deleted a very old ToolCall."""
@@ -346,7 +356,14 @@ class Undoing:
             if isinstance(error, PersonNeeded | NoAnswer):
                 raise
             raise _UndoFailedError(error) from None
-        if not await again_and_again(lambda: self._write_turn(case, call, turn | {"done": stage}, count)):
+        ending = self._end_turn(case, call, turn | {"done": stage}, count)
+        if stage is Stage.LAST:
+            case.last_turn = self._caretaker.beside_the_undos(ending)
+        else:
+            await ending
+
+    async def _end_turn(self, case: _Case, call: UnfinishedCall, turn: dict[str, Any], count: int) -> None:
+        if not await again_and_again(lambda: self._write_turn(case, call, turn, count)):
             log.error(
                 "an undo took longer than timeout + settle, so it may have removed the effect of a later call",
                 tool=case.tool.name,

@@ -314,11 +314,12 @@ class DispatchLoop(ABC):
             self._failed.set()
             self._changed.set()
 
-    def _start_task(self, work: Coroutine[Any, Any, None]) -> None:
+    def _start_task(self, work: Coroutine[Any, Any, None]) -> "asyncio.Task[None]":
         """Run a task beside the functions, which `concurrency` limits."""
         task = self._spawned(work)
         self._others.add(task)
         task.add_done_callback(self._others.discard)
+        return task
 
     # ---- reading --------------------------------------------------------------------------------------------------
 

@@ -17,7 +17,7 @@ from epochfence.clients.threads import in_thread
 from epochfence.errors import ClusterError, EpochfenceError, LogError
 from epochfence.log.committed_decision import CommittedDecision, decision_of, newest_of_key
 from epochfence.log.file import messages
-from epochfence.log.file.database import LogFile, errors_named
+from epochfence.log.file.database import LogFile, Row, errors_named
 from epochfence.log.file.history import FileSchemaLookup
 from epochfence.log.file.messages import Decided, Messages, Refused, Said, Taken
 from epochfence.log.file.options import ProcessorOptions
@@ -58,6 +58,10 @@ def _hang_up_in_child() -> None:
 os.register_at_fork(after_in_child=_hang_up_in_child)
 
 _DECODED_MOST = 512
+
+
+_Place = tuple[int, str, int]
+"""The partition, the topic and the offset of a record."""
 
 
 class _Unacknowledged(NamedTuple):
@@ -164,6 +168,7 @@ class FileConnection(LogConnection):
         self._path, self._options = path, ProcessorOptions.of(settings)
         self._max_body_bytes = settings.max_body_bytes
         self._decoder = OutputDecoder(FileSchemaLookup(path))
+        self._decode_call = EventDecoder("tool-calls", FileSchemaLookup(path))
         self._decoded: dict[tuple[int, int], CommittedDecision] = {}
         """Decisions that a watch has got, until a reader takes them. So each is decoded once."""
         self._readers: set[_Live] = set()
@@ -176,6 +181,8 @@ class FileConnection(LogConnection):
         self._held: list[Decided] | None = None
         """Decisions from the socket while the file is read. None at other times."""
         self._outgoing: list[bytes] = []
+        self._wanted: set[_Place] = set()
+        """The records that were asked for in this turn of the event loop."""
         self._transport: asyncio.Transport | None = None
         self._wire: _Wire | None = None
         self._staying: asyncio.Task[None] | None = None
@@ -419,19 +426,30 @@ class FileConnection(LogConnection):
         """Run a function on the file, in a thread."""
         return await in_thread(_ask, self._path, self.prefix, ask)
 
+    async def _record(self, place: _Place) -> Row | None:
+        """One record. All that are asked for in one turn share an opening of the file, which costs more than they."""
+        if not self._wanted:
+            self._finding = self.home.loop.create_task(self._find_wanted())
+            self._finding.add_done_callback(lambda done: done.cancelled() or done.exception())  # no caller may be left
+        self._wanted.add(place)
+        return (await asyncio.shield(self._finding)).get(place)
+
+    async def _find_wanted(self) -> dict[_Place, Row]:
+        wanted, self._wanted = self._wanted, set()
+        return await self._look(partial(_rows_at, wanted))
+
     async def decision(self, partition: int, seq: int) -> CommittedDecision:
         """See Connection."""
-        found = await self._look(lambda log: list(log.rows("decisions", partition, seq - 1, seq)))
-        decisions = [self._decision(Decided(partition, *row)) for row in found]
-        if not decisions or decisions[0].decision.seq != seq:
+        row = await self._record((partition, "decisions", seq - 1))
+        found = None if row is None else self._decision(Decided(partition, *row))
+        if found is None or found.decision.seq != seq:
             raise LogError(f"{self._facts.decisions_topic}[{partition}] has no decision with seq {seq}")
-        return decisions[0]
+        return found
 
     async def tool_call(self, partition: int, offset: int) -> ToolCall:
         """See Connection."""
-        rows = await self._look(lambda log: list(log.rows("tool-calls", partition, offset, offset + 1)))
-        decode = EventDecoder("tool-calls", FileSchemaLookup(self._path))
-        event = decode(rows[0][2], rows[0][3]) if rows else None
+        row = await self._record((partition, "tool-calls", offset))
+        event = None if row is None else self._decode_call(row[2], row[3])
         if not isinstance(event, ToolCall):
             raise LogError(f"{self.prefix}tool-calls[{partition}]@{offset} is no ToolCall")
         return event
@@ -481,6 +499,15 @@ def _ask(path: Path, prefix: str, ask: Callable[[LogFile], Returned]) -> Returne
     # The file is opened each time, because a SQLite connection must not be used after a fork.
     with LogFile(path, prefix=prefix) as log, errors_named(path):
         return ask(log)
+
+
+def _rows_at(places: set[_Place], log: LogFile) -> dict[_Place, Row]:
+    """The places are sorted, so that each pack is unpacked once."""
+    return {
+        (number, topic, offset): row
+        for number, topic, offset in sorted(places)
+        for row in log.rows(topic, number, offset, offset + 1)
+    }
 
 
 def _stand(
