@@ -31,12 +31,12 @@ class Fenced:
 
 
 @contextmanager
-def fence(cluster: Cluster, directory: Path) -> Iterator[Fenced]:
-    """A corner with a processor, watchdog and all, that is ready. Nothing of it is left behind."""
+def fence(cluster: Cluster, directory: Path, *options: str) -> Iterator[Fenced]:
+    """A corner with a processor, watchdog and all, that is ready. `options` are the processor's."""
     prefix = unique_prefix()
     with Corner(cluster, prefix, directory, watchdog=True) as corner:
         corner.apply()
-        processor = corner.processor()
+        processor = corner.processor(*options)
         processor.start()
         processor.wait_ready()
         settings = load_settings(bootstrap_servers=cluster.bootstrap_servers, topic_prefix=prefix)
