@@ -61,6 +61,21 @@ def test_the_function_gets_tool_conversation_cause_and_command_once(caplog):
     assert "pay.test" not in caplog.text
 
 
+def test_an_undo_that_keeps_failing_is_logged_once_although_a_late_answer_has_replaced_its_third_try(caplog):
+    async def scene():
+        async with (
+            shop() as (cluster, connection, planner),
+            compensator(connection, "charge", refused, retry_first_ms=500),
+        ):
+            permit = await give_up(planner, max_epochs=8, orphans=Orphans.COMPENSATE)
+            await until(lambda: cluster.records()[0].live_epoch == 4)
+            await planner.complete(permit, b"late")
+            await asyncio.sleep(600)
+
+    run(scene())
+    assert caplog.text.count("an undo keeps failing") == 1
+
+
 def test_a_call_is_told_after_a_restart_until_the_function_has_returned():
     tries, told, journal = [], [], MemoryJournal()
 

@@ -11,6 +11,7 @@ from epochfence.audit.search import find
 from epochfence.audit.stories import read_conversation, read_stories
 from epochfence.audit.times import ALL_TIME, TimeRange
 from epochfence.audit.waiting import Waiting
+from epochfence.clients.call_ids import for_step
 from epochfence.clients.ledgers import Ledgers
 from epochfence.clients.operator import Operator
 from epochfence.protocol.admission import Parameters
@@ -44,6 +45,10 @@ def ids(found):
     ("text", "call_ids"),
     [
         ("4711", {shop.RESERVE, shop.CHARGE, shop.KEYED}),
+        ("order 4711", {shop.RESERVE, shop.CHARGE}),
+        ('{"order": 4711}', {shop.RESERVE, shop.CHARGE}),
+        ("order=14711", {for_step(f"{shop.CONVERSATION}b", 0, "call")}),
+        ("order ch_1", set()),
         ("CH_1", {shop.CHARGE}),
         ("ZOË'S", {shop.RESERVE}),
         ("account suspended", {shop.CHARGE, shop.STUCK_UNDO}),
@@ -54,6 +59,18 @@ def ids(found):
 )
 def test_a_text_is_found_in_ids_arguments_answers_and_errors(log, text, call_ids):
     assert ids(find(log, text)) == call_ids
+
+
+def test_a_label_is_found_with_its_name_and_the_notes_of_the_proxy_are_not_searched():
+    archive = MemoryArchive()
+    body = b'{"arguments":{"order":1},"by":"host","environment":"fe5c","request":"3489-4711"}'
+    archive.say(call(call_id="proxied", occurred_at_ms=archive.now_ms, arguments=body))
+    archive.say(call(call_id="labelled", occurred_at_ms=archive.now_ms, labels={"ticket": "4711"}))
+    assert [ids(find(archive, text)) for text in ("4711", "ticket 4711", "order 1")] == [
+        {"labelled"},
+        {"labelled"},
+        {"proxied"},
+    ]
 
 
 def test_a_longer_number_is_counted_and_shown_on_request(log):
@@ -165,7 +182,7 @@ def test_another_try_of_a_waiting_call_is_counted_without_reading_its_past_again
         (["find", "x" * 2_000], 2, "too long"),
         (["find", "\udcff"], 2, "UTF-8"),
         (["conversation", "\udcff"], 2, "UTF-8"),
-        (["conversation", "thread"], 1, "there is no call of the conversation"),
+        (["conversation", "4711"], 1, "`epochfence audit find` takes any text"),
     ],
 )
 def test_the_verbs_say_how_a_search_ended(log, monkeypatch, capfd, words, code, said):

@@ -1,7 +1,7 @@
 """A fence as a person on call meets it: its alarms, its spans, and its calls in the audit."""
 
 import asyncio
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 
 import pytest
 from opentelemetry import trace
@@ -10,7 +10,9 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
 from epochfence.agents import Fence, NotDone, fenced
+from epochfence.audit import make_report, read_timeline
 from epochfence.audit.overview import Wanted
+from epochfence.audit.render.words import advice
 from epochfence.audit.search import find
 from epochfence.audit.stories import read_conversation
 from epochfence.audit.times import ALL_TIME
@@ -37,7 +39,11 @@ class Shop:
         async def invoice(order: int) -> str:
             return await charge(order + 1)
 
-        self.charge, self.invoice = charge, invoice
+        @fenced(undo=None, timeout=1)
+        async def mail(order: int) -> None:
+            pass
+
+        self.charge, self.invoice, self.mail = charge, invoice, mail
 
     async def tell(self, story):
         self.told.append(story)
@@ -47,7 +53,7 @@ class Shop:
         async with (
             self.cluster.connect() as self.connection,
             Fence.open(
-                [self.charge, self.invoice], name="shop", connection=self.connection, on_attention=self.tell
+                [self.charge, self.invoice, self.mail], name="shop", connection=self.connection, on_attention=self.tell
             ) as fence,
         ):
             yield fence
@@ -138,6 +144,55 @@ def test_a_rollback_with_a_failing_undo_does_not_read_as_undone():
     assert stories["shop/rollback"].sentence == "rollback was asked for. Its calls are being undone."
     assert [story.undoes for story in shop.told] == [stories["shop/charge"].call_id]
     assert shop.told[0].conversation == "c1"
+
+
+async def sold_out(fence, *calls):
+    with suppress(LookupError):
+        async with fence.transaction("trip-7", timeout=60):
+            for one in calls:
+                await one
+            raise LookupError("sold out")
+
+
+def test_a_charge_whose_undo_waits_behind_a_failing_one_does_not_read_as_simply_done():
+    shop, stories = Shop(), []
+
+    async def scene():
+        async with shop.open() as fence:
+            shop.is_away = True
+            block = asyncio.create_task(sold_out(fence, shop.charge(4711), shop.charge(4712)))
+            await asyncio.sleep(120)
+            stories.extend(story for order in ("4711", "4712") for story in find(shop.cluster, order).stories)
+            stories.append(read_timeline(shop.cluster, stories[0].call_id).story)
+            shop.is_away = False
+            await block
+
+    run(scene())
+    waiting, failing, in_timeline = stories
+    assert waiting.sentence.endswith("The call around it is being undone, and its own undo has not begun.")
+    assert in_timeline.sentence == waiting.sentence
+    assert failing.sentence.endswith("Earlier calls that are taken back with it wait for this undo.")
+    assert find(shop.cluster, "4711").stories[0].sentence.endswith("It is undone.")
+
+
+def test_a_transaction_with_a_mail_is_not_advised_to_be_undone_again():
+    shop = Shop()
+
+    async def scene():
+        async with shop.open() as fence:
+            await sold_out(fence, shop.mail(4711))
+            await asyncio.sleep(60)
+
+    run(scene())
+    block, mail = read_conversation(shop.cluster, "trip-7", ALL_TIME)
+    assert block.sentence.startswith("transaction trip-7 ended with an error")
+    assert "--done" in block.command
+    assert mail.sentence.endswith("The call around it needs a person.")
+    assert "--apply" not in advice({block.tool: 1})[0].command
+    (group,) = make_report(shop.cluster).groups
+    assert (
+        group.reason == "LookupError: sold out; the undo was refused: its inner call shop/mail was not undone: no undo"
+    )
 
 
 @pytest.fixture

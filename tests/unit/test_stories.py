@@ -11,7 +11,7 @@ from epochfence.errors import UsageError
 from epochfence.protocol.vocabulary import Cause, Orphans, Outcome, Policy
 from epochfence.stories import State, Story, remarks, state_of_record
 from epochfence.stories.relations import conversation_of, outer_of, undo_id, undone_by
-from epochfence.stories.sentences import command, next_steps, value_of
+from epochfence.stories.sentences import command, next_steps, reason_of, value_of
 from epochfence.stories.states import state_named
 from tests.logs.builders import Log, call, compensation, result, timeout
 
@@ -97,9 +97,40 @@ def test_a_fences_tool_without_an_undo_is_known_although_no_compensator_has_answ
     assert story.command == "epochfence resolve 7 --done"
     not_started = result(1, Outcome.FAILURE, payload=b'{"not_started":true}')
     assert story_of(opening, timeout(1), not_started, compensation(2)).sentence == (
-        "reserve timed out after 500 ms and failed without an effect 500 ms later: it did not start. By this answer, "
-        "there is nothing to undo."
+        "reserve timed out after 500 ms and did not start. By this answer, there is nothing to undo."
     )
+
+
+def test_a_tool_that_has_raised_is_not_said_to_have_never_answered():
+    error = result(1, Outcome.UNKNOWN, event_id=remarks.event_id("error: OSError", CHANCE, "reset"))
+    story = story_of(call(), error, compensation(2))
+    assert story.sentence.endswith("OSError: reset. It is undone, but the tool never said whether it had an effect.")
+    assert "never answered" not in reason_of(story)
+
+
+def test_calls_that_wait_for_a_person_are_grouped_by_their_late_answers():
+    late = [[], [result(1)], [REFUSED]]
+    assert [reason_of(story_of(call(max_epochs=2), timeout(1), NO_UNDO, *answer)) for answer in late] == [
+        "timed out; the tool has no undo",
+        "timed out, then succeeded; the tool has no undo",
+        "timed out, then failed without an effect; the tool has no undo",
+    ]
+
+
+@pytest.mark.parametrize(
+    ("said", "answer"),
+    [
+        ({"content": [{"type": "text", "text": "ch_1"}], "isError": False}, "ch_1"),
+        ({"content": [{"type": "text", "text": "{}"}], "structuredContent": {"id": 1}}, {"id": 1}),
+        ({"content": [{"type": "image"}]}, {"content": [{"type": "image"}]}),
+        ({"content": 7}, {"content": 7}),
+    ],
+)
+def test_a_call_of_the_proxy_is_told_with_the_clients_arguments_and_the_servers_answer(said, answer):
+    body = b'{"account":"","arguments":{"order":4711},"by":"host","environment":"fe5c","request":"3489-1"}'
+    story = story_of(call(arguments=body), result(1, payload=json.dumps(said).encode()))
+    assert story.sentence.startswith("reserve for order 4711 succeeded")
+    assert [story.to_json(bodies=True)[name] for name in ("arguments", "answer")] == [{"order": 4711}, answer]
 
 
 def test_an_undo_that_was_on_its_way_ends_a_kept_call():

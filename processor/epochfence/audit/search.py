@@ -18,8 +18,9 @@ from epochfence.errors import UsageError
 from epochfence.protocol.events import Compensation, Event, Result, ToolCall
 from epochfence.protocol.ledgers import is_request
 from epochfence.stories import Story
+from epochfence.stories.relations import OWN_LABELS
 from epochfence.stories.remarks import remark_of
-from epochfence.stories.sentences import function_name, is_named
+from epochfence.stories.sentences import arguments_in, as_text, function_name, is_named
 from epochfence.text.printable import printable
 from epochfence.wire.codec import event_decoders
 
@@ -27,6 +28,8 @@ MOST = 50
 MOST_TEXT_CHARACTERS = 1_000
 _FEW = 1_000
 """The stories of this many calls are read faster than the states of all calls."""
+_BETWEEN_WORDS = r"""[\s"=:,{}\\]+"""
+"""A name and its value are written in many ways: `order 4711`, `order=4711`, `"order":4711`."""
 _MOST_TOOLS, _NAMED_TOOLS = 10_000, 8
 
 
@@ -81,30 +84,42 @@ class _Text:
     def __init__(self, text: str) -> None:
         if len(text) > MOST_TEXT_CHARACTERS:
             raise UsageError(f"the text is too long: it may have {MOST_TEXT_CHARACTERS:,} characters")
+        words = list(filter(None, re.split(_BETWEEN_WORDS, text))) or [text]
         try:
-            cases = {text, text.lower(), text.upper(), text.title()}  # bytes.lower() knows only ASCII
-            forms = {form.encode().lower() for case in cases for form in _forms(case)}
+            apart = _BETWEEN_WORDS.encode().join(_either(word) for word in words)
+            either = _either(text) + (b"|" + apart if words[1:] else b"")
         except UnicodeEncodeError:
             raise UsageError("the text is not UTF-8") from None
-        either = b"|".join(map(re.escape, sorted(forms)))
-        self.forms = tuple(forms)
+        # A value is rarer than its name, and a longer word than a shorter one.
+        self._needed = _forms(max(words, key=lambda word: (any(map(str.isdigit, word)), len(word))))
+        self._anywhere = re.compile(either)
         # An escape, such as %20 or \n, ends a word too.
         begins = rb"(?:(?<![a-z0-9])|(?<=%[0-9a-f]{2})|(?<=\\[nrt]))"
         self._word = re.compile(begins + b"(?:" + either + rb")(?![a-z0-9])")
 
-    def is_in(self, lowered: bytes) -> bool:
-        for form in self.forms:  # noqa: SIM110 - any() takes twice as long, and this runs for each record
+    def may_be_in(self, lowered: bytes) -> bool:
+        for form in self._needed:  # noqa: SIM110 - any() takes twice as long, and this runs for each record
             if form in lowered:
                 return True
         return False
+
+    def is_in(self, lowered: bytes) -> bool:
+        return self._anywhere.search(lowered) is not None
 
     def is_word_in(self, lowered: bytes) -> bool:
         return self._word.search(lowered) is not None
 
 
-def _forms(text: str) -> tuple[str, ...]:
-    in_json = (json.dumps(text, ensure_ascii=is_ascii)[1:-1] for is_ascii in (True, False))
-    return text, *in_json, quote(text, safe=":@+=,-._"), text.replace("%", "%25").replace("/", "%2F")
+def _forms(text: str) -> tuple[bytes, ...]:
+    forms = set[str]()
+    for case in {text, text.lower(), text.upper(), text.title()}:  # bytes.lower() knows only ASCII
+        forms.update(json.dumps(case, ensure_ascii=is_ascii)[1:-1] for is_ascii in (True, False))
+        forms.update((case, quote(case, safe=":@+=,-._"), case.replace("%", "%25").replace("/", "%2F")))
+    return tuple(sorted({form.encode().lower() for form in forms}))
+
+
+def _either(text: str) -> bytes:
+    return b"(?:" + b"|".join(map(re.escape, _forms(text))) + b")"
 
 
 def _marks(archive: Archive, text: _Text, within: TimeRange) -> Iterator[tuple[str, int, bool]]:
@@ -112,7 +127,7 @@ def _marks(archive: Archive, text: _Text, within: TimeRange) -> Iterator[tuple[s
         history = archive.partition(number)
         for topic, decode in zip(archive.facts.input_topics, event_decoders(archive.lookup), strict=True):
             for _, timestamp_ms, key, value in history.read(topic, *bounds_in(history, topic, within)):
-                if value is not None and text.is_in(value.lower()) and (event := decode(key, value)) is not None:
+                if value is not None and text.may_be_in(value.lower()) and (event := decode(key, value)) is not None:
                     said = b"\0".join(_texts(event)).lower()
                     if text.is_in(said):
                         yield event.call_id, timestamp_ms, text.is_word_in(said)
@@ -123,8 +138,11 @@ def _texts(event: Event) -> list[bytes]:
     if is_request(event):
         return []
     if isinstance(event, ToolCall):
-        texts = (event.call_id, event.tool, event.idempotency_key, *event.labels.values())
-        return [*map(str.encode, texts), event.arguments or b""]
+        labels = (value if name in OWN_LABELS else f"{name}={value}" for name, value in event.labels.items())
+        arguments = event.arguments or b""
+        if b'"request":' in arguments:  # the proxy's notes have numbers of their own
+            arguments = as_text(arguments_in(arguments)).encode()
+        return [*map(str.encode, (event.call_id, event.tool, event.idempotency_key, *labels)), arguments]
     if isinstance(event, Result | Compensation):
         return [event.payload or b"", *map(str.encode, remark_of(event.event_id))]
     return []

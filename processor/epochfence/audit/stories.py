@@ -37,7 +37,29 @@ def read_stories(archive: Archive, call_ids: Collection[str], since_ms: int | No
     stories = _read(archive, {*call_ids, *(undo_id(one) for one in call_ids if not is_undo(one))}, since_ms)
     read = {story.call_id for story in stories}
     stories += _read(archive, {story.undoes for story in stories if story.undoes is not None} - read, None)
-    return with_undos(stories)
+    return _with_outer_states(archive, with_undos(stories))
+
+
+def _with_outer_states(archive: Archive, stories: list[Story]) -> list[Story]:
+    """Note in each succeeded inner call whether a call around it is being taken back."""
+    inner = [(story, story.outer) for story in stories if story.state is State.DONE and story.outer is not None]
+    known: list[Story] = []
+    asked: set[str] = set()
+    for _ in range(_MOST_QUOTINGS):
+        if not inner:
+            break
+        since_ms = max(0, min(story.began_ms for story, _ in inner) - CLOCKS_DIFFER_MS)
+        new = {call_id for _, outer in inner for call_id in (outer, undo_id(outer))} - asked
+        asked |= new
+        known += _read(archive, new, since_ms)
+        newest, further = {story.call_id: story for story in with_undos(known)}, []
+        for story, outer in ((story, newest[outer]) for story, outer in inner if outer in newest):
+            if outer.state in (State.BEING_UNDONE, State.NEEDS_A_PERSON):
+                story.outer_state = outer.state
+            elif outer.state is State.DONE and outer.outer is not None:
+                further.append((story, outer.outer))
+        inner = further
+    return stories
 
 
 def with_undos(stories: Iterable[Story]) -> list[Story]:
@@ -52,7 +74,7 @@ def with_undos(stories: Iterable[Story]) -> list[Story]:
         else:
             places[undo_id(story.call_id)] = len(joined)
             joined.append(story)
-    return sorted(joined, key=lambda story: story.began_ms)
+    return sorted(joined, key=lambda story: (story.began_ms, story.outer is not None))
 
 
 def stories_in(decided: Iterable[tuple[Decision, Event | None]]) -> list[Story]:

@@ -240,10 +240,11 @@ def _newest_story(moments: Iterable[Moment]) -> Story | None:
 
 
 def _with_undos(archive: Archive, timelines: dict[str, Timeline]) -> dict[str, Timeline]:
-    """The timelines, with the stories of succeeded calls that were taken back since."""
+    """The timelines, with the stories of succeeded calls that were taken back since, alone or with an outer call."""
     done = {one.call_id: one.story for one in timelines.values() if one.story and one.story.state is State.DONE}
     since_ms = max(0, min((story.changed_at_ms for story in done.values()), default=0) - CLOCKS_DIFFER_MS)
-    for story in read_stories(archive, list(map(undo_id, done)), since_ms):
+    asked = [undo_id(call_id) if story.outer is None else call_id for call_id, story in done.items()]
+    for story in read_stories(archive, asked, since_ms):
         if story.call_id in done and story.incarnation == done[story.call_id].incarnation:
             timelines[story.call_id] = replace(timelines[story.call_id], story=story)
     return timelines

@@ -20,6 +20,7 @@ from epochfence.stories import Story
 from epochfence.stories.sentences import counted
 from epochfence.stories.states import state_named
 
+_FIND_INSTEAD = ". `epochfence audit find` takes any text, and prints the conversation of each call"
 AsJson = Annotated[bool, typer.Option("--json", help="Print each call as one line of JSON, with arguments and answer.")]
 
 
@@ -53,7 +54,7 @@ def find(
 
     The command looks in ids, labels, arguments, answers and errors, also of calls that the processor has forgotten.
     Upper and lower case are equal. If TEXT is a whole word in some calls, only these are printed: 4711 does not find
-    14711 then. Without TEXT, the options alone choose the calls.
+    14711 then. `order 4711` also finds `"order": 4711`. Without TEXT, the options alone choose the calls.
 
     If no call fits, the exit code is 1.
     """
@@ -84,8 +85,8 @@ def conversation(
 ) -> None:
     """Print the calls of a conversation in order, and what became of each.
 
-    The list has keyed and inner calls too, and calls that the processor has forgotten. A keyed call belongs to the
-    conversation that made it first. Versions before 0.3.0 did not record the conversation of a keyed call.
+    The list has keyed and inner calls too, and calls that the processor has forgotten. A keyed call is listed in each
+    conversation that has asked for it. Versions before 0.3.0 did not record the conversation of a keyed call.
 
     If the conversation has no call, the exit code is 1.
     """
@@ -93,13 +94,13 @@ def conversation(
     archive = _archive.open_archive(bootstrap_servers, prefix, from_dir)
     stories = read_conversation(archive, name, within)
     print_stories(stories, log_options(bootstrap_servers, prefix), as_json=as_json, conversation=False)
-    _end(archive, within, stories, f"there is no call of the conversation {name!r:.300}")
+    _end(archive, within, stories, f"there is no call of the conversation {name!r:.300}", _FIND_INSTEAD)
 
 
-def _end(archive: Archive, within: TimeRange, stories: list[Story], nothing: str) -> None:
+def _end(archive: Archive, within: TimeRange, stories: list[Story], nothing: str, hint: str = "") -> None:
     lacks = lacking(archive, archive.partitions, within)
     if lacks:
         notify(f"only a part of the log was searched: {'; '.join(lacks)}")
     if not stories:
-        raise EpochfenceError(nothing if within == ALL_TIME else f"{nothing} in this range")
+        raise EpochfenceError((nothing if within == ALL_TIME else f"{nothing} in this range") + hint)
     notify(counted(Counter(story.state for story in stories)))

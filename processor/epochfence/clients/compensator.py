@@ -40,7 +40,8 @@ REMEMBER_MS = 30 * 24 * 3600 * 1000
 _FORGET_EVERY_MS = 3600 * 1000
 _ACCEPTED = (Verdict.COMMIT, Verdict.SETTLE)
 _KEEPS_FAILING = 3
-"""The number of the failed try that is logged as an error."""
+"""The first failed try from this number on is logged as an error. A late answer may replace a try."""
+_MOST_FAILING = 10_000
 OTHERS_FIRST_MS = 3_000
 """Time for which a compensator leaves a call to the process that has made the call."""
 
@@ -166,6 +167,8 @@ class Compensator(DispatchLoop):
         self._is_ours = is_ours
         self._attention = Attention(connection, on_attention, self._has_function, self._moved.set)
         self._warned: set[str] = set()
+        self._failing: dict[str, None] = {}
+        """The keys of the undos that were logged as failing, oldest first."""
         self._unread: dict[str, Compensation] = {}
         """event_id -> answer with a payload whose decision has not been read."""
         self._keys_with_payload: dict[str, str] = {}
@@ -347,10 +350,18 @@ class Compensator(DispatchLoop):
             done = Done(dispatch.idempotency_key, execution_id, payload)
             _, execution_id, payload = done = await self._finishing.do((done, self._connection.now_ms()))
             self._erase_later(done)
-        elif opened.attempt == _KEEPS_FAILING and not why.startswith(remarks.REFUSED):
-            see = command("audit timeline", run.call_id, log_options(self._connection))
-            log.error("an undo keeps failing", tool=run.tool, call_id=run.call_id, why=why.partition("\n")[0], see=see)
+        elif opened.attempt >= _KEEPS_FAILING and not why.startswith(remarks.REFUSED):
+            self._log_once_as_failing(run, dispatch.idempotency_key, why)
         await self._answer(opened, execution_id, outcome, payload, why)
+
+    def _log_once_as_failing(self, run: CompensationRun, key: str, why: str) -> None:
+        if key in self._failing:
+            return
+        self._failing[key] = None
+        if len(self._failing) > _MOST_FAILING:
+            del self._failing[next(iter(self._failing))]
+        see = command("audit timeline", run.call_id, log_options(self._connection))
+        log.error("an undo keeps failing", tool=run.tool, call_id=run.call_id, why=why.partition("\n")[0], see=see)
 
     # ---- an answer ------------------------------------------------------------------------------------------------
 

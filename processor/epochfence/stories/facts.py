@@ -10,6 +10,7 @@ from epochfence.protocol.vocabulary import Action, Cause, EventType, Outcome, Re
 from epochfence.stories import relations, remarks
 from epochfence.stories.states import State, state_after, taken_back
 
+NOT_STARTED = "it did not start"
 _CAUSES = {
     Cause.DEADLINE: "timeout",
     Cause.WATCHDOG: "watchdog",
@@ -62,6 +63,10 @@ class Facts:
     note: str | None = None
     undo_call_id: str | None = None
     """The call that undoes this succeeded call."""
+    holds_up_others: bool = False
+    """Whether its undo is one of a rollback or an outer call, which undo their calls one after another."""
+    outer_state: State | None = None
+    """The state of a call around this succeeded one, if that is being undone or needs a person."""
     log_options: str = ""
     """The options by which a command finds the log, such as `--log file:shop.epochfence`."""
     seq: int = 0
@@ -99,6 +104,17 @@ class Facts:
         """False for an undo, a transaction and a rollback. They send no request of their own."""
         return not relations.is_undo(self.call_id) and relations.block_of(self.call_id, self.tool) is None
 
+    @property
+    def refusal(self) -> str | None:
+        """The reason if the undo has said that another try cannot help now, or None."""
+        kind, _, reason = (self.undo_error or "").partition(": ")
+        return reason if kind == remarks.REFUSED else None
+
+    @property
+    def can_be_undone(self) -> bool:
+        """False if the tool has no undo, or the only effect that is left is that of an inner call without one."""
+        return self.has_undo and not (self.refusal or "").endswith(f"was not undone: {remarks.NO_UNDO}")
+
     def is_about(self, decision: Decision) -> bool:
         """Whether a decision with this call_id belongs to this story, and not to a later call with the same id."""
         return decision.status is None or decision.incarnation == self.incarnation
@@ -131,7 +147,8 @@ class Facts:
 
     def take_tool_call(self, call: ToolCall) -> None:
         """Add the facts that only the ToolCall has. A fence gives two epochs to a tool without an undo."""
-        self.labels = call.labels
+        self.labels, order = call.labels, relations.order_of(call.labels)
+        self.holds_up_others = order is not None and bool(order.group)
         is_of_a_fence = call.runner == call.source and not {relations.CONVERSATION, relations.KEY}.isdisjoint(
             call.labels
         )
@@ -200,6 +217,7 @@ class Facts:
             resolved_by=undo.resolved_by,
             note=undo.note,
             undo_call_id=undo.call_id,
+            holds_up_others=undo.holds_up_others,
         )
 
 
@@ -221,7 +239,7 @@ def _refusal_in(payload: bytes | None) -> str | None:
     except (ValueError, RecursionError):
         said = None
     if isinstance(said, dict) and ("not_started" in said or "asks" in said):
-        text = "it did not start" if "not_started" in said else "it asked a question first"
+        text = NOT_STARTED if "not_started" in said else "it asked a question first"
     elif isinstance(said, dict) and "error" in said and "message" in said:
         text = ": ".join(filter(None, (str(said["error"]), str(said["message"]))))
     return remarks.bounded(text)

@@ -8,9 +8,8 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from epochfence.protocol.vocabulary import Outcome
-from epochfence.stories.facts import Facts
-from epochfence.stories.relations import OWN_LABELS, ROLLBACK, TRACE_ID, block_of, is_undo
-from epochfence.stories.remarks import REFUSED
+from epochfence.stories.facts import NOT_STARTED, Facts
+from epochfence.stories.relations import OWN_LABELS, ROLLBACK, TRACE_ID, TRANSACTION, block_of, is_undo
 from epochfence.stories.states import State
 from epochfence.text.printable import printable
 
@@ -19,6 +18,14 @@ _NAMES_A_THING = re.compile(r"(.*_)?(id|order|invoice|booking|ticket|issue|path)
 _NAME_CHARACTERS, _SUBJECT_CHARACTERS = 200, 60
 _OF_A_FENCE = frozenset({"@types", "@unlogged", "@object", "@asked"})
 _OWN_PARTS = re.compile(r"\b(?=\w*[0-9])\w{4,}(?:-\w+)*")
+_OF_THE_PROXY = frozenset({"arguments", "by", "request"})
+"""The proxy stores a client's arguments among notes of its own."""
+_CALL_IN_BRACKETS = re.compile(r" \(\S*/\S*\)(?= was not undone)")
+_LATE = {Outcome.SUCCESS: "succeeded", Outcome.FAILURE: "failed without an effect"}
+_OF_OUTER = {
+    State.BEING_UNDONE: "The call around it is being undone, and its own undo has not begun.",
+    State.NEEDS_A_PERSON: "The call around it needs a person.",
+}
 _OF_BLOCK = {
     State.BEING_UNDONE: "Its calls are being undone.",
     State.UNDONE: "It has ended. Each of its calls has an outcome of its own.",
@@ -64,7 +71,9 @@ def is_named(tool: str, name: str) -> bool:
 
 def story_of(story: Facts) -> str:
     """See `Story.sentence`."""
-    thing = subject_of(story)
+    thing, arguments = subject_of(story), arguments_of(story)
+    if block_of(story.call_id, story.tool) == TRANSACTION and isinstance(arguments, dict) and "name" in arguments:
+        return f"{_name(story)} {printable(str(arguments['name'])[:_NAME_CHARACTERS])} {_events(story)}"
     return f"{_name(story)}{f' for {thing}' if thing else ''} {_events(story)}"
 
 
@@ -89,16 +98,25 @@ def reason_of(story: Facts) -> str:
         return (
             _OWN_PARTS.sub("#", story.tool_error or "no effect") if story.is_answered else "cancelled before it began"
         )
-    given_up = "request" if is_undo(story.call_id) else story.given_up_by
+    is_asked_for = is_undo(story.call_id) or block_of(story.call_id, story.tool) == ROLLBACK
+    given_up = "request" if is_asked_for else story.given_up_by
     words = [story.tool_error or "error"] if given_up == "error" else [_GIVEN_UP.get(given_up or "", "a late effect")]
+    if (
+        story.state is State.NEEDS_A_PERSON
+        and given_up in _GIVEN_UP.keys() - {"request"}
+        and story.tool_outcome in _LATE
+    ):
+        words[0] += f", then {_LATE[story.tool_outcome]}"
     if not story.has_undo and story.state is not State.UNDONE:
         words.append("the tool has no undo")
+    elif story.refusal and story.state.is_open:
+        words.append(f"the undo was refused: {_CALL_IN_BRACKETS.sub('', story.refusal)}")
     elif story.undo_failures and story.state.is_open:
         words.append(f"the undo fails: {story.undo_error}" if story.undo_error else "the undo fails")
     elif story.state is State.NEEDS_A_PERSON:
         words.append("an effect came after the undo" if story.is_reported else "no undo has succeeded")
     elif story.state is State.UNDONE and not story.is_answered and story.opened_at_ms is not None:
-        words.append("the tool never answered")
+        words.append(_silence(story))
     return _OWN_PARTS.sub("#", "; ".join(words))
 
 
@@ -122,7 +140,7 @@ def _name(story: Facts) -> str:
 
 
 def _events(story: Facts) -> str:
-    return " ".join(filter(None, (_of_tool(story), _of_undo(story), _of_effect(story))))
+    return " ".join(filter(None, (_of_tool(story), _of_undo(story), _of_effect(story), _of_others(story))))
 
 
 def _ended(text: str, detail: str | None = None) -> str:
@@ -151,6 +169,8 @@ def _of_tool(story: Facts) -> str:
         )
     if story.given_up_by == "error" and story.tool_outcome is not Outcome.SUCCESS:
         return _ended(f"ended with an error{_after(story, story.given_up_at_ms)}", story.tool_error)
+    if story.tool_error == NOT_STARTED:
+        return f"{_given_up(story)} and did not start."
     return _ended(_given_up(story) + _late_answer(story), story.tool_error)
 
 
@@ -166,9 +186,8 @@ def _given_up(story: Facts) -> str:
 def _late_answer(story: Facts) -> str:
     if story.answered_at_ms is None:
         return "" if story.opened_at_ms is None or not story.has_tool else " and has not answered"
-    verbs = {Outcome.SUCCESS: "succeeded", Outcome.FAILURE: "failed without an effect"}
     later = "" if story.given_up_at_ms is None else f"{duration(story.answered_at_ms - story.given_up_at_ms)} "
-    return f" and {verbs.get(story.tool_outcome or Outcome.UNKNOWN, 'ended with an error')} {later}later"
+    return f" and {_LATE.get(story.tool_outcome or Outcome.UNKNOWN, 'ended with an error')} {later}later"
 
 
 def _of_undo(story: Facts) -> str:
@@ -180,9 +199,8 @@ def _of_undo(story: Facts) -> str:
     if not story.undo_failures:
         is_silent = story.state is State.NEEDS_A_PERSON and story.given_up_by is not None
         return "No undo has succeeded since." if is_silent else ""
-    kind, _, reason = (story.undo_error or "").partition(": ")
-    if kind == REFUSED:
-        return _ended("The undo was refused", reason or None)
+    if story.refusal is not None:
+        return _ended("The undo was refused", story.refusal)
     times = "once" if story.undo_failures == 1 else f"{story.undo_failures:,} times"
     return _ended(f"The undo {'has failed' if story.state.is_open else 'failed'} {times}", story.undo_error)
 
@@ -202,7 +220,7 @@ def _of_effect(story: Facts) -> str:
         return "No effect was found."
     if story.state is State.UNDONE:
         is_sure = story.is_answered or story.opened_at_ms is None
-        return "It is undone." if is_sure else "It is undone, but the tool never answered."
+        return "It is undone." if is_sure else f"It is undone, but {_silence(story)}."
     if story.state is State.BEING_UNDONE:
         return "It is being undone." if story.has_undo else "An effect may stand, and the tool has no undo."
     if story.state is not State.NEEDS_A_PERSON:
@@ -212,6 +230,18 @@ def _of_effect(story: Facts) -> str:
         return "An effect may stand."
     # An undo may have done its work before it failed, or without an answer.
     return "The effect stands, as far as the log knows." if story.has_undo else "The effect stands."
+
+
+def _silence(story: Facts) -> str:
+    has_raised = story.tool_outcome is Outcome.UNKNOWN
+    return f"the tool never {'said whether it had an effect' if has_raised else 'answered'}"
+
+
+def _of_others(story: Facts) -> str:
+    if story.state is State.DONE and story.outer_state is not None:
+        return _OF_OUTER[story.outer_state]
+    is_stuck = story.state.is_open and story.undo_failures and story.refusal is None and story.has_undo
+    return "Earlier calls that are taken back with it wait for this undo." if is_stuck and story.holds_up_others else ""
 
 
 def counted(states: Mapping[State, int]) -> str:
@@ -229,7 +259,7 @@ def next_steps(story: Facts) -> list[Step]:
     call_id, log = story.undo_call_id or story.call_id, story.log_options
     if story.is_only_flagged:
         return [Step("Undo it by hand; its key is in the timeline", command("audit timeline", call_id, log))]
-    again = [Step("When the undo can work again", command("resolve", call_id, log))] if story.has_undo else []
+    again = [Step("When the undo can work again", command("resolve", call_id, log))] if story.can_be_undone else []
     return [
         *again,
         Step("If there is no effect, or you have undone it", command("resolve", call_id, "--done", log)),
@@ -293,15 +323,33 @@ def as_text(value: Any, indent: int | None = None) -> str:
 
 
 def arguments_of(story: Facts) -> Any:
-    """The arguments as a JSON value, without the notes of a fence."""
-    value = value_of(story.arguments)
+    """The arguments as a JSON value, without the notes of a fence or the proxy."""
+    return arguments_in(story.arguments)
+
+
+def arguments_in(body: bytes | None) -> Any:
+    """The same for the body of a ToolCall."""
+    value = value_of(body)
+    if _is_of_the_proxy(value):
+        return value["arguments"]
     return {name: one for name, one in value.items() if name not in _OF_A_FENCE} if isinstance(value, dict) else value
+
+
+def _is_of_the_proxy(arguments: Any) -> bool:
+    return isinstance(arguments, dict) and arguments.keys() >= _OF_THE_PROXY
 
 
 def answer_of(story: Facts) -> Any:
     """The answer as a JSON value. A fence stores the value of a function as `{"returned": …}`."""
     value = value_of(story.answer)
-    return value["returned"] if isinstance(value, dict) and "returned" in value else value
+    if not isinstance(value, dict):
+        return value
+    if not _is_of_the_proxy(value_of(story.arguments)):
+        return value.get("returned", value)
+    match value:
+        case {"structuredContent": dict(answer)} | {"content": [{"type": "text", "text": str(answer)}]}:
+            return answer
+    return value
 
 
 def as_json(story: Facts, *, bodies: bool) -> dict[str, Any]:

@@ -7,7 +7,8 @@ from epochfence.protocol.decisions import Decision, Dispatch
 from epochfence.protocol.vocabulary import Cause, EventType, Reason, Status, Verdict
 from epochfence.stories import State, state_after
 from epochfence.stories.remarks import KEEPING, remark_of
-from epochfence.stories.sentences import Step, tool_option
+from epochfence.stories.relations import TRANSACTION
+from epochfence.stories.sentences import Step, function_name, tool_option
 
 # ---- escaping ---------------------------------------------------------------------------------------------------
 
@@ -181,9 +182,12 @@ def advice(by_tool: Mapping[str | None, int], without_undo: Collection[str] = ()
     steps = []
     for tool in sorted(filter(None, by_tool), key=lambda tool: (-by_tool[tool], tool))[:_NAMED]:
         chosen, log = tool_option(tool), f" {log_options}".rstrip()
+        lists = f"epochfence audit find --outcome needs-a-person {chosen}{log}"
         if tool in without_undo:
             when = f"{_name(tool, '')} has no undo. To list its calls, and close each with --done or --keep"
-            steps.append(Step(when, f"epochfence audit find --outcome needs-a-person {chosen}{log}"))
+            steps.append(Step(when, lists))
+        elif function_name(tool) == TRANSACTION:  # whether it can be undone depends on its calls
+            steps.append(Step(f"To list the calls of {_name(tool, '')}, each with its commands", lists))
         else:
             steps.append(Step(f"To undo {_name(tool, '')} again", f"epochfence resolve {chosen} --apply{log}"))
     return steps
