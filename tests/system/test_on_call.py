@@ -17,6 +17,7 @@ import yaml
 from prometheus_client.parser import text_string_to_metric_families
 
 from epochfence.clients import connect
+from epochfence.clients.call_ids import for_step
 from epochfence.console.access import TOKEN_VARIABLE, Access
 from epochfence.errors import UsageError
 from tests.logs import staged_incident as shop
@@ -86,6 +87,25 @@ def test_the_table_has_the_same_words(staged):
     undone = objects(verb(staged, "table", "--outcome", "undone", "--json"))
     assert {one["call_id"] for one in undone} == {"silent", shop.TAKEN_BACK, f"undo/{shop.TAKEN_BACK}"}
     assert verb(staged, "table", shop.TAKEN_BACK).split()[:2] == ["outcome", "undone"]
+
+
+@pytest.mark.parametrize(("name", "code"), [("table", 0), ("doctor", 1)])
+def test_the_advice_names_the_log_that_was_asked(staged, name, code):
+    assert f"--tool shop/charge --apply --log {address(staged)}`" in verb(staged, name, code=code)
+
+
+def test_the_columns_stay_below_their_names_with_the_ids_of_an_agent(folder):
+    call_id = for_step("thread_52b5d71d8a4f4ac85db9cae5", 2, "call_2")
+    over(folder, shop.give_up_a_charge, call_id)
+    head, first, *_ = verb(folder, "decisions", "--call", call_id).splitlines()
+    assert head.index("EVENT") == first.index("TOOL_CALL")
+    head, *rows = verb(folder, "resolve", "--tool", "charge", "--done").splitlines()[1:]
+    assert {row.index("needs a person") for row in rows if "shop/charge" in row} == {head.index("OUTCOME")}
+    assert "a late effect for 1 of them" in rows[-2]
+
+
+def test_a_timeline_has_the_error_of_each_try(staged):
+    assert "  remark    error: RuntimeError: 503: account suspended\n" in verb(staged, "audit", "timeline", shop.CHARGE)
 
 
 def test_the_printed_command_keeps_an_effect_and_says_who_did(folder):
@@ -171,6 +191,21 @@ def test_a_state_file_repeats_only_the_calls_that_a_command_has_not_taken(staged
     for _ in range(2):
         verb(staged, "watch", *state, "--exec", append)
     assert sorted(one["call_id"] for one in objects(told.read_text("utf-8"))) == sorted(shop.NEEDING_A_PERSON)
+
+
+@pytest.mark.parametrize("words", [["--log", "file:agent.epochfence"], []], ids=["relative path", "epochfence.toml"])
+def test_the_command_of_an_alarm_works_in_another_folder(folder, words):
+    if not words:
+        (folder / "epochfence.toml").write_text('log = "file:agent.epochfence"')
+    told = subprocess.run(
+        command_line("watch", "--once", "--json", *words),
+        cwd=folder,
+        env=environment(),
+        capture_output=True,
+        check=True,
+    )
+    (command,) = (one["command"] for one in objects(told.stdout.decode()) if one["call_id"] == shop.MAIL)
+    assert run_verb(*shlex.split(command)[1:]).stdout.decode().endswith("the call is undone\n")
 
 
 def test_another_file_is_not_overwritten_as_a_state_file(staged, tmp_path):
@@ -314,7 +349,7 @@ _PROBE = """<script>
 addEventListener('load', () => {
   const root = document.documentElement;
   document.querySelectorAll('details').forEach(d => { d.open = true; });
-  const wide = root.scrollWidth - root.clientWidth;
+  const wide = [root, ...document.querySelectorAll('.wide')].reduce((n, e) => n + e.scrollWidth - e.clientWidth, 0);
   document.body.setAttribute('data-probe', JSON.stringify([document.title == 'taken', wide]));
 });
 </script>"""
@@ -331,3 +366,17 @@ def test_in_a_narrow_browser_a_page_fits_and_nothing_foreign_runs(console, tmp_p
 def test_in_a_browser_the_first_page_renews_itself_under_its_own_policy(console, tmp_path):
     (notice,) = (p for p in Parsed(dom_at(tmp_path, str(console.base_url))).of("p") if p.get("id") == "away")
     assert "hidden" in notice  # a refused request would show it
+
+
+_CHANGE = """<script>
+const changed = document.documentElement.outerHTML.replace('4 calls need', '5 calls need');
+window.fetch = async () => ({ok: true, text: async () => changed});
+document.querySelectorAll('details')[1].open = true;
+</script>"""
+
+
+@needs_browser
+def test_in_a_browser_an_opened_command_stays_open_when_the_first_page_changes(console, tmp_path):
+    page = Parsed(dom(tmp_path, without_policy(console.get("/").text).replace("</body>", _CHANGE + "</body>")))
+    assert "5 calls need a person" in page.text
+    assert ["open" in one for one in page.of("details")] == [False, True, False, False]

@@ -22,6 +22,7 @@ from epochfence.protocol.vocabulary import Cause, EventType
 from epochfence.replay.sealed_runs import logged_decision
 from epochfence.stories import State, Story
 from epochfence.stories.relations import undo_id
+from epochfence.stories.remarks import remark_of
 from epochfence.wire.codec import OutputDecoder, event_decoders
 from epochfence.wire.jsonl import to_json
 from epochfence.wire.routing import partition_of
@@ -85,6 +86,11 @@ class Moment:
             return "undecodable bytes"
         detail = decision.outcome or decision.cause
         return " ".join(filter(None, (str(decision.event), None if detail is None else str(detail))))
+
+    @property
+    def remark(self) -> str:
+        """The error or the note that the sender gave with the event, or an empty text."""
+        return ": ".join(filter(None, remark_of(self.decision.input.event_id)))
 
     def to_json(self) -> dict[str, Any]:
         """Everything, including bodies."""

@@ -13,11 +13,12 @@ from epochfence.audit.export_archive import open_export, with_its_archive
 from epochfence.audit.search import require_known_tool, tools_in
 from epochfence.audit.times import TIME_FORMS, TimeRange, parse_time_ms
 from epochfence.broker import find_log
+from epochfence.clients.connections.opening import options_of
 from epochfence.errors import AccessError, UsageError
 from epochfence.logger import configure_logs
 from epochfence.settings import load_settings
 from epochfence.stories.sentences import is_named, shell_word
-from epochfence.text.input import CONFIG_VARIABLE
+from epochfence.text.input import CONFIG_VARIABLE, at_home
 
 FromDir = Annotated[
     Path | None,
@@ -57,6 +58,14 @@ def log_options(bootstrap_servers: str | None, prefix: str | None) -> str:
         "--prefix": prefix,
     }
     return " ".join(f"{name} {shell_word(value)}" for name, value in options.items() if value is not None)
+
+
+def log_options_for_any_folder(bootstrap_servers: str | None, prefix: str | None) -> str:
+    """The same for a person who types the command in another shell, such as the reader of an alarm."""
+    settings = load_settings(bootstrap_servers=bootstrap_servers, topic_prefix=prefix)
+    config = at_home(Path(os.environ.get(CONFIG_VARIABLE) or "epochfence.toml"))
+    named = f"--config {shell_word(str(config.absolute()))} " if config.is_file() else ""
+    return named + options_of(settings, find_log(settings))
 
 
 def require_tool(name: str, seen: Collection[str], bootstrap_servers: str | None, prefix: str | None) -> None:

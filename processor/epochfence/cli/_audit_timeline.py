@@ -139,6 +139,8 @@ def _moment(one: Moment, begun_ms: int) -> Iterator[Text]:
     source = f", calls itself {cropped(one.source, _FOREIGN)}" if one.source else ""
     lost = "" if one.lost is None else f"; its record is not shown: {one.lost}"
     yield from _field("said", f"{one.said} by the {one.speaker}{source}, token {one.token}{lost}")
+    if one.remark:
+        yield from _field("remark", one.remark)
     reason = "" if decision.reason is Reason.NONE else f" {decision.reason}"
     style = VERDICT_STYLES.get(decision.verdict, "")
     yield from _field("decided", f"{decision.verdict}{reason}. {sentence(decision)}", style)

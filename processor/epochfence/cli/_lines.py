@@ -25,6 +25,7 @@ from epochfence.text.printable import printable
 LINE_CELLS = 100
 _UUID_CELLS = 36
 """The width of the column of ids if there is room. It fits the ids of `call_ids.mint`."""
+_MOST_ID_CELLS = 80
 _TABLE_MIN_CELLS = 72
 """On a narrower terminal, a table's columns would have only a few letters."""
 _INDENT = "    "
@@ -67,12 +68,17 @@ class Lines:
     def __init__(self) -> None:
         # No markup, because [red] in an id is a part of the id.
         self._console = Console(markup=False, highlight=False, emoji=False, soft_wrap=True)
+        self._id_cells = _UUID_CELLS
+
+    def make_room_for(self, call_ids: Iterable[str]) -> None:
+        """Widen the column of ids for ids like these. Call it before the header."""
+        self._id_cells = max([_UUID_CELLS, *(cells for cells in map(cell_len, call_ids) if cells <= _MOST_ID_CELLS)])
 
     def row(self, cells: Iterable[Cell]) -> None:
         """Print a row with a space between its columns. On a narrow terminal it takes several lines."""
         room = self._console.width if self._console.is_terminal else None
         cells = list(cells)
-        line = laid_out(cells, room)
+        line = laid_out(cells, room, self._id_cells)
         # The widths decide, not the texts, so that all rows with ids of one length look alike.
         if room is None or max(line.cell_len, sum(cell.width + 1 for cell in cells) - 1) <= room:
             self.text(line)
@@ -114,11 +120,11 @@ class Lines:
         sys.stdout.flush()
 
 
-def laid_out(cells: Iterable[Cell], room: int | None) -> Text:
+def laid_out(cells: Iterable[Cell], room: int | None, id_cells: int = _UUID_CELLS) -> Text:
     """A line with columns. `room`: the terminal's width in cells. None if the output is not a terminal."""
     cells = list(cells)
-    has_room = room is None or room >= sum(cell.width + 1 for cell in cells) + _UUID_CELLS
-    shown = [cell._replace(width=max(cell.width, _UUID_CELLS)) if cell.yields and has_room else cell for cell in cells]
+    has_room = room is None or room >= sum(cell.width + 1 for cell in cells) + id_cells
+    shown = [cell._replace(width=max(cell.width, id_cells)) if cell.yields and has_room else cell for cell in cells]
     text = Text(" ").join(Text(_filled(cell), cell.style) for cell in shown)
     text.rstrip()
     return text

@@ -9,7 +9,7 @@ from typing import Annotated
 import typer
 
 from epochfence.audit.times import parse_duration_ms
-from epochfence.cli._archive import log_options, open_cluster
+from epochfence.cli._archive import log_options_for_any_folder, open_cluster
 from epochfence.cli._options import BootstrapServers, Prefix
 from epochfence.cli._streams import Loss, output_loss
 from epochfence.console.access import TOKEN_VARIABLE, Access
@@ -57,12 +57,16 @@ def console(
     access, window_ms = Access(host, os.environ.get(TOKEN_VARIABLE)), parse_duration_ms(last)
     open_archive = partial(open_cluster, bootstrap_servers, prefix)
     with _listener(host, int(address[3])) as listener, Live(open_archive, window_ms) as live:
-        pages = Pages(live, log_options(bootstrap_servers, prefix))
+        pages = Pages(live, log_options_for_any_folder(bootstrap_servers, prefix))
         pages.first({})  # the first request then finds the templates compiled
         served = Console(pages, open_archive, access)
         stopping = StopFlag()  # the server passes a signal on after its end, and this keeps the exit code at 0
-        print(f"http://{f'[{host}]' if ':' in host else host}:{listener.getsockname()[1]}/", flush=True)
-        served.serve(listener, stopping)
+
+        def when_ready() -> None:
+            print(f"http://{f'[{host}]' if ':' in host else host}:{listener.getsockname()[1]}/", flush=True)
+            live.begin_counting()
+
+        served.serve(listener, stopping, when_ready)
 
 
 def _listener(host: str, port: int) -> socket.socket:

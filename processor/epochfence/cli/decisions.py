@@ -159,6 +159,7 @@ def _show(found: Iterable[CommittedDecision], as_json: bool, flush: bool, positi
             lines.json(line if position is None else line[:-2] + f', "position": "{position}"}}\n'.encode())
         else:
             if count == 1:
+                lines.make_room_for([committed.decision.call_id])
                 lines.row(_header())
             _print(lines, committed)
         if flush:

@@ -235,6 +235,7 @@ def _show(calls: Sequence[CallInTable], way: Way, hopeless: set[str], as_json: b
         lines.text("none of the chosen calls has an effect that may still stand")
         return
     lines.text(standing_effects(Counter(call.record.tool for call in calls)))
+    lines.make_room_for(call.record.call_id for call in calls[:_SHOWN])
     lines.row(header())
     for call in calls[:_SHOWN]:
         lines.row(call_cells(call))
@@ -245,6 +246,9 @@ def _show(calls: Sequence[CallInTable], way: Way, hopeless: set[str], as_json: b
         lines.text(only_flagged(flagged))
     if hopeless:
         lines.text(_no_undo(hopeless))
+    late = sum(call.record.unsettled or call.record.has_reported_effect for call in calls)
+    if late and way.state is State.UNDONE:
+        lines.text(f"the tool has reported a late effect for {late:,} of them: `epochfence audit find` shows which")
     if any(call.record.may_stand and call.record.tool not in hopeless for call in calls):
         does = {State.UNDONE: "records that you have undone them", State.KEPT: "records that their effects stay"}
         lines.text(

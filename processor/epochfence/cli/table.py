@@ -3,6 +3,7 @@
 import json
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
+from itertools import islice
 from typing import Annotated, Any
 
 import typer
@@ -10,7 +11,7 @@ import typer
 from epochfence.audit.render.words import alarm
 from epochfence.audit.waiting import tools_without_undo
 from epochfence.broker import find_log
-from epochfence.cli._archive import open_cluster
+from epochfence.cli._archive import log_options, open_cluster
 from epochfence.cli._lines import (
     LINE_CELLS,
     STATE_CELLS,
@@ -42,6 +43,8 @@ _PARTITION, _SEQ, _CALL, _STANDS, _COMMITTED, _ALARM = 3, 6, 24, 15, 18, 9
 
 Undos = Mapping[str, State]
 """The states of the calls that undo succeeded calls, by their own ids."""
+_MEASURED = 100
+"""The first calls, whose ids give their column its width."""
 
 
 def register(app: typer.Typer) -> None:
@@ -145,7 +148,8 @@ def _print_may_stand(
     if records:
         tools = Counter[str | None](record.tool for record in records)
         flagged = Counter[str | None](record.tool for record in records if not record.may_stand)
-        lines.text(alarm(tools, flagged, without_undo(records, bootstrap_servers, prefix)))
+        hopeless = without_undo(records, bootstrap_servers, prefix)
+        lines.text(alarm(tools, flagged, hopeless, log_options(bootstrap_servers, prefix)))
 
 
 def without_undo(records: Iterable[CallRecord], bootstrap_servers: str | None, prefix: str | None) -> set[str]:
@@ -169,6 +173,7 @@ def _print_table(lines: Lines, partitions: Iterable[TablePartition], as_json: bo
     stands_at: list[str] = []
     for partition in partitions:
         if not as_json and not stands_at:  # only after the cluster has answered
+            lines.make_room_for(record.call_id for record in islice(partition.calls(), _MEASURED))
             lines.row(header())
         for record in partition.calls():
             call = CallInTable(partition.number, record)

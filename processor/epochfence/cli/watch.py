@@ -7,7 +7,7 @@ from typing import Annotated
 import typer
 
 from epochfence.audit.waiting import Waiting
-from epochfence.cli._archive import log_options, open_cluster
+from epochfence.cli._archive import log_options_for_any_folder, open_cluster
 from epochfence.cli._lines import Lines, to_copy
 from epochfence.cli._options import BootstrapServers, Prefix
 from epochfence.cli._streams import Loss, end_if_reader_left, notify, output_loss
@@ -54,8 +54,8 @@ def watch(
 
     The command of --exec gets the JSON on standard input, and the variables `CALL_ID`, `CALL_TOOL`,
     `CALL_CONVERSATION`, `CALL_CAUSE`, `CALL_COMMAND` and `CALL_TEXT`. The JSON has the field `text`, which Slack and
-    Mattermost show. A command or webhook that fails or takes more than 30 seconds is tried again. So each call is told
-    at least once.
+    Mattermost show. For Discord, add `/slack` to the address. A command or webhook that fails or takes more than 30
+    seconds is tried again. So each call is told at least once.
 
     With --once, the exit code is 1 if a call could not be told.
     """
@@ -63,7 +63,7 @@ def watch(
     receivers += [] if webhook is None else [Webhook(webhook)]
     only_prints = not receivers
     output_loss(Loss.ENDS_IT if only_prints else Loss.IS_IGNORED)
-    lines, stopping, options = Lines(), StopFlag(), log_options(bootstrap_servers, prefix)
+    lines, stopping, options = Lines(), StopFlag(), log_options_for_any_folder(bootstrap_servers, prefix)
 
     def print_line(story: Story) -> None:
         if as_json:

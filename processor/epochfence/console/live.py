@@ -68,12 +68,15 @@ class Live:
         for error in list(self._errors.values()):
             self._over.set()
             raise error
-        self._threads[1].start()
         return self
+
+    def begin_counting(self) -> None:
+        """Call it once, when the server has started. Counting a long log would slow that start down many times."""
+        self._threads[1].start()
 
     def __exit__(self, *_: object) -> None:
         self._over.set()
-        for thread in self._threads:
+        for thread in filter(threading.Thread.is_alive, self._threads):
             thread.join(_END_S)
 
     def view(self) -> View:

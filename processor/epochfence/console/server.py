@@ -73,17 +73,19 @@ class Console:
             self._of_thread.archive = self._open_archive()
         return self._of_log[path](self._of_thread.archive, query)
 
-    def serve(self, listener: socket.socket, stopping: Callable[[], bool]) -> None:
+    def serve(self, listener: socket.socket, stopping: Callable[[], bool], when_ready: Callable[[], None]) -> None:
         """Answer until Ctrl-C or SIGTERM. Requests are not logged, because a search may name a customer."""
 
-        async def end_if_asked() -> None:  # a signal may come before the server has set its own handlers
-            server.should_exit |= stopping()
+        class Server(uvicorn.Server):
+            async def main_loop(self) -> None:
+                when_ready()
+                if not stopping():  # a signal may come before the server has set its own handlers
+                    await super().main_loop()
 
         config = uvicorn.Config(self.app, lifespan="off", ws="none", log_level="warning", access_log=False)
-        config.callback_notify, config.timeout_graceful_shutdown = end_if_asked, 2
-        server = uvicorn.Server(config)
+        config.timeout_graceful_shutdown = 2
         try:
-            server.run([listener])
+            Server(config).run([listener])
         finally:
             self._readers.shutdown(wait=False, cancel_futures=True)
 

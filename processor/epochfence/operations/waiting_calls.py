@@ -10,6 +10,7 @@ from epochfence.audit.render.words import alarm, standing_effects, was_not_final
 from epochfence.audit.report import Report, make_report
 from epochfence.audit.times import TimeRange
 from epochfence.audit.waiting import tools_without_undo, unfinished_calls
+from epochfence.clients.connections.opening import options_of
 from epochfence.errors import EpochfenceError, LogError
 from epochfence.log.kafka.reader import Stopped
 from epochfence.log.topics import topic_name
@@ -114,7 +115,7 @@ def _standing(settings: Settings, bootstrap: str, calls: list[_Call], topic: str
         Severity.CRITICAL,
         FindingKind.MAY_STAND,
         topic,
-        alarm(tools, flagged, _without_undo(settings, bootstrap, calls)),
+        alarm(tools, flagged, _without_undo(settings, bootstrap, calls), options_of(settings, bootstrap)),
     )
     for one in () if report is None else report.not_final:
         yield Finding(Severity.WARNING, FindingKind.NOT_FINAL, f"tool {one.tool}", was_not_final(*one))

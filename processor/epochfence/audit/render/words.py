@@ -6,8 +6,8 @@ from html import escape
 from epochfence.protocol.decisions import Decision, Dispatch
 from epochfence.protocol.vocabulary import Cause, EventType, Reason, Status, Verdict
 from epochfence.stories import State, state_after
-from epochfence.stories.remarks import KEEPING, remark_of
 from epochfence.stories.relations import TRANSACTION
+from epochfence.stories.remarks import KEEPING, remark_of
 from epochfence.stories.sentences import Step, function_name, tool_option
 
 # ---- escaping ---------------------------------------------------------------------------------------------------
@@ -194,12 +194,16 @@ def advice(by_tool: Mapping[str | None, int], without_undo: Collection[str] = ()
 
 
 def alarm(
-    by_tool: Mapping[str | None, int], flagged: Mapping[str | None, int], without_undo: Collection[str] = ()
+    by_tool: Mapping[str | None, int],
+    flagged: Mapping[str | None, int],
+    without_undo: Collection[str] = (),
+    log_options: str = "",
 ) -> str:
     """The calls and the advice in one line. `flagged` counts the calls of each tool that cannot be compensated
     again."""
     others = {tool: count for tool, count in by_tool.items() if count > flagged.get(tool, 0)}
-    words = [standing_effects(by_tool), *(f"{step.when}: `{step.command}`" for step in advice(others, without_undo))]
+    steps = advice(others, without_undo, log_options)
+    words = [standing_effects(by_tool), *(f"{step.when}: `{step.command}`" for step in steps)]
     return ". ".join([*words, only_flagged(sum(flagged.values()))] if flagged else words)
 
 

@@ -52,15 +52,15 @@ async def connect(settings: "Settings | str | None" = None) -> "AsyncIterator[Ka
         from epochfence.clients.connections.file import FileConnection
 
         async with FileConnection(found, path_of(address)) as connection:
-            connection.log_options = _options(found, address)
+            connection.log_options = options_of(found, address)
             yield connection
     else:
         async with await in_thread(_on_kafka, found, address) as connected:
-            connected.log_options = _options(found, address)
+            connected.log_options = options_of(found, address)
             yield connected
 
 
-def _options(settings: "Settings", address: str) -> str:
+def options_of(settings: "Settings", address: str) -> str:
     """The options by which a command finds this log."""
     place = f"{'--log' if is_file(address) else '--bootstrap-servers'} {shell_word(address)}"
     is_default = settings.topic_prefix == type(settings).model_fields["topic_prefix"].default

@@ -1,4 +1,4 @@
-// The first page replaces its changed parts, so that a selection or an opened part stays while nothing happens there.
+// The first page replaces its changed parts, so that a selection stays while nothing happens there.
 const known = new Map([...document.querySelectorAll('[data-live]')].map(part => [part.id, part.innerHTML]));
 const refresh = async () => {
   try {
@@ -9,6 +9,8 @@ const refresh = async () => {
     for (const part of page.querySelectorAll('[data-live]')) {
       if (known.get(part.id) === part.innerHTML) continue;
       known.set(part.id, part.innerHTML);
+      const opened = new Set([...document.querySelectorAll('details[open]')].map(one => one.dataset.of));
+      for (const one of part.querySelectorAll('details')) one.open = opened.has(one.dataset.of);
       document.getElementById(part.id).replaceWith(part);
     }
     document.getElementById('away').hidden = true;
