@@ -13,8 +13,8 @@ from epochfence.audit.export_archive import open_export, with_its_archive
 from epochfence.audit.search import require_known_tool, tools_in
 from epochfence.audit.times import TIME_FORMS, TimeRange, parse_time_ms
 from epochfence.broker import find_log
-from epochfence.clients.connections.opening import options_of
 from epochfence.errors import AccessError, UsageError
+from epochfence.log.choice import options_of
 from epochfence.logger import configure_logs
 from epochfence.settings import load_settings
 from epochfence.stories.sentences import is_named, shell_word

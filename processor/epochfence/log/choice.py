@@ -3,10 +3,11 @@
 from functools import cache
 
 from epochfence.errors import ClusterError, UsageError
-from epochfence.log.file.paths import address_of, default_path, path_of
+from epochfence.log.file.paths import address_of, default_path, is_file, path_of
 from epochfence.log.local_broker import BrokerDirectory, RunningBroker
 from epochfence.logger import Log
 from epochfence.settings import Settings
+from epochfence.stories.sentences import shell_word
 
 log = Log()
 
@@ -82,3 +83,10 @@ def refuse_without_user(settings: Settings, running: RunningBroker) -> None:
             f"the local broker needs a user. {running.clients} has the settings of one for each role: give one with "
             "--config, or name it in EPOCHFENCE_CONFIG"
         )
+
+
+def options_of(settings: Settings, address: str) -> str:
+    """The options by which a command finds this log."""
+    place = f"{'--log' if is_file(address) else '--bootstrap-servers'} {shell_word(address)}"
+    is_default = settings.topic_prefix == type(settings).model_fields["topic_prefix"].default
+    return place if is_default else f"{place} --prefix {shell_word(settings.topic_prefix)}"

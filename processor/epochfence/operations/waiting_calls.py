@@ -10,8 +10,8 @@ from epochfence.audit.render.words import alarm, standing_effects, was_not_final
 from epochfence.audit.report import Report, make_report
 from epochfence.audit.times import TimeRange
 from epochfence.audit.waiting import tools_without_undo, unfinished_calls
-from epochfence.clients.connections.opening import options_of
 from epochfence.errors import EpochfenceError, LogError
+from epochfence.log.choice import options_of
 from epochfence.log.kafka.reader import Stopped
 from epochfence.log.topics import topic_name
 from epochfence.operations.findings import Finding, FindingKind, Severity

@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING
 
 from epochfence.clients.threads import in_thread
 from epochfence.log.file.paths import is_file, path_of
-from epochfence.stories.sentences import shell_word
 
 if TYPE_CHECKING:
     from epochfence.clients.connections.file import FileConnection
@@ -48,6 +47,8 @@ async def connect(settings: "Settings | str | None" = None) -> "AsyncIterator[Ka
         asyncio.run(main())
     """
     found, address = await in_thread(_find, settings)
+    from epochfence.log.choice import options_of  # `_find` has imported it, outside of the event loop
+
     if is_file(address):
         from epochfence.clients.connections.file import FileConnection
 
@@ -58,13 +59,6 @@ async def connect(settings: "Settings | str | None" = None) -> "AsyncIterator[Ka
         async with await in_thread(_on_kafka, found, address) as connected:
             connected.log_options = options_of(found, address)
             yield connected
-
-
-def options_of(settings: "Settings", address: str) -> str:
-    """The options by which a command finds this log."""
-    place = f"{'--log' if is_file(address) else '--bootstrap-servers'} {shell_word(address)}"
-    is_default = settings.topic_prefix == type(settings).model_fields["topic_prefix"].default
-    return place if is_default else f"{place} --prefix {shell_word(settings.topic_prefix)}"
 
 
 def _find(given: "Settings | str | None") -> "tuple[Settings, str]":
