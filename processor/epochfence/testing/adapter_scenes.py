@@ -332,6 +332,18 @@ async def _a_lost_call_with_a_reused_tool_call_id_is_restored(stage: _Stage) -> 
 
 
 @_scene
+async def _the_lost_call_of_a_tool_that_the_agent_lacks_is_restored_as_a_note(stage: _Stage) -> None:
+    stage.need_history()
+    async with stage.process() as fence:
+        await stage.turn(fence)
+    await _lose(stage, stage.ask("reserve", seat=1), reserve=stage.book)
+    async with stage.process() as fence:
+        script = await stage.turn(fence)
+    _expect(script.answers, [], "answers")
+    _expect_read(script, "seat 1 is yours")
+
+
+@_scene
 async def _a_trimmed_history_lacks_nothing(stage: _Stage) -> None:
     stage.need_history()
     async with stage.process() as fence:
