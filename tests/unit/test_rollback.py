@@ -211,6 +211,36 @@ async def test_a_call_whose_undo_has_waited_for_an_hour_is_still_told_to_the_mod
     ]
 
 
+@scene
+async def test_a_fenced_tool_that_rolls_its_conversation_back_is_not_taken_back_itself(shop):
+    add = shop.tool()
+
+    @fenced(undo=None)
+    async def cancel_it_all() -> int:
+        return len((await fence.rollback("trip")).undone)
+
+    fence = await shop.open(add, cancel_it_all)
+    await book(shop, fence, add, "ab")
+    assert await shop.ask(fence, cancel_it_all) == 2
+    await asyncio.sleep(60)
+    assert (shop.changed, shop.for_a_person()) == ({}, [])
+
+
+@scene
+async def test_an_undo_that_calls_a_fenced_tool_is_told_to_call_the_backend(shop):
+    add, told = shop.tool(), []
+
+    @fenced(undo=lambda undo: add("refunds"), timeout=3)
+    async def pay() -> None:
+        pass
+
+    fence = await shop.open(add, pay, on_attention=told.append)
+    await shop.ask(fence, pay)
+    with suppress(TimeoutError):
+        await asyncio.wait_for(fence.rollback("trip"), 60)
+    assert "add is fenced, and an undo must not call it" in told[0].cause
+
+
 # ---- transactions ----------------------------------------------------------------------------------------------------
 
 

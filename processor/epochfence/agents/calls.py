@@ -185,6 +185,11 @@ class FencedCall:
 
     def _identity_by_place(self) -> Identity:
         place, call = self._place, self._model_call
+        if place is None and places.IS_IN_UNDO.get():
+            raise UsageError(
+                f"{self.tool.name} is fenced, and an undo must not call it, because each run of an undo must reach the "
+                "backend. Move its work into a function without @fenced, and call that from both"
+            )
         try:
             if place is None:
                 raise UsageError("call it within fence.step(…), or give the fence to the agent that calls it")

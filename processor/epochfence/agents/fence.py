@@ -3,7 +3,7 @@
 import asyncio
 import inspect
 import os
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping
 from concurrent.futures import Future
 from contextlib import (
     AbstractAsyncContextManager,
@@ -205,17 +205,22 @@ class Fence:
     async def rollback(self, conversation: str, *, after: str | None = None, bookmark: str | None = None) -> TakenBack:
         """Undo the calls of a conversation, newest first: all, those `after` a call_id, or those after a bookmark.
 
-        See `undo`. Any replica finishes the rollback. Raises UnknownConversationError.
+        See `undo`. Any replica finishes the rollback. A tool that asks for it is not undone itself. Raises
+        UnknownConversationError.
         """
-        work = partial(self._core.calls.rollback, conversation, after=after, bookmark=bookmark)
-        return await self._core.do(work, "fence.rollback")
+        return await self._core.do(self._rollback(conversation, after, bookmark), "fence.rollback")
 
     def rollback_blocking(
         self, conversation: str, *, after: str | None = None, bookmark: str | None = None
     ) -> TakenBack:
         """`rollback` for a program without an event loop."""
-        work = partial(self._core.calls.rollback, conversation, after=after, bookmark=bookmark)
-        return self._core.wait_for(work, "fence.rollback_blocking")
+        return self._core.wait_for(self._rollback(conversation, after, bookmark), "fence.rollback_blocking")
+
+    def _rollback(
+        self, conversation: str, after: str | None, bookmark: str | None
+    ) -> Callable[[], Coroutine[Any, Any, TakenBack]]:
+        asking = places.tools_around(self)
+        return partial(self._core.calls.rollback, conversation, after=after, bookmark=bookmark, asking=asking)
 
     async def calls_of(self, conversation: str) -> list[ListedCall]:
         """The calls of a conversation that the log remembers, oldest first."""
@@ -526,6 +531,7 @@ def _declared(tools: Iterable[Callable[..., Any]]) -> tuple[dict[str, FencedTool
 def _in_core(tool: FencedTool, agent: str) -> Tool:
     async def undo(effect: Effect) -> None:
         assert tool.undo is not None
+        places.IS_IN_UNDO.set(True)  # each try has a task of its own
         answer = await call_function(tool.undo, tool.undo_of(effect))
         if inspect.isgenerator(answer) or inspect.isasyncgen(answer):
             raise UsageError("the undo has returned a generator, so nothing has run")

@@ -12,6 +12,7 @@ from typing import Any, NamedTuple, Protocol
 
 from epochfence.agents.declared import Door, FencedTool
 from epochfence.agents.model_messages import FenceAwayError, NotDone
+from epochfence.calls.call_log import TRANSACTION, kind_of
 from epochfence.calls.identity import Slots
 from epochfence.calls.runs import Run, RunningCall
 from epochfence.clients import call_ids
@@ -179,6 +180,8 @@ class Place(NamedTuple):
 
 CURRENT: ContextVar[Place | None] = ContextVar("epochfence_place", default=None)
 
+IS_IN_UNDO: ContextVar[bool] = ContextVar("epochfence_undo", default=False)
+
 FINDERS: list[Callable[[Door], Place | None]] = []
 """Each gives the place of a function that a framework calls outside of every hook, such as in a worker, or None."""
 
@@ -245,6 +248,13 @@ def of_outer_call(
     if running is not None:
         changed |= {"running": running, "running_depth": 0 if (around := CURRENT.get()) is None else len(around.asked)}
     return _within(fence, step, lambda: conversation, outer=run, outer_fence=fence, **changed)
+
+
+def tools_around(fence: Door) -> list[str]:
+    """The call_ids of the fence's tools within which this is called."""
+    place = CURRENT.get()
+    chain = [] if place is None or place.outer is None or place.outer_fence is not fence else place.outer.chain
+    return [run.call_id for run in chain if kind_of(run.call_id) != TRANSACTION]
 
 
 def current_conversation() -> str | None:

@@ -286,13 +286,19 @@ class Calls:
         report.add(await taking_back.one(Entered(await taking_back.newest_run(call_id)), wait=wait))
         return report
 
-    async def rollback(self, conversation: str, *, after: str | None = None, bookmark: str | None = None) -> TakenBack:
-        """Undo the calls of a conversation, newest first: all, those after a call, or those after a bookmark."""
+    async def rollback(
+        self, conversation: str, *, after: str | None = None, bookmark: str | None = None, asking: Iterable[str] = ()
+    ) -> TakenBack:
+        """Undo the calls of a conversation, newest first: all, those after a call, or those after a bookmark.
+
+        `asking`: the calls whose tools wait for this rollback. They are left out.
+        """
         seen = 0
         if bookmark is not None:
             head = await self.log.require_head(f"conversation/{as_label(conversation)}", "a rollback")
             seen = conversations.entries_before(bookmark, head)
-        return await self._shared.taking_back.rollback(await self._shared.taking_back.plan(conversation, after, seen))
+        plan = await self._shared.taking_back.plan(conversation, after, seen)
+        return await self._shared.taking_back.rollback(plan | {"asking": list(asking)})
 
     async def calls_of(self, conversation: str) -> list[conversations.Seen]:
         """The calls that this agent has made in a conversation, oldest first."""

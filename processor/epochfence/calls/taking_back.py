@@ -370,12 +370,12 @@ class TakingBack:
         head = await self._calls.require_head(f"conversation/{as_label(conversation)}", "a rollback")
         if head.incarnation != plan["incarnation"]:
             return [Entered(f"conversation {conversation}")]
-        spared, chosen = {plan["after"]}, []
+        spared, asking, chosen = {plan["after"]}, plan.get("asking", ()), []
         for entry in first_entries(await self._calls.entries(head), self._agent):
             fields = entry.fields
             if fields.get("outer", _NO_CALL) in spared or fields.get("first", _NO_CALL) in spared:
                 spared.add(fields["call"])
-            elif plan["after_entry"] < entry.number <= plan["until_entry"]:
+            elif plan["after_entry"] < entry.number <= plan["until_entry"] and fields["call"] not in asking:
                 chosen.append(of_conversation(entry, conversation))
         return chosen[::-1]
 
