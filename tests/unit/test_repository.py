@@ -191,6 +191,20 @@ def test_the_top_level_has_no_loose_helper() -> None:
     assert {path.stem for path in PACKAGE.glob("*.py")} == wanted
 
 
+@pytest.mark.parametrize("name", ["Answer", "Fence", "FencedTool", "read_decisions"])
+def test_a_central_name_has_one_meaning(name: str) -> None:
+    """A second name for a definition, as a release had it, does not count."""
+
+    def is_defined_by(node: ast.stmt) -> bool:
+        if isinstance(node, ast.Assign | ast.AnnAssign):
+            target = node.targets[0] if isinstance(node, ast.Assign) else node.target
+            return ast.unparse(target) == name and not isinstance(node.value, ast.Name)
+        return getattr(node, "name", None) == name
+
+    places = [name_of(path) for path in MODULES if any(map(is_defined_by, tree_of(path).body))]
+    assert len(places) == 1, places
+
+
 ENGINE_STOREYS = ("", "kafka", "process", "file")
 """Of the engine, from the ground up: what to do, how librdkafka does it, the processes, the same on a file."""
 
