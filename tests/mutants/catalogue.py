@@ -141,8 +141,8 @@ PARTITION = (
     _engine("a call that is held elsewhere is not known", _PARTITION, "            return self._elsewhere.recall(call_id)\n", "            return None\n", "partition"),
     _engine("closed calls stay in memory", _PARTITION, "                del self.calls[call_id]\n        self._closed.clear()", "                pass\n        self._closed.clear()", "partition"),
     _engine("undo goes one step back", _PARTITION, "self._before.setdefault(event.call_id, before)", "self._before[event.call_id] = before", "partition"),
-    _engine("undo keeps the seq", _PARTITION, "self.seq, self.stream_time_ms, self.parameters, self._ledgers = self._saved", "_, self.stream_time_ms, self.parameters, self._ledgers = self._saved", "partition"),
-    _engine("undo keeps the stream time", _PARTITION, "self.seq, self.stream_time_ms, self.parameters, self._ledgers = self._saved", "self.seq, _, self.parameters, self._ledgers = self._saved", "partition"),
+    _engine("undo keeps the seq", _PARTITION, "self.seq, self.stream_time_ms, self.parameters = self._saved", "_, self.stream_time_ms, self.parameters = self._saved", "partition"),
+    _engine("undo keeps the stream time", _PARTITION, "self.seq, self.stream_time_ms, self.parameters = self._saved", "self.seq, _, self.parameters = self._saved", "partition"),
     _engine("undo turns the order of the closed", _PARTITION, "extendleft(reversed(self._dequeued))", "extendleft(self._dequeued)", "partition"),
     _engine("undo keeps what became closed", _PARTITION, "        for _ in range(self._enqueued):\n            self._closed.pop()\n", "", "partition"),
     _engine("a forgotten call cannot come back", _PARTITION, "self._before.setdefault(call_id, self.calls.pop(call_id, None))", "self.calls.pop(call_id, None)", "partition"),
@@ -152,7 +152,7 @@ PARTITION = (
     _engine("stream time passes the clock", _PARTITION, "self._newest_ms if now_ms is None else min(self._newest_ms, now_ms)", "self._newest_ms", "partition"),
     _engine("parameters at once", _PARTITION, "        forgotten = self._forget()\n        if parameters is not None:\n            self.parameters = parameters\n", "        if parameters is not None:\n            self.parameters = parameters\n        forgotten = self._forget()\n", "partition"),
     _engine("what was restored is never forgotten", _PARTITION, "for r in self.calls.values() if r.closed_at_ms is not None", "for r in ()", "partition"),
-    _engine("a commit keeps the old parameters", _PARTITION, "        self._saved = _Saved(self.seq, self.stream_time_ms, self.parameters, self._ledgers)\n        self._clear()\n\n    def undo", "        self._saved = _Saved(self.seq, self.stream_time_ms, self._saved.parameters, self._ledgers)\n        self._clear()\n\n    def undo", "partition"),
+    _engine("a commit keeps the old parameters", _PARTITION, "        self._saved = _Saved(self.seq, self.stream_time_ms, self.parameters)\n        self._clear()\n\n    def undo", "        self._saved = _Saved(self.seq, self.stream_time_ms, self._saved.parameters)\n        self._clear()\n\n    def undo", "partition"),
     _engine("a step is not checked", _PARTITION, "            check_step(before, after, decision)\n", "", "stop"),
 )
 
@@ -187,16 +187,16 @@ ENGINE = (
     _engine("any partition is the right one", _TASK, "lies_in(self.number, record.key, self._facts.partition_count)", "True", "recovery"),
     _engine("decisions are held and never written", _TASK, "                self._write(held, tail, sink)\n", "                pass\n"),
     _engine("the chain stands still", _CHAIN, "        self.head = head\n        self.undo()\n", "        self.undo()\n"),
-    _engine("the chain never forgets", _CHAIN, "        self._decisions.clear()\n", ""),
-    _engine("the chain leaves the key out", _CHAIN, 'key or b"", value or b"")', 'value or b"")'),
-    _engine("the chain leaves the inputs out", _CHAIN, 'self.head.inputs + b"".join(self._inputs)', "self.head.inputs"),
-    _engine("a taken key stays in the table", _TABLE_TOPIC, "                newest.pop(key, None)\n", "                pass\n"),
+    _engine("the chain never forgets", _CHAIN, "        self._decisions = _Hash(self.head.decisions)\n", ""),
+    _engine("the chain leaves the key out", _CHAIN, '        self._inputs.add(key or b"")\n', ""),
+    _engine("the chain leaves the inputs out", _CHAIN, "self._inputs.digest()", "self.head.inputs"),
+    _engine("a taken key stays in the table", _TABLE_TOPIC, "            closed.remove(call_id)\n", ""),
     _engine("a table that stands behind is believed", _RECOVERY, "        if base == last and self._believe_table:\n", "        if base is not None and self._believe_table:\n"),
     _engine("the restored chain starts anew", _RECOVERY, "RunningChain(checkpoint.chain)", "RunningChain()"),
     _engine("the restored seq starts anew", _RECOVERY, "Partition(parameters, checkpoint.seq, checkpoint.stream_time_ms)", "Partition(parameters, 0, checkpoint.stream_time_ms)"),
     _engine("the restored stream time starts anew", _RECOVERY, "Partition(parameters, checkpoint.seq, checkpoint.stream_time_ms)", "Partition(parameters, checkpoint.seq, 0)", "recovery"),
     _engine("the restored records are left out", _RECOVERY, "        partition.load(table.records.values())\n", ""),
-    _engine("records without a checkpoint stay", _RECOVERY, "self._rolled_forward(state, table.records, ", "self._rolled_forward(state, {}, ", "recovery"),
+    _engine("records without a checkpoint stay", _RECOVERY, "self._rolled_forward(state, table.all_records(), ", "self._rolled_forward(state, {}, ", "recovery"),
     _engine("what the group's offsets name is not looked for", _RECOVERY, "        if self._named_seq is not None and self._named_seq > seq:\n", "        if False:\n", "recovery"),
     _engine("what no checkpoint seals is believed", _SEAL, "        if self.unsealed and seq <= self._last_seq:\n", "        if False:\n", "damage"),
     _engine("a run that falls back is believed", _SEAL, "        if self._first_seq <= head.seq:\n", "        if False:\n", "seal"),
@@ -252,4 +252,15 @@ LEDGER = tuple(Mutant(*one, "ledger") for one in (
     ("a busy ledger fills the store", _STORE, "            if key in self._recalled_times:\n", "            if False:\n"),
 ))
 
-ALL = (*FOLD, *PARTITION, *ENGINE, *LEDGER)
+_MEMORY = "epochfence.engine.memory_table"
+
+MEMORY = tuple(Mutant(name, _MEMORY, old, new, "memory") for name, old, new in (
+    ("a hash stands for its call", " or self.call_id(slot) != call_id", ""),
+    ("a call that is raised again stays closed", "        if closed_at_ms is None:\n            self.remove(call_id)\n", "        if closed_at_ms is None:\n"),
+    ("a call waits for a later time", " and slots.closed_at_ms[slot] <= closed_at_ms:", ":"),
+    ("an undo loses the calls that were due", "                self._given.append(slot)\n", ""),
+    ("no slot is used again", "            self._slots.release(slot)\n", ""),
+    ("a period begins late", "self._next_periods[0] * _PERIOD_MS", "(self._next_periods[0] + 1) * _PERIOD_MS"),
+))
+
+ALL = (*FOLD, *PARTITION, *ENGINE, *LEDGER, *MEMORY)

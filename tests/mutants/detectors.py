@@ -29,6 +29,7 @@ from tests.property import test_task_faults as faults
 from tests.replay import test_acceptance_cases as acceptance
 from tests.unit import test_fold_rows as rows
 from tests.unit import test_ledger_rows as ledger_rows
+from tests.unit import test_memory_table as memory_tables
 from tests.unit import test_merge as merges
 from tests.unit import test_partition as partitions
 from tests.unit import test_recovery as recoveries
@@ -118,6 +119,11 @@ def ledger() -> str | None:
     return _all_tests_of(ledger_rows)
 
 
+def memory() -> str | None:
+    """The unit tests of closed calls in memory."""
+    return _all_tests_of(memory_tables)
+
+
 def merge() -> str | None:
     """The unit tests of the merge order."""
     return _all_tests_of(merges)
@@ -186,6 +192,7 @@ DETECTORS: dict[str, Detector] = {
         reference,
         partition,
         ledger,
+        memory,
         merge,
         recovery,
         task,

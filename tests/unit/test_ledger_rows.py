@@ -111,7 +111,7 @@ def test_a_call_may_have_the_call_id_of_a_ledger():
     opened = decide(partition, append(), call(call_id="~ledger/a"))
     assert (opened.verdict, is_about_ledger(opened)) == (Verdict.OPEN, False)
     assert ledger_answer(decide(partition, append())).ledger.entries == 2
-    assert partition.calls_in_memory == 1
+    assert partition.calls.keys() == {KEY, "~ledger/a"}
 
 
 def test_the_record_does_not_grow():
@@ -138,7 +138,7 @@ def test_only_a_change_or_a_head_with_keep_ms_prolongs(later, last_ms):
     commit(partition, later, at_ms=50)
     assert commit(partition, head(), at_ms=last_ms) == []
     assert commit(partition, head(), at_ms=last_ms + 1) == [KEY]
-    assert partition.calls_in_memory == 0
+    assert not partition.calls
 
 
 def test_the_longest_keep_ms_counts_also_after_a_start():
@@ -147,7 +147,6 @@ def test_the_longest_keep_ms_counts_also_after_a_start():
     commit(partition, append(), call(arguments=None), result(1, incarnation=3, payload=b""), at_ms=1)
     started = Partition(PARAMETERS, partition.seq, partition.stream_time_ms)
     started.load(partition.calls.values())
-    assert started.calls_in_memory == 1
     assert commit(started, head(), at_ms=1_100) == ["7"]
     assert commit(started, head(), at_ms=1_101) == [KEY]
 
@@ -159,7 +158,7 @@ def test_an_undone_transaction_neither_forgets_nor_prolongs(undone):
     decide(partition, undone, at_ms=500)
     partition.end_transaction(None)
     partition.undo()
-    assert (list(partition.calls), partition.calls_in_memory) == ([KEY], 0)
+    assert list(partition.calls) == [KEY]
     assert commit(partition, head(), at_ms=101) == [KEY]
     assert commit(partition, head(), at_ms=20_000) == []
 

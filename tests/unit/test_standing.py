@@ -53,11 +53,12 @@ class Recount:
         state = TaskState(Partition(parameters), RunningChain(), [0] * len(INPUT_TOPICS))
         self.task = PartitionTask(0, FACTS, parameters, event_decoders(NoLookup()), state)
         self.now_ms = 0
+        self.table: dict[str, CallRecord] = {}
         self.decided: Counter[tuple[Verdict, Reason, bool]] = Counter()
 
     def decide_some(self) -> None:
         offsets = list(self.task.next_offsets)
-        calls = {record.call_id: record for record in self.task.records}
+        calls = dict(self.table)
         for _ in range(self.chance.randrange(1, 25)):
             event = some_event(self.chance, calls, self.now_ms)
             number = INPUT_TOPICS.index(TOPIC_OF_EVENT[type(event)])
@@ -85,7 +86,7 @@ class Recount:
         )
 
     def recounted(self) -> tuple[int, int, int, int, int | None]:
-        records = list(self.task.records)
+        records = list(self.table.values())
         is_open = [
             record
             for record in records
@@ -125,6 +126,9 @@ def test_the_counts_are_those_of_what_is_committed(seed: int) -> None:
             standing.committed(committed.ended)
             recount.decided += committed.decided
             forgotten += len(committed.ended.forgotten)
+            recount.table.update(committed.ended.changed)
+            for call_id in committed.ended.forgotten:
+                recount.table.pop(call_id, None)
         assert recount.counted(standing) == recount.recounted()
         # As after a restore: counted from the table alone.
         assert recount.counted(CallCounts(task.records)) == recount.recounted()

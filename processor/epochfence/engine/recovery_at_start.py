@@ -261,7 +261,7 @@ class Recovery:
         state = recovered.state
         stored.clear()
         if last is not None:
-            keep(stored, Ended(state.partition.calls, []), last)
+            keep(stored, Ended(Table(last, state.partition.calls, state.stored).all_records(), []), last)
         state.partition.keep_closed_in(stored)
         state.stored = stored
         return recovered
@@ -270,24 +270,25 @@ class Recovery:
 
     def _first_start(self, bounds: Bounds, table: Table) -> Recovered:
         """Restore a partition without sealed decisions. A part of a first transaction may be visible."""
-        self._refuse_emptied(bounds, table)
+        stale = table.all_records()
+        self._refuse_emptied(bounds, table.checkpoint, bool(stale))
         offsets = [0] * len(INPUT_TOPICS)
         self._refuse_missing_inputs(offsets)
-        rewrite = TableRewrite(dict.fromkeys(table.records), None) if table.records or table.checkpoint else None
+        rewrite = TableRewrite(dict.fromkeys(stale), None) if stale or table.checkpoint else None
         return Recovered(TaskState(Partition(self._configured), RunningChain(), offsets), rewrite)
 
-    def _refuse_emptied(self, bounds: Bounds, table: Table) -> None:
+    def _refuse_emptied(self, bounds: Bounds, base: Checkpoint | None, has_records: bool) -> None:
         """Refuse if the partition once had decisions. Offsets from old versions name no checkpoint. With them, any
         record in the table and any offset counts as a sign of lost decisions."""
         decided, of_this_topic = max(self._group_offsets, default=0), True
-        if table.checkpoint is not None:
+        if base is not None:
             name, topic_id = self._facts.decisions_topic, self._facts.decisions_topic_id
-            of_this_topic = table.checkpoint.topic_ids(name)[name] == topic_id
-        traces = table.checkpoint is not None or bool(table.records) or decided > 0
+            of_this_topic = base.topic_ids(name)[name] == topic_id
+        traces = base is not None or has_records or decided > 0
         is_torn = self._is_torn or self._named_seq is not None
         if bounds.earliest == 0 and of_this_topic and (is_torn or not traces):
             return
-        where = f"seq {table.checkpoint.seq}" if table.checkpoint is not None else "an unknown seq"
+        where = f"seq {base.seq}" if base is not None else "an unknown seq"
         raise self._refusal(
             self._facts.decisions_topic,
             f"it has no decision, but epoch-table ends at {where} and the group has decided up to offset {decided}: "
@@ -318,7 +319,7 @@ class Recovery:
         if cut is not None and (missing := self._decisions_after(cut, bounds)) is not None:
             return self._rolled_forward(self._state(cut, Table(cut, {})), table.records, missing, last, cut)
         state = TaskState(Partition(self._configured), RunningChain(START), [0] * len(INPUT_TOPICS))
-        return self._rolled_forward(state, table.records, self._decisions_after(None, bounds) or iter(()), last)
+        return self._rolled_forward(state, table.all_records(), self._decisions_after(None, bounds) or iter(()), last)
 
     def _cut(self, bounds: Bounds, last: Checkpoint) -> Checkpoint | None:
         """The oldest checkpoint that an archive has stated, of those whose later decisions are all there."""
@@ -333,8 +334,7 @@ class Recovery:
         parameters = Parameters(checkpoint.retention_ms, checkpoint.max_body_bytes)
         partition = Partition(parameters, checkpoint.seq, checkpoint.stream_time_ms)
         partition.load(table.records.values())
-        if table.stored is not None:
-            partition.keep_closed_in(table.stored)
+        partition.keep_closed_in(table.stored)
         offsets = [position.next_offset for position in checkpoint.inputs]
         return TaskState(partition, RunningChain(checkpoint.chain), offsets, table.stored)
 

@@ -47,30 +47,15 @@ class KeyValueStore(Protocol):
         """Delete the pairs that `scan` would give."""
 
 
-class TableStore(ClosedCalls, Protocol):
-    """One partition of the table where closed calls are not in memory: `StoredTable`, or the table of a log's file.
-
-    Owned by one thread.
-    """
+class ClosedStore(ClosedCalls, Protocol):
+    """The closed calls of a partition as bytes: in memory (memory_table.py), or in a TableStore. One thread owns it."""
 
     @property
     def closed_calls(self) -> int:
         """The number of calls that are only in the store."""
 
-    def checkpoint(self) -> Checkpoint | None:
-        """The checkpoint of the store. Raises DecodeError."""
-
-    def open_calls(self) -> Iterator[CallRecord]:
-        """The records of the calls that are not closed. Raises DecodeError."""
-
     def late_calls(self) -> Iterator[CallRecord]:
         """The records of closed calls whose effect may still exist. Raises DecodeError."""
-
-    def clear(self) -> None:
-        """Empty the store."""
-
-    def fill(self, rows: Iterable[Change]) -> None:
-        """Fill the store with these rows of the topic, in their order."""
 
     def stage(self, ended: Ended, rows: list[Change]) -> None:
         """Prepare the changes of a transaction. `rows` are its `table_rows`."""
@@ -80,6 +65,22 @@ class TableStore(ClosedCalls, Protocol):
 
     def undo(self) -> None:
         """Drop the prepared changes after an abort."""
+
+
+class TableStore(ClosedStore, Protocol):
+    """A store that outlasts the process, and so has the open calls too: `StoredTable`, or the table of a log's file."""
+
+    def checkpoint(self) -> Checkpoint | None:
+        """The checkpoint of the store. Raises DecodeError."""
+
+    def open_calls(self) -> Iterator[CallRecord]:
+        """The records of the calls that are not closed. Raises DecodeError."""
+
+    def clear(self) -> None:
+        """Empty the store."""
+
+    def fill(self, rows: Iterable[Change]) -> None:
+        """Fill the store with these rows of the topic, in their order."""
 
 
 class StoredTable:
@@ -260,7 +261,7 @@ class StoredTable:
             self._store.write(staged)
 
 
-def keep(table: TableStore, ended: Ended, checkpoint: Checkpoint) -> None:
+def keep(table: ClosedStore, ended: Ended, checkpoint: Checkpoint) -> None:
     """Write a committed transaction that was folded again."""
     table.stage(ended, table_rows(changes_of(ended), checkpoint))
     table.commit()

@@ -53,6 +53,7 @@ class Refold:
         self._facts = facts
         self._outputs = outputs
         self._state = state
+        state.partition.keep_closed_in(state.stored)
         ends = [position.next_offset for position in last.inputs]
         bounds = [Bounds(*pair) for pair in zip(state.next_offsets, ends, strict=True)]
         inputs = Inputs(history, facts.input_topics, bounds)
@@ -95,8 +96,7 @@ class Refold:
             raise self._divergence(last, f"the chain over {which} breaks in the transaction that ends here")
         if self._state.next_offsets != [position.next_offset for position in checkpoint.inputs]:
             raise self._divergence(last, "its checkpoint states other offsets than its decisions name")
-        if self._state.stored is not None:
-            keep(self._state.stored, ended, checkpoint)
+        keep(self._state.stored, ended, checkpoint)
         partition.commit()
         self._state.chain.commit(head)
         return {*ended.changed, *ended.forgotten}

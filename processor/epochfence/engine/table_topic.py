@@ -3,7 +3,8 @@
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 
-from epochfence.engine.stored_table import TableStore
+from epochfence.engine.memory_table import MemoryTable
+from epochfence.engine.stored_table import ClosedStore, TableStore
 from epochfence.engine.table_writing import Change
 from epochfence.errors import LogError
 from epochfence.log.interface import History, TopicFacts, further_back
@@ -34,8 +35,13 @@ class Table:
 
     checkpoint: Checkpoint | None
     records: dict[str, CallRecord]
-    """All calls, or only the open ones if closed calls are in a store."""
-    stored: TableStore | None = None
+    """The open calls."""
+    stored: ClosedStore
+
+    def all_records(self) -> dict[str, CallRecord]:
+        """The open calls, and the closed ones unless they are on disk."""
+        closed = self.stored.records() if isinstance(self.stored, MemoryTable) else ()
+        return {**{record.call_id: record for record in closed}, **self.records}
 
 
 class TableTopic:
@@ -52,24 +58,43 @@ class TableTopic:
 
     def load(self, *, believe: bool) -> Table:
         """Load the table into memory. With `believe` False it takes only the checkpoint. Raises TableFaultError."""
-        # Keep the newest value of each key and decode it once at the end, because a call was written many times.
-        newest: dict[bytes, bytes] = {}
+        records: dict[str, CallRecord] = {}
+        closed = MemoryTable()
+        standing: bytes | None = None
+        wrong: dict[bytes, Exception] = {}  # a later row of the topic may replace these
         for key, value in self._rows():
-            if value is None:
-                newest.pop(key, None)
-            else:
-                newest[key] = value
-        checkpoint_value = newest.pop(CHECKPOINT_KEY, None)
-        if not believe:
-            newest = {}
+            if key == CHECKPOINT_KEY:
+                standing = value
+            elif believe:
+                if wrong:
+                    wrong.pop(key, None)
+                try:
+                    self._take(key, value, records, closed)
+                except (DecodeError, UnicodeDecodeError) as error:
+                    if value is not None:
+                        wrong[key] = error.with_traceback(None)
+        if wrong:
+            raise self._no_record(next(iter(wrong.values())))
         try:
-            checkpoint = None if checkpoint_value is None else self._outputs.checkpoint(checkpoint_value)
-            records = {key.decode(): self._outputs.record(value) for key, value in newest.items()}
-        except (DecodeError, UnicodeDecodeError) as error:
+            return Table(None if standing is None else self._outputs.checkpoint(standing), records, closed)
+        except DecodeError as error:
             if not believe:
-                return Table(None, {})
+                return Table(None, records, closed)
             raise self._no_record(error) from None
-        return Table(checkpoint, records)
+
+    def _take(self, key: bytes, value: bytes | None, records: dict[str, CallRecord], closed: MemoryTable) -> None:
+        call_id = key.decode()
+        records.pop(call_id, None)
+        if value is None:
+            closed.remove(call_id)
+            return
+        record = self._outputs.record(value)
+        if record.call_id != call_id:  # no processor has written it. A table that is built again must delete its key
+            records[call_id] = record
+            return
+        closed.put(record, value)
+        if record.closed_at_ms is None:
+            records[record.call_id] = record
 
     def _rows(self) -> Iterator[Change]:
         bounds = self._history.bounds(self._name)

@@ -7,13 +7,14 @@ a series of transactions:
 """
 
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import chain
 from typing import NamedTuple
 
+from epochfence.engine.memory_table import MemoryTable
 from epochfence.engine.merge import InputRecord, Merge
-from epochfence.engine.stored_table import TableStore
-from epochfence.engine.table_writing import Lacks, TableLag, changes_of, table_rows
+from epochfence.engine.stored_table import ClosedStore
+from epochfence.engine.table_writing import Change, Lacks, TableLag, changes_of, table_rows
 from epochfence.errors import ClusterError
 from epochfence.log.interface import Sink, TopicFacts
 from epochfence.log.running_hash import RunningChain
@@ -53,8 +54,13 @@ class TaskState:
     chain: RunningChain
     next_offsets: list[int]
     """For each input, in the order of INPUT_TOPICS, the first offset without a decision."""
-    stored: TableStore | None = None
-    """The store for closed calls, if they are not in memory."""
+    stored: ClosedStore = field(default_factory=MemoryTable)
+    """It has all closed calls of the partition."""
+
+    @property
+    def calls(self) -> int:
+        """The number of calls in the table."""
+        return len(self.partition.calls) + self.stored.closed_calls
 
     @property
     def head(self) -> Head:
@@ -83,6 +89,7 @@ class PartitionTask:
         self._partition = state.partition
         self._chain = state.chain
         self._stored = state.stored
+        self._partition.keep_closed_in(state.stored)
         self._committed_offsets = list(state.next_offsets)
         self._next_offsets = list(state.next_offsets)
         self._held: tuple[bytes, bytes] | None = None
@@ -104,18 +111,14 @@ class PartitionTask:
         """The decisions of the open transaction, counted by kind."""
         self.blocked_by: ClusterError | None = None
         """Why the next record cannot be decided yet, or None."""
-
-    @property
-    def calls(self) -> int:
-        """The number of calls in the table."""
-        elsewhere = 0 if self._stored is None else self._stored.closed_calls
-        return self._partition.calls_in_memory + elsewhere
+        self.calls = state.calls
+        """The number of calls in the table after the last commit."""
 
     @property
     def records(self) -> Iterable[CallRecord]:
-        """At least the records of all open calls and of all calls whose effect may still exist."""
-        late = () if self._stored is None else self._stored.late_calls()
-        return chain((record for key, record in self._partition.calls.items() if not is_ledger_key(key)), late)
+        """The records of all open calls and of all calls whose effect may still exist."""
+        in_memory = (record for key, record in self._partition.calls.items() if not is_ledger_key(key))
+        return chain(in_memory, self._stored.late_calls())
 
     @property
     def stream_time_ms(self) -> int:
@@ -225,18 +228,18 @@ class PartitionTask:
         """
         if self._held is not None:
             self._end(self._held, now_ms, sink)
-        # A store gets closed calls with their commit. It must never be ahead of the topic that it copies.
-        self._writes_table = with_table or self._stored is not None
+        # A store on disk gets closed calls with their commit. It must never be ahead of the topic that it copies.
+        self._writes_table = with_table or not isinstance(self._stored, MemoryTable)
         checkpoint = self._sealed or self._last
         has_part = self._sealed is not None or self.is_table_behind
-        if not self._writes_table or not has_part or checkpoint is None:
-            return 0
-        rows = table_rows(self._lag.with_changes(changes_of(self._ended)), checkpoint)
+        rows: list[Change] = []
+        if self._writes_table and has_part and checkpoint is not None:
+            rows = table_rows(self._lag.with_changes(changes_of(self._ended)), checkpoint)
         for key, value in rows:
             sink.table(self.number, key, value)
-        if self._stored is not None:
+        if self._sealed is not None:
             self._stored.stage(self._ended, rows)
-        return len(rows) - 2
+        return max(0, len(rows) - 2)
 
     def _end(self, held: tuple[bytes, bytes], now_ms: int, sink: Sink) -> None:
         self._ended = self._partition.end_transaction(now_ms, self._parameters)
@@ -274,9 +277,9 @@ class PartitionTask:
         committed = Committed(self._ended, self._decided)
         self._ended, self._decided = Ended({}, []), {}
         if self._sealed is not None:
-            if self._stored is not None:
-                self._stored.commit()  # before the partition drops closed calls from memory
+            self._stored.commit()  # before the partition drops closed calls from memory
             self._partition.commit()
+            self.calls = len(self._partition.calls) + self._stored.closed_calls
             self._chain.commit(self._sealed.chain)
             self._committed_offsets = list(self._next_offsets)
             self._committed_seq = self._sealed.seq
@@ -287,8 +290,7 @@ class PartitionTask:
         """Call this after an abort. It restores the state after the last commit; the inputs must be read again from
         there."""
         self._partition.undo()
-        if self._stored is not None:
-            self._stored.undo()
+        self._stored.undo()
         self._chain.undo()
         self._next_offsets = list(self._committed_offsets)
         self._held = None

@@ -5,6 +5,34 @@ from hashlib import sha256
 from epochfence.protocol.decisions import Chain
 
 START = Chain(bytes(32), bytes(32))
+_PIECE_BYTES = 1 << 15
+
+
+class _Hash:
+    """SHA-256 of `first` and of all that is added.
+
+    It hashes in pieces that fit into the CPU's cache. A call for each small part is slower, and so is one copy of a
+    whole transaction.
+    """
+
+    def __init__(self, first: bytes) -> None:
+        self._hash = sha256(first)
+        self._parts: list[bytes] = []
+        self._bytes = 0
+
+    def add(self, part: bytes) -> None:
+        self._parts.append(part)
+        self._bytes += len(part)
+        if self._bytes >= _PIECE_BYTES:
+            self._take_parts()
+
+    def digest(self) -> bytes:
+        self._take_parts()
+        return self._hash.digest()
+
+    def _take_parts(self) -> None:
+        self._hash.update(b"".join(self._parts))
+        self._parts, self._bytes = [], 0
 
 
 class RunningChain:
@@ -12,23 +40,22 @@ class RunningChain:
 
     def __init__(self, head: Chain = START) -> None:
         self.head = head
-        self._decisions: list[bytes] = []
-        self._inputs: list[bytes] = []
+        self._decisions, self._inputs = _Hash(head.decisions), _Hash(head.inputs)
 
     def add_decision(self, body: bytes) -> None:
         """Add the Avro bytes of a decision, with decided_at_ms as zero and checkpoint as null."""
-        self._decisions.append(body)
+        self._decisions.add(body)
 
     def add_input(self, topic: bytes, offset: int, key: bytes | None, value: bytes | None) -> None:
         """Add the input record of the decision. The hash takes the offset as 8 bytes, big-endian."""
-        self._inputs += (topic, offset.to_bytes(8, "big"), key or b"", value or b"")
+        self._inputs.add(topic)
+        self._inputs.add(offset.to_bytes(8, "big"))
+        self._inputs.add(key or b"")
+        self._inputs.add(value or b"")
 
     def next_head(self) -> Chain:
         """The head with everything that the current transaction has added."""
-        return Chain(
-            sha256(self.head.decisions + b"".join(self._decisions)).digest(),
-            sha256(self.head.inputs + b"".join(self._inputs)).digest(),
-        )
+        return Chain(self._decisions.digest(), self._inputs.digest())
 
     def commit(self, head: Chain) -> None:
         """Continue from this head after the commit of its transaction."""
@@ -37,5 +64,5 @@ class RunningChain:
 
     def undo(self) -> None:
         """Drop what the current transaction has added."""
-        self._decisions.clear()
-        self._inputs.clear()
+        self._decisions = _Hash(self.head.decisions)
+        self._inputs = _Hash(self.head.inputs)

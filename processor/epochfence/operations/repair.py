@@ -77,7 +77,7 @@ class Plan:
             return [f"cannot be repaired: {self.refusal}"]
         said = []
         if self.rebuilds_table and self.recovered is not None:
-            calls = len(self.recovered.state.partition.calls)
+            calls = self.recovered.state.calls
             said.append(f"build epoch-table again from the decisions ({calls} calls), and check each decision")
         for gap in self.gaps:
             said.append(

@@ -29,7 +29,7 @@ class Ended(NamedTuple):
 
 
 class ClosedCalls(Protocol):
-    """A store for closed calls outside the memory, as of the last commit.
+    """A store for closed calls, as of the last commit.
 
     A ledger is stored like a closed call. Its closed_at_ms may be in the future.
     """
@@ -46,7 +46,6 @@ class _Saved(NamedTuple):
     seq: int
     stream_time_ms: int
     parameters: Parameters
-    ledgers: int
 
 
 class Partition:
@@ -62,8 +61,6 @@ class Partition:
         self.calls: dict[str, CallRecord] = {}
         """All calls and ledgers. With a store for closed calls: the open ones, and those that the transaction has
         touched."""
-        self._ledgers = 0
-        """The number of ledgers in `calls`, while there is no store."""
         self._ledgers_by_time: list[tuple[int, str]] = []
         """A heap of (time, key), while there is no store. Each ledger is in it, at its closed_at_ms or earlier."""
         self._keep_ms: dict[str, int] = {}
@@ -75,7 +72,7 @@ class Partition:
         """(closed_at_ms, call_id), oldest first: stream time never falls, so appending keeps the order."""
         self._before: dict[str, CallRecord | None] = {}
         """The calls that the transaction has touched, as they were before it."""
-        self._saved = _Saved(seq, stream_time_ms, parameters, 0)
+        self._saved = _Saved(seq, stream_time_ms, parameters)
         self._newest_ms: int | None = None
         self._dequeued: list[tuple[int, str]] = []
         self._enqueued = 0
@@ -86,13 +83,6 @@ class Partition:
         dated = sorted((r.closed_at_ms, r.call_id) for r in self.calls.values() if r.closed_at_ms is not None)
         self._closed = deque(entry for entry in dated if not is_ledger_key(entry[1]))
         self._ledgers_by_time = [entry for entry in dated if is_ledger_key(entry[1])]
-        self._ledgers = len(self._ledgers_by_time)
-        self._saved = _Saved(self._saved.seq, self._saved.stream_time_ms, self._saved.parameters, self._ledgers)
-
-    @property
-    def calls_in_memory(self) -> int:
-        """The number of records in `calls` that are no ledgers, between two transactions."""
-        return len(self.calls) - (self._ledgers if self._elsewhere is None else 0)
 
     def keep_closed_in(self, elsewhere: ClosedCalls) -> None:
         """From now on closed calls are only in `elsewhere`. It must already hold those that are here now."""
@@ -151,7 +141,6 @@ class Partition:
             self._before.setdefault(key, before)
             self.calls[key] = step.record
             self._keep_ms[key] = max(event.timeout_ms, self._keep_ms.get(key, 0))
-            self._ledgers += before is None
         return step.decision
 
     def take_up_ledger(self, record: CallRecord) -> None:
@@ -161,7 +150,7 @@ class Partition:
 
     def drop_ledger(self, key: str) -> None:
         """Remove a ledger without a trace, because an audit lacks one of its requests. This cannot be undone."""
-        self._ledgers -= self.calls.pop(key, None) is not None
+        self.calls.pop(key, None)
         self._before.pop(key, None)
         self._keep_ms.pop(key, None)
 
@@ -255,13 +244,12 @@ class Partition:
             else:
                 self._popped.append(entry)
                 self._before.setdefault(key, self.calls.pop(key))
-                self._ledgers -= 1
                 forgotten.append(key)
         return forgotten
 
     def commit(self) -> None:
         """Keep the changes of the transaction."""
-        self._saved = _Saved(self.seq, self.stream_time_ms, self.parameters, self._ledgers)
+        self._saved = _Saved(self.seq, self.stream_time_ms, self.parameters)
         self._clear()
 
     def undo(self) -> None:
@@ -277,7 +265,7 @@ class Partition:
             self._closed.pop()
         for entry in self._popped:
             heapq.heappush(self._ledgers_by_time, entry)
-        self.seq, self.stream_time_ms, self.parameters, self._ledgers = self._saved
+        self.seq, self.stream_time_ms, self.parameters = self._saved
         self._clear()
 
     def _clear(self) -> None:

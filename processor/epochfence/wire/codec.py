@@ -95,7 +95,7 @@ class ValueDecoder:
         answer."""
         if value is None:
             raise DecodeError("there is no value")
-        if value[:FRAME_BYTES] == self._frame:
+        if value.startswith(self._frame):
             decoded, end = self._own(value, FRAME_BYTES)
         else:
             decoder, start = self._decoder_of(value)

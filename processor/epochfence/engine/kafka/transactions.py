@@ -346,13 +346,14 @@ class Transactions:
             self._poll()
 
     def _enqueue(self, topic: str, partition: int, key: bytes, value: bytes | None) -> None:
-        deadline = time.monotonic() + self._patience_s()
+        deadline = 0.0
         while True:
             try:
                 self._producer.produce(topic, value, key, partition)
                 return
             except BufferError:
                 # The broker is slower than this process. Wait, so that the queue stays limited.
+                deadline = deadline or time.monotonic() + self._patience_s()
                 if time.monotonic() > deadline:
                     self._give_up("produce", f"{topic}[{partition}]: the cluster accepts no records any more")
                 self._producer.poll(0.1)

@@ -1,0 +1,211 @@
+"""The closed calls of a partition in memory. Each stays as the bytes of its record until an event touches it.
+
+A processor remembers millions of closed calls and reads few of them again. As a CallRecord, a call needs four times the
+memory. A dict with its call_id would add half of the bytes again. So each record has a numbered *slot*, and arrays of
+numbers find a slot by its call_id and by its time. A ledger is kept like a closed call, but it is not counted.
+"""
+
+import heapq
+from array import array
+from collections.abc import Iterator
+
+from epochfence.engine.stored_table import is_late
+from epochfence.engine.table_writing import Change
+from epochfence.protocol.ledgers import is_ledger_key
+from epochfence.protocol.partition import Ended
+from epochfence.protocol.records import CallRecord
+from epochfence.wire.codec import FRAME_BYTES, frame
+from epochfence.wire.own_codecs import own_decoder, own_encoder
+from epochfence.wire.varint import read_long
+
+_NO_SLOT = 0
+_HASH_MASK = 0xFFFF_FFFF
+_FIRST_CHAINS = 8
+_PERIOD_MS = 2_000
+
+
+class _Slots:
+    """A hash table from call_id to slot, with a chain of slots for each hash value."""
+
+    def __init__(self) -> None:
+        self.bodies = [b""]
+        """The Avro bytes of each slot's record, without a header. They begin with the call_id. Empty for no record."""
+        self.closed_at_ms = array("q", [0])
+        self._hashes = array("I", [0])
+        self._next = array("I", [_NO_SLOT])
+        """The next slot of the same chain."""
+        self._first = array("I", [_NO_SLOT]) * _FIRST_CHAINS
+        self._free = array("I")
+
+    def call_id(self, slot: int) -> str:
+        body = self.bodies[slot]
+        length, start = read_long(body, 0)
+        return body[start : start + length].decode()
+
+    def find(self, call_id: str) -> int:
+        hashed = hash(call_id) & _HASH_MASK
+        slot = self._first[hashed % len(self._first)]
+        while slot != _NO_SLOT and (self._hashes[slot] != hashed or self.call_id(slot) != call_id):
+            slot = self._next[slot]
+        return slot
+
+    def add(self, call_id: str, body: bytes, closed_at_ms: int) -> int:
+        """Give a slot to a call that has none."""
+        hashed = hash(call_id) & _HASH_MASK
+        if self._free:
+            slot = self._free.pop()
+            self.bodies[slot], self.closed_at_ms[slot], self._hashes[slot] = body, closed_at_ms, hashed
+        else:
+            slot = len(self.bodies)
+            self.bodies.append(body)
+            self.closed_at_ms.append(closed_at_ms)
+            self._hashes.append(hashed)
+            self._next.append(_NO_SLOT)
+        self._link(slot)
+        if slot > len(self._first):
+            self._grow()
+        return slot
+
+    def _link(self, slot: int) -> None:
+        chain = self._hashes[slot] % len(self._first)
+        self._next[slot] = self._first[chain]
+        self._first[chain] = slot
+
+    def _grow(self) -> None:
+        self._first = array("I", [_NO_SLOT]) * (2 * len(self._first))
+        for slot, body in enumerate(self.bodies):
+            if body:
+                self._link(slot)
+
+    def empty(self, slot: int) -> None:
+        """Remove the record. No other call gets the slot before `release`."""
+        self.bodies[slot] = b""
+        chain = self._hashes[slot] % len(self._first)
+        before = self._first[chain]
+        if before == slot:
+            self._first[chain] = self._next[slot]
+            return
+        while self._next[before] != slot:
+            before = self._next[before]
+        self._next[before] = self._next[slot]
+
+    def release(self, slot: int) -> None:
+        self._free.append(slot)
+
+
+class MemoryTable:
+    """See ClosedStore.
+
+    Each slot that is not free waits in one place: `_periods`, `_soon` or `_given`. It waits for its time or an earlier
+    one, because it keeps its place when a ledger is prolonged or a call closes again.
+    """
+
+    def __init__(self) -> None:
+        self.closed_calls = 0
+        self._slots = _Slots()
+        self._late: set[str] = set()
+        self._periods: dict[int, array[int]] = {}
+        """The slots of each period of time, in any order."""
+        self._next_periods: list[int] = []
+        """A heap of the keys of `_periods`."""
+        self._soon: list[tuple[int, int]] = []
+        """A heap of (time, slot) for the periods that have begun."""
+        self._given: list[int] = []
+        """The slots that `due` has named in this transaction."""
+        self._staged = Ended({}, [])
+        self._frame = frame("call_record")
+        self._encode, self._decode = own_encoder("call_record"), own_decoder("call_record")
+
+    def records(self) -> Iterator[CallRecord]:
+        """All records, with those of ledgers."""
+        return (self._record(slot) for slot, body in enumerate(self._slots.bodies) if body)
+
+    def late_calls(self) -> Iterator[CallRecord]:
+        """See ClosedStore."""
+        return (self._record(self._slots.find(call_id)) for call_id in sorted(self._late))
+
+    def recall(self, call_id: str) -> CallRecord | None:
+        """See ClosedCalls."""
+        slot = self._slots.find(call_id)
+        return None if slot == _NO_SLOT else self._record(slot)
+
+    def _record(self, slot: int) -> CallRecord:
+        record: CallRecord = self._decode(self._slots.bodies[slot], 0)[0]
+        return record
+
+    def put(self, record: CallRecord, value: bytes = b"") -> None:
+        """Keep a record if it is closed, or else remove its call. `value` is its row in the topic, if that is known."""
+        call_id, closed_at_ms, slots = record.call_id, record.closed_at_ms, self._slots
+        if closed_at_ms is None:
+            self.remove(call_id)
+            return
+        body = value[FRAME_BYTES:] if value.startswith(self._frame) else self._encode(record)
+        slot = slots.find(call_id)
+        if slot != _NO_SLOT and slots.closed_at_ms[slot] <= closed_at_ms:
+            slots.bodies[slot], slots.closed_at_ms[slot] = body, closed_at_ms
+        else:
+            if slot != _NO_SLOT:  # only a repair gives a call an earlier time
+                self.remove(call_id)
+            self._wait(slots.add(call_id, body, closed_at_ms))
+            self.closed_calls += not is_ledger_key(call_id)
+        if is_late(record):
+            self._late.add(call_id)
+        elif self._late:
+            self._late.discard(call_id)
+
+    def remove(self, call_id: str) -> None:
+        """Remove a call, if it is here."""
+        slot = self._slots.find(call_id)
+        if slot != _NO_SLOT:
+            self._slots.empty(slot)
+            self._late.discard(call_id)
+            self.closed_calls -= not is_ledger_key(call_id)
+
+    # ---- forgetting -----------------------------------------------------------------------------------------------
+
+    def due(self, before_ms: int) -> list[tuple[int, str]]:
+        """See ClosedCalls."""
+        slots, found = self._slots, []
+        while self._next_periods and self._next_periods[0] * _PERIOD_MS < before_ms:
+            for slot in self._periods.pop(heapq.heappop(self._next_periods)):
+                # A ledger that was prolonged by years goes back to `_periods` soon, where it needs less memory.
+                heapq.heappush(self._soon, (min(slots.closed_at_ms[slot], before_ms + _PERIOD_MS), slot))
+        while self._soon and self._soon[0][0] < before_ms:
+            slot = heapq.heappop(self._soon)[1]
+            if slots.bodies[slot] and slots.closed_at_ms[slot] < before_ms:
+                found.append((slots.closed_at_ms[slot], slots.call_id(slot)))
+                self._given.append(slot)
+            else:
+                self._wait(slot)
+        return sorted(found)
+
+    def _wait(self, slot: int) -> None:
+        """Let a slot wait for its time, or release it if it is empty."""
+        if not self._slots.bodies[slot]:
+            self._slots.release(slot)
+            return
+        period = self._slots.closed_at_ms[slot] // _PERIOD_MS
+        if period not in self._periods:
+            self._periods[period] = array("I")
+            heapq.heappush(self._next_periods, period)
+        self._periods[period].append(slot)
+
+    # ---- a transaction --------------------------------------------------------------------------------------------
+
+    def stage(self, ended: Ended, rows: list[Change]) -> None:
+        """See ClosedStore. It needs no rows, because most transactions do not write the topic."""
+        self._staged = ended
+
+    def commit(self) -> None:
+        """See ClosedStore."""
+        for record in self._staged.changed.values():
+            self.put(record)
+        for call_id in self._staged.forgotten:
+            self.remove(call_id)
+        self.undo()
+
+    def undo(self) -> None:
+        """See ClosedStore."""
+        for slot in self._given:
+            self._wait(slot)
+        self._staged, self._given = Ended({}, []), []
