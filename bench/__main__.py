@@ -13,11 +13,12 @@ from functools import partial
 
 from bench import file_log, latency, mcp_latency, report, scale, throughput
 from bench.durable import compare
-from bench.workload import LARGE, SMALL
+from bench.workload import HUGE, LARGE, SMALL
 
 SECTIONS: dict[str, Callable[[int, bool], str | None]] = {
     "small": partial(throughput.section, SMALL),
     "large": partial(throughput.section, LARGE),
+    "huge": partial(throughput.section, HUGE),
     "latency": latency.section,
     "scale": scale.section,
     "file": file_log.section,

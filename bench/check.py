@@ -1,37 +1,42 @@
 """The regression guard: a short run whose ratios to the pass-through are held against those of bench/expected.json.
 
-Ratios of one run on one machine, never times: they are much the same on another. Rates and latencies feel every other
-program, so on a busy machine only CPU time counts. Noise comes and goes, and a regression stays: the guard fails only
-if a ratio is worse than its tolerance in every attempt.
+It compares ratios of one run and the bytes of a closed call, never times. They are much the same on another machine,
+but with large bodies they depend on its speed of SHA-256. Rates and latencies feel every other program, so on a busy
+machine only CPU time and memory count. Noise comes and goes, and a regression stays: the guard fails only if a ratio is
+worse than its tolerance in every attempt.
 
     python -m bench.check            # `make bench-check`: about two minutes
     python -m bench.check --write    # expect the medians of this run from now on
+    python -m bench.check --few      # few events, to see that it works: it compares nothing
 """
 
 import argparse
+import asyncio
 import json
 import statistics
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from bench import latency, machine
+from bench import agent_latency, latency, machine, made_table
 from bench.backlog import Backlog, fill
 from bench.client_latency import quantiles
 from bench.contestants import ours, pass_through
 from bench.processes import ROOT, running
-from bench.stage import broker, new_stage
+from bench.stage import Stage, broker, new_stage
 from bench.throughput import measure
-from bench.workload import LARGE, SMALL
+from bench.workload import HUGE, LARGE, SMALL
 
 EXPECTED = ROOT / "bench" / "expected.json"
-_EVENTS = {SMALL: 500_000, LARGE: 120_000}
+_EVENTS = {SMALL: 300_000, LARGE: 80_000, HUGE: 20_000}
+_CLOSED_CALLS = 500_000
+_FENCED_CALLS = 200
 _ATTEMPTS = 3
-_LATENCY_EVENTS_PER_S = 1_000
 _LATENCY_S = 4.0
+_WARM_UP_S = 8.0
 
 Ratios = dict[str, float]
-"""By their kind and their subject: `cpu small`, `rate small`, `latency p50` …"""
+"""By their kind and their subject: `cpu small`, `rate small`, `latency p50`, `memory closed call` …"""
 
 
 class Tolerance(NamedTuple):
@@ -45,21 +50,26 @@ TOLERANCES = {
     "cpu": Tolerance(1.25, None),
     "rate": Tolerance(None, 0.65),
     "latency": Tolerance(1.75, None),
+    "memory": Tolerance(1.15, None),
 }
 
 
-def attempts(bootstrap: str, directory: Path) -> Iterator[Ratios]:
+def attempts(bootstrap: str, directory: Path, *, few: bool = False) -> Iterator[Ratios]:
     """Each attempt is measured when it is asked for."""
-    backlogs = [fill(new_stage("check", bootstrap), mix, events) for mix, events in _EVENTS.items()]
+    share = 0.05 if few else 1.0
+    backlogs = [fill(new_stage("check", bootstrap), mix, int(share * events)) for mix, events in _EVENTS.items()]
+    tables = {calls: new_stage("check", bootstrap) for calls in (0, int(share * _CLOSED_CALLS))}
+    for calls, stage in tables.items():
+        made_table.write(stage, calls, closed=True, body_bytes=SMALL.body_bytes)
     for _ in range(_ATTEMPTS):
         busy: list[float] = []
-        found: Ratios = {}
+        found = _start_ratios(tables, directory)
         for backlog in backlogs:
             found |= _throughput_ratios(backlog, directory, busy)
-        if machine.was_quiet(busy):
-            found["latency p50"] = _latency_ratio(bootstrap, directory)
+        if few or machine.was_quiet(busy):
+            found |= _latency_ratios(bootstrap, directory, share)
         else:
-            found = {name: value for name, value in found.items() if name.startswith("cpu")}
+            found = {name: value for name, value in found.items() if not name.startswith("rate")}
         ratios = ", ".join(f"{name} {value:.2f}" for name, value in found.items())
         print(f"{ratios}; other load {statistics.mean(busy):.0%}", flush=True)
         yield found
@@ -74,15 +84,30 @@ def _throughput_ratios(backlog: Backlog, directory: Path, busy: list[float]) -> 
     return found
 
 
-def _latency_ratio(bootstrap: str, directory: Path) -> float:
-    middles = []
+def _start_ratios(tables: dict[int, Stage], directory: Path) -> Ratios:
+    """A start with many closed calls beside a start with none. `tables` has the stage of each number of calls."""
+    who, starts = ours(1), []
+    for stage in tables.values():
+        with running(who.name, who.command(stage, directory), directory, who.readies, who.environment) as process:
+            starts.append((process.cpu_s(), process.resident_bytes()))
+    (empty_s, empty_bytes), (full_s, full_bytes) = starts
+    if not (empty_s and empty_bytes and full_s and full_bytes):
+        return {}
+    return {"cpu start": full_s / empty_s, "memory closed call": (full_bytes - empty_bytes) / max(tables)}
+
+
+def _latency_ratios(bootstrap: str, directory: Path, share: float) -> Ratios:
+    """The p50 of a decision and of a fenced call, in bare transactions."""
+    middles, call = [], float("inf")
     for who in (pass_through(), ours(1)):
         stage = new_stage("check", bootstrap)
         with running(who.name, who.command(stage, directory), directory, who.readies, who.environment):
-            latency.warm_up(stage)
-            found = latency.events_in_time(stage, _LATENCY_EVENTS_PER_S, _LATENCY_S, who.decides)
+            latency.warm_up(stage, share * _WARM_UP_S)
+            found = latency.events_in_time(stage, latency.RATES[0], share * _LATENCY_S, who.decides)
+            if who.decides:
+                call = asyncio.run(agent_latency.measure(stage.settings, int(share * _FENCED_CALLS)))["p50"]
         middles.append(quantiles(found)["p50"] if found else float("inf"))
-    return middles[1] / middles[0]
+    return {"latency p50": middles[1] / middles[0], "latency fenced call": call / middles[0]}
 
 
 def worse(expected: Ratios, found: Ratios) -> dict[str, str]:
@@ -116,10 +141,14 @@ def _write(tried: list[Ratios]) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--write", action="store_true")
+    either = parser.add_mutually_exclusive_group()
+    either.add_argument("--write", action="store_true")
+    either.add_argument("--few", action="store_true")
     given = parser.parse_args()
     with broker() as (bootstrap, directory):
-        if given.write:
+        if given.few:
+            next(attempts(bootstrap, directory, few=True))
+        elif given.write:
             _write(list(attempts(bootstrap, directory)))
         elif lines := always_worse(json.loads(EXPECTED.read_text()), attempts(bootstrap, directory)):
             raise SystemExit("\n".join(f"worse: {line}" for line in lines))

@@ -31,6 +31,7 @@ from epochfence.wire.codec import NoLookup, OutputDecoder, encode_event
 from epochfence.wire.routing import partition_of
 
 RATES = [100, 1_000, 10_000]
+FENCED_CALL = "one call at a time", "a fenced call on Kafka that does nothing"
 _ROUND_S = 4.0
 _UNCOUNTED_S = 1.0
 _TIMEOUT_MS = 3_600_000
@@ -45,6 +46,10 @@ _PATIENCE_S = 120.0
 _POLL_S = 0.02
 _LEAST_POLL_S = 0.001
 """A shorter one is none for librdkafka, which counts in ms: the measuring would spin on a core that others need."""
+
+
+Measured = dict[tuple[Cell, str], list[dict[str, float] | None]]
+"""By rate and program: the quantiles of each round, or None if the program did not keep up."""
 
 
 class Ready(NamedTuple):
@@ -138,7 +143,7 @@ def section(rounds: int, few: bool) -> str | None:
     """For the page. None on a busy machine."""
     share = 0.1 if few else 1.0
     busy: list[float] = []
-    measured: dict[tuple[Cell, str], list[dict[str, float] | None]] = {}
+    measured: Measured = {}
     with broker() as (bootstrap, directory):
         for number, who in enumerate(contestants()):
             stage = new_stage("latency", bootstrap)
@@ -150,15 +155,24 @@ def section(rounds: int, few: bool) -> str | None:
                     measured[rate, who.name] = [quantiles(times) if times else None for times in found]
                 if who.name == ours(1).name:
                     calls = int(share * agent_latency.CALLS)
-                    measured["one call at a time", "a whole fenced call that does nothing"] = [
+                    measured[FENCED_CALL] = [
                         asyncio.run(agent_latency.measure(stage.settings, calls)) for _ in range(rounds)
                     ]
-    if not machine.was_quiet(busy):
+    if not few and not machine.was_quiet(busy):
         return None
-    rows = [[*key, *_times(found)] for key, found in measured.items()]
-    rows.sort(key=lambda row: RATES.index(row[0]) if row[0] in RATES else len(RATES))
     said = f"{count(rounds, 'round')} of {_ROUND_S:g} s. {machine.conditions(busy, *machine.kafka_versions())}"
-    return f"{table(['events/s', 'program', 'p50, ms', 'p99, ms'], rows)}\n{said}"
+    return f"{render(measured)}\n{said}"
+
+
+def render(measured: Measured) -> str:
+    """The table. A bare transaction is the p50 of the pass-through at the same rate, or else at the lowest."""
+    rows = []
+    for (rate, name), found in measured.items():
+        p50, p99 = _times(found)
+        bare = _times(measured.get((rate, pass_through().name)) or measured[RATES[0], pass_through().name])[0]
+        rows.append([rate, name, p50, p99, p50 / bare if isinstance(p50, float) and isinstance(bare, float) else None])
+    rows.sort(key=lambda row: RATES.index(row[0]) if row[0] in RATES else len(RATES))
+    return table(["events/s", "program", "p50, ms", "p99, ms", "p50 in bare transactions"], rows)
 
 
 def _times(rounds: list[dict[str, float] | None]) -> list[Cell]:

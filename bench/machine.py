@@ -1,5 +1,6 @@
 """The machine on which a figure was measured, and how busy it was with other work."""
 
+import hashlib
 import os
 import platform
 import statistics
@@ -13,6 +14,7 @@ from xml.etree import ElementTree
 import confluent_kafka
 
 from bench.processes import ROOT, cpu_s_of, family
+from bench.report import cell
 from epochfence.broker.java import find_java
 from epochfence.engine import task
 
@@ -45,11 +47,19 @@ def was_quiet(busy_shares: Sequence[float]) -> bool:
 def conditions(busy_shares: Sequence[float], *versions: str) -> str:
     """The sentences that stand under a table."""
     hot_path = "interpreted" if str(task.__file__).endswith(".py") else "compiled"
-    facts = [f"{os.cpu_count()} cores of {_processor()}", f"Python {platform.python_version()}", f"hot path {hot_path}"]
+    facts = [f"{os.cpu_count()} cores of {_processor()}", f"SHA-256 at {cell(sha256_bytes_per_s() / 1e6)} MB/s"]
+    facts += [f"Python {platform.python_version()}", f"hot path {hot_path}"]
     load = f"Other programs used {statistics.mean(busy_shares):.0%} of the cores"
     if not was_quiet(busy_shares):
         load += ", so rates and times are left out"
     return f"Measured on {datetime.now(UTC).date()}: {', '.join([*facts, *versions])}. {load}."
+
+
+def sha256_bytes_per_s() -> float:
+    """How fast one core hashes. A CPU with instructions for SHA-256 is several times as fast as one without."""
+    data, began_s = b"x" * (8 << 20), time.thread_time()
+    hashlib.sha256(data).digest()
+    return len(data) / (time.thread_time() - began_s)
 
 
 def kafka_versions() -> list[str]:

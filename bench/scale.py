@@ -24,7 +24,7 @@ from bench.report import Cell, cell, count, steady, table
 from bench.stage import Stage, broker, new_stage
 from bench.throughput import measure
 from bench.watching import wait_until_decided
-from bench.workload import SMALL, Mix, records
+from bench.workload import SMALL, records
 from epochfence.log.topics import topic_name
 from epochfence.wire.schemas import INPUT_TOPICS
 
@@ -85,8 +85,6 @@ class Scale:
         rows.append(["closed calls on disk", self._cpu_us(small, self._with_store(small.stage))])
         wide = fill(new_stage("scale", self._bootstrap, 12), SMALL, events)
         rows.append(["12 partitions", self._cpu_us(wide, ours(1))])
-        huge = fill(new_stage("scale", self._bootstrap), Mix("16 KB", 16_384), events // 10)
-        rows.append(["16 KB bodies", self._cpu_us(huge, ours(1))])
         return rows, disk
 
     def _cpu_us(self, backlog: Backlog, who: Contestant) -> float | None:

@@ -21,11 +21,11 @@ from bench.processes import running
 from bench.report import cell, count, steady, table
 from bench.stage import broker, new_stage
 from bench.watching import second_half, wait_until_decided
-from bench.workload import LARGE, SMALL, Mix
+from bench.workload import HUGE, LARGE, SMALL, Mix
 
-MIXES = {"small": SMALL, "large": LARGE}
-EVENTS = {SMALL: 2_000_000, LARGE: 800_000}
-"""The JVM is warm after half of these."""
+MIXES = {"small": SMALL, "large": LARGE, "huge": HUGE}
+EVENTS = {SMALL: 2_000_000, LARGE: 800_000, HUGE: 60_000}
+"""The JVM is warm after half of these. With HUGE it would need 13 GB of inputs, so Kafka Streams does not take part."""
 
 
 @dataclass(frozen=True)
@@ -73,9 +73,10 @@ def describe(run: Run) -> str:
     return f"{run.mix}, {run.who}: {run.events_per_s:,.0f}/s{cpu}, other load {run.busy_share:.0%}"
 
 
-def contestants() -> list[Contestant]:
+def contestants(mix: Mix) -> list[Contestant]:
     """In the order of a round."""
-    return [pass_through(), ours(1), ours(2), kafka_streams(1), kafka_streams(2)]
+    streams = [] if mix is HUGE else [kafka_streams(1), kafka_streams(2)]
+    return [pass_through(), ours(1), ours(2), *streams]
 
 
 def other_settings() -> list[Contestant]:
@@ -87,8 +88,9 @@ def other_settings() -> list[Contestant]:
 def section(mix: Mix, rounds: int, few: bool) -> str:
     """For the page. First the decisions of the two programs are compared field by field."""
     with broker() as (bootstrap, directory):
-        agreement.demand(new_stage("agreement", bootstrap), mix, agreement.EVENTS, directory)
-        runs = bench(contestants(), {mix: EVENTS[mix] // (50 if few else 1)}, rounds, bootstrap, directory)
+        if mix is not HUGE:
+            agreement.demand(new_stage("agreement", bootstrap), mix, agreement.EVENTS, directory)
+        runs = bench(contestants(mix), {mix: EVENTS[mix] // (50 if few else 1)}, rounds, bootstrap, directory)
     return render(runs, *machine.kafka_versions())
 
 
@@ -102,18 +104,20 @@ def render(runs: list[Run], *versions: str) -> str:
         rates = dict.fromkeys(names)
     rows = [[name, rates[name], cpus[name]] for name in names]
     said = [f"{count(len(runs) // len(names), 'round')} of {runs[0].events:,} events."]
-    if ratio := _ratio_of_best(rates, max):
+    if ratio := _ratio_of_best(rates, max, "pass-through"):
+        said.append(f"At its best count, epochfence has {cell(ratio)} of the rate of the pass-through.")
+    if ratio := _ratio_of_best(rates, max, "Kafka Streams"):
         said.append(f"At their best counts, epochfence has {cell(ratio)} times the warm rate of Kafka Streams.")
-    if ratio := _ratio_of_best(cpus, min):
+    if ratio := _ratio_of_best(cpus, min, "Kafka Streams"):
         said.append(f"epochfence needs {cell(ratio)} times the CPU time of Kafka Streams.")
     said.append(machine.conditions(busy, *versions))
     return f"{table(['program', 'warm events/s', 'CPU µs/event'], rows)}\n{' '.join(said)}"
 
 
-def _ratio_of_best(figures: dict[str, float | None], best: Callable[[list[float]], float]) -> float | None:
+def _ratio_of_best(figures: dict[str, float | None], best: Callable[[list[float]], float], peer: str) -> float | None:
     """None if a figure is missing, because that one could be the best."""
     bests = []
-    for program in ("epochfence", "Kafka Streams"):
+    for program in ("epochfence", peer):
         own = [figure for name, figure in figures.items() if name.startswith(program)]
         if not own or None in own:
             return None
@@ -141,7 +145,7 @@ def main() -> None:
     given = parser.parse_args()
     mix = MIXES[given.mix]
     events = given.events or EVENTS[mix]
-    who = other_settings() if given.settings else contestants()
+    who = other_settings() if given.settings else contestants(mix)
     who = [one for one in who if not given.only or any(part in one.name for part in given.only)]
     if not who:
         parser.error("no contestant has such a name")

@@ -46,6 +46,7 @@ class Mix:
 
 SMALL = Mix("small", 64)
 LARGE = Mix("2 KB", 2_048)
+HUGE = Mix("16 KB", 16_384)
 
 
 class Sent(NamedTuple):

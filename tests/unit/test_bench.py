@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from bench import check, report, throughput
+from bench import check, latency, report, throughput
 from bench.__main__ import SECTIONS
 from bench.backlog import Expectations, first_fault, noted
 from bench.profile_stages import PARAMETERS, by_partition, time_stages, time_task
@@ -109,6 +109,19 @@ def test_the_ratio_is_between_the_best_counts_of_both_programs() -> None:
     assert "2.0 times the warm rate" in text
 
 
+def test_the_share_of_the_pass_through_needs_no_other_peer() -> None:
+    text = throughput.render(runs("pass-through", 10_000) + runs("epochfence, 2 workers", 7_000))
+    assert "0.70 of the rate of the pass-through" in text
+    assert "Kafka Streams" not in text
+
+
+def test_a_fenced_call_is_counted_in_bare_transactions_of_the_lowest_rate() -> None:
+    p50s = {(100, "pass-through"): 5.0, (1_000, "pass-through"): 10.0, (1_000, "ours"): 12.0, latency.FENCED_CALL: 18.0}
+    lines = latency.render({key: [{"p50": ms, "p99": 50.0}] for key, ms in p50s.items()}).splitlines()
+    assert lines[-2].endswith("| ours | 12 | 50 | 1.2 |")
+    assert lines[-1].endswith("| 18 | 50 | 3.6 |")
+
+
 def test_rounds_that_differ_much_give_no_figure_and_no_ratio() -> None:
     streams = runs("Kafka Streams, 1 thread", 27_000, 62_000) + runs("Kafka Streams, 2 threads", 20_000, 20_000)
     text = throughput.render(runs("epochfence, 1 worker", 50_000, 52_000) + streams)
@@ -126,7 +139,13 @@ def test_a_busy_machine_gives_cpu_time_and_no_rate() -> None:
 
 
 @pytest.mark.parametrize(
-    ("name", "good", "bad"), [("cpu small", 12.4, 12.6), ("rate small", 6.6, 6.4), ("latency p50", 17.4, 17.6)]
+    ("name", "good", "bad"),
+    [
+        ("cpu small", 12.4, 12.6),
+        ("rate small", 6.6, 6.4),
+        ("latency p50", 17.4, 17.6),
+        ("memory closed call", 11.4, 11.6),
+    ],
 )
 def test_the_guard_notices_what_is_worse_and_nothing_else(name: str, good: float, bad: float) -> None:
     assert check.worse({name: 10.0}, {name: good}) == {}
