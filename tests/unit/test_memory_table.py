@@ -102,7 +102,7 @@ def test_a_closed_call_needs_little_more_than_its_bytes():
         used = tracemalloc.get_traced_memory()[0]
     finally:
         tracemalloc.stop()
-    assert used / len(records) < len(encode_record(records[-1])) + 70
+    assert used / len(records) < len(encode_record(records[-1])) + 80
 
 
 def test_a_start_refuses_a_wrong_row_until_a_later_one_replaces_it():

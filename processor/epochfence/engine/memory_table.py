@@ -9,6 +9,9 @@ import heapq
 from array import array
 from collections.abc import Iterator
 
+from librt.vecs import append, vec
+from mypy_extensions import i32, i64
+
 from epochfence.engine.stored_table import is_late
 from epochfence.engine.table_writing import Change
 from epochfence.protocol.ledgers import is_ledger_key
@@ -19,22 +22,23 @@ from epochfence.wire.own_codecs import own_decoder, own_encoder
 from epochfence.wire.varint import read_long
 
 _NO_SLOT = 0
-_HASH_MASK = 0xFFFF_FFFF
+_HASH_MASK = 0x7FFF_FFFF
 _FIRST_CHAINS = 8
 _PERIOD_MS = 2_000
 
 
 class _Slots:
-    """A hash table from call_id to slot, with a chain of slots for each hash value."""
+    """A hash table from call_id to slot. The slots whose hashes end with the same bits form a chain."""
 
     def __init__(self) -> None:
         self.bodies = [b""]
         """The Avro bytes of each slot's record, without a header. They begin with the call_id. Empty for no record."""
-        self.closed_at_ms = array("q", [0])
-        self._hashes = array("I", [0])
-        self._next = array("I", [_NO_SLOT])
+        self.closed_at_ms = vec[i64]([0])
+        self._hashes = vec[i32]([0])
+        self._next = vec[i32]([_NO_SLOT])
         """The next slot of the same chain."""
-        self._first = array("I", [_NO_SLOT]) * _FIRST_CHAINS
+        self._first = vec[i32]([_NO_SLOT] * _FIRST_CHAINS)
+        """The first slot of each chain. Their number is a power of two."""
         self._free = array("I")
 
     def call_id(self, slot: int) -> str:
@@ -44,10 +48,13 @@ class _Slots:
 
     def find(self, call_id: str) -> int:
         hashed = hash(call_id) & _HASH_MASK
-        slot = self._first[hashed % len(self._first)]
+        slot = int(self._first[self._chain(hashed)])
         while slot != _NO_SLOT and (self._hashes[slot] != hashed or self.call_id(slot) != call_id):
-            slot = self._next[slot]
+            slot = int(self._next[slot])
         return slot
+
+    def _chain(self, hashed: int) -> i64:
+        return hashed & (len(self._first) - 1)
 
     def add(self, call_id: str, body: bytes, closed_at_ms: int) -> int:
         """Give a slot to a call that has none."""
@@ -58,21 +65,21 @@ class _Slots:
         else:
             slot = len(self.bodies)
             self.bodies.append(body)
-            self.closed_at_ms.append(closed_at_ms)
-            self._hashes.append(hashed)
-            self._next.append(_NO_SLOT)
+            self.closed_at_ms = append(self.closed_at_ms, closed_at_ms)
+            self._hashes = append(self._hashes, hashed)
+            self._next = append(self._next, _NO_SLOT)
         self._link(slot)
         if slot > len(self._first):
             self._grow()
         return slot
 
     def _link(self, slot: int) -> None:
-        chain = self._hashes[slot] % len(self._first)
+        chain = self._chain(self._hashes[slot])
         self._next[slot] = self._first[chain]
         self._first[chain] = slot
 
     def _grow(self) -> None:
-        self._first = array("I", [_NO_SLOT]) * (2 * len(self._first))
+        self._first = vec[i32]([_NO_SLOT] * (2 * len(self._first)))
         for slot, body in enumerate(self.bodies):
             if body:
                 self._link(slot)
@@ -80,13 +87,13 @@ class _Slots:
     def empty(self, slot: int) -> None:
         """Remove the record. No other call gets the slot before `release`."""
         self.bodies[slot] = b""
-        chain = self._hashes[slot] % len(self._first)
-        before = self._first[chain]
+        chain = self._chain(self._hashes[slot])
+        before = int(self._first[chain])
         if before == slot:
             self._first[chain] = self._next[slot]
             return
         while self._next[before] != slot:
-            before = self._next[before]
+            before = int(self._next[before])
         self._next[before] = self._next[slot]
 
     def release(self, slot: int) -> None:
@@ -169,11 +176,11 @@ class MemoryTable:
         while self._next_periods and self._next_periods[0] * _PERIOD_MS < before_ms:
             for slot in self._periods.pop(heapq.heappop(self._next_periods)):
                 # A ledger that was prolonged by years goes back to `_periods` soon, where it needs less memory.
-                heapq.heappush(self._soon, (min(slots.closed_at_ms[slot], before_ms + _PERIOD_MS), slot))
+                heapq.heappush(self._soon, (min(int(slots.closed_at_ms[slot]), before_ms + _PERIOD_MS), slot))
         while self._soon and self._soon[0][0] < before_ms:
             slot = heapq.heappop(self._soon)[1]
             if slots.bodies[slot] and slots.closed_at_ms[slot] < before_ms:
-                found.append((slots.closed_at_ms[slot], slots.call_id(slot)))
+                found.append((int(slots.closed_at_ms[slot]), slots.call_id(slot)))
                 self._given.append(slot)
             else:
                 self._wait(slot)
@@ -184,11 +191,12 @@ class MemoryTable:
         if not self._slots.bodies[slot]:
             self._slots.release(slot)
             return
-        period = self._slots.closed_at_ms[slot] // _PERIOD_MS
-        if period not in self._periods:
-            self._periods[period] = array("I")
+        period = int(self._slots.closed_at_ms[slot]) // _PERIOD_MS
+        waiting = self._periods.get(period)
+        if waiting is None:
+            waiting = self._periods[period] = array("I")
             heapq.heappush(self._next_periods, period)
-        self._periods[period].append(slot)
+        waiting.append(slot)
 
     # ---- a transaction --------------------------------------------------------------------------------------------
 
