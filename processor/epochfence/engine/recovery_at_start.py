@@ -18,6 +18,7 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import TypeVar
 
+from epochfence.engine.memory_table import MemoryTable
 from epochfence.engine.stored_table import TableStore, keep
 from epochfence.engine.table_catch_up import Refold
 from epochfence.engine.table_topic import (
@@ -317,7 +318,8 @@ class Recovery:
         # Without a checkpoint the age of its records is unknown, so none is used.
         cut = self._cut(bounds, last)
         if cut is not None and (missing := self._decisions_after(cut, bounds)) is not None:
-            return self._rolled_forward(self._state(cut, Table(cut, {})), table.records, missing, last, cut)
+            empty = self._state(cut, Table(cut, {}, MemoryTable()))
+            return self._rolled_forward(empty, table.all_records(), missing, last, cut)
         state = TaskState(Partition(self._configured), RunningChain(START), [0] * len(INPUT_TOPICS))
         return self._rolled_forward(state, table.all_records(), self._decisions_after(None, bounds) or iter(()), last)
 

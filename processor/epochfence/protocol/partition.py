@@ -146,7 +146,6 @@ class Partition:
     def take_up_ledger(self, record: CallRecord) -> None:
         """Add a ledger whose earlier requests are archived, directly before its next entry. This cannot be undone."""
         self.calls[record.call_id] = record
-        self._ledgers += 1
 
     def drop_ledger(self, key: str) -> None:
         """Remove a ledger without a trace, because an audit lacks one of its requests. This cannot be undone."""
