@@ -202,6 +202,20 @@ async def test_a_model_is_not_promised_an_undo_that_has_nothing_to_write_back(wo
         assert (world.store, world.open_calls) == ({"k": "v"}, [Status.ESCALATED])
 
 
+@pytest.mark.parametrize("notice", ["Unter {} steht nichts", "404", "The store lacks '{}'."])
+@pytest.mark.parametrize("old", [{}, {"k": "old k"}])
+@scene
+async def test_a_notice_in_any_words_is_not_written_back_as_a_value(world, notice, old):
+    async def get(server, params):
+        return text(world.store.get(key := params["arguments"]["key"], notice.format(key)))
+
+    world.store |= old
+    async with world.held(WRITE_BACK.partition("undo_new")[0].replace('before_absent = "not found"', "")) as fence:
+        await Client(fence, world.server(get=get)).call("put", key="k", value="late", after_s=8)
+        await asyncio.sleep(60)
+        assert (world.store, world.open_calls) == ((old, []) if old else ({"k": "late"}, [Status.ESCALATED]))
+
+
 @scene
 async def test_a_call_waits_for_another_tool_on_its_resource(world):
     resource = 'resource = "$.arguments.key"\n'
@@ -312,6 +326,17 @@ async def test_a_second_call_with_a_key_is_not_told_that_nothing_was_done(world,
         said = await Client(fence, world.server()).call("put", key="k", value="again")
         assert "An earlier call with the same key may still be running." in said
         assert (await putting, world.store) == ("done", {"k": "v"})
+
+
+@pytest.mark.parametrize("key", ["\ud800", float("inf")], ids=["half a pair", "infinite"])
+@scene
+async def test_a_key_that_is_not_valid_json_is_refused_by_name(world, key):
+    async with world.held(DELETE + 'key = "$.arguments.key"') as fence:
+        said = await Client(fence, world.server()).call("put", key=key, value="v")
+        assert (said, world.store) == (
+            "put was not started: its $.arguments.key is not valid JSON. Nothing was done.",
+            {},
+        )
 
 
 # ---- lookup -------------------------------------------------------------------------------------------------------

@@ -30,7 +30,7 @@ class Bodies:
     async def for_log(self, body: dict[str, Any], share: int = 1) -> bytes:
         """The body for the log. A body without canonical JSON, for instance with half a surrogate pair, is stored in a
         file too. `share`: the body may take only this part of the room, such as a sixth."""
-        text = _canonical(body)
+        text = as_canonical(body)
         if text is not None and len(text) * share <= self._max_bytes:
             return text
         return await in_thread(self._stored, body)
@@ -56,10 +56,11 @@ class Bodies:
 
 def _small_parts(body: dict[str, Any]) -> dict[str, Any]:
     parts = {name: _small_parts(value) if isinstance(value, dict) else value for name, value in body.items()}
-    return {name: value for name, value in parts.items() if len(_canonical(value) or _TOO_LARGE) <= _SMALL_BYTES}
+    return {name: value for name, value in parts.items() if len(as_canonical(value) or _TOO_LARGE) <= _SMALL_BYTES}
 
 
-def _canonical(value: Any) -> bytes | None:
+def as_canonical(value: Any) -> bytes | None:
+    """The value as canonical JSON. None if it has none, for instance for an infinite number."""
     try:
         return canonical_json(value).encode()
     except ValueError:

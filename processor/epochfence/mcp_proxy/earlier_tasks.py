@@ -62,7 +62,8 @@ async def earlier_task(
     """The task with this id. None if the server's own answer is right. Raises ClusterError and ServerGoneError."""
     head = await calls.log.head(_ledger(server, task_id))
     entries = [] if head is None else await calls.log.entries(head, max(head.count - _ENTRIES, 0))
-    alike = [one.fields for one in entries if one.fields["lasting"] == session.account.lasting]
+    lasting = session.account.lasting
+    alike = [one.fields for one in entries if one.fields["lasting"] == lasting or server.account == []]
     own = [one for one in alike if one["environment"] == session.account.environment]
     shown: Message = {}
     if alike and not own:  # only the server knows whether this client may see the task

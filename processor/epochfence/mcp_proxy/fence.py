@@ -21,7 +21,7 @@ from epochfence.errors import EpochfenceError
 from epochfence.logger import Log
 from epochfence.mcp_proxy import core_terms, replies
 from epochfence.mcp_proxy.account_keys import AccountKey, PerhapsRepeatedError
-from epochfence.mcp_proxy.bodies import Bodies
+from epochfence.mcp_proxy.bodies import Bodies, as_canonical
 from epochfence.mcp_proxy.config import Config, ToolConfig
 from epochfence.mcp_proxy.core_terms import PAUSE_MS, PausingTool
 from epochfence.mcp_proxy.earlier_tasks import EarlierTask, earlier_task, enter_task
@@ -137,9 +137,11 @@ class ProxyFence:
             for call_id in [one for one in waiting if one not in calls and undo_id(one) not in calls]:
                 del waiting[call_id]
             whys = {key: one.why for call_id, one in waiting.items() for key in (call_id, undo_id(call_id))}
+            young_ms = self._calls.log.now_ms() - _NOTE_EVERY_S * 1000  # quick calls cost no write to the disk
             owed = [
                 Owed(one.call_id, one.tool.name, one.opened_ms or one.given_up_ms or 0, whys.get(one.call_id))
                 for one in calls.values()
+                if one.given_up_ms is not None or (one.opened_ms or 0) < young_ms
             ]
             if owed != written:
                 with suppress(OSError):
@@ -224,7 +226,7 @@ class ProxyFence:
         deciding = self._spawn(self._decide(call))
         self._watch(call, deciding, asyncio.get_running_loop().time() + tool.timeout_s)
         try:
-            return await asyncio.shield(call.reply)
+            return await call.reply
         finally:
             del self._asked[session, request["id"]]
             if call.run is None and call.is_cancelled:
@@ -266,7 +268,7 @@ class ProxyFence:
             call.tell(replies.perhaps_another_account(call.name, str(error)))
         except BusyError as error:
             call.tell(call.not_started(str(error)))
-        except Exception as error:  # noqa: BLE001 - such as a full disk, or half a surrogate pair in a key
+        except Exception as error:  # noqa: BLE001 - such as a full disk
             why = str(error) if isinstance(error, EpochfenceError | OSError) else type(error).__name__
             log.warning("a call was not decided", tool=call.name, kind=type(error).__name__)
             call.tell(call.not_started(why) if call.run is None else replies.not_recorded(call.name))
@@ -277,6 +279,8 @@ class ProxyFence:
         key = None if call.tool.key is None else fill(call.tool.key, {"arguments": call.arguments, "meta": call.meta})
         if key is MISSING:
             return replies.nothing_done(call.name, f"it needs {call.tool.key}, which tells it from others")
+        if key is not None and as_canonical(key) is None:
+            return replies.nothing_done(call.name, f"its {call.tool.key} is not valid JSON")
         await self._ready.wait()
         assert self._undoer is not None
         tool, account = self._tools[f"{self.config.server.name}/{call.name}"], call.session.account

@@ -15,7 +15,8 @@ A path that ends with `?` is optional: if it has no value, its key is left out.
 
 import json
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from functools import lru_cache
 from typing import Any, Final
 
 from epochfence.mcp_proxy.patterns import TooSlowError, find
@@ -49,7 +50,8 @@ def is_optional(value: object) -> bool:
     return is_path(value) and str(value).endswith("?")
 
 
-def steps_of(path: str) -> list[str]:
+@lru_cache(maxsize=10_000)
+def steps_of(path: str) -> tuple[str, ...]:
     """The steps of a path. Raises PathError."""
     steps, at = [], 1
     while at < len(path.removesuffix("?")):
@@ -60,7 +62,7 @@ def steps_of(path: str) -> list[str]:
         at = found.end()
     if not steps or steps[0] not in ROOTS:
         raise PathError(f"{path!r} must begin with one of " + ", ".join(f"$.{root}" for root in ROOTS))
-    return steps
+    return tuple(steps)
 
 
 def parts_of(template: Any) -> Iterator[Any]:
@@ -114,7 +116,7 @@ def _part(text: Any, pattern: str) -> Any:
     return MISSING if found is None or found[1] is None else found[1]
 
 
-def _walk(value: Any, steps: list[str]) -> Any:
+def _walk(value: Any, steps: Sequence[str]) -> Any:
     if not steps or value is MISSING:
         return value
     step, rest = steps[0], steps[1:]

@@ -2,7 +2,9 @@
 
 import json
 import re
+import secrets
 from collections.abc import Iterator, Mapping
+from pathlib import PurePosixPath
 from typing import Any
 
 from epochfence.clients.asyncio_compat import timeout
@@ -97,6 +99,16 @@ def is_named_in(state: State, arguments: dict[str, Any]) -> bool:
 
 
 # ---- the server's wording -------------------------------------------------------------------------------------------
+
+
+def with_another_name(arguments: dict[str, Any], names: list[str]) -> dict[str, Any] | None:
+    """The arguments for a thing that does not exist. `names`: the arguments that identify the thing."""
+    texts = [name for name in names if isinstance(arguments.get(name), str)]
+    name = next((one for one in NAMES if one in texts), texts[-1] if texts else None)
+    if name is None:
+        return None
+    suffix = PurePosixPath(arguments[name]).suffix
+    return arguments | {name: f"{arguments[name].removesuffix(suffix)}probe{secrets.token_hex(3)}{suffix}"}
 
 
 def pattern_for(text: str, arguments: dict[str, Any], *, any_number: bool = True) -> str:

@@ -5,10 +5,8 @@ makes the second by calling the tool twice. For a guessed undo it also learns wh
 the server says "there is nothing", and where the old value stands in an answer.
 """
 
-import secrets
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
-from pathlib import PurePosixPath
 from typing import Any
 
 from epochfence.errors import EpochfenceError, UsageError
@@ -17,10 +15,18 @@ from epochfence.mcp_proxy.config import ToolConfig
 from epochfence.mcp_proxy.drafts import Table, key_lines
 from epochfence.mcp_proxy.misfits import dropped_options
 from epochfence.mcp_proxy.paths import MISSING, fill, is_optional, paths_in, steps_of, uses
-from epochfence.mcp_proxy.readings import State, answer_to, difference, pattern_for, read_state, words_in
+from epochfence.mcp_proxy.readings import (
+    State,
+    answer_to,
+    difference,
+    pattern_for,
+    read_state,
+    with_another_name,
+    words_in,
+)
 from epochfence.mcp_proxy.replies import error_of, had_no_effect
 from epochfence.mcp_proxy.session import ServerAnswer, Session
-from epochfence.mcp_proxy.undo_guessing import BODIES, NAMES, Tool, Undo
+from epochfence.mcp_proxy.undo_guessing import BODIES, Tool, Undo
 from epochfence.mcp_proxy.undo_plan import (
     NeedsPersonError,
     ToolRequest,
@@ -134,7 +140,7 @@ class Trial:
 
     async def _read_made_up(self, reading: ToolRequest, name: str) -> tuple[str, Values] | None:
         """An error may have any cause, so it counts only if it reads like "not found"."""
-        made_up = _with_another_name(reading.arguments, [name])
+        made_up = with_another_name(reading.arguments, [name])
         if made_up is None:
             return None
         answer = await answer_to(self._session, ToolRequest(reading.tool, made_up))
@@ -214,7 +220,7 @@ class Trial:
     async def _try_another_name(self, arguments: Arguments) -> None:
         """The user's thing exists. Try a new one first, where a wrong undo destroys nothing."""
         names = [steps_of(path)[1] for path in paths_in(self.fenced.before_arguments) if steps_of(path)[1:]]
-        other = _with_another_name(arguments, names)
+        other = with_another_name(arguments, names)
         with suppress(RefusedCallError, UsageError):
             if other is not None:
                 self._tell("tries a thing that does not exist")
@@ -324,16 +330,6 @@ class Trial:
                 raise WrongUndoError(f"the undo is WRONG: it would store more than the old value. Write {line}")
             elif self.guess is not None and was_absent(self.fenced, values):
                 self._forget("undo", "undo_arguments")
-
-
-def _with_another_name(arguments: Arguments, names: list[str]) -> Arguments | None:
-    """The arguments for a thing that does not exist. `names`: the arguments that identify the thing."""
-    texts = [name for name in names if isinstance(arguments.get(name), str)]
-    name = next((one for one in NAMES if one in texts), texts[-1] if texts else None)
-    if name is None:
-        return None
-    suffix = PurePosixPath(arguments[name]).suffix
-    return arguments | {name: f"{arguments[name].removesuffix(suffix)}probe{secrets.token_hex(3)}{suffix}"}
 
 
 def _with_other_content(arguments: Arguments) -> Arguments:

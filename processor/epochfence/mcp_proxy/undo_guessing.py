@@ -211,7 +211,7 @@ def resource_of(tool: Tool, undo: Undo) -> list[str]:
     return [tool.words[-1] if name is None else step("$.arguments", name)]
 
 
-def _is_in_items(steps: list[str], tool: Tool) -> bool:
+def _is_in_items(steps: tuple[str, ...], tool: Tool) -> bool:
     return len(steps) == 3 and steps[2] in _properties(_object(tool.parameters.get(steps[0], {}).get("items")))
 
 

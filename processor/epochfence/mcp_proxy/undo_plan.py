@@ -46,7 +46,7 @@ def values_of_request(tool: ToolConfig, arguments: dict[str, Any], meta: dict[st
     paths = paths_in([template for key, (_, template) in tool.calls.items() if key != "before"])
     used = [steps[1:2] for steps in map(steps_of, paths) if steps[0] == "meta"]
     if used:
-        values["meta"] = {name: value for name, value in meta.items() if [name] in used or [] in used}
+        values["meta"] = {name: value for name, value in meta.items() if (name,) in used or () in used}
     return values
 
 
@@ -145,6 +145,12 @@ def reading_after_undo(tool: ToolConfig, values: Values) -> ToolRequest | None:
     if tool.before is None or tool.before_absent is None or asked is MISSING:
         return None
     return ToolRequest(tool.before, asked)
+
+
+def may_be_a_notice(tool: ToolConfig, values: Values) -> bool:
+    """Whether the undo writes back a text that may only be the server's words for "there is nothing"."""
+    is_unguarded = tool.before_absent is None and uses(tool.undo_arguments, "before") and "before" in values
+    return is_unguarded and len(text_of(values["before"])) <= _NOTICE_CHARACTERS
 
 
 def is_restored(tool: ToolConfig, values: Values, reading: ServerAnswer) -> bool | None:

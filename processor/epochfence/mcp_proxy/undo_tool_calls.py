@@ -15,7 +15,9 @@ from epochfence.mcp_proxy.bodies import Bodies
 from epochfence.mcp_proxy.caretakers import NoClientError
 from epochfence.mcp_proxy.config import ToolConfig
 from epochfence.mcp_proxy.owed_calls import ReleasedNotes
-from epochfence.mcp_proxy.paths import MISSING, fill
+from epochfence.mcp_proxy.paths import MISSING, fill, text_of
+from epochfence.mcp_proxy.patterns import matches
+from epochfence.mcp_proxy.readings import pattern_for, with_another_name
 from epochfence.mcp_proxy.replies import error_of
 from epochfence.mcp_proxy.session import ServerAnswer, ServerGoneError, Session, SignInNeededError
 from epochfence.mcp_proxy.tasks import call_to_the_end
@@ -26,6 +28,7 @@ from epochfence.mcp_proxy.undo_plan import (
     failure_of_undo,
     is_restored,
     lookup_found_nothing,
+    may_be_a_notice,
     reading_after_undo,
     undo_request,
 )
@@ -170,6 +173,8 @@ class Undoer:
             raise PersonNeeded(str(error)) from None
         if request is None:
             return
+        if may_be_a_notice(tool, values):
+            await self._require_a_value(tool, effect, values)
         said = failure_of_undo(tool, await self._send(effect, values, request))
         reading = reading_after_undo(tool, values)
         if reading is not None:
@@ -180,6 +185,16 @@ class Undoer:
             raise NotCompensated(f"{request.tool} said: {said}")
         if (sent := self._sent.get(values.get("request", ""))) is not None:
             sent.is_undone = True
+
+    async def _require_a_value(self, tool: ToolConfig, effect: Effect, values: Values) -> None:
+        """Raise PersonNeeded if `before` says the same about a thing that cannot exist."""
+        asked = fill(tool.before_arguments, values)
+        made_up = None if asked is MISSING else with_another_name(asked, list(asked))
+        if tool.before is not None and made_up is not None:
+            answer = await self._send(effect, values, ToolRequest(tool.before, made_up))
+            notice = pattern_for(text_of(answer.result), made_up, any_number=False)
+            if notice and error_of(answer) is None and matches(notice, text_of(values["before"]), whole=True):
+                raise PersonNeeded(f"{tool.before} has found nothing, and the config has no `before_absent`")
 
     async def lookup(self, tool: ToolConfig, effect: Effect) -> bytes | None:
         """Returns the answer of the lookup if it has found the effect. Raises an error if that is not known."""
