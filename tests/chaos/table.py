@@ -9,6 +9,7 @@ from pathlib import Path
 import confluent_kafka
 
 from epochfence.broker.java import pom
+from epochfence.protocol.vocabulary import RULES_VERSION
 from tests.chaos.stage import Outcome
 
 PAGE = Path(__file__).resolve().parents[2] / "docs" / "faults.md"
@@ -37,19 +38,28 @@ def _seconds(value: float | None) -> str:
 
 def _short(outcome: Outcome) -> str:
     """A row for the page. What a processor did after the fault is for the person at the terminal."""
-    if not outcome.ok:
-        return f"| {outcome.fault} | **failed** | | {outcome.failed or line(outcome).split(' | ')[2]} |"
-    remarks = [
-        part for part in outcome.remark.split("; ") if not part.startswith(("kept running", "exit code", "its parent"))
-    ]
-    return (
-        f"| {outcome.fault} | {_seconds(outcome.first_s)} | {_seconds(outcome.all_s)} | {'; '.join(remarks)} |".replace(
-            "|  |", "| |"
-        )
-    )
+    if outcome.ok:
+        hidden = ("kept running", "exit code", "its parent")
+        remark = "; ".join(part for part in outcome.remark.split("; ") if not part.startswith(hidden))
+        result = [_seconds(outcome.first_s), _seconds(outcome.all_s), remark]
+    else:
+        found, first = line(outcome).split(" | ")[2:4]
+        result = [_FAILED, "", outcome.failed or f"findings: {found}; first decision: {first}"]
+    cells = [outcome.fault, str(RULES_VERSION), f"{datetime.now(UTC):%Y-%m-%d}", *result]
+    return f"| {' | '.join(cell.replace('|', '/') for cell in cells)} |".replace("|  |", "| |")
 
 
-_SHORT_HEAD = ("| fault | first decision, s | every partition, s | remark |", "|---|---|---|---|")
+_FAILED = "**failed**"
+_SHORT_HEAD = (
+    "| fault | rules | last run | first decision, s | every partition, s | remark |",
+    "|---|---|---|---|---|---|",
+)
+
+
+def up_to_date() -> set[str]:
+    """The faults whose row on the page has passed under today's rules."""
+    cells = {fault: row.split(" | ") for fault, row in _rows("make chaos").items()}
+    return {fault for fault, row in cells.items() if row[1] == str(RULES_VERSION) and row[3] != _FAILED}
 
 
 def as_markdown(outcomes: list[Outcome]) -> str:
@@ -64,11 +74,12 @@ _MUTANTS_HEAD = (
 
 
 def write(outcomes: list[Outcome], order: list[str]) -> None:
-    """Put the rows into docs/faults.md. Rows of other faults stay as they are.
+    """Put the rows into docs/faults.md. Rows of other faults stay as they are, or say that they were never run.
 
     `order`: all faults, as they stand in the table.
     """
-    _put("make chaos", _SHORT_HEAD, {outcome.fault: _short(outcome) for outcome in outcomes}, order)
+    never = {fault: f"| {fault} | – | never | – | – | |" for fault in order}
+    _put("make chaos", _SHORT_HEAD, never | _rows("make chaos") | {one.fault: _short(one) for one in outcomes}, order)
 
 
 def write_mutants(rows: dict[str, str], order: list[str]) -> None:
@@ -86,19 +97,24 @@ def write_conversations(text: str) -> None:
     _replace("make chaos-conversations", text, "one broker", PAGE.with_name("testing.md"))
 
 
-def _put(command: str, head: tuple[str, ...], new: dict[str, str], order: list[str]) -> None:
+def _rows(command: str) -> dict[str, str]:
+    """The rows that the command has written, by their first cell."""
     begin, end = (part.format(command) for part in _PART)
     made = PAGE.read_text("utf-8").split(begin)[1].split(end)[0]
-    rows = {row.split(" | ")[0].removeprefix("| "): row for row in re.findall(r"^\| .+ \|$", made, re.MULTILINE)}
-    rows |= new
+    return {row.split(" | ")[0].removeprefix("| "): row for row in re.findall(r"^\| .+ \|$", made, re.MULTILINE)}
+
+
+def _put(command: str, head: tuple[str, ...], new: dict[str, str], order: list[str]) -> None:
+    rows = _rows(command) | new
     _replace(command, "\n".join([*head, *(rows[name] for name in order if name in rows)]))
 
 
-def _replace(command: str, text: str, brokers: str = "three brokers", page: Path = PAGE) -> None:
+def _replace(command: str, text: str, brokers: str = "three brokers", page: Path | None = None) -> None:
+    page = page or PAGE
     begin, end = (part.format(command) for part in _PART)
     before, rest = page.read_text("utf-8").split(begin)
     _, after = rest.split(end)
-    page.write_text(f"{before}{begin}\n\n{circumstances(brokers)}\n\n{text}\n\n{end}{after}")
+    page.write_text(f"{before}{begin}\n\n{circumstances(brokers)}\n\n{text}\n\n{end}{after}", "utf-8")
 
 
 def circumstances(brokers: str = "three brokers") -> str:

@@ -26,10 +26,11 @@ from epochfence.broker.security import Security, write_private
 from epochfence.errors import ClusterError, UsageError
 from epochfence.log.local_broker import LIBRDKAFKA_LOGGER, BrokerDirectory, BrokerState, RunningBroker, is_ours
 
-START_TIMEOUT_S = 60.0
+START_TIMEOUT_S = 300.0
+"""A start takes seconds, but minutes on a busy machine. The death of the broker ends the wait at once."""
 STOP_PATIENCE_S = 15.0
 """How long the broker may take to stop before it is killed. It usually takes one or two seconds."""
-_FORMAT_TIMEOUT_S = 60
+_FORMAT_TIMEOUT_S = START_TIMEOUT_S
 _LOCK_PATIENCE_S = java.MAVEN_TIMEOUT_S + 2 * START_TIMEOUT_S
 _TRIES = 3
 
