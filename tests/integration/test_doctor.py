@@ -8,16 +8,21 @@ from typing import Any
 
 import pytest
 from confluent_kafka import Consumer
+from confluent_kafka.admin import AdminClient
 
 from epochfence.log.clock import wall_clock_ms
+from epochfence.log.kafka.topic_needs import TopicNeeds
+from epochfence.log.kafka.topic_setup import create_topic
+from epochfence.log.topics import load_topic_specs
 from epochfence.operations.findings import Finding, FindingKind
 from epochfence.operations.waiting_calls import examine_waiting_calls
 from epochfence.settings import load_settings
 from epochfence.wire.codec import encode_event
 from tests.logs import builders
+from tests.logs.written_log import where
 from tests.processes.processor_process import RunningProcessor
 from tests.processes.status import ANY_PORT, ports
-from tests.processes.verbs import command_line, environment
+from tests.processes.verbs import command_line, environment, run_verb
 from tests.servers.cluster import Cluster
 from tests.servers.corner import Corner, until
 from tests.servers.hanging_transaction import PRODUCER_ID, leave_hanging
@@ -93,6 +98,21 @@ def test_no_processor_and_topics_that_are_not_as_they_should_be(corner: Corner) 
     assert "start one with `epochfence run`" in lines[0]
     corner.delete("results")
     assert ("CRITICAL", "TOPIC", f"{corner.prefix}results") in found(examined(corner))
+
+
+def test_the_way_from_no_topics_over_topics_of_another_team(corner: Corner) -> None:
+    for name in load_topic_specs():
+        corner.delete(name)
+    *missing, note = ask(corner).stdout.decode().splitlines()
+    assert [line.endswith("run `epochfence topics print`") for line in missing] == [True] * 7
+    assert "no obstacle for a processor" in note
+    refused = run_verb("run", *where(corner.cluster, corner.prefix)).stderr.decode()
+    assert (refused.count("topic is missing"), f"{corner.prefix}results, " in refused) == (1, True)
+    admin = AdminClient({"bootstrap.servers": corner.bootstrap})
+    for name, spec in load_topic_specs().items():
+        create_topic(admin, corner.prefix + name, spec, 1, 1, TopicNeeds())
+    (schemas,) = [one for one in examined(corner)["findings"] if one["kind"] == "TOPIC"]
+    assert "more: `epochfence run` or " in schemas["sentence"]
 
 
 def test_inputs_that_were_deleted_before_they_were_decided(corner: Corner) -> None:

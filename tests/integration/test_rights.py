@@ -12,6 +12,7 @@ from contextlib import ExitStack, suppress
 from datetime import UTC, datetime, timedelta
 from ipaddress import ip_address
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 
 import pytest
@@ -48,6 +49,7 @@ from epochfence.log.clock import wall_clock_ms
 from epochfence.log.kafka.rights_by_role import ROLES, Right, rights_of
 from epochfence.log.topics import Role
 from epochfence.operations.archive_cluster import ClusterArchiver
+from epochfence.operations.publishing.publisher import Options, publish
 from epochfence.protocol.events import Compensation, Result
 from epochfence.protocol.vocabulary import Outcome
 from epochfence.settings import Settings
@@ -372,6 +374,16 @@ async def say_it_is_undone(connection: Any) -> None:
     await connection.append(undone)
 
 
+async def open_a_fence(connection: Any) -> None:
+    async with Fence.open([], connection=connection, name="seats"):
+        pass
+
+
+def begin_to_publish(settings: Settings) -> None:
+    with TemporaryDirectory() as folder:
+        publish(settings, find_cluster(settings), Options(state_folder=Path(folder), follow=False), lambda: False)
+
+
 def begin_to_decide(settings: Settings) -> None:
     refuse_unfit_topics(settings, find_cluster(settings))
 
@@ -413,6 +425,8 @@ def lines(broker: SecureBroker) -> Iterator[tuple[Role, Right, Callable[[Setting
     yield "planner", on("results", "WRITE"), client(run_a_tool)
     yield "gateway", on("results", "WRITE"), client(begin_a_gateway)
     yield "compensator", on("compensations", "WRITE"), client(begin_a_compensator)
+    yield from (("agent", right, client(open_a_fence)) for right in each("agent", "WRITE"))
+    yield from (("publisher", right, begin_to_publish) for right in each("publisher", "READ"))
     yield "reader", Right("group", PREFIX + "view.", "READ", prefixed=True), client(share_a_view)
     yield from (
         ("auditor", right, verb("audit", "verify")) for right in each("auditor") if right != on("schemas", "READ")
@@ -441,6 +455,24 @@ def test_without_any_right_something_fails_and_names_it(topics: SecureBroker) ->
             else:
                 wrong.append(f"{role} without {right}: nothing failed")
     assert not wrong, "\n".join(wrong)
+
+
+async def open_a_call(connection: Any) -> None:
+    await Planner(connection, "agent", answer_timeout_ms=1).open("book", timeout_ms=LONG_MS)
+
+
+@pytest.mark.parametrize(
+    ("role", "right", "act"),
+    [
+        ("planner", on("timeouts", "WRITE"), open_a_call),
+        ("gateway", on("schemas", "READ"), lambda connection: asyncio.sleep(0)),
+        ("agent", on("results", "READ"), open_a_fence),
+    ],
+)
+def test_a_right_that_is_needed_only_later_is_named_at_the_start(topics, caplog, role, right, act):
+    with topics.allowing(role, right._replace(operation="DESCRIBE")), topics.without(role, right):
+        client(act)(topics.settings(role))
+    assert caplog.text.count(str(right)) == 1
 
 
 # ---- not let in ---------------------------------------------------------------------------------------------------

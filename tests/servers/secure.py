@@ -86,16 +86,33 @@ class SecureBroker:
     def without(self, role: str, right: Right) -> Iterator[None]:
         """The role lacks this right for a while."""
         binding = _binding(role, right)
-        wanted = AclBindingFilter(*_place(right), binding.principal, "*", binding.operation, AclPermissionType.ALLOW)
-        (taken,) = self.admin.delete_acls([wanted]).values()
-        assert len(taken.result(10)) == 1, f"{role} never had {right}"
+        self._take(binding)
         try:
-            self._until(lambda there: binding not in there)
             yield
         finally:
-            for given in self.admin.create_acls([binding]).values():
-                given.result(10)
-            self._until(lambda there: binding in there)
+            self._give(binding)
+
+    @contextmanager
+    def allowing(self, role: str, right: Right) -> Iterator[None]:
+        """The role has this further right for a while."""
+        binding = _binding(role, right)
+        self._give(binding)
+        try:
+            yield
+        finally:
+            self._take(binding)
+
+    def _give(self, binding: AclBinding) -> None:
+        for given in self.admin.create_acls([binding]).values():
+            given.result(10)
+        self._until(lambda there: binding in there)
+
+    def _take(self, binding: AclBinding) -> None:
+        place = binding.restype, binding.name, binding.resource_pattern_type
+        wanted = AclBindingFilter(*place, binding.principal, "*", binding.operation, AclPermissionType.ALLOW)
+        (taken,) = self.admin.delete_acls([wanted]).values()
+        assert len(taken.result(10)) == 1, f"there never was {binding}"
+        self._until(lambda there: binding not in there)
 
     def _until(self, seen: Any) -> None:
         """A broker hears of a changed right a moment after the controller."""

@@ -21,7 +21,12 @@ from epochfence.clients import spans
 from epochfence.clients.asyncio_compat import timeout
 from epochfence.clients.attention import AttentionFunction
 from epochfence.clients.call_run import RunningTools
-from epochfence.clients.connections.interface import Connection, ConnectionClosedError, require_right_to_write
+from epochfence.clients.connections.interface import (
+    Connection,
+    ConnectionClosedError,
+    check_rights,
+    require_right_to_write,
+)
 from epochfence.clients.journal.file import MemoryJournal
 from epochfence.clients.journal.interfaces import Journal
 from epochfence.clients.outcomes import Committed, Compensating, state_of
@@ -113,6 +118,7 @@ class Calls:
         - `agent`: the beginning of the names of all tools, such as `shop/`. It separates agents that share a log.
         - `wait_timeout_ms`: the longest time that a call waits for earlier calls.
         """
+        await check_rights(connection, "agent")
         calls, known_tools = CallLog(connection, name, answer_timeout_ms), dict[str, Tool]()
         unfinished, running = Unfinished(known_tools), RunningTools(connection, name, compensated_elsewhere=True)
         taking_back = TakingBack(calls, agent, unfinished, known_tools.__contains__)

@@ -47,7 +47,8 @@ def examine_cluster(admin: AdminClient, settings: Settings, bootstrap: str, exam
     examination.add(_internal_topics(metadata))
     prefix = settings.topic_prefix
     compared = compare_topics(admin, reader_config(settings, bootstrap), prefix, needs=TopicNeeds.of(settings))
-    examination.add(_difference(difference, prefix) for difference in compared.differences)
+    examination.add(_difference(difference, prefix) for difference in compared.differences if not difference.is_schema)
+    examination.add(_missing_schemas([difference for difference in compared.differences if difference.is_schema]))
     examination.add(Finding(Severity.NOTE, FindingKind.NOT_EXAMINED, "topics", note) for note in compared.notes())
     examination.add(_clocks(admin, metadata, settings.topic_prefix))
 
@@ -101,6 +102,15 @@ def _difference(difference: Difference, prefix: str) -> Finding:
     severity = Severity.CRITICAL if difference.stops_processor(prefix) else harmless
     sentence = f"{difference.what} is {difference.actual}, should be {difference.expected}: {difference.remedy}"
     return Finding(severity, FindingKind.TOPIC, difference.topic, sentence)
+
+
+def _missing_schemas(missing: Sequence[Difference]) -> Iterator[Finding]:
+    """One finding for all, because topics that another team has made lack every schema."""
+    if missing:
+        first, more = missing[0], f", as are {len(missing) - 1} more" if len(missing) > 1 else ""
+        yield Finding(
+            Severity.WARNING, FindingKind.TOPIC, first.topic, f"{first.what} is missing{more}: {first.remedy}"
+        )
 
 
 def _clocks(admin: AdminClient, metadata: ClusterMetadata, prefix: str) -> Iterator[Finding]:

@@ -66,6 +66,7 @@ def examine(settings: Settings, bootstrap: str, *, whole_file: bool = False) -> 
     admin = open_admin(settings, bootstrap)
     TopicNeeds.of(settings)  # a wrong setting is an error, not a finding
     has_coordinators = examine_needs(admin, settings, bootstrap, examination)
+    is_fit = examination.well
     refuse_missing_rights(admin, "operator", settings.topic_prefix, (TOPIC, GROUP) if has_coordinators else (TOPIC,))
     examine_cluster(admin, settings, bootstrap, examination)
     examination.add(_registry(settings))
@@ -73,8 +74,11 @@ def examine(settings: Settings, bootstrap: str, *, whole_file: bool = False) -> 
         return examination
     try:
         count = topic_facts(admin, settings.topic_prefix).partition_count
-    except UsageError:
-        return examination  # missing or unequal topics are already a finding, and prevent the rest
+    except UsageError:  # missing or unequal topics are already a finding, and prevent the rest
+        if is_fit:
+            sentence = "its brokers show no obstacle for a processor. The other checks need the topics"
+            examination.add([Finding(Severity.NOTE, FindingKind.NOT_EXAMINED, "cluster", sentence)])
+        return examination
     _examine_in_time(admin, settings, bootstrap, count, examination)
     return examination
 

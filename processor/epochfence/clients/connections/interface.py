@@ -8,7 +8,7 @@ import asyncio
 import os
 from collections.abc import AsyncIterator, Callable, Coroutine, Mapping
 from contextlib import AbstractContextManager
-from typing import Any, NamedTuple, Protocol, TypeVar, runtime_checkable
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeVar, runtime_checkable
 
 from epochfence.clients.reading.call_watches import CallWatch, Watches
 from epochfence.errors import EpochfenceError, MisplacedError
@@ -17,6 +17,9 @@ from epochfence.log.committed_decision import CommittedDecision
 from epochfence.log.interface import TopicFacts
 from epochfence.protocol.events import Event, ToolCall
 from epochfence.protocol.records import CallRecord
+
+if TYPE_CHECKING:
+    from epochfence.log.topics import Role
 
 Value = TypeVar("Value")
 
@@ -184,6 +187,16 @@ class KnowsRights(Protocol):
     async def require_right_to_write(self, kind: type[Event]) -> None:
         """Raise AccessError if this connection may not write such events. The answer is remembered, so this is
         quick."""
+
+    async def check_rights(self, role: "Role") -> None:
+        """Log the rights on topics that the role lacks. Raises AccessError if an agent may not write its events."""
+
+
+async def check_rights(connection: Connection, role: "Role") -> None:
+    """Name missing rights at the start of a client. Some of them are first needed when a call goes wrong."""
+    check = getattr(connection, "check_rights", None)  # see `home_of`
+    if check is not None:
+        await check(role)
 
 
 async def require_right_to_write(connection: Connection, kind: type[Event]) -> None:

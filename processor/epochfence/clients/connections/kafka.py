@@ -34,12 +34,13 @@ from epochfence.log.kafka.producer import EventProducer
 from epochfence.log.kafka.reader import KafkaHistory
 from epochfence.log.kafka.reconnect import close_admin
 from epochfence.log.kafka.requests import ANSWER_TIMEOUT_S, list_offsets, missing_right
-from epochfence.log.kafka.rights_by_role import may
+from epochfence.log.kafka.rights_by_role import TOPIC, Right, in_words, missing_rights, refuse_without
 from epochfence.log.kafka.schemas import TopicSchemaLookup
 from epochfence.log.kafka.topic_facts import topic_facts
 from epochfence.log.recent_records import RecentRecords, bodies_of
 from epochfence.log.sealed_records import SealedRecords
 from epochfence.log.thread_pool import ThreadPool
+from epochfence.log.topics import Role, topic_name
 from epochfence.logger import Log
 from epochfence.protocol.events import Event, ToolCall
 from epochfence.protocol.ledgers import is_request
@@ -81,8 +82,12 @@ class KafkaConnection(LogConnection):
             self._inputs = InputTopics(settings, bootstrap, self._admin)
             self._facts = topic_facts(self._admin, settings.topic_prefix)
             decisions = self._facts.decisions_topic
-            if not may(self._admin, "READ", decisions):
+            missing = missing_rights(self._admin, "reader", settings.topic_prefix, (TOPIC,))  # every client reads
+            if Right(TOPIC, decisions, "READ") in missing:
                 raise missing_right(f"read {decisions}", f"READ on the topic {decisions}")
+            self._said_missing: set[Right] = set()
+            self._checked_roles: set[Role] = set()
+            self._warn_of("reader", missing)
             self._lookup = TopicSchemaLookup(settings, bootstrap, self._admin)
             self._positions = self._last_stable_offsets()
         except BaseException:
@@ -188,7 +193,32 @@ class KafkaConnection(LogConnection):
     async def require_right_to_write(self, kind: type[Event]) -> None:
         """See KnowsRights."""
         if not self._inputs.is_writable(kind, _RIGHT_ASKED_EVERY_S):
-            await self._look_up(self._inputs.require_right_to_write, kind)
+            await self._look_up(self._require_right_to_write, kind)
+
+    def _require_right_to_write(self, kind: type[Event]) -> None:
+        if kind is ToolCall:  # a planner starts with its first call
+            self._check_rights("planner")
+        self._inputs.require_right_to_write(kind)
+
+    async def check_rights(self, role: Role) -> None:
+        """See KnowsRights."""
+        await self._look_up(self._check_rights, role)
+
+    def _check_rights(self, role: Role) -> None:
+        if role in self._checked_roles:
+            return
+        prefix = self._settings.topic_prefix
+        missing = missing_rights(self._admin, role, prefix, (TOPIC,))
+        if role == "agent":  # it would run tools that it can neither give up nor undo
+            refuse_without(role, [right for right in missing if right.operation == "WRITE"])
+        self._checked_roles.add(role)
+        # A planner needs this right only to run a tool itself, and `Planner.run` asks for it.
+        self._warn_of(role, [one for one in missing if one != Right(TOPIC, topic_name(prefix, "results"), "WRITE")])
+
+    def _warn_of(self, role: Role, missing: list[Right]) -> None:
+        if new := [right for right in missing if right not in self._said_missing]:
+            self._said_missing.update(new)
+            log.warning("a right is missing, and work that needs it will fail", why=in_words(role, new))
 
     def _acknowledge(self, acknowledged: "asyncio.Future[Appended]", place: Appended) -> None:
         self._written[place.topic, place.partition] = place.offset  # a partition acknowledges in its order

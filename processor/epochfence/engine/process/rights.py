@@ -30,7 +30,7 @@ from epochfence.log.kafka.rights_by_role import GROUP, TOPIC, Right, in_words, m
 from epochfence.log.kafka.schema_writing import missing_schemas, write_schemas
 from epochfence.log.kafka.topic_facts import describe_topics
 from epochfence.log.kafka.topic_needs import TopicNeeds
-from epochfence.log.kafka.topic_setup import Difference, compare_topics
+from epochfence.log.kafka.topic_setup import Difference, compare_topics, in_one_line
 from epochfence.log.topics import CALL_TOPICS, SCHEMAS, topic_name
 from epochfence.logger import Log
 from epochfence.settings import Settings
@@ -53,9 +53,9 @@ def refuse_unfit_topics(settings: Settings, bootstrap: str) -> None:
     differences = compared.differences
     decisive = [difference for difference in differences if difference.stops_processor(prefix)]
     if decisive:
-        raise UsageError("the processor cannot use these topics: " + "; ".join(map(str, decisive)))
+        raise UsageError("the processor cannot use these topics: " + in_one_line(decisive))
     schemas = topic_name(prefix, SCHEMAS)
-    others = [difference for difference in differences if not difference.what.startswith("schema ")]
+    others = [difference for difference in differences if not difference.is_schema]
     if others != differences and may(admin, "WRITE", schemas):
         write_schemas(sender_config(settings, bootstrap), schemas, missing_schemas(admin, reader, schemas))
         differences = others

@@ -5,8 +5,8 @@ It never changes the partitions or the replication of an existing topic, and its
 
 import time
 from collections import Counter
-from collections.abc import Mapping
-from dataclasses import dataclass, field
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from confluent_kafka import KafkaError, TopicCollection
@@ -62,6 +62,7 @@ __all__ = [
 ]
 
 _FIX = "`epochfence topics apply --fix-config` sets it"
+_CREATE = "`epochfence topics apply` creates it; for the cluster's owner, run `epochfence topics print`"
 _USUAL = TopicNeeds()
 _NOT_SHOWN = (KafkaError._UNSUPPORTED_FEATURE, KafkaError.UNSUPPORTED_VERSION)
 """Some services that speak Kafka's protocol show no settings of topics."""
@@ -82,9 +83,22 @@ class Difference:
     def __str__(self) -> str:
         return f"{self.topic}: {self.what} is {self.actual}, should be {self.expected}: {self.remedy}"
 
+    @property
+    def is_schema(self) -> bool:
+        """Whether it is a missing record of `schemas`."""
+        return self.what.startswith("schema ")
+
     def stops_processor(self, prefix: str) -> bool:
         """Whether the processor refuses to start because of it."""
         return stops_processor(self.topic.removeprefix(prefix), self.what)
+
+
+def in_one_line(differences: Iterable[Difference]) -> str:
+    """The differences for an error. Topics that differ in the same way are named together."""
+    topics: dict[Difference, list[str]] = {}
+    for difference in differences:
+        topics.setdefault(replace(difference, topic=""), []).append(difference.topic)
+    return ". ".join(str(replace(same, topic=", ".join(names))) for same, names in topics.items())
 
 
 @dataclass
@@ -216,7 +230,7 @@ def compare_topics(
     where = str(reader_config["bootstrap.servers"])
     cluster = _describe(admin, prefix, where)
     differences = [
-        Difference(topic_name(prefix, name), "topic", "there", "missing", "`epochfence topics apply` creates it")
+        Difference(topic_name(prefix, name), "topic", "there", "missing", _CREATE)
         for name in load_topic_specs()
         if name not in cluster.topics
     ]
@@ -231,7 +245,7 @@ def compare_topics(
                 f"schema {name}",
                 f"there as {key}",
                 "missing",
-                "`epochfence topics apply` writes it",
+                "`epochfence run` or `epochfence topics apply` writes it",
             )
             for key, name in missing_schemas(admin, reader_config, topic_name(prefix, SCHEMAS)).items()
         ]
