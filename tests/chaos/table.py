@@ -124,5 +124,6 @@ def circumstances(brokers: str = "three brokers") -> str:
     return (
         f"{day:%Y-%m-%d}, {os.cpu_count()} cores, load average {busy:.0f}; "
         f"Apache Kafka {kafka[1].decode() if kafka else '?'}, {brokers}; Python {platform.python_version()}, "
-        f"confluent-kafka {confluent_kafka.version()}."
+        f"confluent-kafka {confluent_kafka.version()}"
+        f"{'' if os.environ.get('EPOCHFENCE_TEST_PACKAGE') else '; the processor is not compiled'}."
     )

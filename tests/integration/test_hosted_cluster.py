@@ -31,6 +31,8 @@ OAUTH = "org.apache.kafka.common.security.oauthbearer.OAuthBearerLoginModule"
 PROPERTIES = {
     "create.topic.policy.class.name": "NoSegments",
     "listener.security.protocol.map": "PLAINTEXT:PLAINTEXT,PROXIED:SASL_PLAINTEXT,CONTROLLER:SASL_PLAINTEXT",
+    # As on Amazon MSK, a connection ends when its token expires, unless the client shows a new one.
+    "listener.name.proxied.oauthbearer.connections.max.reauth.ms": "3600000",
     "listener.name.proxied.sasl.enabled.mechanisms": "OAUTHBEARER",
     "listener.name.proxied.oauthbearer.sasl.jaas.config": f'{OAUTH} required unsecuredLoginStringClaim_sub="broker";',
 }
