@@ -2,7 +2,9 @@
 
 The log is a shop's: five calls for each order, and one in twenty calls is given up. Prints one JSON object:
 
-    python -m bench.on_call --calls 300000
+    python -m bench.on_call --calls 300000 --file big.epochfence
+
+Making that log takes about four minutes. A second run with the same file takes one.
 """
 
 import argparse
@@ -93,20 +95,24 @@ def _used(process: "subprocess.Popen[bytes]") -> dict[str, float]:
 
 
 def _console(path: Path) -> dict[str, float]:
-    """The wall time of the first request after the start, and what the console uses until it has counted all."""
+    """Wall times of the start, of the slowest first page, and of the count. Then what the console has used."""
+    started_s, pages_s = time.perf_counter(), list[float]()
     process = _start(path, "console", "--listen", "127.0.0.1:0", "--last", "30d")
     try:
         assert process.stdout is not None
         address, opener = process.stdout.readline().decode().strip(), urllib.request.build_opener()
-        began_s = time.perf_counter()
-        page = opener.open(address).read()
-        first_page_s = time.perf_counter() - began_s
-        while b"still counting" in page:
-            time.sleep(1)
+        ready_s = time.perf_counter()
+        while True:
+            began_s = time.perf_counter()
             page = opener.open(address).read()
+            pages_s.append(time.perf_counter() - began_s)
+            if b"still counting" not in page:
+                break
+            time.sleep(1)
     finally:
         process.terminate()
-    return {"first_page_s": round(first_page_s, 2), **_used(process)}
+    times = {"start_s": ready_s - started_s, "first_page_s": max(pages_s), "counted_s": began_s - ready_s}
+    return {name: round(seconds, 2) for name, seconds in times.items()} | _used(process)
 
 
 def measure(path: Path) -> dict[str, Any]:

@@ -84,7 +84,9 @@ def test_a_pack_gives_back_any_bytes(seed):
     assert list(packs.unpacked(packs.inflated(data), lambda loan: events[loan[:2]])) == decisions
 
 
-def test_packed_records_are_found_like_loose_ones(path):
+@pytest.mark.parametrize("skipped", [1, 32])
+def test_packed_records_are_found_like_loose_ones(path, monkeypatch, skipped):
+    monkeypatch.setattr(records, "_PACKS_SKIPPED", skipped)
     with FastLog(path, parameters=Parameters(rules_version=2)) as log:
         for number in range(20):
             log.calls([f"{number}/{one}" for one in range(10)], 2_000, 3_000)

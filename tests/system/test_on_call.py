@@ -125,6 +125,11 @@ def test_resolve_takes_the_name_of_a_function_and_the_id_of_a_call_whose_undo_is
     assert verb(folder, "resolve", shop.STUCK_UNDO, "--done").endswith("the call is undone\n")
 
 
+def test_resolve_creates_no_log_at_a_wrong_path(tmp_path):
+    assert "there is no log at" in verb(tmp_path, "resolve", "7", "--done", code=2)
+    assert not list(tmp_path.iterdir())
+
+
 def test_decisions_are_chosen_by_tool_and_time(staged):
     chosen = objects(verb(staged, "decisions", "--tool", "invoice", "--since", "1h", "--json"))
     assert [one["verdict"] for one in chosen] == ["OPEN", "COMMIT"]

@@ -15,10 +15,13 @@ from epochfence.audit.times import TIME_FORMS, TimeRange, parse_time_ms
 from epochfence.broker import find_log
 from epochfence.errors import AccessError, UsageError
 from epochfence.log.choice import options_of
+from epochfence.log.file.paths import is_file
 from epochfence.logger import configure_logs
 from epochfence.settings import load_settings
 from epochfence.stories.sentences import is_named, shell_word
 from epochfence.text.input import CONFIG_VARIABLE, at_home
+
+_VARIABLES_OF_THE_PLACE = ("EPOCHFENCE_LOG", "EPOCHFENCE_BOOTSTRAP_SERVERS", "EPOCHFENCE_TOPIC_PREFIX")
 
 FromDir = Annotated[
     Path | None,
@@ -64,8 +67,13 @@ def log_options_for_any_folder(bootstrap_servers: str | None, prefix: str | None
     """The same for a person who types the command in another shell, such as the reader of an alarm."""
     settings = load_settings(bootstrap_servers=bootstrap_servers, topic_prefix=prefix)
     config = at_home(Path(os.environ.get(CONFIG_VARIABLE) or "epochfence.toml"))
-    named = f"--config {shell_word(str(config.absolute()))} " if config.is_file() else ""
-    return named + options_of(settings, find_log(settings))
+    address = find_log(settings)
+    place = options_of(settings, address)
+    if not config.is_file():
+        return place
+    is_overruled = bootstrap_servers or prefix or any(map(os.environ.get, _VARIABLES_OF_THE_PLACE))
+    needs_place = is_overruled or is_file(address)  # a relative path in the config depends on the folder
+    return f"--config {shell_word(str(config.absolute()))}{f' {place}' if needs_place else ''}"
 
 
 def require_tool(name: str, seen: Collection[str], bootstrap_servers: str | None, prefix: str | None) -> None:

@@ -22,6 +22,8 @@ from epochfence.clients.reading.table import CallInTable
 from epochfence.clients.round_trip import NoSuchCallError
 from epochfence.errors import EpochfenceError, UsageError
 from epochfence.log.committed_decision import CommittedDecision
+from epochfence.log.file.database import LogFile
+from epochfence.log.file.paths import path_of
 from epochfence.logger import configure_logs
 from epochfence.protocol.records import CallRecord
 from epochfence.settings import Settings, load_settings
@@ -113,6 +115,8 @@ def resolve(
         raise UsageError("--note needs --keep or --done")
     way = Way(State.KEPT if keep else State.UNDONE if done else State.BEING_UNDONE, note or "")
     configure_logs()
+    if settings.log is not None:
+        LogFile(path_of(settings.log)).close()  # refuses a wrong path, where a connection would create an empty log
     if call_id is None:
         asyncio.run(_resolve_all(settings, Chosen(tool, within, bootstrap_servers, prefix), way, as_json, apply=apply))
         return

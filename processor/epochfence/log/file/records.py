@@ -34,6 +34,8 @@ ALL = 1 << 62
 _MOST_RECORDS, _MOST_BYTES = 5_000, 4 << 20
 """The most that is read at once, because the write-ahead log grows while a reader has the file open."""
 _PACKS_HELD = 6
+_PACKS_SKIPPED = 32
+"""A search passes this many packs in one transaction. One for each pack takes longer than the search itself."""
 _OFFSET = itemgetter(0)
 
 InputEnds = Callable[[bytes], Sequence[int] | None]
@@ -128,7 +130,8 @@ class Records:
                 if pack is None or start < pack.start:
                     found, start = self._loose(topic, number, start, min(end, pack.start if pack else ALL), wanted)
                 else:
-                    rows = self._in_pack(topic, number, pack) if self._may_have(topic, number, pack, wanted) else []
+                    pack, may_have = self._skip_from(topic, number, pack, end, wanted)
+                    rows = self._in_pack(topic, number, pack) if may_have else []
                     found = rows[bisect_left(rows, start, key=_OFFSET) : bisect_left(rows, end, key=_OFFSET)]
                     start = pack.end
             yield from found if keys is None and parts is None else filter(wanted.takes, found)
@@ -185,6 +188,19 @@ class Records:
             return None
         statement = f'SELECT start, "end", marks FROM "{topic}-{number}-packs" WHERE "end" > ? ORDER BY 2 LIMIT 1'
         return next(map(_Pack._make, self._db.execute(statement, (offset,)).fetchall()), None)
+
+    def _skip_from(self, topic: str, number: int, pack: _Pack, end: int, wanted: "_Wanted") -> tuple[_Pack, bool]:
+        """The first pack from this one on that may have a wanted record, or else the last one that was looked at."""
+        if self._may_have(topic, number, pack, wanted):
+            return pack, True
+        statement = f'SELECT start, "end", marks FROM "{topic}-{number}-packs" WHERE "end" > ? ORDER BY 2 LIMIT ?'
+        for after in map(_Pack._make, self._db.execute(statement, (pack.end, _PACKS_SKIPPED)).fetchall()):
+            if after.start != pack.end or after.start >= end:
+                break
+            pack = after
+            if self._may_have(topic, number, pack, wanted):
+                return pack, True
+        return pack, False
 
     def _may_have(self, topic: str, number: int, pack: _Pack, wanted: "_Wanted") -> bool:
         if wanted.marks is not None:
