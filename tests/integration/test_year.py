@@ -10,6 +10,7 @@ from epochfence.audit.archive import read_decisions
 from epochfence.audit.export import export
 from epochfence.audit.verify import prove
 from epochfence.clients import Planner, connect
+from epochfence.operations.archive_cluster import ClusterArchiver
 from epochfence.operations.compaction import compact
 from epochfence.operations.import_source import ImportSource
 from epochfence.operations.import_to_cluster import ClusterImport
@@ -97,9 +98,11 @@ def test_a_year_loses_no_call_and_repeats_none(cluster, prefix, tmp_path):
         processor = corner.processor()
         processor.start()
         processor.wait_ready()
+        archiver = ClusterArchiver(settings, cluster.bootstrap_servers, tmp_path / "on Kafka", REMEMBERED_DAYS * DAY_MS)
+        assert archiver.run(log.now_ms).decisions > 2 * EACH_DAY * (MOVE - REMEMBERED_DAYS - 1)
         assert len(asyncio.run(repeat(f"{MOVE - 80}/1")).payload) == 3_000
     moved = open_cluster(settings)
-    proof = prove(moved)
+    proof = prove(moved, at_rest=False)
     assert (proof.findings, proof.unverified) == ([], [])
     decisions = [one.decision for number in moved.partitions for one in read_decisions(moved, number)]
     for verdict in Verdict.OPEN, Verdict.COMMIT:

@@ -7,6 +7,7 @@ from collections.abc import Callable
 
 import pytest
 
+from epochfence.audit import on_disk
 from epochfence.audit.verify import prove
 from epochfence.errors import UsageError
 from epochfence.log.interface import LogRecord
@@ -121,3 +122,16 @@ def test_the_log_is_sound_before_it_is_damaged() -> None:
     assert proof.findings == []
     assert proof.complete
     assert proof.counts["decisions"] == 61
+
+
+@pytest.mark.parametrize("topic", [DECISIONS, TABLE, *NAMES])
+def test_a_verification_on_the_disk_finds_the_same(topic: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(on_disk, "_IN_MEMORY", 1)
+    without_beginning = MemoryArchive()
+    without_beginning.topics = {name: records[5 * (name == topic) :] for name, records in SOUND.topics.items()}
+    damaged = (_damaged(topic, damage, seed) for damage in (_drop, _swap, _cut) for seed in range(3))
+    for archive in SOUND, without_beginning, *filter(None, damaged):
+        proofs = [prove(archive, at_rest=False, on_disk=choice).to_json() for choice in (False, True)]
+        for proof in proofs:
+            proof["findings"].sort(key=str)
+        assert proofs[0] == proofs[1]

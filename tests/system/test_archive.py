@@ -1,15 +1,18 @@
 """Old calls leave a log in a file. What the table needs stays, and the audit reads one chain."""
 
 import asyncio
+import errno
 import shutil
 from itertools import count
 
 import pytest
 
-from epochfence.audit import open_cluster, open_export
+from epochfence.agents import Fence, fenced
+from epochfence.audit import export_files, open_cluster, open_export
 from epochfence.audit.archive import FileArchive
 from epochfence.audit.verify import prove
 from epochfence.clients import Compensator, MemoryJournal, Planner, connect
+from epochfence.clients.connections import file as file_connection
 from epochfence.clients.connections.file import _decisions_from
 from epochfence.clients.ledgers import Ledgers
 from epochfence.errors import LogError, UsageError
@@ -22,7 +25,7 @@ from epochfence.protocol.vocabulary import Cause, Orphans, Outcome, Verdict
 from epochfence.settings import load_settings
 from tests.logs.file_clock import DAY_MS, FastLog, records_of
 from tests.logs.file_log import PATIENCE_S, end_processors
-from tests.logs.personal_data import give_up
+from tests.logs.personal_data import give_up, personal_calls
 from tests.processes.verbs import run_verb
 
 OLD = [f"old-{number}" for number in range(24)]
@@ -41,7 +44,7 @@ def whole(path):
 
 def assert_verified(archive):
     proof = prove(archive)
-    assert (proof.findings, proof.unverified) == ([], [])
+    assert (proof.findings, proof.unverified, proof.parameter_changes) == ([], [], [])
 
 
 def is_remembered(log, call_id):
@@ -216,3 +219,92 @@ def test_a_resource_in_use_keeps_only_its_newest_entry(path, tmp_path):
     with LogFile(path) as file:
         kept = file.of_key("decisions", entered.input.partition, entered.call_id.encode())
         assert [row[0] + 1 for row in kept] == [entered.seq]
+
+
+def test_a_compensator_without_a_journal_skips_finished_calls(path, monkeypatch):
+    monkeypatch.setattr(file_connection, "_READ_IN_FULL", 2)
+    with FastLog(path, 100) as log:
+        give_up(log, *log.send(log.tool_call("owed", b"seat 12")))
+        personal_calls(log, "undone")
+        for day in range(10):
+            log.calls([f"{day}/{number}" for number in range(20)], 100)
+    read, undone = [], asyncio.Queue()
+    monkeypatch.setattr(Compensator, "_read_back", lambda self, found: read.append(found.decision.call_id))
+
+    async def undo(run):
+        undone.put_nowait(run.arguments)
+
+    async def scene():
+        async with connect(f"file:{path}") as log, Compensator(log, {"charge": undo}, journal=MemoryJournal()) as one:
+            assert await asyncio.wait_for(undone.get(), PATIENCE_S) == b"seat 12"
+            one.stop(0)
+
+    asyncio.run(scene())
+    assert (undone.empty(), len([one for one in read if one != "owed"])) == (True, 8)
+
+
+def test_a_short_archive_within_a_pack_does_not_make_the_file_grow(path, tmp_path, monkeypatch):
+    monkeypatch.setattr(records, "PACK_BYTES", 128 << 10)
+    with FastLog(path, 100) as log:
+        for day in range(12):
+            log.calls([f"{day}/{number}" for number in range(100)], 64, 64)
+            log.now_ms += DAY_MS
+        before, after = log.archive(tmp_path / "archive", 10.5).size_bytes
+    assert after < before
+
+
+def test_a_full_disk_deletes_nothing_and_leaves_nothing(path, tmp_path, monkeypatch):
+    def full(descriptor):
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    with FastLog(path, 100) as log:
+        log.calls(OLD)
+        log.now_ms += 50 * DAY_MS
+        with monkeypatch.context() as patch, pytest.raises(UsageError, match="No space left"):  # noqa: PT012
+            patch.setattr(export_files.ContainerWriter, "end", full)
+            log.archive(tmp_path / "archive", 5)
+        assert list((tmp_path / "archive").iterdir()) == []
+        assert log.archive(tmp_path / "archive", 5).decisions == 2 * len(OLD)
+
+
+@pytest.mark.parametrize(("days", "warns"), [(2, True), (7, False)])
+def test_a_fence_with_keys_says_at_its_start_that_the_log_forgets_them_soon(path, caplog, days, warns):
+    @fenced(undo=lambda undo: None, key=lambda arguments: arguments["order"])
+    async def pay(order: str) -> None: ...
+
+    with FastLog(path, 0, Parameters(days * DAY_MS)) as log:
+        log.calls(["earlier"])
+
+    async def scene():
+        async with connect(f"file:{path}") as log, Fence.open([pay], connection=log):
+            assert ("the log forgets a key" in caplog.text) == warns
+
+    asyncio.run(scene())
+
+
+def test_the_command_says_why_old_calls_stay(path, tmp_path):
+    log = FastLog(path, 100)
+    log.ahead_ms -= 100 * DAY_MS  # the machine was off since then
+    with log:
+        log.calls(["payment"])
+        give_up(log, *log.send(log.tool_call("owed")))
+    words = "archive", str(tmp_path / "archive"), "--older-than", "90d", "--log", f"file:{path}"
+    for more in (), ("--apply",):
+        said = run_verb(*words, *more)
+        assert (said.returncode, b" 0 decisions" in said.stdout, b"add --trust-clock" in said.stdout) == (1, True, True)
+    said = run_verb(*words, "--apply", "--trust-clock", "--without-bodies")
+    assert b"archived 4 decisions" in said.stdout
+    assert (said.returncode, b"first 'owed'" in said.stdout, b"clock" in said.stdout) == (1, True, False)
+
+
+def test_a_call_directly_after_a_restart_does_not_hold_earlier_calls_back(path, tmp_path):
+    with FastLog(path, 100) as log:
+        for name in "first", "second":
+            log.now_ms += 40 * DAY_MS
+            log.ahead_ms += 40 * DAY_MS
+            log.calls([f"{name}/{number}" for number in range(12)])
+        log.now_ms += DAY_MS
+        log.calls(["a day later"])
+        done = log.archive(tmp_path / "archive", 5)
+        assert (done.decisions, done.delayed) == (24, 0)
+        assert (is_remembered(log, "first/0"), is_remembered(log, "second/0")) == (False, True)

@@ -6,7 +6,7 @@ import shutil
 import sqlite3
 from contextlib import closing
 from dataclasses import replace
-from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -86,7 +86,9 @@ def test_no_file_has_a_body_of_an_old_call(path, tmp_path):
     assert (has(whole(path), SECRET), has(whole(path), b"a young body")) == (False, True)
     proof = assert_verified_without_bodies(whole(path))
     assert (proof.counts["calls"], proof.refolded > 0) == (26, True)
-    story = json.loads(run_verb("audit", "timeline", "old-3/undone", "--json", *where).stdout)["story"]
+    timeline = json.loads(run_verb("audit", "timeline", "old-3/undone", "--json", *where).stdout)
+    story = timeline["story"]
+    assert "archived without its arguments" in timeline["lacks"]
     assert (story["tool"], story["outcome"], story["arguments"]) == ("charge", "undone", None)
     assert story["tool_error"] == f"ValueError: {ERASED}"
     for verb in ("find", "old-3"), ("report",), ("what-if", "--max-epochs", "3"):
@@ -103,7 +105,7 @@ def test_earlier_segments_lose_only_the_bodies_of_that_age(path, tmp_path, monke
         log.archive(folder, 30)
         assert_verified(whole(path))
         with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):  # noqa: PT012
-            patch.setattr(archive_folder.shutil, "rmtree", lambda _: (_ for _ in ()).throw(KeyboardInterrupt))
+            patch.setattr(archive_folder.shutil, "rmtree", mock.Mock(side_effect=KeyboardInterrupt))
             log.archive(folder, 250, without_bodies=True)
         assert len(list(folder.iterdir())) == 2
         for days, left in (250, ["second", "third"]), (150, ["third"]), (250, ["third"]), (30, []):
@@ -173,7 +175,7 @@ def test_a_long_reader_is_reported_and_not_passed_over(path, tmp_path, monkeypat
 
 
 def test_journals_keep_no_answer_that_the_log_has(path, tmp_path):
-    folder = Path(tmp_path / "journals")
+    folder = tmp_path / "journals"
     folder.mkdir()
 
     def tool(run):

@@ -522,7 +522,7 @@ def test_calls_that_cannot_be_folded_are_forgotten_as_the_processor_does(
     retention_ms: int, topics: tuple[str, ...], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     used: list[Unverifiable] = []
-    monkeypatch.setattr("epochfence.audit.verify.Unverifiable", lambda: used.append(Unverifiable()) or used[-1])
+    monkeypatch.setattr("epochfence.audit.verify.Unverifiable", lambda _: used.append(Unverifiable()) or used[-1])
     archive = MemoryArchive(Parameters(retention_ms=retention_ms))
     _lives(archive)
     for topic in topics:

@@ -2,6 +2,7 @@
 
 import asyncio
 import functools
+import os
 import sqlite3
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager
@@ -553,3 +554,29 @@ async def test_a_succeeded_call_is_taken_back_unless_a_later_call_has_changed_it
         assert world.store == {"k": "first"}
         assert (await fence._calls.undo(first)).undone
         assert world.store == {}
+
+
+@scene
+async def test_the_files_of_a_large_call_end_with_the_call_and_not_before(world, tmp_path):
+    async def answers_much(server, params):
+        return text("answer " * 2_000)
+
+    def files():
+        return [one for one in tmp_path.rglob("bodies/*") if not one.suffix]
+
+    world.cluster = MemoryCluster(1, parameters=Parameters(retention_ms=9_000_000, max_body_bytes=5_000))
+    world.store["k"] = "old " * 3_000
+    async with world.held(WRITE_BACK) as fence:
+        client = Client(fence, world.server(put=answers_much))
+        assert await client.call("put", key="k", value="new " * 3_000) == "answer " * 2_000
+        for file in files():
+            os.utime(file, (0, 0))
+    for _ in range(2):
+        async with world.held(WRITE_BACK):
+            await asyncio.sleep(1)
+        assert len(files()) == 3  # the arguments, the old state and the answer
+        await asyncio.sleep(8_000)
+    for _ in range(2):  # the first question lets the log forget
+        async with world.held(WRITE_BACK):
+            await asyncio.sleep(1)
+    assert list(tmp_path.rglob("bodies/*")) == []

@@ -252,8 +252,8 @@ def test_the_proof_forgets_the_calls_that_the_processor_forgets(monkeypatch: pyt
     used = []
 
     class Watched(CallRules):
-        def __init__(self) -> None:
-            super().__init__()
+        def __init__(self, on_disk: bool) -> None:
+            super().__init__(on_disk)
             used.append(self)
 
     monkeypatch.setattr("epochfence.audit.verify.CallRules", Watched)

@@ -128,7 +128,10 @@ class Fence:
             opening = Calls.open(opened, in_core, journal=journal, **named)
             # This is removed last, because a tool that still runs at the end may make inner calls.
             listed = stack.enter_context(ExitStack())
-            fence = cls(Core(await stack.enter_async_context(opening), Home()), agent, declared, owners)
+            calls = await stack.enter_async_context(opening)
+            if any(tool.key is not None for tool in declared.values()):
+                await calls.say_how_long_keys_last()
+            fence = cls(Core(calls, Home()), agent, declared, owners)
             for fences in (OPEN_FENCES, *(tool.fences for tool in declared.values())):
                 fences.append(fence)
                 listed.callback(fences.remove, fence)

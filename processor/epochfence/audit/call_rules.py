@@ -3,10 +3,11 @@
 It holds a small entry for each call that the processor itself still remembers.
 """
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, MutableMapping
 from dataclasses import dataclass
 
 from epochfence.audit.findings import FindingKind
+from epochfence.audit.on_disk import new_dict
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Compensation, Event, Result
 from epochfence.protocol.vocabulary import Action, Reason, Verdict
@@ -44,8 +45,8 @@ class _Call:
 class CallRules:
     """Checks the decisions of a partition in order. Call `forget` when the processor forgets calls."""
 
-    def __init__(self) -> None:
-        self._calls: dict[str, _Call] = {}
+    def __init__(self, on_disk: bool = False) -> None:
+        self._calls: MutableMapping[str, _Call] = new_dict(on_disk)
 
     def check(
         self,

@@ -6,11 +6,12 @@ comparison happens at the decision with this checkpoint.
 It holds the newest value of each key in memory, like a start of the processor.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, MutableMapping
 from dataclasses import fields
 
 from epochfence.audit.archive import Archive
 from epochfence.audit.findings import first_difference
+from epochfence.audit.on_disk import new_dict
 from epochfence.log.archive_marks import is_taken_up
 from epochfence.log.interface import TABLE_MAX_BEHIND, History
 from epochfence.protocol.decisions import Checkpoint
@@ -39,7 +40,7 @@ def has_lost_its_end(history: History, topic: str, read_to: int, at_seq: int, la
 class Table:
     """Partition `number` of the table. `at_seq` is the seq of its checkpoint, or None."""
 
-    def __init__(self, archive: Archive, number: int, report: Report) -> None:
+    def __init__(self, archive: Archive, number: int, report: Report, on_disk: bool = False) -> None:
         self._report = report
         self._decoder = OutputDecoder(archive.lookup)
         self.there = archive.partitions[number].has_table
@@ -47,7 +48,7 @@ class Table:
         self._history, self._topic = archive.partition(number), archive.facts.table_topic
         bounds = self._history.bounds(self._topic)
         self._read_to = bounds.high_watermark
-        self._newest: dict[bytes, bytes] = {}
+        self._newest: MutableMapping[bytes, bytes] = new_dict(on_disk)
         for record in self._history.read(self._topic, *bounds):
             if record.value is None:
                 self._newest.pop(record.key or b"", None)
@@ -95,15 +96,14 @@ class Table:
         if stated is not None and self._checkpoint != stated:
             what = "its checkpoint is not that of the decision with the same seq"
             self._report(None, what, *first_difference(_POINT_FIELDS, self._checkpoint, stated))
-        compared, there = 0, set()
+        compared = 0
         for key, value in self._newest.items():
             call_id = key.decode("utf-8", "replace")
-            there.add(call_id)
             if untrusted(call_id):
                 continue
             compared += self._compare(call_id, value, calls.get(call_id), after_seq) and not is_ledger_row(key)
         for call_id in calls:
-            if call_id not in there and not untrusted(call_id):
+            if call_id.encode() not in self._newest and not untrusted(call_id):
                 self._report(call_id, "the table lacks this call", "call_id", None, call_id)
         self._newest = {}
         return compared

@@ -11,6 +11,7 @@ from itertools import pairwise
 from typing import Any
 
 from epochfence.audit.archive import Archive, Gap, LastGap, believed, read_records_at, read_sealed
+from epochfence.audit.erasure import is_marked
 from epochfence.audit.render.words import released, sentence
 from epochfence.audit.stories import CLOCKS_DIFFER_MS, read_stories, stories_in
 from epochfence.audit.times import ALL_TIME, TimeRange, bounds_in
@@ -163,6 +164,8 @@ class Timeline:
             words.append(self.broken)
         if self.ends_early and self.within.until_ms is None:
             words.append("the last decisions of the log are missing")
+        if any(map(is_marked, self.decided)):
+            words.append("it was archived without its arguments, answers, labels and error texts")
         return "; ".join(words) or None
 
     def shown(self, log_options: str, *, bodies: bool = True) -> "Timeline":

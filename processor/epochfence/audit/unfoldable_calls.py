@@ -4,8 +4,10 @@ It takes their state from the log. It holds an entry for each such call that the
 """
 
 from collections import deque
+from collections.abc import MutableMapping
 from dataclasses import dataclass
 
+from epochfence.audit.on_disk import new_dict
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.ledgers import key_in_table, ledger_answer
 from epochfence.protocol.records import CallRecord, lost_arguments
@@ -30,8 +32,8 @@ class _Call:
 class Unverifiable:
     """The calls of one partition. Give it every decision about one of them, and the end of every transaction."""
 
-    def __init__(self) -> None:
-        self._calls: dict[str, _Call] = {}
+    def __init__(self, on_disk: bool = False) -> None:
+        self._calls: MutableMapping[str, _Call] = new_dict(on_disk)
         self._closed: deque[tuple[int, str]] = deque()
         self._new: list[str] = []
         self.seen = 0
@@ -40,7 +42,7 @@ class Unverifiable:
         """The number of all calls that opened before the first decision."""
 
     def __contains__(self, call_id: str) -> bool:
-        return call_id in self._calls
+        return bool(self.seen or self.opened_before) and call_id in self._calls
 
     def add(self, call_id: str, record: CallRecord | None) -> None:
         """An input of this call is missing. `record` is its state before."""
@@ -65,7 +67,7 @@ class Unverifiable:
 
     def begins_anew(self, decision: Decision) -> None:
         """Drop a call if the log shows that the processor has forgotten it."""
-        call = self._calls.get(decision.call_id)
+        call = self._calls.get(decision.call_id) if self.seen or self.opened_before else None
         if call is None or not call.may_be_forgotten:
             return
         if decision.call_seq == 1 or decision.reason is Reason.UNKNOWN_CALL:

@@ -22,9 +22,10 @@ missing, the walk begins after the first checkpoint. Calls and ledgers from befo
 If bodies were erased (erasure.py), checks 1, 2 and 3 still work.
 
 It holds in memory: a transaction, the bytes of the epoch table, the calls that the processor itself remembers, and a
-few numbers for each undo call.
+few numbers for each undo call. With `on_disk` the table and the closed calls are in temporary files.
 """
 
+import sqlite3
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ProcessPoolExecutor
@@ -51,13 +52,15 @@ from epochfence.audit.findings import (
     difference,
     first_difference,
 )
+from epochfence.audit.on_disk import FoldedCalls
 from epochfence.audit.table_check import Table
 from epochfence.audit.undo_order import UndoCall, UndoCalls, early_undos, second_undos
 from epochfence.audit.unfoldable_calls import UnfoldableLedgers, Unverifiable
 from epochfence.errors import EpochfenceError, UsageError
+from epochfence.log.archive_marks import is_of_archive
 from epochfence.log.interface import TopicFacts
 from epochfence.log.running_hash import RunningChain
-from epochfence.protocol.admission import Parameters
+from epochfence.protocol.admission import UNTIL_ARCHIVED_MS, Parameters
 from epochfence.protocol.decisions import Chain, Checkpoint, Decision
 from epochfence.protocol.events import Event
 from epochfence.protocol.ledgers import is_about_ledger, is_ledger_key, key_in_table
@@ -421,16 +424,21 @@ def prove(
     *,
     at_rest: bool = True,
     progress: Progress = _SILENT,
+    on_disk: bool = False,
 ) -> Proof:
     """Verify all partitions of an archive, or some of them.
 
     With `at_rest` no processor is writing, so an input without a decision is a finding. Otherwise it counts as lag.
+    With `on_disk` it is slower, and its memory does not grow with the calls.
 
     Raises ClusterError if the cluster does not answer, LogError if records are deleted during the reading or a file of
     an export was changed, UsageError for decisions with newer rules.
     """
     proof = begin_proof(archive)
-    prove_into(proof, archive, archive.partitions if partitions is None else partitions, at_rest, progress)
+    try:
+        prove_into(proof, archive, archive.partitions if partitions is None else partitions, at_rest, progress, on_disk)
+    except sqlite3.Error as error:
+        raise UsageError(f"cannot write a temporary file ({error}): set TMPDIR to a folder with more room") from None
     _check_undos(proof, archive.facts.decisions_topic)
     return proof
 
@@ -448,19 +456,30 @@ def _check_undos(proof: Proof, topic: str) -> None:
 
 
 def prove_into(
-    proof: Proof, archive: Archive, partitions: Iterable[int], at_rest: bool, progress: Progress = _SILENT
+    proof: Proof,
+    archive: Archive,
+    partitions: Iterable[int],
+    at_rest: bool,
+    progress: Progress = _SILENT,
+    on_disk: bool = False,
 ) -> None:
     """Verify some partitions and add the result to `proof`. Raises the errors of `prove`."""
     decoders = event_decoders(archive.lookup)
     for number in partitions:
-        _PartitionProof(archive, number, decoders, proof, at_rest).run(progress)
+        _PartitionProof(archive, number, decoders, proof, at_rest, on_disk).run(progress)
 
 
 class _PartitionProof:
     def __init__(
-        self, archive: Archive, number: int, decoders: tuple[EventDecoder, ...], proof: Proof, at_rest: bool
+        self,
+        archive: Archive,
+        number: int,
+        decoders: tuple[EventDecoder, ...],
+        proof: Proof,
+        at_rest: bool,
+        on_disk: bool,
     ) -> None:
-        self._at_rest = at_rest
+        self._at_rest, self._on_disk = at_rest, on_disk
         self._archive = archive
         self._facts = archive.facts
         self._number = number
@@ -473,14 +492,15 @@ class _PartitionProof:
         self._report = self._notes.decision
         self._checkpoints = Checkpoints(self._facts, self._notes)
         self._partition = Partition(Parameters())
+        self._calls = FoldedCalls(self._partition, on_disk)
         self._chain = RunningChain()
         self._outputs = OutputDecoder(archive.lookup)
-        self._rules = CallRules()
+        self._rules = CallRules(on_disk)
         self._undos = UndoCalls(number, proof.undos)
         self._diverged: set[str] = set()
         """Calls and ledgers whose first difference was reported, by their keys in the table."""
         self._unfoldable_ledgers = UnfoldableLedgers()
-        self._unverifiable = Unverifiable()
+        self._unverifiable = Unverifiable(on_disk)
         self._unknown_schemas: Counter[str] = Counter()
         """Inputs that once decoded and do not now, counted by their schema."""
         self._decided_to = [0] * len(self._facts.input_topics)
@@ -493,6 +513,8 @@ class _PartitionProof:
         """Whether the current transaction has lost its bodies."""
         self._erased = 0
         """The number of decisions in such transactions."""
+        self._has_folded = False
+        """Whether an event was folded since the last such transaction."""
         self._ledgers_from = 0
         """Ledgers with a lower incarnation are not folded."""
         self._table_after = 0
@@ -502,7 +524,7 @@ class _PartitionProof:
         topic = self._facts.decisions_topic
         # Read the table first, then the end of the decisions, then that of the inputs. So each is complete in what
         # follows.
-        self._table = Table(self._archive, self._number, self._notes.table)
+        self._table = Table(self._archive, self._number, self._notes.table, self._on_disk)
         bounds = self._archive.partition(self._number).bounds(topic)
         history, topics = self._archive.partition(self._number), self._facts.input_topics
         self._inputs = Inputs(history, topics, [history.bounds(one) for one in topics])
@@ -615,7 +637,7 @@ class _PartitionProof:
         in_force = Parameters(checkpoint.retention_ms, checkpoint.max_body_bytes)
         if self._partition.seq == 0:
             self._partition.parameters = in_force  # the first transaction states its own parameters
-        elif in_force != self._partition.parameters:
+        elif in_force != self._partition.parameters and not self._only_forgets(transaction, in_force):
             stated = ParametersStated(self._number, checkpoint.seq, in_force.retention_ms, in_force.max_body_bytes)
             self._proof.note_parameters(stated)
         first, last = transaction[0].decision, transaction[-1].decision
@@ -634,12 +656,12 @@ class _PartitionProof:
         moved_ms = min(newest_ms, checkpoint.stream_time_ms)
         self._partition.stream_time_ms = max(self._partition.stream_time_ms, moved_ms)
         ended = self._partition.end_transaction(checkpoint.stream_time_ms, in_force)
-        self._partition.commit()
+        self._calls.commit(ended)
         new, forgotten = self._unverifiable.end_transaction(
             self._partition.stream_time_ms, self._partition.parameters.retention_ms
         )
         for call_id in new:
-            self._partition.calls.pop(call_id, None)
+            self._calls.drop_call(call_id)
         self._rules.forget((*ended.forgotten, *forgotten))
         self._diverged.difference_update(ended.forgotten)
         # The processor's clock may have limited stream time, but not below a value that it had already reached.
@@ -649,9 +671,16 @@ class _PartitionProof:
         self._proof.counts["transactions"] += 1
         if self._partition.seq == self._table.at_seq:
             same = checkpoint if self._proof.findings_by_kind[FindingKind.CHECKPOINT] == told_before else None
-            self._proof.table_calls += self._table.compare(
-                same, self._partition.calls, self._untrusted, self._table_after
-            )
+            self._proof.table_calls += self._table.compare(same, self._calls, self._untrusted, self._table_after)
+
+    def _only_forgets(self, transaction: list[LoggedDecision], stated: Parameters) -> bool:
+        """Whether an archive of a file shortens the retention for one transaction, or restores it."""
+        before = self._partition.parameters
+        return (
+            UNTIL_ARCHIVED_MS in (stated.retention_ms, before.retention_ms)
+            and stated.max_body_bytes == before.max_body_bytes
+            and all(logged.decision is not None and is_of_archive(logged.decision) for logged in transaction)
+        )
 
     def _has_lost_bodies(self, transaction: list[LoggedDecision], checkpoint: Checkpoint) -> bool:
         if not any(logged.decision is not None and is_marked(logged.decision) for logged in transaction):
@@ -664,8 +693,9 @@ class _PartitionProof:
         self._erased += decisions
         self._ledgers_from = self._stated_offsets(checkpoint)[INPUT_TOPICS.index("tool-calls")]
         self._table_after = checkpoint.seq
-        for key in [key for key in self._partition.calls if is_ledger_key(key)]:
-            self._partition.drop_ledger(key)
+        for key in [key for key in self._calls if is_ledger_key(key)] if self._has_folded else ():
+            self._calls.drop_ledger(key)
+        self._has_folded = False
 
     def _untrusted(self, call_id: str) -> bool:
         return call_id in self._diverged or call_id in self._unverifiable or call_id in self._unfoldable_ledgers
@@ -742,7 +772,7 @@ class _PartitionProof:
 
     def _opened_before(self, decision: Decision) -> bool:
         """Whether the decision is about a call that opened before the verified part."""
-        if not self._begun_after or decision.call_seq < 2 or decision.call_id in self._partition.calls:
+        if not self._begun_after or decision.call_seq < 2 or decision.call_id in self._calls:
             return False
         return decision.incarnation is None or decision.incarnation < self._first_incarnation
 
@@ -774,9 +804,9 @@ class _PartitionProof:
     def _lose(self, decision: Decision) -> None:
         """The input is missing, so the later states of its call are unknown."""
         if decision.call_seq:
-            self._unverifiable.add(decision.call_id, self._partition.calls.get(decision.call_id))
+            self._unverifiable.add(decision.call_id, self._partition.record(decision.call_id))
         elif is_about_ledger(decision) and not self._unfoldable_ledgers.follow(decision, 0, is_lost=True):
-            self._partition.drop_ledger(key_in_table(decision.call_id))
+            self._calls.drop_ledger(key_in_table(decision.call_id))
 
     def _refold(self, logged: LoggedDecision, logged_bare: Decision, said: InputRecord) -> None:
         """`logged_bare` is the decision without the fields for information."""
@@ -789,6 +819,7 @@ class _PartitionProof:
             return
         folded = said.fold_again(self._partition, logged_bare)
         self._proof.refolded += 1
+        self._has_folded = True
         if folded == logged_bare or call_id in self._diverged:
             return
         self._diverged.add(call_id)

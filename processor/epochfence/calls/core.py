@@ -24,6 +24,7 @@ from epochfence.clients.call_run import RunningTools
 from epochfence.clients.connections.interface import (
     Connection,
     ConnectionClosedError,
+    KnowsRetention,
     check_rights,
     require_right_to_write,
 )
@@ -32,7 +33,7 @@ from epochfence.clients.journal.interfaces import Journal
 from epochfence.clients.outcomes import Committed, Compensating, state_of
 from epochfence.clients.planner import DEFAULT_TIMEOUT_MS
 from epochfence.clients.round_trip import end_tasks
-from epochfence.errors import ClusterError, UsageError
+from epochfence.errors import ClusterError, EpochfenceError, UsageError
 from epochfence.logger import Log
 from epochfence.protocol.events import Result
 from epochfence.stories import State
@@ -42,6 +43,7 @@ log = Log()
 WAIT_TIMEOUT_MS = 120_000
 _READ_THE_LOG_S = 10.0
 _CANCEL_AGAIN_S = 1.0
+_RETENTION_S = 3.0
 _WEEK_MS = 7 * 24 * 3600 * 1000
 
 
@@ -227,7 +229,7 @@ class Calls:
                 word = state_of(ended.outcome)
                 spans.note(call_id=ended.outcome.call_id, outcome=word.value, is_error=word is not State.DONE)
             if call.request.identity.is_key and call.request.tool.name != self._own_tools[TRANSACTION].name:
-                self._warn_if_keys_are_forgotten()
+                self._warn_if_keys_are_forgotten(self.log.retention_ms)
             return ended
         finally:
             del self._requests[call]
@@ -244,8 +246,14 @@ class Calls:
             )
         self._has_waited_for_log = True
 
-    def _warn_if_keys_are_forgotten(self) -> None:
-        retention_ms = self.log.retention_ms
+    async def say_how_long_keys_last(self) -> None:
+        """Warn if the log forgets keys within a week. If it cannot tell yet, the first call with a key warns."""
+        if isinstance(connection := self.log.connection, KnowsRetention):
+            with suppress(EpochfenceError, TimeoutError):
+                async with timeout(_RETENTION_S):
+                    self._warn_if_keys_are_forgotten(await connection.retention_ms())
+
+    def _warn_if_keys_are_forgotten(self, retention_ms: int | None) -> None:
         if not self._has_warned_of_keys and retention_ms is not None and retention_ms < _WEEK_MS:
             self._has_warned_of_keys = True
             log.warning(

@@ -50,6 +50,9 @@ def archive(
             help="With --without-bodies: also write this journal again without old answers. You can repeat the option.",
         ),
     ] = None,
+    trust_clock: Annotated[
+        bool, typer.Option("--trust-clock", help="On a file: do not wait ten minutes after the clock has jumped.")
+    ] = False,
     bootstrap_servers: BootstrapServers = None,
     prefix: Prefix = None,
 ) -> None:
@@ -59,7 +62,7 @@ def archive(
 
     Exit codes:
 
-    - 1: an old call is still needed, so later calls were not archived.
+    - 1: old calls stay in the log. The output says why.
     - 4: the log or the archive is damaged. Nothing unverified was deleted.
     """
     older_than_ms, now_ms = parse_duration_ms(older_than), wall_clock_ms()
@@ -76,7 +79,8 @@ def archive(
         progress = stack.enter_context(progress_shown())
         if is_file(address):
             path = path_of(address)
-            file = stack.enter_context(closing(FileArchiver(path, settings.topic_prefix, directory, older_than_ms)))
+            file = FileArchiver(path, settings.topic_prefix, directory, older_than_ms, trust_clock=trust_clock)
+            stack.enter_context(closing(file))
             order = orders_to_processor(path, settings, file.parameters())
             done = file.run(order, now_ms, progress, without_bodies=without_bodies) if apply else file.plan(now_ms)
         else:
@@ -87,7 +91,8 @@ def archive(
     lines = [*_summary(done, directory, is_applied=apply, without_bodies=without_bodies)]
     for line in (*lines, *_why_later_calls_stay(done, now_ms - older_than_ms, on_a_file=is_file(address))):
         typer.echo(printable(line))
-    raise typer.Exit(code=1 if done.held_by else 0)
+    is_in_part = done.held_by or done.delayed or done.clock_step_ms > _NEARLY_MS or (without_bodies and done.kept)
+    raise typer.Exit(code=1 if is_in_part else 0)
 
 
 def _summary(done: Archived, directory: Path, *, is_applied: bool, without_bodies: bool) -> Iterator[str]:
@@ -101,7 +106,18 @@ def _summary(done: Archived, directory: Path, *, is_applied: bool, without_bodie
 
 
 def _why_later_calls_stay(done: Archived, wanted_ms: int, *, on_a_file: bool) -> Iterator[str]:
-    if done.held_by and on_a_file:
+    if done.kept:
+        yield (
+            f"{len(done.kept):,} old calls stay with their bodies, because they are open or need a person, first "
+            f"{done.kept[0]!r}: `epochfence doctor` says what to do"
+        )
+    if done.clock_step_ms > _NEARLY_MS:
+        yield (
+            f"later calls stay, because the clock is {done.clock_step_ms // _NEARLY_MS:,} hours ahead of the log's "
+            "time: the machine was restarted, or its clock was set. If the clock is right, add --trust-clock, or run "
+            "the command with --apply again after ten minutes"
+        )
+    elif done.held_by and on_a_file:
         yield (
             f"later calls stay, because {len(done.held_by):,} old calls need a person, first {done.held_by[0]!r}: "
             "`epochfence doctor` says what to do"
@@ -112,5 +128,10 @@ def _why_later_calls_stay(done: Archived, wanted_ms: int, *, on_a_file: bool) ->
             f"calls or ledgers of their partitions, such as {done.held_by[0]!r}. These are open, need a person, are "
             "still in use, or are within retention_ms. `epochfence doctor` lists the calls that need a person"
         )
+    elif done.delayed:
+        yield (
+            f"{done.delayed:,} old calls stay until a younger one is old enough. That call came within ten minutes "
+            "after a restart of the machine or a jump of its clock, so the log has dated it like the old ones"
+        )
     elif done.before_ms < wanted_ms - _NEARLY_MS:
-        yield "later calls stay, because retention_ms is longer, or the machine was restarted or a clock was set"
+        yield "the time is earlier than --older-than, because retention_ms is longer, or two clocks differ"

@@ -33,7 +33,7 @@ def import_export(
 
     Exit codes:
 
-    - 2: the export is only a part of a log, or the log is in use or not empty.
+    - 2: the export has no readable manifest or is only a part of a log, or the log is in use or not empty.
     - 4: the export is damaged.
     """
     settings = load_settings(bootstrap_servers=bootstrap_servers, topic_prefix=prefix)

@@ -134,7 +134,7 @@ class Compensator(DispatchLoop):
         asyncio.run(main())
     """
 
-    one_at_a_time_of_a_call = True
+    one_at_a_time_of_a_call = skips_finished_calls = True
 
     answers_with = Compensation
 

@@ -17,7 +17,14 @@ from heapq import heapify, heappop, heappush
 from typing import Any, ClassVar, Generic, NamedTuple, Self, TypeVar
 
 from epochfence.clients.asyncio_compat import timeout_at
-from epochfence.clients.connections.interface import Batch, Connection, KnowsArchive, home_of, require_right_to_write
+from epochfence.clients.connections.interface import (
+    Batch,
+    Connection,
+    KnowsArchive,
+    SkipsFinishedCalls,
+    home_of,
+    require_right_to_write,
+)
 from epochfence.clients.journal.file import JournalError
 from epochfence.clients.open_dispatches import OpenDispatch, OpenDispatches
 from epochfence.clients.round_trip import again_and_again, end_tasks, pauses_s
@@ -132,6 +139,8 @@ class DispatchLoop(ABC):
     called."""
 
     one_at_a_time_of_a_call = False
+    skips_finished_calls = False
+    """Whether a start may leave out the older decisions about calls that are finished."""
     answers_with: ClassVar[type[Event]]
     """The type of event that answers a dispatch."""
 
@@ -324,9 +333,13 @@ class DispatchLoop(ABC):
     # ---- reading --------------------------------------------------------------------------------------------------
 
     async def _read(self, positions: dict[int, int]) -> None:
-        pauses = pauses_s()
+        pauses, is_first = pauses_s(), True
         while True:
             try:
+                if self.skips_finished_calls and is_first and isinstance(self._connection, SkipsFinishedCalls):
+                    self._take(batch := await self._connection.skip_finished(positions))
+                    positions |= batch.next_offsets
+                is_first = False
                 async for batch in self._connection.read(positions):
                     self._take(batch)
                     positions |= batch.next_offsets

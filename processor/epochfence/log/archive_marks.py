@@ -5,7 +5,7 @@ from contextlib import suppress
 from itertools import count
 
 from epochfence.log.interface import History, TopicFacts
-from epochfence.protocol.decisions import Checkpoint
+from epochfence.protocol.decisions import Checkpoint, Decision
 from epochfence.protocol.events import Event, Input, Timeout
 from epochfence.protocol.ledgers import PREFIX, LedgerAnswer, is_ledger_key, key_in_table
 from epochfence.protocol.records import CallRecord, cancelled
@@ -50,6 +50,11 @@ def question(number: int, partition_count: int, now_ms: int, cut: Checkpoint | N
     call_id = next(one for one in call_ids if partition_of(one.encode(), partition_count) == number)
     event_id = f"archive:{now_ms}" if cut is None else _CUT + encode_checkpoint(cut).hex()
     return Timeout(event_id, call_id, 1, -1, Cause.OPERATOR, "archive", now_ms)
+
+
+def is_of_archive(decision: Decision) -> bool:
+    """Whether the decision answers such a question."""
+    return decision.is_question and decision.call_id.startswith(_CALL_ID)
 
 
 def stated_cuts(

@@ -15,7 +15,7 @@ from epochfence.clients import Committed, Connection, FileJournal, Permit, conne
 from epochfence.clients.asyncio_compat import timeout
 from epochfence.clients.connections.interface import LooksBack
 from epochfence.clients.ledgers import LedgersUnavailableError
-from epochfence.clients.round_trip import again_and_again
+from epochfence.clients.round_trip import again_and_again, end_tasks
 from epochfence.clients.threads import in_thread
 from epochfence.errors import EpochfenceError
 from epochfence.logger import Log
@@ -43,6 +43,7 @@ log = Log()
 _ANSWER_S = 10
 """Time for the log's decision after the deadline."""
 _CONNECT_AGAIN_S = 2
+_DELETE_EVERY_S = 3_600
 _KEEP_TRYING_MS = 900_000
 """For an undo that keeps failing, a keeper without clients stays this long."""
 _NOTE_EVERY_S = 0.5
@@ -92,7 +93,8 @@ class ProxyFence:
     async def _hold(self) -> None:
         server, notes = self.config.server.name, await in_thread(ReleasedNotes, self._place.notes)
         async with connect(self._settings) as connection:
-            self._bodies = await in_thread(Bodies, self._place.bodies, await _room(connection))
+            room = await _room(connection)
+            self._bodies = await in_thread(Bodies, self._place.bodies, room, connection.decisions_topic_id)
             self._undoer = self._undoer or Undoer(self._name, self._bodies, notes, self._caretaker)
             self._tools |= self._tools_of(self.config, self._undoer)
             journal = FileJournal(self._place.folder / "undone.sqlite")
@@ -111,7 +113,13 @@ class ProxyFence:
                     self._ready.set()
                     self.take(self.config)
                     log.info("the fence is held", server=server)
-                    await self._note_owed_calls()
+                    if any(tool.key is not None for tool in self.config.tools.values()):
+                        await self._calls.say_how_long_keys_last()
+                    deleting = asyncio.create_task(self._delete_forgotten_bodies())
+                    try:
+                        await self._note_owed_calls()
+                    finally:
+                        await end_tasks([deleting])
                 finally:
                     self._ready.clear()
 
@@ -127,6 +135,20 @@ class ProxyFence:
         for call_id in {*ours, *(one.call_id for one in notes.not_over)} - unfinished.runs.keys():
             if isinstance(state := await again_and_again(partial(self._calls.log.state, call_id)), Permit):
                 await self._calls.log.planner.give_up(state)
+
+    async def _delete_forgotten_bodies(self) -> None:
+        def is_unfinished(call_id: str) -> bool:
+            return any(one in self._calls.unfinished.calls for one in (call_id, undo_id(call_id)))
+
+        async def is_remembered(call_id: str) -> bool:
+            return await self._calls.log.state(call_id) is not None
+
+        while True:
+            try:
+                await self._bodies.delete_forgotten(is_unfinished, is_remembered)
+            except (EpochfenceError, OSError) as error:
+                log.warning("the files of forgotten calls cannot be deleted at the moment", why=str(error))
+            await asyncio.sleep(_DELETE_EVERY_S)
 
     async def _note_owed_calls(self) -> None:
         """Keep the file for `status` up to date, until the fence is left."""
@@ -296,6 +318,7 @@ class ProxyFence:
         )
         ended = await self._run(call, tool, body, identity)
         if isinstance(ended.outcome, Committed) and ended.run is None:
+            await self._bodies.note_call(ended.outcome.call_id, *call.bodies)  # a repetition has its own arguments
             await identity.require_same_environment(self._calls.log, ended.outcome)
         return call.words_for(ended, self._bodies.whole)
 
@@ -310,7 +333,7 @@ class ProxyFence:
             return False
 
     async def _run(self, call: FencedCall, tool: PausingTool, body: Values, identity: Identity) -> Ended:
-        request = Request(tool, await self._bodies.for_log(body), partial(self._execute, call), identity)
+        request = Request(tool, await self._for_log(call, body), partial(self._execute, call), identity)
         request.resources = core_terms.resources_of(self.config.server.name, call.tool, body, call.meta)
         request.before = partial(self._before, call, {}, _ESCAPED) if call.tool.before else None
         # A call of version 0.2.0 has no account.
@@ -326,12 +349,19 @@ class ProxyFence:
         return await call.run_in(self._calls, request)
 
     async def _before(self, call: FencedCall, body: Values, share: int) -> bytes:
-        return await self._bodies.for_log(body | await call.read_old_state(), share)
+        return await self._for_log(call, body | await call.read_old_state(), share)
+
+    async def _for_log(self, call: FencedCall, body: Values, share: int = 1) -> bytes:
+        call.bodies.append(await self._bodies.for_log(body, share))
+        return call.bodies[-1]
 
     async def _execute(self, call: FencedCall, running: RunningCall) -> bytes:
         self._at_work.add(call)
         try:
-            return await call.execute(self._bodies, running, partial(enter_task, self._calls.log, self.config.server))
+            await self._bodies.note_call(running.call_id, *call.bodies)
+            answer = await call.execute(self._bodies, running, partial(enter_task, self._calls.log, self.config.server))
+            await self._bodies.note_call(running.call_id, answer)
+            return answer
         finally:
             self._at_work.discard(call)
 

@@ -51,6 +51,8 @@ class FencedCall:
         """Set when the server gets the request."""
         self.is_cancelled = False
         self._is_reading = False
+        self.bodies: list[bytes] = []
+        """Its arguments and its old state, as the log gets them."""
         self._in_core: Call | None = None
         self._old_state: Values = {}
         self._answer: ServerAnswer | None = None

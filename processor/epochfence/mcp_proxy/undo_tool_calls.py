@@ -210,4 +210,6 @@ class Undoer:
             return None
         if (said := error_of(answer)) is not None:
             raise NotCompensated(f"{tool.lookup} said: {said}")
-        return await self._bodies.for_log(answer.result)
+        found = await self._bodies.for_log(answer.result)
+        await self._bodies.note_call(effect.call_id, found)
+        return found

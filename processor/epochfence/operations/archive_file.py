@@ -13,11 +13,13 @@ A kill after any step leaves a sound log. A new run begins with steps 3 and 4 fo
 import time
 from collections.abc import Callable, Iterator
 from contextlib import closing
+from dataclasses import replace
 from pathlib import Path
 
 from epochfence.audit.archive import FileArchive
 from epochfence.audit.export_archive import DirectoryArchive
 from epochfence.engine.file.archiving import safe_to_forget_before_ms
+from epochfence.engine.file.decider import steady_ms_of
 from epochfence.errors import ClusterError, UsageError
 from epochfence.log.file import archived, messages
 from epochfence.log.file.archived import Step
@@ -44,11 +46,13 @@ _READERS_S = 60.0
 class FileArchiver:
     """Archives the records of the log at `path` that are older than `older_than_ms`.
 
+    A step of the clock counts after ten minutes, or at once with `trust_clock`.
     Raises UsageError if the log, the folder or the age is not fit, and the errors of LogFile.
     """
 
-    def __init__(self, path: Path, prefix: str, folder: Path, older_than_ms: int) -> None:
+    def __init__(self, path: Path, prefix: str, folder: Path, older_than_ms: int, *, trust_clock: bool = False) -> None:
         require_age(older_than_ms)
+        self._trust_clock = trust_clock
         self._path, self._older_than_ms = path, older_than_ms
         self._log = LogFile(path, prefix=prefix)
         if self._log.format < FORMAT:
@@ -74,8 +78,14 @@ class FileArchiver:
         last, age_ms = self.parameters(), self._older_than_ms
         if last is not None and last.retention_ms != UNTIL_ARCHIVED_MS:
             age_ms = max(age_ms, last.retention_ms)
-        before_ms = safe_to_forget_before_ms(self._log, self._decoder, now_ms - age_ms)
-        done = Archived(before_ms, held_by=self._held_by(now_ms - age_ms))
+        steady_ms = now_ms if self._trust_clock else steady_ms_of(self._log, now_ms)
+        forget_ms = safe_to_forget_before_ms(self._log, self._decoder, steady_ms - age_ms)
+        held_by = self._held_by(now_ms - age_ms)
+        # Behind a call that needs a person, all records would be kept. They stay in their packs, which are smaller.
+        done = Archived(forget_ms if held_by else steady_ms - age_ms, held_by=held_by)
+        done.kept = self._not_over(now_ms - age_ms)
+        done.delayed = sum(self._log.count_closed_between(n, forget_ms, now_ms - age_ms) for n in self._numbers)
+        done.clock_step_ms = now_ms - steady_ms
         for number in self._numbers:
             done.decisions += self._log.since("decisions", number, done.before_ms) - self._begin(number)
         return done
@@ -83,6 +93,13 @@ class FileArchiver:
     def _held_by(self, wanted_ms: int) -> list[str]:
         rows = [row for n in self._numbers for row in self._log.in_table(n, "is_late AND +closed_at_ms < ?", wanted_ms)]
         return [key.decode() for key, _, _ in sorted(rows, key=lambda row: row[2] or 0)]
+
+    def _not_over(self, wanted_ms: int) -> list[str]:
+        not_closed = 'closed_at_ms IS NULL AND "key" != ?', CHECKPOINT_KEY
+        calls = (self._decoder.record(row[1]) for n in self._numbers for row in self._log.in_table(n, *not_closed))
+        return [
+            call_id for at_ms, call_id in sorted((one.opened_at_ms, one.call_id) for one in calls) if at_ms < wanted_ms
+        ]
 
     def _begin(self, number: int) -> int:
         return self._log.begin("decisions", number)
@@ -95,9 +112,10 @@ class FileArchiver:
         with segments.locked():
             segments.refuse_other_folder(self._archive.archive_folder)  # another run may have ended meanwhile
             progress("forgetting old calls")
-            while (step := order(archived.FORGET, archived.order_text(older_than_ms=self._older_than_ms))).has_more:
+            forget = archived.order_text(older_than_ms=self._older_than_ms, trust_clock=self._trust_clock)
+            while order(archived.FORGET, forget).has_more:
                 pass
-            done = Archived(step.result, held_by=self.plan(now_ms).held_by)
+            done = replace(self.plan(now_ms), decisions=0)
             self._sweep(order)
             if segments.last is not None:
                 done.decisions += self._delete(segments.last, order, progress)

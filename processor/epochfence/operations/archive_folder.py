@@ -52,6 +52,12 @@ class Archived:
     segments: list[Path] = field(default_factory=list)
     held_by: list[str] = field(default_factory=list)
     """Calls and ledgers because of which old records stay in the log, oldest first."""
+    kept: list[str] = field(default_factory=list)
+    """Old calls that stay in a file because they are not over, and hold no others back."""
+    delayed: int = 0
+    """The number of old, closed calls that a file still remembers."""
+    clock_step_ms: int = 0
+    """How far the clock has jumped ahead of the time that a file's processor believes."""
     size_bytes: tuple[int, int] | None = None
     """The size of a file before and after."""
 
@@ -96,6 +102,8 @@ class SegmentWriter:
         folder, path = self.folder, self.last
         if folder.exists() and not folder.is_dir():
             raise UsageError(f"{folder} is no folder")
+        if folder.exists() and not os.access(folder, os.R_OK | os.X_OK):
+            raise UsageError(f"{folder} cannot be read: run the command as the owner of this folder")
         if path is None:
             if folder.exists() and any(one.name not in (_UNFINISHED, "lost+found") for one in folder.iterdir()):
                 raise UsageError(f"{folder} is not empty, and is no archive: name a new folder")
@@ -126,7 +134,10 @@ class SegmentWriter:
                 except BlockingIOError:
                     raise UsageError(f"another `epochfence archive` writes to {self.folder}") from None
                 self._tidy()
-                yield
+                try:
+                    yield
+                finally:  # half a segment must not keep a disk full
+                    shutil.rmtree(self.folder / _UNFINISHED, ignore_errors=True)
             finally:
                 os.close(descriptor)
         except OSError as error:

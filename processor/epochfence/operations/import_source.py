@@ -48,6 +48,7 @@ class ImportSource:
         proof = prove(
             self._archive,
             at_rest=False,
+            on_disk=True,
             progress=lambda number, done, total: progress(f"partition {number}: verified {done:,} of {total:,}"),
         )
         if proof.contradiction is not None:

@@ -24,6 +24,7 @@ from epochfence.log.file.options import ProcessorOptions
 from epochfence.log.file.starting import connect_to_processor
 from epochfence.log.interface import INPUT_MESSAGE_MAX_BYTES, CommittedRecord, TooLargeError, TopicFacts
 from epochfence.logger import Log
+from epochfence.protocol.decisions import Checkpoint
 from epochfence.protocol.events import Event, ToolCall
 from epochfence.protocol.records import CallRecord
 from epochfence.settings import Settings
@@ -40,6 +41,8 @@ _CLOSE_S = 10.0
 _ANSWER_S = 10.0
 _TRIES = 5
 _BATCH = 2_000
+_READ_IN_FULL = 1_000
+"""The newest decisions of a partition are never skipped. They show the calls whose late answers may still come."""
 _AT_ONCE = 32
 """This many events are sent without waiting for the end of the turn, so that the processor can already decide them."""
 _LIVE_MOST, _LIVE_MOST_BYTES = 5_000, 8 << 20
@@ -406,6 +409,11 @@ class FileConnection(LogConnection):
         finally:
             self._readers.discard(live)
 
+    async def skip_finished(self, start: Mapping[int, int]) -> Batch:
+        """See SkipsFinishedCalls."""
+        found, next_offsets = await self._look(partial(_unfinished_from, start))
+        return Batch(list(map(self._decision, found)), next_offsets, False)
+
     def _refuse_closed(self) -> None:
         if self._closing:
             raise ConnectionClosedError
@@ -472,13 +480,17 @@ class FileConnection(LogConnection):
 
     async def max_body_bytes(self) -> int:
         """See LooksBack."""
-        return await self._look(self._max_body_bytes_in)
+        checkpoint = await self._look(self._newest_checkpoint)
+        return self._max_body_bytes if checkpoint is None else checkpoint.max_body_bytes
 
-    def _max_body_bytes_in(self, log: LogFile) -> int:
-        for number in range(log.facts.partition_count):
-            for _, value, _ in log.in_table(number, '"key" = ?', CHECKPOINT_KEY):
-                return self._decoder.checkpoint(value).max_body_bytes
-        return self._max_body_bytes
+    async def retention_ms(self) -> int | None:
+        """See KnowsRetention."""
+        checkpoint = await self._look(self._newest_checkpoint)
+        return None if checkpoint is None else checkpoint.retention_ms
+
+    def _newest_checkpoint(self, log: LogFile) -> Checkpoint | None:
+        rows = [row for n in range(log.facts.partition_count) for row in log.in_table(n, '"key" = ?', CHECKPOINT_KEY)]
+        return max((self._decoder.checkpoint(row[1]) for row in rows), key=lambda one: one.stream_time_ms, default=None)
 
     async def calls(self, wanted: Callable[[CallRecord], bool]) -> list[CallRecord]:
         """See ListsCalls."""
@@ -568,6 +580,26 @@ def _decisions_from(
         # A client must not act on a decision that a loss of power could undo, and no processor may be running.
         log.sync()
     return found, ends
+
+
+def _unfinished_from(positions: Mapping[int, int], log: LogFile) -> tuple[list[Decided], dict[int, int]]:
+    """The decisions about unfinished calls from these positions on, and the offsets up to which they were searched.
+
+    The table is read after the end of the decisions. So a call that it shows as finished has no open dispatch, unless
+    a later decision releases one.
+    """
+    found, next_offsets = list[Decided](), {}
+    for number in range(log.facts.partition_count):
+        start, begin = positions.get(number, 0), log.begin("decisions", number)
+        until = log.end("decisions", number) - _READ_IN_FULL
+        if until > max(start, begin):
+            keys = {key for _, _, key, _ in log.unfinished_rows(number)} - {CHECKPOINT_KEY}
+            rows = log.of_keys("decisions", number, start, until, keys, whole=False) if keys else ()
+            found += (Decided(number, *row) for row in rows)
+            next_offsets[number] = until
+    if found:
+        log.sync()  # as above
+    return found, next_offsets
 
 
 def _before(

@@ -228,6 +228,23 @@ class LooksBack(Protocol):
 
 
 @runtime_checkable
+class SkipsFinishedCalls(Protocol):
+    """A connection that can tell which calls are finished without reading their decisions."""
+
+    async def skip_finished(self, start: Mapping[int, int]) -> Batch:
+        """A first batch of `read` that ends near the end of the log. It has only the decisions about calls that are
+        open or need a person."""
+
+
+@runtime_checkable
+class KnowsRetention(Protocol):
+    """A connection that can read the processor's settings without an event."""
+
+    async def retention_ms(self) -> int | None:
+        """The value in a newest checkpoint, or None if nothing is decided yet."""
+
+
+@runtime_checkable
 class KnowsArchive(Protocol):
     """A connection to a log that has every open dispatch after its archived decisions."""
 

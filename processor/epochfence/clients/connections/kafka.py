@@ -42,6 +42,7 @@ from epochfence.log.sealed_records import SealedRecords
 from epochfence.log.thread_pool import ThreadPool
 from epochfence.log.topics import Role, topic_name
 from epochfence.logger import Log
+from epochfence.protocol.decisions import Checkpoint
 from epochfence.protocol.events import Event, ToolCall
 from epochfence.protocol.ledgers import is_request
 from epochfence.protocol.records import CallRecord
@@ -397,11 +398,19 @@ class KafkaConnection(LogConnection):
 
     async def max_body_bytes(self) -> int:
         """See LooksBack."""
+        checkpoint = await self._a_checkpoint()
+        return self._settings.max_body_bytes if checkpoint is None else checkpoint.max_body_bytes
+
+    async def retention_ms(self) -> int | None:
+        """See KnowsRetention."""
+        checkpoint = await self._a_checkpoint()
+        return None if checkpoint is None else checkpoint.retention_ms
+
+    async def _a_checkpoint(self) -> Checkpoint | None:
         for number in range(self.partition_count):
-            checkpoint = await self._look_up(self._points.newest_checkpoint, number)
-            if checkpoint is not None:
-                return checkpoint.max_body_bytes
-        return self._settings.max_body_bytes
+            if (checkpoint := await self._look_up(self._points.newest_checkpoint, number)) is not None:
+                return checkpoint
+        return None
 
     async def tool_call(self, partition: int, offset: int) -> ToolCall:
         """See Connection."""

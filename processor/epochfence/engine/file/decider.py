@@ -156,7 +156,7 @@ class Decider:
             return Step(not (self._log.write_anew() if word == archived.WRITE_ANEW else self._log.empty_wal())), []
         raise UsageError(f"the processor of {self._path} is older than this command: end the programs that use it")
 
-    def _forget(self, older_than_ms: int) -> tuple[Step, list[Decided]]:
+    def _forget(self, older_than_ms: int, trust_clock: bool = False) -> tuple[Step, list[Decided]]:
         """Forget old calls. The result is the time before which records may be archived.
 
         A replay must forget the same calls, so each partition decides two questions that change nothing:
@@ -168,6 +168,8 @@ class Decider:
         a call whose undo another one has forgotten.
         """
         now_ms, usual = wall_clock_ms(), self._parameters
+        if trust_clock:
+            self._clock = SteadyClock(None)
         steady_ms = min(now_ms, self._clock.now_ms(now_ms, since_boot_ms()))
         is_set = usual.retention_ms != UNTIL_ARCHIVED_MS
         age_ms = max(older_than_ms, usual.retention_ms if is_set else ARCHIVED_AFTER_MS)
@@ -176,6 +178,8 @@ class Decider:
         decided: list[Decided] = []
         try:
             with self._log.transaction():
+                self._log.note(_CLOCK, self._clock.to_text())
+                self._noted_step = self._clock.step
                 for each in self._partitions:
                     short = usual._replace(retention_ms=max(each.stream_time_ms, steady_ms) - step_ms)
                     for parameters in (usual if is_set else short, usual):
@@ -230,6 +234,12 @@ _SINCE_BOOT = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 def since_boot_ms() -> int:
     """Milliseconds since the machine was started. Nobody can set this clock."""
     return time.clock_gettime_ns(_SINCE_BOOT) // 1_000_000
+
+
+def steady_ms_of(log: LogFile, then_ms: int) -> int:
+    """The time that the processor of a log believes, for a recent time of the wall clock."""
+    now_ms = wall_clock_ms()
+    return then_ms - max(0, now_ms - SteadyClock(log.noted(_CLOCK)).now_ms(now_ms, since_boot_ms()))
 
 
 class _Step(NamedTuple):

@@ -413,9 +413,11 @@ class LogFile:
         are only kept ones. With `whole` it raises LogError there."""
         return self._named(self._records.rows(topic, number, start, end, whole=whole))
 
-    def of_keys(self, topic: str, number: int, start: int, end: int, keys: Collection[bytes]) -> Iterator[Row]:
-        """Like `rows`, with `whole`, only those with one of these keys."""
-        return self._named(self._records.rows(topic, number, start, end, keys=keys, whole=True))
+    def of_keys(
+        self, topic: str, number: int, start: int, end: int, keys: Collection[bytes], *, whole: bool = True
+    ) -> Iterator[Row]:
+        """Like `rows`, only those with one of these keys."""
+        return self._named(self._records.rows(topic, number, start, end, keys=keys, whole=whole))
 
     def containing(self, topic: str, number: int, start: int, end: int, parts: Collection[bytes]) -> Iterator[Row]:
         """Like `rows`, with `whole`, only those with one of these parts in their value."""
@@ -464,6 +466,11 @@ class LogFile:
         count = f'SELECT count(*) FROM "epoch-table-{number}" WHERE'
         ledgers = self._one(f"""{count} "key" < x'01' AND +closed_at_ms IS NOT NULL""")  # + chooses the index of keys
         return int(self._one(f"{count} closed_at_ms IS NOT NULL") - ledgers)
+
+    def count_closed_between(self, number: int, start_ms: int, end_ms: int) -> int:
+        """The number of calls that closed in this range of stream time, and whose row was not written after it."""
+        closed = """closed_at_ms >= ?1 AND closed_at_ms < ?2 AND time_ms < ?2 AND +"key" >= x'01'"""
+        return int(self._one(f'SELECT count(*) FROM "epoch-table-{number}" WHERE {closed}', start_ms, end_ms))
 
     def of_key(self, topic: str, number: int, key: bytes, end: int = ALL) -> Iterator[Row]:
         """The records with a key before an offset, newest first."""

@@ -273,12 +273,15 @@ class Records:
                 list(self.rows(topic, number, self._packed_to(topic, number), end))
                 for topic, end in zip(INPUT_TOPICS, ends, strict=True)
             ]
-            round = decisions[-1][0] + 1
-            self._write_pack("decisions", number, round, decisions, packs.loans_of(decisions, inputs))
-            for topic, rows in zip(INPUT_TOPICS, inputs, strict=True):
-                if rows:
-                    self._write_pack(topic, number, round, rows, {})
+            self._write_round(number, decisions[-1][0] + 1, decisions, inputs)
             return True
+
+    def _write_round(self, number: int, round: int, decisions: list[Row], inputs: list[list[Row]]) -> None:
+        if decisions:
+            self._write_pack("decisions", number, round, decisions, packs.loans_of(decisions, inputs))
+        for topic, rows in zip(INPUT_TOPICS, inputs, strict=True):
+            if rows:
+                self._write_pack(topic, number, round, rows, {})
 
     def _write_pack(self, topic: str, number: int, round: int, rows: list[Row], loans: dict[int, Loan]) -> None:
         start, end = rows[0][0], rows[-1][0] + 1
@@ -298,16 +301,18 @@ class Records:
             statement = f'SELECT round FROM "{topic}-{number}-packs" WHERE start < ? ORDER BY "end" DESC LIMIT 1'
             last_round = max([last_round, *(round for (round,) in execute(statement, (end,)))])
         # Whole rounds are unpacked, so that no loan loses its event. The decisions are read before their events move.
+        rest: dict[str, list[Row]] = {}
         for topic in reversed(PACKED_TOPICS):
             table, begin = f'"{topic}-{number}-packs"', self.begin(topic, number)
             unpacked_to = execute(f'SELECT ifnull(max("end"), 0) FROM {table} WHERE round <= ?', (last_round,))
             end = max(ends[topic], unpacked_to.fetchall()[0][0])
-            rows = self.rows(topic, number, begin, end)
-            stay = [row for row in rows if row[0] >= ends[topic] or is_needed(topic, row)]
+            kept = [row for row in self.rows(topic, number, begin, ends[topic]) if is_needed(topic, row)]
+            rest[topic] = list(self.rows(topic, number, ends[topic], end))
             execute(f"DELETE FROM {table} WHERE round <= ?", (last_round,))
             execute(f'DELETE FROM "{topic}-{number}" WHERE "offset" >= ? AND "offset" < ?', (begin, end))
-            self._db.executemany(f'INSERT INTO "{topic}-{number}" VALUES (?, ?, ?, ?)', stay)
+            self._db.executemany(f'INSERT INTO "{topic}-{number}" VALUES (?, ?, ?, ?)', kept)
             execute("INSERT OR REPLACE INTO about VALUES (?, ?)", (_begin_note(topic, number), str(ends[topic])))
+        self._write_round(number, last_round, rest["decisions"], [rest[topic] for topic in INPUT_TOPICS])
 
     def roll_back(self) -> None:
         """Call this after an abort, which may have undone a pack or the change of the format."""

@@ -1,0 +1,134 @@
+"""Keeps the remembered calls of a verification in temporary files, so that its memory does not grow with the log.
+
+SQLite deletes each file at once, and the system frees it when it is closed. Raises sqlite3.Error if the disk is full.
+"""
+
+import pickle
+import sqlite3
+from collections import OrderedDict
+from collections.abc import Iterator, Mapping, MutableMapping
+from typing import Any, TypeVar
+
+from epochfence.protocol.partition import Ended, Partition
+from epochfence.protocol.records import CallRecord
+from epochfence.wire.codec import NoLookup, OutputDecoder, encode_record
+
+Key = TypeVar("Key", str, bytes)
+Value = TypeVar("Value")
+
+_IN_MEMORY = 1_000
+
+
+def _temporary(*statements: str) -> sqlite3.Connection:
+    db = sqlite3.connect("", isolation_level=None)
+    for statement in ("PRAGMA journal_mode = OFF", "BEGIN", *statements):
+        db.execute(statement)
+    return db
+
+
+class DiskDict(MutableMapping[Key, Value]):
+    """A mapping with only its newest values in memory. A value may be changed in place right after it was read."""
+
+    def __init__(self) -> None:
+        self._newest: OrderedDict[Key, Value] = OrderedDict()
+        self._db = _temporary("CREATE TABLE older (key PRIMARY KEY, value)")
+
+    def __getitem__(self, key: Key) -> Value:
+        if key in self._newest:
+            self._newest.move_to_end(key)
+            return self._newest[key]
+        for (stored,) in self._db.execute("SELECT value FROM older WHERE key = ?", (key,)).fetchall():
+            value: Value = pickle.loads(stored)
+            self[key] = value
+            return value
+        raise KeyError(key)
+
+    def __setitem__(self, key: Key, value: Value) -> None:
+        if key not in self._newest:
+            self._db.execute("DELETE FROM older WHERE key = ?", (key,))
+        self._newest[key] = value
+        if len(self._newest) > _IN_MEMORY:
+            oldest, its_value = self._newest.popitem(last=False)
+            self._db.execute("INSERT INTO older VALUES (?, ?)", (oldest, pickle.dumps(its_value)))
+
+    def __delitem__(self, key: Key) -> None:
+        self[key]
+        del self._newest[key]
+
+    def __len__(self) -> int:
+        return len(self._newest) + int(self._db.execute("SELECT count(*) FROM older").fetchone()[0])
+
+    def __iter__(self) -> Iterator[Key]:
+        """The keys. Values may be read meanwhile."""
+        keys = _temporary("CREATE TABLE keys (key)")
+        keys.executemany("INSERT INTO keys VALUES (?)", self._db.execute("SELECT key FROM older"))
+        keys.executemany("INSERT INTO keys VALUES (?)", zip(self._newest))
+        return (key for (key,) in keys.execute("SELECT key FROM keys"))
+
+
+def new_dict(on_disk: bool) -> MutableMapping[Any, Any]:
+    """An empty mapping."""
+    return DiskDict[str, Any]() if on_disk else {}
+
+
+class FoldedCalls(Mapping[str, CallRecord]):
+    """All calls and ledgers of a partition. With `on_disk` this is its store for closed ones: see ClosedCalls."""
+
+    def __init__(self, partition: Partition, on_disk: bool) -> None:
+        self._partition, self._db, self._decoder = partition, None, OutputDecoder(NoLookup())
+        if on_disk:
+            self._db = _temporary(
+                "CREATE TABLE closed (key BLOB PRIMARY KEY, closed_at_ms INTEGER, value BLOB)",
+                "CREATE INDEX by_time ON closed (closed_at_ms)",
+            )
+            partition.keep_closed_in(self)
+
+    def _rows(self, statement: str, *values: object) -> Iterator[Any]:
+        return iter(()) if self._db is None else self._db.execute(statement, values)
+
+    def recall(self, call_id: str) -> CallRecord | None:
+        """See ClosedCalls."""
+        found = list(self._rows("SELECT value FROM closed WHERE key = ?", call_id.encode()))
+        return self._decoder.record(found[0][0]) if found else None
+
+    def due(self, before_ms: int) -> list[tuple[int, str]]:
+        """See ClosedCalls."""
+        rows = self._rows("SELECT closed_at_ms, key FROM closed WHERE closed_at_ms < ? ORDER BY 1", before_ms)
+        return [(closed_at_ms, key.decode()) for closed_at_ms, key in rows]
+
+    def commit(self, ended: Ended) -> None:
+        """Commit the partition's transaction."""
+        for call_id in (*ended.forgotten, *ended.changed) if self._db is not None else ():
+            record = ended.changed.get(call_id)
+            if record is None or record.closed_at_ms is None:
+                self._delete(call_id)
+            else:
+                row = call_id.encode(), record.closed_at_ms, encode_record(record)
+                self._rows("INSERT OR REPLACE INTO closed VALUES (?, ?, ?)", *row)
+        self._partition.commit()
+
+    def _delete(self, call_id: str) -> None:
+        self._rows("DELETE FROM closed WHERE key = ?", call_id.encode())
+
+    def drop_call(self, call_id: str) -> None:
+        """Remove a call between two transactions."""
+        self._partition.calls.pop(call_id, None)
+        self._delete(call_id)
+
+    def drop_ledger(self, key: str) -> None:
+        """See Partition."""
+        self._partition.drop_ledger(key)
+        self._delete(key)
+
+    def __getitem__(self, call_id: str) -> CallRecord:
+        if (record := self._partition.record(call_id)) is None:
+            raise KeyError(call_id)
+        return record
+
+    def __iter__(self) -> Iterator[str]:
+        """Between two transactions."""
+        yield from self._partition.calls
+        yield from (key.decode() for (key,) in self._rows("SELECT key FROM closed"))
+
+    def __len__(self) -> int:
+        return sum(1 for _ in self)
