@@ -131,4 +131,7 @@ def configure_logs(level: int = logging.INFO, to: Any = None) -> None:
 def configure_logs_later(level: int, to: Any) -> None:
     """Call `configure_logs` with these arguments before the first log line. A program that logs nothing saves the
     import."""
-    _later.append(partial(configure_logs, level, to))
+    if "structlog" in sys.modules:
+        configure_logs(level, to)
+    else:
+        _later.append(partial(configure_logs, level, to))

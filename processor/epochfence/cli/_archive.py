@@ -1,5 +1,6 @@
 """The options that choose the data of an audit: an archive and a range of time."""
 
+import logging
 import os
 from collections.abc import Collection
 from contextlib import suppress
@@ -16,7 +17,7 @@ from epochfence.broker import find_log
 from epochfence.errors import AccessError, UsageError
 from epochfence.log.choice import options_of
 from epochfence.log.file.paths import is_file
-from epochfence.logger import configure_logs
+from epochfence.logger import configure_logs, configure_logs_later
 from epochfence.settings import load_settings
 from epochfence.stories.sentences import is_named, shell_word
 from epochfence.text.input import CONFIG_VARIABLE, at_home
@@ -98,5 +99,8 @@ def open_cluster(bootstrap_servers: str | None, prefix: str | None) -> Archive:
     """Open the topics of the settings and options."""
     settings = load_settings(bootstrap_servers=bootstrap_servers, topic_prefix=prefix)
     address = find_log(settings)
-    configure_logs()
+    if is_file(address):
+        configure_logs_later(logging.INFO, None)
+    else:
+        configure_logs()  # librdkafka logs by itself
     return with_its_archive(archive_of(settings, address))

@@ -13,10 +13,11 @@ from epochfence.log.committed_decision import CommittedDecision
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Compensation, Timeout
 from epochfence.protocol.records import CallRecord
-from epochfence.protocol.vocabulary import Cause, Outcome, Reason, Status, Verdict
+from epochfence.protocol.vocabulary import Cause, CommittedBy, Outcome, Reason, Status, Verdict
 from epochfence.stories import State, remarks, state_after
 from epochfence.stories.sentences import is_named
 
+_OPEN: dict[Status | None, str] = {Status.INFLIGHT: State.RUNNING, Status.COMPENSATING: State.BEING_UNDONE}
 _AT_ONCE = 500
 """The number of calls that are asked for at the same time."""
 
@@ -270,9 +271,15 @@ def _is_closed(decision: Decision) -> bool:
 
 
 def _nothing_to_resolve(decision: Decision) -> NothingToResolveError:
+    if decision.status is not Status.COMMITTED:
+        outcome = _OPEN.get(decision.status, "failed")
+    elif decision.committed_by is CommittedBy.COMPENSATION:
+        outcome = "undone or kept"  # only an earlier decision says which
+    else:
+        outcome = "its tool succeeded" if decision.committed_outcome is Outcome.SUCCESS else "failed"
     return NothingToResolveError(
-        f"call {decision.call_id!r} has nothing to resolve: it is {decision.status} and does not wait for a person. "
-        "Only a call that is ESCALATED or unsettled, or that had a late success, can be resolved"
+        f"call {decision.call_id!r} has nothing to resolve: it is {decision.status} ({outcome}) and does not need a "
+        "person. `epochfence audit timeline` shows its story"
     )
 
 
