@@ -38,7 +38,7 @@ def next_event(chance, partition, now_ms):
 
 def started(plain):
     """A partition with a table in memory, as a start makes it from the records of `plain`."""
-    packed, table = Partition(PARAMETERS, plain.seq, plain.stream_time_ms), MemoryTable()
+    packed, table = Partition(plain.parameters, plain.seq, plain.stream_time_ms), MemoryTable()
     for call_id in sorted(plain.calls):
         table.put(plain.calls[call_id], encode_record(plain.calls[call_id]))
     packed.calls = dict(plain.calls)
@@ -56,7 +56,8 @@ def test_it_decides_and_forgets_as_whole_records_do(seed):
             event, at = next_event(chance, plain, now_ms), Input("in", 0, plain.seq, now_ms, "")
             said = event, event.call_id.encode(), event.call_id, True, at
             assert packed.decide(*said) == plain.decide(*said)
-        ended, wanted = packed.end_transaction(None), plain.end_transaction(None)
+        then = Parameters(retention_ms=chance.choice([0, 1, 2**62]) if chance.random() < 0.05 else 5_000)
+        ended, wanted = packed.end_transaction(None, then), plain.end_transaction(None, then)
         assert (ended.changed, sorted(ended.forgotten)) == (wanted.changed, sorted(wanted.forgotten))
         forgotten.update(map(is_ledger_key, ended.forgotten))
         table.stage(ended, [])
@@ -111,6 +112,7 @@ def test_a_start_refuses_a_wrong_row_until_a_later_one_replaces_it():
     log.commit()
     with pytest.raises(TableFaultError, match="is not a call record"):
         start(log)
+    log.table(0, b"9", None)  # Kafka has compacted its record away
     log.table(0, b"8", encode_record(replace(CLOSED, call_id="8")))
     log.commit()
     state = start(log).state
