@@ -68,7 +68,7 @@ THIRD_PARTY = {
     # kafka: the requests about transactions that librdkafka has not.
     "broker": {"confluent_kafka", "kafka"},
     # rocksdict: only where a table is larger than memory (`epochfence[store]`).
-    "engine": {"confluent_kafka", "prometheus_client", "rocksdict"},
+    "engine": {"confluent_kafka", "prometheus_client", "rocksdict", "librt", "mypy_extensions"},
     "audit": {"jinja2", "markupsafe", "pydantic"},
     # sqlalchemy: only where a user's database is (`epochfence[sql]`).
     # faust: in its own module (`epochfence[faust]`), which nothing here imports.

@@ -10,6 +10,7 @@ from epochfence.log.memory import MemoryLog
 from epochfence.log.running_hash import START, RunningChain
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.events import Event, Timeout
+from epochfence.protocol.ledgers import is_ledger_key
 from epochfence.protocol.partition import Partition
 from epochfence.protocol.records import CallRecord
 from epochfence.wire.codec import NoLookup, OutputDecoder, encode_event, event_decoders
@@ -26,6 +27,7 @@ class MemoryPartition:
         self.log = MemoryLog(facts)
         self.decisions: list[CommittedDecision] = []
         self._facts = facts
+        self._records: dict[str, CallRecord] = {}
         state = TaskState(Partition(parameters), RunningChain(START), [0] * len(INPUT_TOPICS))
         self._task = PartitionTask(number, facts, parameters, event_decoders(NoLookup()), state)
         self._watchdog = None if grace_ms is None else Watchdog(grace_ms, (), 0.0)
@@ -49,6 +51,9 @@ class MemoryPartition:
         self._task.seal(now_ms, self.log)
         self.log.commit(now_ms)
         ended = self._task.committed().ended
+        self._records.update(ended.changed)
+        for call_id in ended.forgotten:
+            self._records.pop(call_id, None)
         if self._watchdog is not None:
             self._watchdog.observe(ended.changed.values(), now_s)
             self._watchdog.forget(ended.forgotten)
@@ -62,7 +67,7 @@ class MemoryPartition:
     @property
     def records(self) -> Iterable[CallRecord]:
         """The current call records."""
-        return self._task.records
+        return (record for key, record in self._records.items() if not is_ledger_key(key))
 
     @property
     def next_due_s(self) -> float | None:
