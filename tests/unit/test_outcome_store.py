@@ -61,3 +61,21 @@ def test_a_record_fits_its_topic_whatever_the_sender_wrote():
     story = Story("7", tool="x" * 900_000, state=State.DONE, answer=bytes(200_000))
     record = json.loads(value := OutcomeRecords(1_000_000).value(story))
     assert (len(value) < 10_000, record["answer"], record["answer_left_out"]) == (True, None, True)
+
+
+@pytest.mark.parametrize(
+    ("text", "stays_a_value"),
+    [
+        ('{"id":9223372036854775807,"seats":[1.5,null,true,"a"]}', True),
+        ("[" * 50 + "]" * 50, True),
+        ("[" * 51 + "]" * 51, False),
+        ('{"a":' * 51 + "1" + "}" * 51, False),
+        ('{"ids":[9223372036854775808]}', False),
+        ("-" + "9" * 1_200, False),
+        ('[{"' + "k" * 60_000 + '":1}]', False),
+    ],
+    ids=["usual", "50 levels", "51 levels", "51 objects", "65 bits", "long number", "long name"],
+)
+def test_an_answer_that_other_parsers_refuse_or_change_is_published_as_text(text, stays_a_value):
+    record = json.loads(OutcomeRecords(1_000_000).value(Story("7", state=State.DONE, answer=text.encode())))
+    assert record["answer"] == (json.loads(text) if stays_a_value else text)

@@ -11,6 +11,9 @@ from epochfence.wire.data_files import outcome_schema_text
 
 _TEXT_CHARACTERS = 4_000
 """A sender chooses the name of a tool, and may make it as long as a whole record."""
+_DEPTH, _NAME_CHARACTERS, _INTEGER_BITS = 50, 10_000, 63
+"""The limits of other teams' JSON readers. Kafka Connect stops for good at a very long name or number, and it has no
+integer of more than 64 bits. Some parsers refuse more than 64 levels."""
 
 
 class OutcomeRecords:
@@ -32,12 +35,21 @@ class OutcomeRecords:
         return value
 
     def _encoded(self, flat: dict[str, Any]) -> bytes:
+        answer = flat["answer"]
         if self._schema_id is None:
-            return _json(flat).encode()
+            return _json(flat if _is_portable(answer) else flat | {"answer": _json(answer)}).encode()
         written = io.BytesIO()
-        answer = None if flat["answer"] is None else _json(flat["answer"])
+        answer = None if answer is None else _json(answer)
         fastavro.schemaless_writer(written, self._schema, flat | {"answer": answer})
         return b"\0" + self._schema_id.to_bytes(4, "big") + written.getvalue()
+
+
+def _is_portable(value: Any, levels: int = _DEPTH) -> bool:
+    if isinstance(value, dict):
+        return all(len(name) <= _NAME_CHARACTERS for name in value) and _is_portable(list(value.values()), levels)
+    if isinstance(value, list):
+        return levels > 0 and all(_is_portable(one, levels - 1) for one in value)
+    return not isinstance(value, int) or value.bit_length() <= _INTEGER_BITS
 
 
 def _cut(value: Any) -> Any:
