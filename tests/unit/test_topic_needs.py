@@ -11,9 +11,9 @@ from confluent_kafka import KafkaError, KafkaException
 from typer.testing import CliRunner
 
 from epochfence.cli.main import app
-from epochfence.errors import AccessError, UsageError
+from epochfence.errors import AccessError, ClusterError, UsageError
 from epochfence.log.kafka.broker_needs import broker_faults
-from epochfence.log.kafka.options import admin_config
+from epochfence.log.kafka.options import admin_config, open_client
 from epochfence.log.kafka.tokens import TokenProvider
 from epochfence.log.kafka.topic_needs import TopicNeeds
 from epochfence.log.kafka.topic_setup import compare_topics
@@ -155,11 +155,24 @@ def test_a_token_expires_in_seconds_or_ms(monkeypatch, factor):
     assert provider(monkeypatch, lambda: ("secret", expires_s * factor))() == ("secret", expires_s)
 
 
-@pytest.mark.parametrize("function", [lambda: "secret", lambda: ("secret", 900), lambda: {}["secret"]])
+@pytest.mark.parametrize("function", [lambda: "secret", lambda: ("secret", 900)])
 def test_a_wrong_token_provider_is_named_without_its_secret(monkeypatch, function):
     with pytest.raises(AccessError, match="token_provider: shlex:token") as error:
         provider(monkeypatch, function)()
     assert "secret" not in str(error.value)
+
+
+def test_a_token_service_that_is_away_is_no_wrong_setup(monkeypatch):
+    """After a wrong setup `run` ends for good, and clients do not try again."""
+    with pytest.raises(ClusterError, match="token_provider: shlex:token has raised KeyError") as error:
+        provider(monkeypatch, lambda: {}["secret"])()
+    assert "secret" not in str(error.value)
+
+    def without_a_token(config):
+        raise KafkaException(KafkaError(KafkaError._AUTHENTICATION, "OAuth token not set within 10 seconds timeout"))
+
+    with pytest.raises(ClusterError, match="token_provider has given no token"):
+        open_client(without_a_token, {"client.id": "never opened"})
 
 
 @pytest.mark.parametrize(

@@ -237,6 +237,10 @@ def open_client(kind: Callable[[dict[str, Any]], Client], config: dict[str, Any]
     except KafkaException as error:
         reason = error.args[0]
         said = " ".join(reason.str().split())
+        if "OAuth token not set" in said:
+            raise ClusterError(
+                "token_provider has given no token within 10 s: check the service that it asks"
+            ) from None
         if known in _sound or reason.code() == KafkaError._CRIT_SYS_RESOURCE or "Failed to create thread" in said:
             raise ClusterError(f"a Kafka client could not be opened on this machine: {said}") from None
         raise UsageError(f"the settings under [kafka] do not fit: {said}") from None

@@ -9,7 +9,7 @@ from typing import Any
 
 import confluent_kafka
 
-from epochfence.errors import AccessError, UsageError
+from epochfence.errors import AccessError, ClusterError, UsageError
 
 _IS_IN_MS = 1e11
 """A larger time is in ms, as Amazon's signer gives it. In seconds it would be in the year 5138."""
@@ -34,11 +34,15 @@ class TokenProvider:
             raise UsageError(f"token_provider: {name} is not a function")
 
     def __call__(self, config: str | None = None) -> tuple[str, float]:
-        """The `oauth_cb` of confluent_kafka. Raises AccessError, whose text never has the token."""
+        """The `oauth_cb` of confluent_kafka. No error has the token in its text.
+
+        Raises ClusterError if the function raises, because its service may answer later, and a restarted worker must
+        not end the processor for that. Raises AccessError if it returns something else.
+        """
         try:
             given = self._function()
         except Exception as error:  # noqa: BLE001 - as above. Its text may hold a secret
-            raise AccessError(f"token_provider: {self._name} has raised {type(error).__name__}") from None
+            raise ClusterError(f"token_provider: {self._name} has raised {type(error).__name__}") from None
         match given:
             case [str(token), int(expires) | float(expires)] if token:
                 expires_s = expires / 1000 if expires > _IS_IN_MS else float(expires)
