@@ -1,7 +1,8 @@
 """A log in a file at one and at ten times the history: a start, the first undo without a journal, a day's archive, and
 the memory of an archive and an import. Each day has the same number of calls. Prints one JSON object:
 
-    python -m bench.year --calls 300000
+    python -m bench.year
+    python -m bench.year --calls 300000 --no-memory
 """
 
 import argparse
@@ -125,7 +126,7 @@ def measure(folder: Path, days: int, each_day: int, *, with_memory: bool) -> dic
 def main() -> None:
     """See the module."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--calls", type=int, default=100_000, help="the calls of the longer history")
+    parser.add_argument("--calls", type=int, default=30_000, help="the calls of the longer history")
     parser.add_argument("--no-memory", action="store_true", help="leave out the import and the archive of all calls")
     options, found, busy = parser.parse_args(), {}, []
     for days in DAYS:
