@@ -1,5 +1,7 @@
 """Handles assigned partitions: wait for pending offsets, recover each partition, complete its table."""
 
+import ctypes
+import sys
 import time
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, NamedTuple
@@ -111,6 +113,7 @@ class Restorer:
         tasks = {}
         for number in numbers:
             tasks[number] = self._restore_at_start(number, group[number])
+        _return_freed_memory()
         return tasks
 
     def _restore_at_start(self, number: int, group: GroupPlace) -> PartitionTask:
@@ -235,6 +238,13 @@ class Restorer:
     def _rewrite_max_bytes(self) -> int:
         rate = self._transactions.pace.rate
         return REWRITE_MAX_BYTES if rate is None else min(REWRITE_MAX_BYTES, int(rate * _THROTTLED_REWRITE_S))
+
+
+def _return_freed_memory() -> None:
+    """glibc keeps the memory of the records that librdkafka has read ahead. After a large table that is 100 MB."""
+    trim = getattr(ctypes.CDLL(None), "malloc_trim", None) if sys.platform == "linux" else None
+    if trim is not None:
+        trim(0)
 
 
 def last_record(history: KafkaHistory, topic: str) -> LogRecord | None:
