@@ -55,6 +55,8 @@ _USUAL_LIMIT_BYTES = 1_000_000
 """For a topic whose limit this client may not see."""
 _FRAMING_BYTES = 4_096
 """The room in a batch for the key and for Kafka's own fields."""
+_REGISTER_TIMEOUT_MS = 60_000
+"""A registry's first write takes much longer than a lookup."""
 _TRY_AGAIN_S = 2.0
 _POLL_S = 0.1
 
@@ -157,8 +159,9 @@ class _Publisher:
         log.info("publishing", topic=self._topic, state=str(path))
 
     def _registered(self) -> int:
-        assert self._settings.schema_registry_url is not None
-        with closing(Registry(self._settings.schema_registry_url, self._stopping, log.warning)) as registry:
+        url = self._settings.schema_registry_url
+        assert url is not None
+        with closing(Registry(url, self._stopping, log.warning, timeout_ms=_REGISTER_TIMEOUT_MS)) as registry:
             return registry.register(f"{self._topic}-value", outcome_schema_text())
 
     def run(self) -> None:
