@@ -234,7 +234,7 @@ class Form:
             return None if self.annotation in (Any, object) else _new_adapter(self.annotation)
         return None
 
-    @property
+    @cached_property
     def is_annotated(self) -> bool:
         """Whether an annotation says what the value is."""
         written = getattr(unwrap(self._function), "__annotations__", {}).get(self._name, Any)

@@ -4,6 +4,7 @@ On Kafka a start reads the whole topic, or a copy on disk that can be searched (
 itself. So a start reads only the open calls, and only these are in memory.
 """
 
+import math
 from collections.abc import Callable, Iterable, Iterator
 
 from epochfence.engine.stored_table import is_late
@@ -24,6 +25,9 @@ class FileTable:
     def __init__(self, number: int, log: LogFile, decoder: OutputDecoder, now_ms: Callable[[], int]) -> None:
         self._number, self._log, self._decoder, self._now_ms = number, log, decoder, now_ms
         self.closed_calls = log.count_closed(number)
+        oldest_ms = log.closed_at_ms(number, 0)
+        self._oldest_ms = math.inf if oldest_ms is None else oldest_ms
+        """No row has closed earlier. So most transactions need not look for calls to forget."""
         self._staged_closed = 0
         self._recalled: set[str] = set()
         """Closed calls that were read since the last commit. If they change, they were already counted as closed."""
@@ -74,7 +78,8 @@ class FileTable:
 
     def due(self, before_ms: int) -> list[tuple[int, str]]:
         """See ClosedCalls."""
-        return [(closed_at_ms, key.decode()) for closed_at_ms, key in self._log.closed_before(self._number, before_ms)]
+        found = self._log.closed_before(self._number, before_ms) if before_ms > self._oldest_ms else []
+        return [(closed_at_ms, key.decode()) for closed_at_ms, key in found]
 
     # ---- a transaction --------------------------------------------------------------------------------------------
 
@@ -88,6 +93,7 @@ class FileTable:
         self._staged_closed -= len(self._recalled & {*ended.changed, *ended.forgotten})
 
     def _write(self, rows: list[TableRow], gone: list[bytes]) -> None:
+        self._oldest_ms = min([self._oldest_ms, *(row.closed_at_ms for row in rows if row.closed_at_ms is not None)])
         self._log.write_table(self._number, self._now_ms(), rows, gone)
 
     def commit(self) -> None:
