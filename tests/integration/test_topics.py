@@ -15,7 +15,8 @@ from epochfence.cli import topics as topics_verb
 from epochfence.errors import ClusterError, UsageError
 from epochfence.log.kafka.options import admin_config, reader_config, sender_config
 from epochfence.log.kafka.requests import list_offsets
-from epochfence.log.kafka.schema_writing import own_schemas, read_schemas
+from epochfence.log.kafka.schema_writing import own_schemas
+from epochfence.log.kafka.schemas import read_schemas
 from epochfence.log.kafka.topic_setup import (
     CALL_TOPICS,
     SCHEMAS,

@@ -4,6 +4,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple
 
+from epochfence.engine.memory_table import MemoryTable
 from epochfence.engine.task import PartitionTask, TaskState
 from epochfence.log.interface import TopicFacts
 from epochfence.log.running_hash import START, RunningChain
@@ -73,7 +74,7 @@ class Recorder:
             partition_count,
         )
         self._partition = Partition(self.parameters)
-        self._chain = RunningChain(START)
+        self._chain, self._closed = RunningChain(START), MemoryTable()
         self._task = self._taken_over([0] * len(INPUT_TOPICS))
         self._ends = dict.fromkeys(INPUT_TOPICS, 0)
         self._now_ms = START_MS
@@ -83,7 +84,7 @@ class Recorder:
         self.transactions: list[dict[str, Any]] = []
 
     def _taken_over(self, next_offsets: Sequence[int]) -> PartitionTask:
-        state = TaskState(self._partition, self._chain, list(next_offsets))
+        state = TaskState(self._partition, self._chain, list(next_offsets), self._closed)
         return PartitionTask(self.number, self.facts, self.parameters, event_decoders(NoLookup()), state)
 
     # ---- Sink
@@ -142,7 +143,7 @@ class Recorder:
         event = record.event
         if not isinstance(event, Result | Compensation) or event.incarnation != RECORDS_OWN:
             return record
-        known = self._partition.calls.get(event.call_id)
+        known = self._partition.record(event.call_id)
         own = known.incarnation if known is not None and known.incarnation is not None else RECORDS_OWN
         return said(replace(event, incarnation=own), key=record.key, timestamp_ms=record.timestamp_ms)
 

@@ -7,7 +7,7 @@ from typing import Any
 from confluent_kafka.admin import AdminClient
 
 from epochfence.log.interface import TopicFacts
-from epochfence.log.kafka.schema_writing import read_schemas
+from epochfence.log.kafka.schemas import read_schemas
 from epochfence.log.topics import DECISIONS, SCHEMAS
 
 

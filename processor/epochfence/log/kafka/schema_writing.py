@@ -1,26 +1,21 @@
-"""Writes and reads the topic `schemas`, which holds every Avro schema that was ever used, under its fingerprint.
+"""Writes the topic `schemas`, which holds every Avro schema that was ever used, under its fingerprint.
 
 The key is the CRC-64-AVRO fingerprint of the schema's Parsing Canonical Form in 16 lower-case hex digits. Their order
 is that of Avro's single-object header (little-endian), so a reader can look up the eight bytes of a header in hex. The
 value is the whole schema as JSON, because the canonical form has no defaults and docs.
 """
 
-import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from typing import Any
 
 from confluent_kafka import KafkaError, Message, Producer
 from confluent_kafka.admin import AdminClient
 
-from epochfence.errors import AccessError, ClusterError, LogError, UsageError
-from epochfence.log.interface import LogRecord
 from epochfence.log.kafka.options import open_client
-from epochfence.log.kafka.reader import KafkaHistory, Stopped
 from epochfence.log.kafka.requests import ANSWER_TIMEOUT_S, as_person_reads, no_answer
+from epochfence.log.kafka.schemas import read_schemas
 from epochfence.wire.data_files import earlier_schema_names, schema_names, schema_text
 from epochfence.wire.fingerprint import is_under_its_key, schema_key
-
-_SETTLING_POLL_S = 0.1
 
 
 def own_schemas() -> dict[str, str]:
@@ -36,33 +31,6 @@ def missing_schemas(admin: AdminClient, reader_config: Mapping[str, Any], topic:
     """
     there = read_schemas(admin, reader_config, topic)
     return {key: name for key, name in own_schemas().items() if not is_under_its_key(key, there.get(key))}
-
-
-def read_schemas(admin: AdminClient, reader_config: Mapping[str, Any], topic: str) -> dict[str, str]:
-    """Everything in `topic`: key -> newest JSON text. Raises the errors of `missing_schemas`."""
-    deadline = time.monotonic() + ANSWER_TIMEOUT_S
-    history = KafkaHistory(0, admin, reader_config, lambda: time.monotonic() > deadline)
-    while True:
-        try:
-            return _newest(history.read(topic, *history.bounds(topic)))
-        except Stopped:
-            raise no_answer(f"read {topic}", "the end was not reached in time") from None
-        except (ClusterError, LogError, UsageError) as error:
-            # Some brokers do not know a new topic yet.
-            if isinstance(error, AccessError) or time.monotonic() > deadline:
-                raise
-            time.sleep(_SETTLING_POLL_S)
-
-
-def _newest(records: Iterable[LogRecord]) -> dict[str, str]:
-    found: dict[str, str] = {}
-    for record in records:
-        key = (record.key or b"").decode("utf-8", "replace")
-        if record.value is None:
-            found.pop(key, None)
-        else:
-            found[key] = record.value.decode("utf-8", "replace")
-    return found
 
 
 def write_schemas(producer_config: Mapping[str, Any], topic: str, schemas: Mapping[str, str]) -> None:

@@ -2,17 +2,18 @@
 
 import time
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Mapping
 from functools import partial
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from confluent_kafka import TopicCollection
 from confluent_kafka.admin import AdminClient
 
-from epochfence.errors import ClusterError, LogError
+from epochfence.errors import AccessError, ClusterError, LogError, UsageError
+from epochfence.log.interface import LogRecord
 from epochfence.log.kafka.options import reader_config
 from epochfence.log.kafka.reader import KafkaHistory, Stopped
-from epochfence.log.kafka.requests import to_describe, wait
+from epochfence.log.kafka.requests import ANSWER_TIMEOUT_S, no_answer, to_describe, wait
 from epochfence.log.topics import SCHEMAS, topic_name
 from epochfence.logger import Log
 from epochfence.settings import Settings
@@ -25,6 +26,7 @@ Returned = TypeVar("Returned")
 
 LOOKUP_TIMEOUT_S = 2.0
 """A task waits for this with an open transaction, so the answer must come well within the transaction timeout."""
+_SETTLING_POLL_S = 0.1
 _SILENCE_S = 1.0
 """If a source did not answer, it is not asked again for this time, because all partitions would wait for it."""
 
@@ -112,3 +114,30 @@ class TopicSchemaLookup:
         except (ClusterError, LogError, Stopped) as error:  # a LogError: the topic was truncated while it was read
             self._silent_until = time.monotonic() + _SILENCE_S
             raise ClusterError(f"the source of a writer's schema does not answer: {error}") from None
+
+
+def read_schemas(admin: AdminClient, reader_config: Mapping[str, Any], topic: str) -> dict[str, str]:
+    """Everything in `topic`: key -> newest JSON text. Raises ClusterError after ANSWER_TIMEOUT_S."""
+    deadline = time.monotonic() + ANSWER_TIMEOUT_S
+    history = KafkaHistory(0, admin, reader_config, lambda: time.monotonic() > deadline)
+    while True:
+        try:
+            return _newest(history.read(topic, *history.bounds(topic)))
+        except Stopped:
+            raise no_answer(f"read {topic}", "the end was not reached in time") from None
+        except (ClusterError, LogError, UsageError) as error:
+            # Some brokers do not know a new topic yet.
+            if isinstance(error, AccessError) or time.monotonic() > deadline:
+                raise
+            time.sleep(_SETTLING_POLL_S)
+
+
+def _newest(records: Iterable[LogRecord]) -> dict[str, str]:
+    found: dict[str, str] = {}
+    for record in records:
+        key = (record.key or b"").decode("utf-8", "replace")
+        if record.value is None:
+            found.pop(key, None)
+        else:
+            found[key] = record.value.decode("utf-8", "replace")
+    return found
