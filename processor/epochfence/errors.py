@@ -64,6 +64,10 @@ class LogError(EpochfenceError):
     exit_code: ClassVar[int] = 4
 
 
+class TableFaultError(LogError):
+    """Only `epoch-table` is wrong. It can be built again."""
+
+
 class FencedError(EpochfenceError):
     """Another process has the slot or the partitions of this one, so this one must end."""
 

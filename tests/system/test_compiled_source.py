@@ -33,6 +33,13 @@ def test_every_function_stays_on_its_line(path: Path) -> None:
     assert {name.rpartition(".")[2] for name in after.keys() - before.keys()} <= {"__init__", "__reduce__"}
 
 
+@pytest.mark.parametrize("path", MODULES, ids=lambda path: str(path.relative_to(PACKAGE)))
+def test_no_compiled_error_derives_from_an_interpreted_class(path: Path) -> None:
+    """mypyc puts the `__dict__` of such an error where its base has the weak references. The collector then crashes."""
+    classes = [node for node in ast.walk(ast.parse(path.read_text("utf-8"))) if isinstance(node, ast.ClassDef)]
+    assert [node.name for node in classes if any(ast.unparse(base).endswith("Error") for base in node.bases)] == []
+
+
 SEAT = '''"""A module."""
 
 from dataclasses import dataclass

@@ -9,7 +9,7 @@ import pytest
 from epochfence.engine import memory_table
 from epochfence.engine.memory_table import MemoryTable
 from epochfence.engine.stored_table import is_late
-from epochfence.engine.table_topic import TableFaultError
+from epochfence.errors import TableFaultError
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.events import Input
 from epochfence.protocol.ledgers import is_ledger_key, request

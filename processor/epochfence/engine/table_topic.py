@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from epochfence.engine.memory_table import MemoryTable
 from epochfence.engine.stored_table import ClosedStore, TableStore
 from epochfence.engine.table_writing import Change
-from epochfence.errors import LogError
+from epochfence.errors import LogError, TableFaultError
 from epochfence.log.interface import History, TopicFacts, further_back
 from epochfence.logger import Log
 from epochfence.protocol.decisions import Checkpoint
@@ -23,10 +23,6 @@ REBUILD = "`epochfence repair` rebuilds the table from decisions"
 PROGRESS_EVERY = 10_000
 _NOT_FAR = 100_000
 """Up to this many decisions, folding them again is faster than reading the whole table."""
-
-
-class TableFaultError(LogError):
-    """Only `epoch-table` is wrong. It can be built again."""
 
 
 @dataclass(slots=True)

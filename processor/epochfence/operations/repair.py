@@ -24,9 +24,8 @@ from confluent_kafka import Consumer, ConsumerGroupTopicPartitions, Producer, To
 from epochfence.engine.kafka.transactions import AbortedError, ProducerSink, Transactions
 from epochfence.engine.process.assignment import GroupPlace, group_place, table_transactions
 from epochfence.engine.recovery_at_start import GapError, Recovered, Recovery, TableRewrite
-from epochfence.engine.table_topic import TableFaultError
 from epochfence.engine.task import PartitionTask
-from epochfence.errors import ClusterError, FencedError, LogError, UsageError
+from epochfence.errors import ClusterError, FencedError, LogError, TableFaultError, UsageError
 from epochfence.log.clock import wall_clock_ms
 from epochfence.log.interface import History, Sink, TopicFacts
 from epochfence.log.kafka.first_connection import open_admin
