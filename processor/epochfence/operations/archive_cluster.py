@@ -34,7 +34,7 @@ from epochfence.log.kafka.rights_by_role import TOPIC, missing_rights, refuse_wi
 from epochfence.log.topics import SCHEMAS
 from epochfence.logger import Log
 from epochfence.operations.archive_folder import Archived, Progress, SegmentWriter, checkpoints_in, require_age
-from epochfence.operations.processors_group import describe_group
+from epochfence.operations.processors_group import has_members
 from epochfence.protocol import ledgers
 from epochfence.protocol.decisions import Checkpoint
 from epochfence.protocol.events import Event
@@ -210,7 +210,7 @@ class ClusterArchiver:
         sent = self._send_events(events)
         until_s = time.monotonic() + _TABLE_WAIT_S
         waiting = {(one.topic(), one.partition() or 0): one.offset() or 0 for one in sent}
-        if not describe_group(self._admin, f"{self._log.prefix}processor").members:
+        if not has_members(self._admin, f"{self._log.prefix}processor"):
             until_s = 0.0
         while waiting := {place: offset for place, offset in waiting.items() if not self._is_in_table(*place, offset)}:
             if time.monotonic() > until_s:

@@ -21,10 +21,11 @@ from epochfence.log.kafka.first_connection import open_admin
 from epochfence.log.kafka.options import import_config, open_client, reader_config
 from epochfence.log.kafka.propagation import wait_for_every_broker
 from epochfence.log.kafka.reader import KafkaHistory
-from epochfence.log.kafka.requests import ANSWER_TIMEOUT_S, as_person_reads, ask, failed_with, no_answer, wait
+from epochfence.log.kafka.requests import ANSWER_TIMEOUT_S, as_person_reads, ask, no_answer, wait
 from epochfence.log.kafka.topic_facts import topic_facts
 from epochfence.log.topics import DECISIONS, EPOCH_TABLE, INPUT_TOPICS, SCHEMAS
 from epochfence.operations.import_source import ImportSource
+from epochfence.operations.processors_group import has_members
 from epochfence.settings import Settings
 
 _TYPE = "message.timestamp.type"
@@ -56,11 +57,7 @@ class ClusterImport:
         )
 
     def _refuse_processors(self) -> None:
-        group = f"{self._prefix}processor"
-        asked = self._admin.describe_consumer_groups([group], request_timeout=ANSWER_TIMEOUT_S)[group]
-        if failed_with(asked, KafkaError.GROUP_ID_NOT_FOUND):
-            return
-        if wait(f"describe the group {group}", asked, f"DESCRIBE on the group {group}").members:
+        if has_members(self._admin, f"{self._prefix}processor"):
             raise UsageError("a processor runs on these topics: stop it and all clients. Nothing was written")
 
     def _was_begun(self) -> bool:

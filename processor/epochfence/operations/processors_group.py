@@ -1,17 +1,19 @@
 """Examines the processors' group: its members, their partitions, and the lag."""
 
 from collections.abc import Callable, Iterator, Mapping
+from concurrent.futures import Future
 from typing import NamedTuple
 
-from confluent_kafka import ConsumerGroupTopicPartitions, IsolationLevel, TopicPartition
+from confluent_kafka import ConsumerGroupTopicPartitions, IsolationLevel, KafkaError, TopicPartition
 from confluent_kafka.admin import AdminClient, ConsumerGroupDescription, MemberDescription, OffsetSpec
 
-from epochfence.log.kafka.requests import ANSWER_TIMEOUT_S, list_offsets, wait
+from epochfence.log.kafka.requests import ANSWER_TIMEOUT_S, failed_with, list_offsets, wait
 from epochfence.operations.findings import Finding, FindingKind, Severity
 
 Place = tuple[str, int]
 """(topic, partition)."""
 
+_TRIES = 3
 _EARLIEST: OffsetSpec = OffsetSpec.earliest()  # type: ignore[no-untyped-call]
 _LATEST: OffsetSpec = OffsetSpec.latest()  # type: ignore[no-untyped-call]
 
@@ -37,9 +39,27 @@ class Offsets(NamedTuple):
 
 def describe_group(admin: AdminClient, group: str) -> ConsumerGroupDescription:
     """The group, as its coordinator describes it. Raises ClusterError."""
-    future = admin.describe_consumer_groups([group], request_timeout=ANSWER_TIMEOUT_S)[group]
-    described: ConsumerGroupDescription = wait(f"describe the group {group}", future, f"DESCRIBE on the group {group}")
-    return described
+    return _described(group, _ask_about(admin, group))
+
+
+def has_members(admin: AdminClient, group: str) -> bool:
+    """Whether the group exists and has a member. Raises ClusterError."""
+    asked = _ask_about(admin, group)
+    return not failed_with(asked, KafkaError.GROUP_ID_NOT_FOUND) and bool(_described(group, asked).members)
+
+
+def _ask_about(admin: AdminClient, group: str) -> "Future[ConsumerGroupDescription]":
+    """librdkafka does not repeat this request if it meets a connection that is just being closed as idle."""
+    for _ in range(_TRIES):
+        asked: Future[ConsumerGroupDescription]
+        asked = admin.describe_consumer_groups([group], request_timeout=ANSWER_TIMEOUT_S)[group]
+        if not failed_with(asked, KafkaError._TRANSPORT):
+            break
+    return asked
+
+
+def _described(group: str, asked: "Future[ConsumerGroupDescription]") -> ConsumerGroupDescription:
+    return wait(f"describe the group {group}", asked, f"DESCRIBE on the group {group}")
 
 
 def offsets_of(admin: AdminClient, group: str, places: list[TopicPartition]) -> dict[Place, Offsets]:
