@@ -65,12 +65,12 @@ def test_the_compiled_ring_has_every_test_that_the_others_leave_to_it() -> None:
         assert "mark.interpreted" not in path.read_text("utf-8")
 
 
-def test_the_two_commands_of_ci_run_each_ring_once() -> None:
+def test_the_commands_of_ci_run_each_ring_once() -> None:
     def rings_of(target: str) -> list[str]:
         own = {name: value for name, value in os.environ.items() if name not in ("MAKEFLAGS", "RINGS")}
         planned = subprocess.check_output(["make", "--dry-run", target], cwd=ROOT, env=own, text=True)
-        (names,) = re.findall(r"-m tests\.runner\.rings (.*)", planned)
-        return rings_named(names.split())
+        runs = re.findall(r"-m tests\.runner\.rings (.*)", planned)
+        return [ring for names in runs for ring in rings_named(names.split())]
 
     if not (ROOT / ".ci" / "run").exists() or not shutil.which("make"):
         pytest.skip("this needs make and a checkout")

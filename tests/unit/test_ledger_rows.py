@@ -163,6 +163,15 @@ def test_an_undone_transaction_neither_forgets_nor_prolongs(undone):
     assert commit(partition, head(), at_ms=20_000) == []
 
 
+def test_a_ledger_that_is_taken_up_counts_on_and_is_forgotten_in_time():
+    earlier, partition = Partition(PARAMETERS), Partition(PARAMETERS)
+    commit(earlier, append(), append())
+    partition.take_up_ledger(replace(earlier.calls[KEY], closed_at_ms=None))
+    commit(partition, append(expect=2), at_ms=10)
+    assert partition.calls[KEY].live_epoch == 3
+    assert commit(partition, head(), at_ms=111) == [KEY]
+
+
 def test_a_store_forgets_calls_behind_a_long_kept_ledger_and_holds_one_time_for_it():
     store, partition, archive = MemoryStore(), Partition(PARAMETERS), MemoryArchive()
     archive.say(head())
