@@ -1,7 +1,7 @@
-"""The newest records that a connection has seen, so that it need not search the cluster for them.
+"""The newest records that a connection has seen, so that it need not search the log for them.
 
-A search takes several round trips, and searches wait for each other. Fenced calls ask all the time about calls that
-have just ended. Committed records never change, so nothing here can be outdated.
+A search takes several round trips or unpacks many records, and searches wait for each other. Fenced calls ask all the
+time about calls that have just ended. Committed records never change, so nothing here can be outdated.
 """
 
 from collections import OrderedDict, defaultdict, deque

@@ -11,6 +11,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
+from epochfence.clients.connections.file_searches import Searches
 from epochfence.clients.connections.interface import Appended, Batch, ConnectionClosedError, Home, LogConnection
 from epochfence.clients.round_trip import RETRY_FIRST_S, RETRY_MAX_S
 from epochfence.clients.threads import in_thread
@@ -23,6 +24,7 @@ from epochfence.log.file.messages import Decided, Messages, Refused, Said, Taken
 from epochfence.log.file.options import ProcessorOptions
 from epochfence.log.file.starting import connect_to_processor
 from epochfence.log.interface import INPUT_MESSAGE_MAX_BYTES, CommittedRecord, TooLargeError, TopicFacts
+from epochfence.log.recent_records import RecentRecords
 from epochfence.logger import Log
 from epochfence.protocol.decisions import Checkpoint
 from epochfence.protocol.events import Event, ToolCall
@@ -61,10 +63,6 @@ def _hang_up_in_child() -> None:
 os.register_at_fork(after_in_child=_hang_up_in_child)
 
 _DECODED_MOST = 512
-
-
-_Place = tuple[int, str, int]
-"""The partition, the topic and the offset of a record."""
 
 
 class _Unacknowledged(NamedTuple):
@@ -184,8 +182,8 @@ class FileConnection(LogConnection):
         self._held: list[Decided] | None = None
         """Decisions from the socket while the file is read. None at other times."""
         self._outgoing: list[bytes] = []
-        self._wanted: set[_Place] = set()
-        """The records that were asked for in this turn of the event loop."""
+        self._recent = RecentRecords(lambda record: decision_of(self._facts.decisions_topic, record, self._decoder))
+        self._short_searches, self._long_searches = Searches(self._look), Searches(self._look)
         self._transport: asyncio.Transport | None = None
         self._wire: _Wire | None = None
         self._staying: asyncio.Task[None] | None = None
@@ -349,6 +347,7 @@ class FileConnection(LogConnection):
             self._welcomed.set_result(json.loads(message))
 
     def _deliver(self, one: Decided) -> None:
+        self._recent.follow(CommittedRecord(*one))
         for reader in self._readers:
             reader.offer(one)
         if self._watches.wants(one.key):
@@ -434,21 +433,17 @@ class FileConnection(LogConnection):
         """Run a function on the file, in a thread."""
         return await in_thread(_ask, self._path, self.prefix, ask)
 
-    async def _record(self, place: _Place) -> Row | None:
-        """One record. All that are asked for in one turn share an opening of the file, which costs more than they."""
-        if not self._wanted:
-            self._finding = self.home.loop.create_task(self._find_wanted())
-            self._finding.add_done_callback(lambda done: done.cancelled() or done.exception())  # no caller may be left
-        self._wanted.add(place)
-        return (await asyncio.shield(self._finding)).get(place)
+    async def _record(self, partition: int, topic: str, offset: int) -> Row | None:
+        def one(log: LogFile) -> list[Row]:
+            return list(log.rows(topic, partition, offset, offset + 1))
 
-    async def _find_wanted(self) -> dict[_Place, Row]:
-        wanted, self._wanted = self._wanted, set()
-        return await self._look(partial(_rows_at, wanted))
+        return next(iter(await self._short_searches.find((partition, topic, offset), one)), None)
 
     async def decision(self, partition: int, seq: int) -> CommittedDecision:
         """See Connection."""
-        row = await self._record((partition, "decisions", seq - 1))
+        if (found := self._recent.decision(partition, seq)) is not None:
+            return found
+        row = await self._record(partition, "decisions", seq - 1)
         found = None if row is None else self._decision(Decided(partition, *row))
         if found is None or found.decision.seq != seq:
             raise LogError(f"{self._facts.decisions_topic}[{partition}] has no decision with seq {seq}")
@@ -456,27 +451,36 @@ class FileConnection(LogConnection):
 
     async def tool_call(self, partition: int, offset: int) -> ToolCall:
         """See Connection."""
-        row = await self._record((partition, "tool-calls", offset))
-        event = None if row is None else self._decode_call(row[2], row[3])
-        if not isinstance(event, ToolCall):
-            raise LogError(f"{self.prefix}tool-calls[{partition}]@{offset} is no ToolCall")
-        return event
+        call: ToolCall | None = self._recent.kept(("call", partition, offset))
+        if call is None:
+            row = await self._record(partition, "tool-calls", offset)
+            event = None if row is None else self._decode_call(row[2], row[3])
+            if not isinstance(event, ToolCall):
+                raise LogError(f"{self.prefix}tool-calls[{partition}]@{offset} is no ToolCall")
+            self._recent.keep(("call", partition, offset), call := event, event.arguments)
+        return call
 
     async def decisions_before(
         self, found: CommittedDecision, enough: Callable[[CommittedDecision], bool]
     ) -> list[CommittedDecision]:
         """See LooksBack."""
-        return await self._look(lambda log: _before(log, found, enough, self._decision))
+        first = self._recent.before(found, enough)
+        if first is None:
+            place = found.partition, "decisions", found.offset
+            first = await self._long_searches.find(place, lambda log: _before(log, found, enough, self._decision))
+            self._recent.keep_first_decisions(found, list(first))
+        return first
 
     async def decisions_near(self, found: CommittedDecision, back: int) -> list[CommittedDecision]:
         """See ReadsNearby."""
 
         def near(log: LogFile) -> list[CommittedRecord]:
+            key = found.decision.call_id.encode()
             rows = log.rows("decisions", found.partition, max(0, found.offset - back), found.offset)
-            records = (CommittedRecord(found.partition, *row) for row in rows)
-            return newest_of_key(records, found.decision.call_id.encode())
+            return newest_of_key((CommittedRecord(found.partition, *row) for row in rows), key)
 
-        return [decision_of(self._facts.decisions_topic, one, self._decoder) for one in await self._look(near)]
+        records = await self._short_searches.find((found.partition, "decisions", found.offset), near)
+        return [decision_of(self._facts.decisions_topic, one, self._decoder) for one in records]
 
     async def max_body_bytes(self) -> int:
         """See LooksBack."""
@@ -511,15 +515,6 @@ def _ask(path: Path, prefix: str, ask: Callable[[LogFile], Returned]) -> Returne
     # The file is opened each time, because a SQLite connection must not be used after a fork.
     with LogFile(path, prefix=prefix) as log, errors_named(path):
         return ask(log)
-
-
-def _rows_at(places: set[_Place], log: LogFile) -> dict[_Place, Row]:
-    """The places are sorted, so that each pack is unpacked once."""
-    return {
-        (number, topic, offset): row
-        for number, topic, offset in sorted(places)
-        for row in log.rows(topic, number, offset, offset + 1)
-    }
 
 
 def _stand(

@@ -1,0 +1,74 @@
+"""Searches in the file of a log, one group after another.
+
+A search unpacks records in Python, and its thread cannot be cancelled. With a thread for each, a busy program would
+fall behind, ask more, and never recover. Readers that always overlap would also keep SQLite from emptying its
+write-ahead log.
+"""
+
+import asyncio
+from collections import deque
+from collections.abc import Awaitable, Callable
+from functools import partial
+from operator import attrgetter
+from typing import Any, NamedTuple, TypeVar
+
+from epochfence.log.file.database import LogFile, errors_named
+
+Found = TypeVar("Found")
+
+_AT_ONCE = 64
+
+
+class _Search(NamedTuple):
+    place: tuple[int, str, int]
+    ask: Callable[[LogFile], Any]
+    answer: "asyncio.Future[Any]"
+
+
+class Searches:
+    """A queue of searches. `look` opens the file in a thread, and runs a function on it. Use it in one event loop."""
+
+    def __init__(self, look: Callable[[Callable[[LogFile], Any]], Awaitable[Any]]) -> None:
+        self._look = look
+        self._waiting: deque[_Search] = deque()
+        self._working: asyncio.Task[None] | None = None
+
+    async def find(self, place: tuple[int, str, int], ask: Callable[[LogFile], Found]) -> Found:
+        """The result of `ask`. If this is cancelled before its turn, it does not run.
+
+        `place` has a partition, a topic and an offset. A group runs in their order, so that it unpacks each pack once.
+        """
+        loop = asyncio.get_running_loop()
+        answer: asyncio.Future[Found] = loop.create_future()
+        self._waiting.append(_Search(place, ask, answer))
+        if self._working is None or self._working.done():
+            self._working = loop.create_task(self._work())
+        return await answer
+
+    async def _work(self) -> None:
+        while self._waiting:
+            group = [self._waiting.popleft() for _ in range(min(_AT_ONCE, len(self._waiting)))]
+            group = sorted((one for one in group if not one.answer.done()), key=attrgetter("place"))
+            try:
+                ends = await self._look(partial(_run_all, group)) if group else []
+            except Exception as error:  # noqa: BLE001 - each caller gets it
+                ends = [error] * len(group)
+            for search, end in zip(group, ends, strict=True):
+                if search.answer.done():
+                    continue
+                if isinstance(end, Exception):
+                    search.answer.set_exception(end)
+                else:
+                    search.answer.set_result(end)
+
+
+def _run_all(group: list[_Search], log: LogFile) -> list[Any]:
+    """The result or the error of each search."""
+    ends: list[Any] = []
+    for search in group:
+        try:
+            with errors_named(log.path):
+                ends.append(None if search.answer.done() else search.ask(log))
+        except Exception as error:  # noqa: BLE001 - its caller gets it
+            ends.append(error)
+    return ends
