@@ -54,6 +54,11 @@ class RecentRecords:
             if not same:
                 del self._of_key[oldest.partition, oldest.key]
 
+    def has(self, partition: int, offset: int) -> bool:
+        """Whether this offset is among the followed ones."""
+        records = self._of_partition[partition]
+        return bool(records) and records[0].offset <= offset <= records[-1].offset
+
     def decision(self, partition: int, seq: int) -> CommittedDecision | None:
         """The decision with this `seq`, if it was followed."""
         records = self._of_partition[partition]

@@ -475,11 +475,14 @@ class FileConnection(LogConnection):
         """See ReadsNearby."""
 
         def near(log: LogFile) -> list[CommittedRecord]:
-            key = found.decision.call_id.encode()
-            rows = log.rows("decisions", found.partition, max(0, found.offset - back), found.offset)
-            return newest_of_key((CommittedRecord(found.partition, *row) for row in rows), key)
+            key, start = found.decision.call_id.encode(), max(found.offset - back, log.begin("decisions", number))
+            rows = log.of_keys("decisions", number, start, found.offset, [key])
+            return newest_of_key((CommittedRecord(number, *row) for row in rows), key)
 
-        records = await self._short_searches.find((found.partition, "decisions", found.offset), near)
+        number = found.partition
+        if self._recent.has(number, found.offset):
+            return []  # `decision` finds the entries in memory, up to the first one that is older
+        records = await self._short_searches.find((number, "decisions", found.offset), near)
         return [decision_of(self._facts.decisions_topic, one, self._decoder) for one in records]
 
     async def max_body_bytes(self) -> int:

@@ -7,7 +7,7 @@ not decode a record, and unpacking gives the same bytes again.
 
 import struct
 import zlib
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 Row = tuple[int, int, bytes, bytes]
@@ -108,19 +108,21 @@ def inflated(data: bytes) -> bytes:
     return zlib.decompress(data)
 
 
-def unpacked(plain: bytes, event_of: Callable[[Loan], bytes]) -> Iterator[Row]:
-    """The records in the result of `inflated`. `event_of` gives the value of the event that a loan names."""
+def unpacked(plain: bytes, event_of: Callable[[Loan], bytes], keys: Container[bytes] | None = None) -> Iterator[Row]:
+    """The records in the result of `inflated`, or those with one of `keys`. `event_of` gives the value of the event
+    that a loan names."""
     at = offset = timestamp_ms = 0
     while at < len(plain):
         step, step_ms, key_bytes, value_bytes, has_loan = _HEAD.unpack_from(plain, at)
         offset, timestamp_ms, at = offset + step, timestamp_ms + step_ms, at + _HEAD.size
-        loan = None
+        loan_at, start = at, at + _LOAN.size if has_loan else at
+        middle = start + key_bytes if key_bytes > 0 else start
+        key, at = plain[start:middle], middle + value_bytes if value_bytes > 0 else middle
+        if keys is not None and key not in keys:
+            continue
+        value = plain[middle:at]
         if has_loan:
-            loan, at = Loan.of_bytes(plain, at), at + _LOAN.size
-        middle = at + max(key_bytes, 0)
-        end = middle + max(value_bytes, 0)
-        key, value, at = plain[at:middle], plain[middle:end], end
-        if loan is not None:
+            loan = Loan.of_bytes(plain, loan_at)
             value = loan.restored(value, event_of(loan))
         yield offset, timestamp_ms, None if key_bytes < 0 else key, None if value_bytes < 0 else value  # type: ignore[misc]
 

@@ -131,7 +131,7 @@ class Records:
                     found, start = self._loose(topic, number, start, min(end, pack.start if pack else ALL), wanted)
                 else:
                     pack, may_have = self._skip_from(topic, number, pack, end, wanted)
-                    rows = self._in_pack(topic, number, pack) if may_have else []
+                    rows = self._in_pack(topic, number, pack, wanted.keys) if may_have else []
                     found = rows[bisect_left(rows, start, key=_OFFSET) : bisect_left(rows, end, key=_OFFSET)]
                     start = pack.end
             yield from found if keys is None and parts is None else filter(wanted.takes, found)
@@ -217,13 +217,16 @@ class Records:
         except (zlib.error, TypeError):
             raise _damaged(topic, number, pack) from None
 
-    def _in_pack(self, topic: str, number: int, pack: _Pack) -> list[Row]:
+    def _in_pack(self, topic: str, number: int, pack: _Pack, keys: set[bytes] | None = None) -> list[Row]:
+        """The records of a pack. With `keys` it may leave the others out, and then needs no loans of theirs."""
         rows = self._held.pop((topic, number, pack), None)
         if rows is None:
             try:
-                rows = list(packs.unpacked(self._plain(topic, number, pack), self._lender(number)))
+                rows = list(packs.unpacked(self._plain(topic, number, pack), self._lender(number), keys))
             except (struct.error, IndexError):
                 raise _damaged(topic, number, pack) from None
+            if keys is not None:
+                return rows
         self._held[topic, number, pack] = rows
         if len(self._held) > _PACKS_HELD:
             del self._held[next(iter(self._held))]
@@ -327,7 +330,7 @@ class _Wanted:
     """SQLite takes 32,766 values in one statement."""
 
     def __init__(self, keys: Collection[bytes] | None, parts: Collection[bytes] | None) -> None:
-        self._keys, self.parts = None if keys is None else set(keys), parts
+        self.keys, self.parts = None if keys is None else set(keys), parts
         self.marks = None if keys is None else packs.marks_of(keys)
         self.sql, self.values = "", list[bytes]()
         if keys is not None and len(keys) <= self._MOST_IN_SQL:
@@ -337,8 +340,8 @@ class _Wanted:
 
     def takes(self, row: Row) -> bool:
         """Whether a record meets the condition."""
-        if self._keys is not None:
-            return row[2] in self._keys
+        if self.keys is not None:
+            return row[2] in self.keys
         return any(part in (row[3] or b"") for part in self.parts or ())
 
 
