@@ -26,6 +26,8 @@ _NEIGHBOURS = 4
 _FEW, _MANY, _ROUND_TRIP_S = 40, 250, 0.35
 _TOGETHER = 2
 _ANSWER_S = 240
+_TRIES = 100
+"""More than the kills of a full run, because each of them may interrupt one slow turn."""
 _QUIET = {"LANGSMITH_TRACING": "false", "PYDANTIC_AI_NO_BANNER": "1"}
 
 
@@ -147,7 +149,7 @@ class Director:
         if counts["turns"] % self._plan.kill_every == 0:
             self._kill_is_due.set()
         order = {"framework": framework, "conversation": transcript.name, "said": WISHES + json.dumps(wishes)}
-        for tries in range(20):
+        for tries in range(_TRIES):
             with suppress(ConnectionError):
                 transcript.read = await self._order(do="turn", seed=str(self._plan.seed), tries=tries, **order)
                 return
@@ -158,7 +160,7 @@ class Director:
 
     async def _roll_back(self, transcript: Transcript) -> None:
         self._result.counts["rollbacks"] += 1
-        for _ in range(20):
+        for _ in range(_TRIES):
             with suppress(ConnectionError):
                 await self._order(do="rollback", conversation=transcript.name)
                 transcript.rolled_back_to = self._shop.tickets
