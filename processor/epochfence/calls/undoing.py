@@ -75,7 +75,7 @@ class _Case:
     has_run_last: bool = False
     doubt_until_ms: int = 0
     last_turn: asyncio.Task[None] | None = None
-    """Writes the end of the last turn. The OK does not wait for it, because it tells the other processes more."""
+    """Writes the end of the last turn. The OK does not wait for this, because the OK also ends the undo."""
 
     @property
     def name(self) -> str:

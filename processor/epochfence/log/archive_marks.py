@@ -1,4 +1,4 @@
-"""What an archive and a processor agree on: the questions of an archive, and the entries that a ledger needs."""
+"""The questions that an archive sends to a processor, and the entries that a ledger needs after an archive."""
 
 from collections.abc import Iterator
 from contextlib import suppress

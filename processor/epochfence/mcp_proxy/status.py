@@ -37,7 +37,7 @@ class OpenCall(NamedTuple):
     by: str
     state: str
     waits: str | None = None
-    """What its undo waits for: a keeper, a client of its account, or a sign-in."""
+    """Its undo waits for this: a keeper, a client of its account, or a sign-in."""
 
 
 class ConfigStatus(NamedTuple):

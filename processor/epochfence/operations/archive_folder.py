@@ -44,7 +44,7 @@ _UNFINISHED = ".unfinished"
 
 @dataclass(slots=True)
 class Archived:
-    """What an archive has done, or would do."""
+    """The result of an archive, or its plan."""
 
     before_ms: int
     """The records before this time are archived."""

@@ -259,7 +259,8 @@ class ReadsNearby(Protocol):
     async def decisions_near(self, found: CommittedDecision, back: int) -> list[CommittedDecision]:
         """The decisions with the same call_id among about `back` decisions before this one, oldest first.
 
-        Old ones are left out above NEARBY_BYTES, and all if `decision` finds them as cheaply. Raises its errors.
+        Old ones are left out above NEARBY_BYTES. The list may be empty if the decisions are in memory. Raises the
+        errors of `decision`.
         """
 
 
