@@ -303,7 +303,7 @@ class Fence:
             if name is None:
                 return Missed(bookmark)
             is_lost = missed_calls.lost_within(around, is_known, place.asked[-1].nested if place and around else ())
-            unseen = await self._core.calls.unseen(name, bookmark, is_lost)
+            unseen = await self._core.calls.unseen(name, bookmark, is_lost, place and place.outer)
             return missed_calls.missed_of(unseen, len(around), self._by_name_in_log())
 
         return read

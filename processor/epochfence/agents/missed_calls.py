@@ -61,6 +61,8 @@ class ListedCall(NamedTuple):
     arguments: dict[str, Any]
     stands: bool
     """Whether its effect stands or may stand."""
+    outer: str | None
+    """The call_id of the tool or transaction around it."""
 
 
 def lost_within(
@@ -96,7 +98,7 @@ def listed(seen: Seen, tools: Mapping[str, FencedTool], *, stands: bool) -> List
     """A call of a conversation for a list."""
     _, tool_call_id, name = seen.entry["path"][0] if seen.entry.get("path") else ("", "", "")
     tool = _name_of(seen, tools.get(seen.call.tool))
-    return ListedCall(seen.call.call_id, tool, name, tool_call_id, _arguments(seen), stands)
+    return ListedCall(seen.call.call_id, tool, name, tool_call_id, _arguments(seen), stands, seen.entry.get("outer"))
 
 
 def _missed_call(seen: Seen, depth: int, tool: FencedTool | None) -> MissedCall:
@@ -108,7 +110,7 @@ def _missed_call(seen: Seen, depth: int, tool: FencedTool | None) -> MissedCall:
         note = f"{_written(seen, tool)} was done. Do not repeat it. Its answer was: {_excerpt(said.get('returned'))}"
     else:
         ended = state if seen.undo is None else seen.undo
-        kind = type(ended) if isinstance(ended, Escalated | Compensated) else Compensating
+        kind = type(ended) if isinstance(ended, Escalated) else Compensating
         reason = TAKEN_BACK if seen.undo is not None else getattr(ended, "reason", "unknown")
         outcome = ended if seen.undo is None else kind(state.call_id, state.incarnation, state.epoch, reason=reason)
         if not isinstance(outcome, Escalated | Compensated | Compensating):

@@ -12,6 +12,7 @@ from typing import Literal, get_args
 
 from epochfence.agents.adapter import ListedCall, Missed, MissedCall
 from epochfence.agents.fence import Fence
+from epochfence.calls.call_log import TRANSACTION, kind_of
 from epochfence.calls.taking_back import NotUndone, TakenBack, UnknownConversationError
 from epochfence.errors import UsageError
 
@@ -121,8 +122,14 @@ def _named(history: History) -> str:
 
 
 def _last_kept(calls: Sequence[ListedCall], missed: Missed) -> str | None:
-    later = {call.call_id for call in missed.calls}
-    return next((call.call_id for call in reversed(calls) if call.stands and call.call_id not in later), None)
+    """The newest call from before the history's end. A transaction is never that, because it may span this end."""
+    lost, later, kept = {call.call_id for call in missed.calls}, set[str](), None
+    for call in calls:
+        if call.call_id in lost or call.outer in later or (later and not call.name):
+            later.add(call.call_id)
+        elif call.stands and kind_of(call.call_id) != TRANSACTION:
+            kept = call.call_id
+    return kept
 
 
 class _Answers:

@@ -3,18 +3,18 @@
 import asyncio
 import re
 import zlib
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from contextlib import aclosing
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-from epochfence.calls.call_log import CallLog, Opened, Said, as_label, is_absent
+from epochfence.calls.call_log import CallLog, Opened, Said, as_label, is_absent, is_over
 from epochfence.calls.identity import Identity
 from epochfence.calls.taking_back import first_entries, of_conversation
 from epochfence.clients.ledgers import Head
-from epochfence.clients.outcomes import Cancelled, Committed, Permit
+from epochfence.clients.outcomes import Cancelled, Committed, Kept, Permit
 from epochfence.protocol.events import ToolCall
-from epochfence.stories.relations import CONVERSATION
+from epochfence.stories.relations import CONVERSATION, OUTER
 
 _CLOCKS_DIFFER_MS = 60_000
 _OPENS_WITHIN_MS = 60_000
@@ -22,7 +22,10 @@ _OPENS_WITHIN_MS = 60_000
 
 
 class Seen(NamedTuple):
-    """A call of a conversation. `undo` is the state of the call that takes back its success, or None."""
+    """A call of a conversation. `undo` is the state of the call that takes back its success, or None.
+
+    That is its undo, or a given-up call around it whose undo has not reached it yet.
+    """
 
     entry: dict[str, Any]
     call: ToolCall
@@ -69,9 +72,13 @@ async def unseen(
     conversation: str,
     bookmark: str | None,
     is_lost: Callable[[dict[str, Any]], bool],
+    within: Container[str],
     wait_timeout_ms: int,
 ) -> Unseen:
-    """The calls after a bookmark. `is_lost` gets the entry of each. A lost call that is still open is waited for."""
+    """The calls after a bookmark. `is_lost` gets the entry of each. `within`: the calls around the reader.
+
+    A lost call is waited for while it is open, or while a transaction around it is.
+    """
     head = await calls.head(f"conversation/{as_label(conversation)}")
     if head is None or head.incarnation is None:
         return Unseen(bookmark)
@@ -84,12 +91,13 @@ async def unseen(
         if not is_lost(entry.fields):
             continue
         never_known.add(entry.fields["call"])
-        state = await _ended(calls, entry.fields["call"], until_s)
+        outer = await _unfinished_outer(calls, entry.fields.get("outer"), within, until_s)
+        state = outer if isinstance(outer, Permit) else await _ended(calls, entry.fields["call"], until_s)
         if state is None or isinstance(state, Permit):
             if state is not None or head.now_ms - entry.at_ms < _OPENS_WITHIN_MS:
                 still_open.append(entry.number)
         elif (lost := await _seen(calls, entry, conversation, state)) is not None and lost.may_stand:
-            found.lost.append(lost)
+            found.lost.append(lost._replace(undo=lost.undo or outer) if isinstance(lost.state, Committed) else lost)
     for call_id, entry in {
         one.fields.get("taken_back"): one for one in entries if one.fields["agent"] == agent
     }.items():
@@ -119,6 +127,20 @@ async def _ended(calls: CallLog, call_id: str, until_s: float) -> Opened | Cance
             if not isinstance(state, Permit):
                 break
     return state
+
+
+async def _unfinished_outer(
+    calls: CallLog, call_id: str | None, within: Container[str], until_s: float
+) -> Opened | None:
+    """The state of the nearest call around a call that is still open, or whose inner calls are being taken back."""
+    while call_id is not None and call_id not in within:
+        state, undo = await calls.with_undo(await _ended(calls, call_id, until_s))
+        if state is None or isinstance(state, Cancelled) or isinstance(undo or state, Kept):
+            break
+        if not is_over(undo or state):
+            return undo or state
+        call_id = (await calls.tool_call(call_id, state.incarnation)).labels.get(OUTER)
+    return None
 
 
 async def _seen(calls: CallLog, entry: Said, conversation: str, state: Opened | Cancelled | None) -> Seen | None:

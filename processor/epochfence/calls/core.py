@@ -11,7 +11,7 @@ from epochfence.calls.call_log import ROLLBACK, TRANSACTION, CallLog, as_label, 
 from epochfence.calls.caretaker import Caretaker
 from epochfence.calls.labels import require_fit
 from epochfence.calls.resources import Resources
-from epochfence.calls.runs import Happened
+from epochfence.calls.runs import Happened, Run
 from epochfence.calls.taking_back import Entered, TakenBack, TakingBack
 from epochfence.calls.tools import Effect, Tool
 from epochfence.calls.transactions import Transaction
@@ -319,10 +319,14 @@ class Calls:
         return await conversations.calls_of(self.log, self._shared.agent, conversation)
 
     async def unseen(
-        self, conversation: str, bookmark: str | None, is_lost: Callable[[dict[str, Any]], bool]
+        self,
+        conversation: str,
+        bookmark: str | None,
+        is_lost: Callable[[dict[str, Any]], bool],
+        within: Run | None = None,
     ) -> conversations.Unseen:
-        """See `conversations.unseen`."""
-        shared = self._shared
+        """See `conversations.unseen`. `within`: the tool or transaction in which the reader runs."""
+        shared, around = self._shared, [] if within is None else [run.lineage.call_id for run in within.chain]
         return await conversations.unseen(
-            self.log, shared.agent, conversation, bookmark, is_lost, shared.wait_timeout_ms
+            self.log, shared.agent, conversation, bookmark, is_lost, around, shared.wait_timeout_ms
         )
