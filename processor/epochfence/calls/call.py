@@ -202,7 +202,7 @@ class Call:
                 free = await self._way(call_id, None) if free is None else free
                 is_outer_late = any(run.is_given_up or run.has_ended for run in around)
                 if free is None or is_outer_late:
-                    state, is_equal = await self._calls.state(call_id), False
+                    state, is_equal = await self._calls.state(call_id, with_reason=True), False
                 else:
                     state, is_equal = await self._open(call_id, free)
                 if state is not None:
@@ -605,7 +605,7 @@ class Call:
         await self._tell_of_waiting()
         self.is_waiting = True
         try:
-            async with aclosing(self._calls.states(state.call_id, self._wait_until_s)) as states:
+            async with aclosing(self._calls.states(state.call_id, self._wait_until_s, with_reason=True)) as states:
                 async for now in states:
                     state = now or state
                     if is_over(now) or isinstance(now, Escalated):

@@ -135,10 +135,15 @@ class CallLog:
 
     # ---- calls ------------------------------------------------------------------------------------------------------
 
-    async def state(self, call_id: str) -> Standing | None:
-        """The state of a call. None if it was never opened, or is forgotten."""
+    async def state(self, call_id: str, *, with_reason: bool = False) -> Standing | None:
+        """The state of a call. None if it was never opened, or is forgotten. `with_reason`: see CallHistory."""
+        with CallHistory(self.connection, call_id, with_reason=with_reason) as history:
+            return await self._asked(history, call_id)
+
+    async def _asked(self, history: CallHistory, call_id: str) -> Standing | None:
         try:
-            return known(await self.planner.resume(call_id))
+            asked = question(call_id, self.source, self.connection.now_ms())
+            return known(await history.ask(asked, self.answer_timeout_ms))
         except NoSuchCallError:
             return None
 
@@ -155,14 +160,12 @@ class CallLog:
         except TimeoutError:
             raise ClusterError(f"call {call_id!r} could not be read in time") from None
 
-    async def states(self, call_id: str, until_s: float = math.inf) -> AsyncGenerator[Standing | None, None]:
+    async def states(
+        self, call_id: str, until_s: float = math.inf, *, with_reason: bool = False
+    ) -> AsyncGenerator[Standing | None, None]:
         """The state of a call now, and after each decision about it, until `until_s` on the event loop's clock."""
-        with CallHistory(self.connection, call_id) as history:
-            asked = question(call_id, self.source, self.connection.now_ms())
-            try:
-                yield known(await history.ask(asked, self.answer_timeout_ms))
-            except NoSuchCallError:
-                yield None
+        with CallHistory(self.connection, call_id, with_reason=with_reason) as history:
+            yield await self._asked(history, call_id)
             async with aclosing(self.changes(history, until_s)) as changes:
                 async for state in changes:
                     yield state

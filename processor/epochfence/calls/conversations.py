@@ -12,7 +12,7 @@ from epochfence.calls.call_log import CallLog, Opened, Said, as_label, is_absent
 from epochfence.calls.identity import Identity
 from epochfence.calls.taking_back import first_entries, of_conversation
 from epochfence.clients.ledgers import Head
-from epochfence.clients.outcomes import Cancelled, Committed, Kept, Permit
+from epochfence.clients.outcomes import Cancelled, Committed, Compensated, Compensating, Escalated, Kept, Permit
 from epochfence.protocol.events import ToolCall
 from epochfence.stories.relations import CONVERSATION, OUTER
 
@@ -93,6 +93,8 @@ async def unseen(
         never_known.add(entry.fields["call"])
         outer = await _unfinished_outer(calls, entry.fields.get("outer"), within, until_s)
         state = outer if isinstance(outer, Permit) else await _ended(calls, entry.fields["call"], until_s)
+        if isinstance(state, Compensating | Compensated | Escalated) and not is_absent(state):
+            state = await calls.state(state.call_id, with_reason=True)
         if state is None or isinstance(state, Permit):
             if state is not None or head.now_ms - entry.at_ms < _OPENS_WITHIN_MS:
                 still_open.append(entry.number)

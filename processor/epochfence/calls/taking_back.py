@@ -202,7 +202,7 @@ class TakingBack:
             call = found[1]
             if group and isinstance(found[0], Committed) and await self._is_relied_on(*found):
                 return NotUndone(call.call_id, call.tool, RELIED_ON)
-            with CallHistory(self._calls.connection, both[1]) as of_undo:
+            with CallHistory(self._calls.connection, both[1], with_reason=False) as of_undo:
                 state = await self._begin(*found, entered.number, group, of_undo, prepared)
                 if isinstance(state, Failed | Cancelled) and is_absent(state):
                     return None

@@ -98,10 +98,13 @@ def _why(decision: Decision) -> str:
 
 
 class CallHistory:
-    """The decisions about one call since this object was made. It is a `Watch`: use `with`, or call `close`."""
+    """The decisions about one call since this object was made. It is a `Watch`: use `with`, or call `close`.
 
-    def __init__(self, connection: Connection, call_id: str) -> None:
-        self._connection = connection
+    Without `with_reason`, a state has the reason "unknown" unless this object has seen it. That saves a search.
+    """
+
+    def __init__(self, connection: Connection, call_id: str, *, with_reason: bool = True) -> None:
+        self._connection, self._with_reason = connection, with_reason
         self._watch = connection.watch(call_id)
         self._look_back_s = _LOOK_BACK_S
         self._newest: CommittedDecision | None = None
@@ -218,11 +221,12 @@ class CallHistory:
         def closes_live_epoch(facts: DecisionFacts) -> bool:
             return facts.closes is not None and facts.closes[0] == live
 
-        known = [_facts(found)]
-        if not closes_live_epoch(known[0]):
-            known = await self.from_first_decision(closes_live_epoch)
-        if not any(map(closes_live_epoch, known)) and decision.committed_epoch == live and decision.commit_seq:
-            known = [_facts(await self._connection.decision(found.partition, decision.commit_seq))]
+        known = [_facts(found), *self._facts.values()]
+        if not any(map(closes_live_epoch, known)):
+            if decision.committed_epoch == live and decision.commit_seq:
+                known = [_facts(await self._connection.decision(found.partition, decision.commit_seq))]
+            else:
+                known = await self.from_first_decision(closes_live_epoch)
         return any(facts.closes == (live, State.KEPT) for facts in known)
 
     async def _committed_payload(self, found: CommittedDecision) -> bytes | None:
@@ -237,7 +241,9 @@ class CallHistory:
     async def _why_given_up(self) -> str:
         """The reason of the first decision that released a compensation. An answer that was too large takes
         precedence."""
-        known = await self.from_first_decision(lambda facts: facts.why not in ("", _SIZE))
+        known = self._gapless()
+        if self._with_reason:
+            known = await self.from_first_decision(lambda facts: facts.why not in ("", _SIZE))
         return next((facts.why for facts in known if facts.why), "unknown")
 
     # ---- what came before -------------------------------------------------------------------------------------------
