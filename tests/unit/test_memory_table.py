@@ -13,7 +13,7 @@ from epochfence.errors import TableFaultError
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.events import Input
 from epochfence.protocol.ledgers import is_ledger_key, request
-from epochfence.protocol.partition import Partition
+from epochfence.protocol.partition import Ended, Partition
 from epochfence.protocol.vocabulary import Cause
 from epochfence.wire.codec import encode_record
 from tests.logs.builders import Log, call, compensation, result, timeout
@@ -104,6 +104,21 @@ def test_a_closed_call_needs_little_more_than_its_bytes():
     finally:
         tracemalloc.stop()
     assert used / len(records) < len(encode_record(records[-1])) + 80
+
+
+def test_its_memory_stays_level_while_calls_come_and_go():
+    table, used = MemoryTable(), []
+    tracemalloc.start()
+    try:
+        for second in range(60):
+            closed = [replace(CLOSED, call_id=f"{second}/{n}", closed_at_ms=second * 1_000 + n) for n in range(100)]
+            forgotten = [call_id for _, call_id in table.due((second - 10) * 1_000)]
+            table.stage(Ended({one.call_id: one for one in closed}, forgotten), [])
+            table.commit()
+            used.append(tracemalloc.get_traced_memory()[0])
+    finally:
+        tracemalloc.stop()
+    assert used[-1] < 1.05 * used[19]
 
 
 def test_a_start_refuses_a_wrong_row_until_a_later_one_replaces_it():
