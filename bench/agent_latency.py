@@ -54,7 +54,7 @@ def main() -> None:
         rows = release_comparison.compare(
             given.against, given.calls, given.conversation, cluster if given.bootstrap_servers else None
         )
-        print(release_comparison.render(rows))
+        print(release_comparison.render(rows), release_comparison.imports(given.against), sep="\n\n")
         raise SystemExit(0 if all(row.is_within_limit for row in rows) else 1)
     if given.bootstrap_servers:
         settings = load_settings(bootstrap_servers=given.bootstrap_servers, topic_prefix=given.prefix)

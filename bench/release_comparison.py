@@ -26,6 +26,7 @@ from bench.report import table
 
 _TURN = 5
 _WARM_UP = 50
+_IMPORTS = 7
 _AGENT = Path(__file__).with_name("timed_agent.py")
 
 Cluster = dict[str, str] | None
@@ -109,6 +110,23 @@ def compare(commit: str, calls: int, conversation_calls: int, cluster: Cluster) 
             for row in random.sample(rows, len(rows)):  # the place in a turn matters on a busy machine
                 row.timed.call(min(_TURN, calls - done))
     return rows
+
+
+def imports(commit: str) -> str:
+    """A table of the CPU time of importing `Fence` in both trees, and of importing asyncio, which it needs."""
+    with tempfile.TemporaryDirectory(prefix="epochfence-bench-") as name:
+        fence, earlier = "from epochfence.agents import Fence", _unpack(commit, Path(name, "earlier"))
+        kinds = {commit: (earlier, fence), "this tree": (ROOT, fence), "asyncio alone": (ROOT, "import asyncio")}
+        rounds = [[_import_s(*kind, Path(name, "bytecode")) for kind in kinds.values()] for _ in range(_IMPORTS + 1)]
+    medians = [1000 * statistics.median(took_s) for took_s in zip(*rounds[1:], strict=True)]  # the first one compiles
+    return table(["import of Fence", "CPU, ms"], [list(row) for row in zip(kinds, medians, strict=True)])
+
+
+def _import_s(tree: Path, statement: str, bytecode: Path) -> float:
+    program = f"import time; began_s = time.process_time(); {statement}; print(time.process_time() - began_s)"
+    environment = {**os.environ, "PYTHONPATH": str(tree / "processor"), "PYTHONDONTWRITEBYTECODE": ""}
+    command = [sys.executable, "-P", "-X", f"pycache_prefix={bytecode}", "-c", program]
+    return float(subprocess.run(command, env=environment, stdout=subprocess.PIPE, check=True).stdout)
 
 
 def _unpack(commit: str, folder: Path) -> Path:
