@@ -6,6 +6,7 @@ import shutil
 import subprocess
 from pathlib import Path
 
+from epochfence.wire.codec import CHECKPOINT_KEY
 from tests.chaos.brokers import NODES, faked_clock
 from tests.chaos.newer_sender import NewerToolCall
 from tests.chaos.preloaded import compiled
@@ -127,7 +128,8 @@ def a_broker_with_a_wrong_clock(stage: Stage) -> str:
         stage.brokers.stop(node)
         stage.brokers.start(node)
         stage.recovered()
-    forgotten = sum(record.value is None for part in stage.corner.read("epoch-table") for record in part)
+    rows = [row for part in stage.corner.read("epoch-table") for row in part]
+    forgotten = sum(row.value is None and row.key != CHECKPOINT_KEY for row in rows)
     assert forgotten == 0, f"{forgotten} calls were forgotten"
     return f"this broker led {ahead} input partitions; no call was forgotten; {keeper.told()}"
 

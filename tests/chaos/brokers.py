@@ -244,6 +244,9 @@ class Brokers:
 
     def elect_preferred(self) -> None:
         """Let every partition be led by the broker that is named first for it."""
+        with suppress(KafkaException):  # the client drops its requests to a broker that has just come back
+            self._ask().elect_leaders(ElectionType.PREFERRED, None).result(timeout=20)
+            return
         self._ask().elect_leaders(ElectionType.PREFERRED, None).result(timeout=20)
 
     def keep_copies(self, topic: str, partition: int, nodes: list[int]) -> None:

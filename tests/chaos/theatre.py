@@ -8,6 +8,8 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from types import MappingProxyType
 
+from confluent_kafka import KafkaException
+
 from epochfence.errors import EpochfenceError
 from tests.chaos.brokers import NODES, Brokers
 from tests.chaos.catalogue import Entry
@@ -42,7 +44,7 @@ def act(entry: Entry, brokers: Brokers, proxy: Proxy, seed: int) -> Outcome:
             stack.callback(stage.let_go)
             remark = entry.scenario(stage)
             outcome = stage.outcome(entry.fault, stage.settle(), remark)
-    except (AssertionError, EpochfenceError, LogError, OSError) as error:
+    except (AssertionError, EpochfenceError, KafkaException, LogError, OSError) as error:
         traceback.print_exc()
         return Outcome(entry.fault, failed=(str(error).strip() or repr(error)).splitlines()[0])
     if outcome.ok:
