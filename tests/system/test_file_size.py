@@ -82,6 +82,8 @@ def test_a_pack_gives_back_any_bytes(seed):
     data = packs.packed(decisions, packs.loans_of(decisions, inputs))
     events = {(input, row[0]): row[3] for input, found in enumerate(inputs) for row in found}
     assert list(packs.unpacked(packs.inflated(data), lambda loan: events[loan[:2]])) == decisions
+    for row in decisions:
+        assert list(packs.unpacked(packs.inflated(data), lambda loan: events[loan[:2]], only=row[0])) == [row]
 
 
 @pytest.mark.parametrize("skipped", [1, 32])
@@ -102,6 +104,7 @@ def test_packed_records_are_found_like_loose_ones(path, monkeypatch, skipped):
                     list(file.containing("tool-calls", 1, 0, 999, [value[500:520]])),
                     file.find("tool-calls", 1, 0, key, value),
                     file.since("decisions", 1, time_ms),
+                    [list(file.rows("decisions", 1, one, one + 1)) for one in range(offset, offset + 30, 5)],
                     list(file.rows("decisions", 1, offset, offset + 60)),
                 )
                 for offset, time_ms, key, value in some

@@ -24,7 +24,7 @@ from epochfence.log.file.messages import Decided, Messages, Refused, Said, Taken
 from epochfence.log.file.options import ProcessorOptions
 from epochfence.log.file.starting import connect_to_processor
 from epochfence.log.interface import INPUT_MESSAGE_MAX_BYTES, CommittedRecord, TooLargeError, TopicFacts
-from epochfence.log.recent_records import RecentRecords
+from epochfence.log.recent_records import RecentRecords, bodies_of
 from epochfence.logger import Log
 from epochfence.protocol.decisions import Checkpoint
 from epochfence.protocol.events import Event, ToolCall
@@ -441,12 +441,14 @@ class FileConnection(LogConnection):
 
     async def decision(self, partition: int, seq: int) -> CommittedDecision:
         """See Connection."""
-        if (found := self._recent.decision(partition, seq)) is not None:
+        found = self._recent.kept(("decision", partition, seq)) or self._recent.decision(partition, seq)
+        if found is not None:
             return found
         row = await self._record(partition, "decisions", seq - 1)
         found = None if row is None else self._decision(Decided(partition, *row))
         if found is None or found.decision.seq != seq:
             raise LogError(f"{self._facts.decisions_topic}[{partition}] has no decision with seq {seq}")
+        self._recent.keep(("decision", partition, seq), found, *bodies_of(found))
         return found
 
     async def tool_call(self, partition: int, offset: int) -> ToolCall:

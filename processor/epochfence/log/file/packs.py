@@ -108,16 +108,25 @@ def inflated(data: bytes) -> bytes:
     return zlib.decompress(data)
 
 
-def unpacked(plain: bytes, event_of: Callable[[Loan], bytes], keys: Container[bytes] | None = None) -> Iterator[Row]:
-    """The records in the result of `inflated`, or those with one of `keys`. `event_of` gives the value of the event
-    that a loan names."""
+def unpacked(
+    plain: bytes, event_of: Callable[[Loan], bytes], keys: Container[bytes] | None = None, only: int | None = None
+) -> Iterator[Row]:
+    """The records in the result of `inflated`, those with one of `keys`, or the one with the offset `only`.
+
+    `event_of` gives the value of the event that a loan names.
+    """
     at = offset = timestamp_ms = 0
     while at < len(plain):
         step, step_ms, key_bytes, value_bytes, has_loan = _HEAD.unpack_from(plain, at)
         offset, timestamp_ms, at = offset + step, timestamp_ms + step_ms, at + _HEAD.size
         loan_at, start = at, at + _LOAN.size if has_loan else at
         middle = start + key_bytes if key_bytes > 0 else start
-        key, at = plain[start:middle], middle + value_bytes if value_bytes > 0 else middle
+        at = middle + value_bytes if value_bytes > 0 else middle
+        if only is not None and offset != only:
+            if offset > only:
+                return
+            continue
+        key = plain[start:middle]
         if keys is not None and key not in keys:
             continue
         value = plain[middle:at]

@@ -13,8 +13,10 @@ import sqlite3
 import struct
 import zlib
 from bisect import bisect_left
+from collections import deque
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from functools import partial
 from operator import itemgetter
 from typing import NamedTuple
 
@@ -34,6 +36,8 @@ ALL = 1 << 62
 _MOST_RECORDS, _MOST_BYTES = 5_000, 4 << 20
 """The most that is read at once, because the write-ahead log grows while a reader has the file open."""
 _PACKS_HELD = 6
+_GLANCES = 3
+"""So many single records are read from a pack before all of it is unpacked and held."""
 _PACKS_SKIPPED = 32
 """A search passes this many packs in one transaction. One for each pack takes longer than the search itself."""
 _OFFSET = itemgetter(0)
@@ -61,6 +65,8 @@ class Records:
         self._has_packs = False
         self._held: dict[tuple[str, int, _Pack], list[Row]] = {}
         """The packs that were read last. A pack never changes."""
+        self._glanced: deque[tuple[str, int, int]] = deque(maxlen=_GLANCES * _PACKS_HELD)
+        """The packs from which single records were read last."""
 
     @contextmanager
     def one_moment(self) -> Iterator[None]:
@@ -131,7 +137,8 @@ class Records:
                     found, start = self._loose(topic, number, start, min(end, pack.start if pack else ALL), wanted)
                 else:
                     pack, may_have = self._skip_from(topic, number, pack, end, wanted)
-                    rows = self._in_pack(topic, number, pack, wanted.keys) if may_have else []
+                    only = start if end == start + 1 else None
+                    rows = self._in_pack(topic, number, pack, wanted.keys, only) if may_have else []
                     found = rows[bisect_left(rows, start, key=_OFFSET) : bisect_left(rows, end, key=_OFFSET)]
                     start = pack.end
             yield from found if keys is None and parts is None else filter(wanted.takes, found)
@@ -217,15 +224,22 @@ class Records:
         except (zlib.error, TypeError):
             raise _damaged(topic, number, pack) from None
 
-    def _in_pack(self, topic: str, number: int, pack: _Pack, keys: set[bytes] | None = None) -> list[Row]:
-        """The records of a pack. With `keys` it may leave the others out, and then needs no loans of theirs."""
+    def _in_pack(
+        self, topic: str, number: int, pack: _Pack, keys: set[bytes] | None = None, only: int | None = None
+    ) -> list[Row]:
+        """The records of a pack. It may leave out those with other `keys`, or with another offset than `only`."""
         rows = self._held.pop((topic, number, pack), None)
         if rows is None:
+            if only is not None:
+                self._glanced.append((topic, number, pack.end))
+                only = only if self._glanced.count(self._glanced[-1]) <= _GLANCES else None
+            is_part = keys is not None or only is not None
+            lender = partial(self.event_of, number) if is_part else self._lender(number)
             try:
-                rows = list(packs.unpacked(self._plain(topic, number, pack), self._lender(number), keys))
+                rows = list(packs.unpacked(self._plain(topic, number, pack), lender, keys, only))
             except (struct.error, IndexError):
                 raise _damaged(topic, number, pack) from None
-            if keys is not None:
+            if is_part:
                 return rows
         self._held[topic, number, pack] = rows
         if len(self._held) > _PACKS_HELD:
