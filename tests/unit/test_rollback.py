@@ -167,6 +167,25 @@ async def test_another_replica_finishes_a_rollback_after_a_crash(shop, requests,
     assert is_durable or requests < 3
 
 
+@pytest.mark.parametrize(("between", "rollbacks"), [("nothing", 1), ("a call", 2), ("another range", 3)])
+@scene
+async def test_a_rollback_that_is_asked_for_again_joins_the_open_one(shop, between, rollbacks):
+    (fence, add), (other, _) = await shop.replica(), await shop.replica()
+    await book(shop, fence, add, "ab")
+    shop.undo_fails = lambda undo: asyncio.get_running_loop().time() < 30
+    asked = [asyncio.create_task(fence.rollback("trip"))]
+    await asyncio.sleep(1)
+    if between == "a call":
+        await book(shop, fence, add, "c")
+    elif between == "another range":
+        asked.append(asyncio.create_task(fence.rollback("trip", after=shop.ids[0])))
+    for _ in range(5):
+        await asyncio.sleep(1)
+        asked.append(asyncio.create_task(other.rollback("trip")))
+    assert len((await asyncio.gather(*asked))[-1].undone) == len(shop.ids)
+    assert (shop.changed, sum(one.startswith("rollback/") for one in shop.states())) == ({}, rollbacks)
+
+
 @scene
 async def test_the_requests_of_a_rollback_grow_in_step_with_its_calls(shop):
     fence, add = await shop.replica()

@@ -397,12 +397,27 @@ class TakingBack:
 
     async def rollback(self, plan: Mapping[str, Any]) -> TakenBack:
         """Take back the calls of a conversation. If this is cancelled, the rollback goes on."""
-        call_id = rollback_id()
+        same = await self._open_rollback_like(plan)
+        call_id = rollback_id() if same is None else same.call_id
         self._unfinished.follow(call_id)
         try:
-            return await self.finish_rollback(call_id, await self.open_rollback(plan, call_id))
+            arguments = await self.open_rollback(plan, call_id) if same is None else same.arguments
+            return await self.finish_rollback(call_id, arguments)
         finally:
             self._unfinished.leave(call_id)
+
+    async def _open_rollback_like(self, plan: Mapping[str, Any]) -> ToolCall | None:
+        """An open rollback of the same calls. Callers ask again after a crash, and each rollback would read all."""
+        head = await self._calls.head(f"conversation/{as_label(plan['conversation'])}")
+        async for entry in self._calls.newest_first(head):
+            if "taken_back" in entry.fields or entry.fields["agent"] != self._agent:
+                continue
+            state = await self._calls.state(entry.fields["rollback"]) if "rollback" in entry.fields else None
+            if not isinstance(state, Compensating):
+                return None
+            call = await self._calls.tool_call(state.call_id, state.incarnation)
+            return call if read(call.arguments) == {**plan, "until_entry": entry.number} else None
+        return None
 
     async def finish_rollback(self, call_id: str, arguments: bytes | None) -> TakenBack:
         """Do the work of a rollback. Its caller and its compensation share one task."""
