@@ -6,7 +6,8 @@ from typing import Any, NamedTuple
 
 from epochfence.calls.call_log import CallLog, as_label, is_absent
 from epochfence.calls.resources import CHANGED_SINCE, Resources
-from epochfence.calls.taking_back import Entered, NotUndone, TakingBack, rollback_id
+from epochfence.calls.rollbacks import Rollbacks, rollback_id
+from epochfence.calls.taking_back import Entered, NotUndone, TakingBack
 from epochfence.calls.tools import EPOCHS_WITHOUT_UNDO
 from epochfence.calls.unfinished import Unfinished
 from epochfence.clients.outcomes import Committed, Escalated, Kept
@@ -36,12 +37,14 @@ class PersonsUndo:
 
     def __init__(self, calls: CallLog) -> None:
         self._calls, self._resources = calls, Resources(calls)
-        self._taking_back = self._for_agent("")
+        self._act_for("")
         self._chosen: list[Entered] = []
         self._plan: dict[str, Any] | None = None
 
-    def _for_agent(self, agent: str) -> TakingBack:
-        return TakingBack(self._calls, agent, Unfinished({}), lambda tool: True)
+    def _act_for(self, agent: str) -> None:
+        unfinished = Unfinished({})
+        self._taking_back = TakingBack(self._calls, agent, unfinished, lambda tool: True)
+        self._rollbacks = Rollbacks(self._calls, agent, unfinished, self._taking_back)
 
     async def choose_call(self, call_id: str) -> None:
         """Choose one call. Its inner calls are undone with it."""
@@ -56,9 +59,9 @@ class PersonsUndo:
         if agent is None and len(found) > 1:
             names = ", ".join(repr(one.removesuffix("/")) for one in sorted(found))
             raise UsageError(f"several agents have a conversation {conversation!r}: give --agent one of {names}")
-        self._taking_back = self._for_agent(min(found, default="") if agent is None else agent and f"{agent}/")
-        self._plan = await self._taking_back.plan(conversation, after)
-        self._chosen = await self._taking_back.calls_in(self._plan)
+        self._act_for(min(found, default="") if agent is None else agent and f"{agent}/")
+        self._plan = await self._rollbacks.plan(conversation, after)
+        self._chosen = await self._rollbacks.calls_in(self._plan)
 
     async def lines(self) -> list[Line]:
         """The chosen calls that have or had an effect, newest first. This changes no call."""
@@ -88,7 +91,7 @@ class PersonsUndo:
         if self._plan is None:
             await self._taking_back.one(self._chosen[0], wait=False)
         else:
-            await self._taking_back.open_rollback(self._plan, rollback_id())
+            await self._rollbacks.open(self._plan, rollback_id())
         stuck = None
         for line in lines:
             if line.state != TO_UNDO:

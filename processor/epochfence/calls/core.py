@@ -11,6 +11,7 @@ from epochfence.calls.call_log import ROLLBACK, TRANSACTION, CallLog, as_label, 
 from epochfence.calls.caretaker import Caretaker
 from epochfence.calls.labels import require_fit
 from epochfence.calls.resources import Resources
+from epochfence.calls.rollbacks import Rollbacks
 from epochfence.calls.runs import Happened, Run
 from epochfence.calls.taking_back import Entered, TakenBack, TakingBack
 from epochfence.calls.tools import Effect, Tool
@@ -92,7 +93,10 @@ class Calls:
     def __init__(self, shared: Shared, tools: dict[str, Tool], caretaker: Caretaker) -> None:
         self._shared, self._tools, self._caretaker = shared, tools, caretaker
         self.log, self.unfinished = shared.calls, shared.unfinished
-        self._undoing = Undoing(self.log, tools, self.unfinished, caretaker, shared.resources, shared.taking_back)
+        self._rollbacks = Rollbacks(self.log, shared.agent, self.unfinished, shared.taking_back)
+        self._undoing = Undoing(
+            self.log, tools, self.unfinished, caretaker, shared.resources, shared.taking_back, self._rollbacks
+        )
         self._requests: dict[Call, asyncio.Task[Ended]] = {}
         self._is_ending = self._has_waited_for_log = self._has_warned_of_keys = False
         self._own_tools = {
@@ -136,7 +140,7 @@ class Calls:
                 finally:
                     await opened._end()
         finally:
-            await end_tasks(taking_back.tasks)
+            await end_tasks(opened._rollbacks.tasks)
 
     async def _end(self) -> None:
         """This comes before the caretaker's end, because a late answer that is sent here must be undone."""
@@ -158,7 +162,7 @@ class Calls:
     @property
     def is_idle(self) -> bool:
         """Whether no call of this process is open or being undone."""
-        return not self._requests and not self.unfinished.runs and not self._shared.taking_back.tasks
+        return not self._requests and not self.unfinished.runs and not self._rollbacks.tasks
 
     # ---- a call -----------------------------------------------------------------------------------------------------
 
@@ -311,8 +315,8 @@ class Calls:
         if bookmark is not None:
             head = await self.log.require_head(f"conversation/{as_label(conversation)}", "a rollback")
             seen = conversations.entries_before(bookmark, head)
-        plan = await self._shared.taking_back.plan(conversation, after, seen)
-        return await self._shared.taking_back.rollback(plan | {"asking": list(asking)})
+        plan = await self._rollbacks.plan(conversation, after, seen)
+        return await self._rollbacks.run(plan | {"asking": list(asking)})
 
     async def calls_of(self, conversation: str) -> list[conversations.Seen]:
         """The calls that this agent has made in a conversation, oldest first."""

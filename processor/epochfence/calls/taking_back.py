@@ -1,13 +1,11 @@
-"""Takes back calls in any state: one call, the inner calls of a call, or the calls of a conversation.
+"""Takes back calls in any state: one call, a list of calls, or the inner calls of a call.
 
 An open call is cancelled. A succeeded call is never changed: its undo is a call of its own, with one id for all
 processes. That call is opened and cancelled at once, so that its compensation is durable and any replica runs it.
-A rollback is such a call too. Its compensation takes back the conversation's calls, one after another.
 """
 
 import asyncio
-import json
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -15,34 +13,27 @@ from typing import Any, NamedTuple
 
 from epochfence.calls.call_log import (
     NOBODY,
-    ROLLBACK,
     CallLog,
     Opened,
-    Said,
     Standing,
     as_label,
     is_absent,
     known,
-    read,
 )
 from epochfence.calls.identity import again_id
 from epochfence.calls.labels import KEY, LINEAGE, of_user
 from epochfence.calls.tools import EPOCHS_WITHOUT_UNDO
 from epochfence.calls.unfinished import Unfinished
-from epochfence.clients import call_ids
 from epochfence.clients.call_state import CallHistory
 from epochfence.clients.operator import NothingToResolveError, Operator
 from epochfence.clients.outcomes import Cancelled, Committed, Compensating, Escalated, Failed, Kept, Permit
 from epochfence.clients.planner import Terms
 from epochfence.clients.round_trip import CallConflictError, again_and_again, new_id
 from epochfence.errors import UsageError
-from epochfence.logger import Log
 from epochfence.protocol.events import Timeout, ToolCall
-from epochfence.protocol.vocabulary import Cause, Orphans, Policy
+from epochfence.protocol.vocabulary import Cause
 from epochfence.stories.relations import CONVERSATION, ORDER, OUTER, UNDOES, Order, undo_id
 from epochfence.stories.remarks import NO_UNDO
-
-log = Log()
 
 FORGOTTEN = "the log has forgotten the call, or never knew it"
 KEPT_BY_A_PERSON = "a person has decided that its effect stays"
@@ -50,18 +41,12 @@ RELIED_ON = "another call or transaction has got its answer by its key"
 OTHER_TOOL = "this fence does not have its tool"
 KEEP_WHILE_UNDONE_MS = 30 * 24 * 3600 * 1000
 """A call's ledgers are kept for this long after each try of its undo, because a person may need days."""
-_ROLLBACK_EPOCH_MS = 3_600_000
-_NO_CALL = "\0"
 _AHEAD = 32
 """The number of calls of a list whose undos are prepared together."""
 _PREPARED_FOR_S = 10.0
 """Later the log is asked again. A conversation looks for the undo only for a minute after its entry."""
 
 Belongs = Callable[[ToolCall], bool]
-
-
-class UnknownConversationError(UsageError):
-    """The log knows no call of the conversation. Its name may be wrong, or the log has forgotten it."""
 
 
 class Undone(NamedTuple):
@@ -123,26 +108,6 @@ class Success(NamedTuple):
     may_have_inner_calls: bool = True
 
 
-def first_entries(entries: Iterable[Said], agent: str) -> list[Said]:
-    """The first entry of each call of an agent. A repeated call makes another entry."""
-    first: dict[str, Said] = {}
-    for entry in entries:
-        if "call" in entry.fields and entry.fields["agent"] == agent:
-            first.setdefault(entry.fields["call"], entry)
-    return list(first.values())
-
-
-def of_conversation(entry: Said, conversation: str) -> Entered:
-    """The call of an entry in a conversation. A call of version 0.2.0 has no labels."""
-    label, fields = as_label(conversation), entry.fields
-
-    def belongs(call: ToolCall) -> bool:
-        unlabelled = label if call.call_id.startswith("step") else _NO_CALL
-        return call.tool == fields["tool"] and call.labels.get(CONVERSATION, unlabelled) == label
-
-    return Entered(fields["call"], fields["tool"], entry.at_ms, belongs, entry.number)
-
-
 class TakingBack:
     """See the module. `agent` begins the names of the agent's tools. `has_tool`: whether a tool's undo can run."""
 
@@ -150,7 +115,6 @@ class TakingBack:
         self._calls, self._agent, self._unfinished, self._has_tool = calls, agent, unfinished, has_tool
         self.successes: dict[str, Success] = {}
         """By call_id. Their undos need not ask the log for them again."""
-        self._rollbacks: dict[str, asyncio.Task[TakenBack]] = {}
 
     # ---- one call ---------------------------------------------------------------------------------------------------
 
@@ -239,7 +203,7 @@ class TakingBack:
             if prepared is None:
                 await self._tell_conversations(call, now.incarnation)
             undo = replace(call, call_id=undo_id(call.call_id), idempotency_key=key, labels=labels)
-            now = await self._open_to_undo(undo, of_undo)
+            now = await self.open_to_undo(undo, of_undo)
         if isinstance(now, Escalated) and not isinstance(now, Kept) and await self._calls.refusal(now) is not None:
             # The reason may be gone: the later call on its resource may have been undone since.
             operator = Operator(self._calls.connection, self._calls.source)
@@ -266,7 +230,7 @@ class TakingBack:
             entry = {"taken_back": call.call_id, "tool": call.tool, "agent": agent}
             await self._calls.append(f"conversation/{conversation}", entry)
 
-    async def _open_to_undo(self, call: ToolCall, history: CallHistory) -> Opened | Cancelled:
+    async def open_to_undo(self, call: ToolCall, history: CallHistory) -> Opened | Cancelled:
         """Open a call that no process runs, and cancel it."""
         calls, terms = self._calls, Terms()
         now_ms, within_ms = calls.connection.now_ms(), calls.answer_timeout_ms
@@ -345,103 +309,6 @@ class TakingBack:
             first.setdefault(call_id, Entered(call_id, entry.fields["tool"], entry.at_ms, belongs, entry.number))
         return await self.all(reversed(first.values()), lineage) if first else None
 
-    # ---- a conversation ---------------------------------------------------------------------------------------------
-
-    async def plan(self, conversation: str, after: str | None, after_entry: int = 0) -> dict[str, Any]:
-        """The arguments of a rollback: the range of the conversation's entries. Raises UnknownConversationError."""
-        head = await self._calls.require_head(f"conversation/{as_label(conversation)}", "a rollback")
-        every = await self._calls.entries(head)
-        entries = first_entries(every, self._agent)
-        if not entries and not any("waits" in one.fields and one.fields["agent"] == self._agent for one in every):
-            raise UnknownConversationError(
-                f"the log knows no call of the conversation {conversation!r:.300}: its name is wrong, another agent "
-                "has made its calls, or they are forgotten. Nothing was undone"
-            )
-        if after is not None:
-            after_entry = next((entry.number for entry in entries if entry.fields["call"] == after), 0)
-            if not after_entry:
-                raise UsageError(f"{after!r:.300} is no call of the conversation {conversation!r:.300}")
-        place = {"incarnation": head.incarnation, "after_entry": after_entry, "until_entry": head.count}
-        return {"conversation": conversation, "after": after, **place}
-
-    async def calls_in(self, plan: Mapping[str, Any]) -> list[Entered]:
-        """The calls of a rollback, newest first. The call `after` keeps its later runs and its inner calls."""
-        conversation = plan["conversation"]
-        head = await self._calls.require_head(f"conversation/{as_label(conversation)}", "a rollback")
-        if head.incarnation != plan["incarnation"]:
-            return [Entered(f"conversation {conversation}")]
-        spared, asking, chosen = {plan["after"]}, plan.get("asking", ()), []
-        for entry in first_entries(await self._calls.entries(head), self._agent):
-            fields = entry.fields
-            if fields.get("outer", _NO_CALL) in spared or fields.get("first", _NO_CALL) in spared:
-                spared.add(fields["call"])
-            elif plan["after_entry"] < entry.number <= plan["until_entry"] and fields["call"] not in asking:
-                chosen.append(of_conversation(entry, conversation))
-        return chosen[::-1]
-
-    async def open_rollback(self, plan: Mapping[str, Any], call_id: str) -> bytes:
-        """Make a rollback durable. Returns its arguments."""
-        labels = {CONVERSATION: as_label(plan["conversation"])}
-        # Calls that entered before this entry are taken back. A call that still waits sees it, and does not start.
-        mark = await self._calls.append(
-            f"conversation/{labels[CONVERSATION]}", {"rollback": call_id, "agent": self._agent}
-        )
-        arguments = json.dumps({**plan, "until_entry": plan["until_entry"] if mark is None else mark.count}).encode()
-        terms = Policy.COMPENSATE, Orphans.COMPENSATE, 0
-        call = ToolCall(
-            "", call_id, self._agent + ROLLBACK, arguments, "", _ROLLBACK_EPOCH_MS, *terms, "", "", 0, labels
-        )
-        with CallHistory(self._calls.connection, call_id) as history:
-            await self._open_to_undo(call, history)
-        return arguments
-
-    async def rollback(self, plan: Mapping[str, Any]) -> TakenBack:
-        """Take back the calls of a conversation. If this is cancelled, the rollback goes on."""
-        same = await self._open_rollback_like(plan)
-        call_id = rollback_id() if same is None else same.call_id
-        self._unfinished.follow(call_id)
-        try:
-            arguments = await self.open_rollback(plan, call_id) if same is None else same.arguments
-            return await self.finish_rollback(call_id, arguments)
-        finally:
-            self._unfinished.leave(call_id)
-
-    async def _open_rollback_like(self, plan: Mapping[str, Any]) -> ToolCall | None:
-        """An open rollback of the same calls. Callers ask again after a crash, and each rollback would read all."""
-        head = await self._calls.head(f"conversation/{as_label(plan['conversation'])}")
-        async for entry in self._calls.newest_first(head):
-            if "taken_back" in entry.fields or entry.fields["agent"] != self._agent:
-                continue
-            state = await self._calls.state(entry.fields["rollback"]) if "rollback" in entry.fields else None
-            if not isinstance(state, Compensating):
-                return None
-            call = await self._calls.tool_call(state.call_id, state.incarnation)
-            return call if read(call.arguments) == {**plan, "until_entry": entry.number} else None
-        return None
-
-    async def finish_rollback(self, call_id: str, arguments: bytes | None) -> TakenBack:
-        """Do the work of a rollback. Its caller and its compensation share one task."""
-        if call_id not in self._rollbacks:
-            self._rollbacks[call_id] = task = asyncio.create_task(self._walk(call_id, read(arguments)))
-            task.add_done_callback(lambda _: self._rollbacks.pop(call_id))
-        return await asyncio.shield(self._rollbacks[call_id])
-
-    async def _walk(self, call_id: str, plan: Mapping[str, Any]) -> TakenBack:
-        report = await self.all(await again_and_again(lambda: self.calls_in(plan)), call_id)
-        for left in report.not_undone:
-            log.warning("a rollback has left an effect", rollback=call_id, call_id=left.call_id, why=left.reason)
-        return report
-
-    @property
-    def tasks(self) -> list["asyncio.Task[TakenBack]"]:
-        """The rollbacks that run."""
-        return list(self._rollbacks.values())
-
 
 def _is_within(outer: str, call: ToolCall) -> bool:
     return call.labels.get(OUTER) == outer
-
-
-def rollback_id() -> str:
-    """The call_id of a new rollback."""
-    return f"{ROLLBACK}/{call_ids.mint()}"

@@ -22,6 +22,7 @@ from epochfence.calls.caretaker import Caretaker
 from epochfence.calls.identity import raise_newest_run
 from epochfence.calls.labels import CLAIMS, KEY, KEY_RUN, LINEAGE, of_user
 from epochfence.calls.resources import Resources
+from epochfence.calls.rollbacks import Rollbacks
 from epochfence.calls.runs import Happened, Phase
 from epochfence.calls.taking_back import FORGOTTEN, KEEP_WHILE_UNDONE_MS, TakingBack
 from epochfence.calls.tools import CannotUndoNow, Effect, PersonNeeded, Tool
@@ -101,9 +102,10 @@ class Undoing:
         caretaker: Caretaker,
         resources: Resources,
         taking_back: TakingBack,
+        rollbacks: Rollbacks,
     ) -> None:
         self._calls, self._tools, self._unfinished, self._caretaker = calls, tools, unfinished, caretaker
-        self._resources, self._taking_back = resources, taking_back
+        self._resources, self._taking_back, self._rollbacks = resources, taking_back, rollbacks
         self._functions = asyncio.Semaphore(_FUNCTIONS_AT_ONCE)
 
     async def undo(self, run: CompensationRun) -> None:
@@ -135,7 +137,7 @@ class Undoing:
         kind, why_not = kind_of(case.effect.call_id), None
         has_started = await self._close_start(case) and (ours is None or ours.phase is not Phase.NOT_STARTED)
         if kind == ROLLBACK:
-            await self._taking_back.finish_rollback(run.call_id, run.arguments)
+            await self._rollbacks.finish(run.call_id, run.arguments)
         elif case.may_have_inner_calls and (has_started or LINEAGE in case.labels):
             why_not = await self._take_back_inner_calls(case, [] if ours is None else ours.inner)
         if has_started and kind not in (ROLLBACK, TRANSACTION):
