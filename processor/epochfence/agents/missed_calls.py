@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 from epochfence.agents.calls import value_of
 from epochfence.agents.declared import FencedTool
 from epochfence.agents.model_messages import NotDone, given_up, taken_back
+from epochfence.agents.places import short
 from epochfence.calls import TAKEN_BACK
 from epochfence.calls.call_log import read
 from epochfence.calls.conversations import Seen, Unseen
@@ -44,6 +45,8 @@ class Missed:
     calls: list[MissedCall] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
     """A sentence for each call that was taken back."""
+    corrections: dict[str, str] = field(default_factory=dict)
+    """The end of each note about a lost call that was taken back -> the sentence for a history with such a note."""
 
     @property
     def text(self) -> str:
@@ -90,8 +93,14 @@ def lost_within(
 def missed_of(unseen: Unseen, depth: int, tools: Mapping[str, FencedTool]) -> Missed:
     """Put what a history lacks into words. `tools`: by their names in the log."""
     calls = [_missed_call(seen, depth, tools.get(seen.call.tool)) for seen in unseen.lost]
-    notes = [taken_back(_written(seen, tools.get(seen.call.tool)), seen.undo) for seen in unseen.taken_back]
-    return Missed(unseen.bookmark, calls, notes if not depth else [])
+    if depth:
+        return Missed(unseen.bookmark, calls)
+
+    def note(seen: Seen) -> str:
+        return f"{taken_back(_written(seen, tools.get(seen.call.tool)), seen.undo)} {_mark(seen)}"
+
+    corrections = {_mark(seen): note(seen) for seen in unseen.lost_and_undone}
+    return Missed(unseen.bookmark, calls, list(map(note, unseen.taken_back)), corrections)
 
 
 def listed(seen: Seen, tools: Mapping[str, FencedTool], *, stands: bool) -> ListedCall:
@@ -117,10 +126,16 @@ def _missed_call(seen: Seen, depth: int, tool: FencedTool | None) -> MissedCall:
             outcome = Compensating(state.call_id, state.incarnation, state.epoch, reason)
         error = given_up(name, outcome, has_undo=tool is not None and tool.undo is not None)
         note = f"{_written(seen, tool)} was called. {error}"
+    note = f"{note} {_mark(seen)}"
     is_direct = len(path) == depth + 1 and seen.entry["direct"]
     return MissedCall(
         state.call_id, name, path[depth][2], path[depth][1], _arguments(seen), answer, error, is_direct, note
     )
+
+
+def _mark(seen: Seen) -> str:
+    """The end of every note about a call. Without it, the notes about equal calls would be equal."""
+    return f"(call {short(f'{seen.state.call_id}@{seen.state.incarnation}')[:8]})"
 
 
 def _name_of(seen: Seen, tool: FencedTool | None) -> str:

@@ -148,20 +148,15 @@ def _additions(missed: Missed, history: History, restore: Restore) -> Restored:
     said, used = "\n".join(history.said), set(history.tool_call_ids)
     notes: list[str] = []
     calls: list[MissedCall] = []
-
-    def is_new(note: str) -> bool:
-        nonlocal said
-        before, said = said, said.replace(note, "", 1)
-        return before == said
-
     for call in missed.calls:
-        if not is_new(call.note):
+        if call.note in said:
             continue
         if restore == "calls" and call.is_direct and (history.tools is None or call.name in history.tools):
             calls.append(replace(call, tool_call_id=_unused(call.tool_call_id, used)))
         else:
             notes.append(call.note)
-    notes += filter(is_new, missed.notes)
+    corrections = (note for mark, note in missed.corrections.items() if mark in said)
+    notes += (note for note in (*missed.notes, *corrections) if note not in said)
     return Restored(missed.bookmark, calls, "\n".join([_HEADING, *notes]) if notes else "")
 
 

@@ -11,7 +11,7 @@ import asyncio
 import math
 from collections.abc import Coroutine, Mapping
 from contextlib import suppress
-from typing import Any
+from typing import Any, NoReturn
 
 from epochfence.calls.call_log import NOBODY, CallLog
 from epochfence.calls.runs import HEARTBEATS_APART_MS
@@ -180,6 +180,11 @@ class Caretaker(Compensator):
         if call is None or call.token != run.token:
             raise NoAnswer
         return call
+
+    def leave_to_a_person(self, run: CompensationRun) -> NoReturn:
+        """End a try of an undo that was refused. Callers were told that its effect stands, so only they ask again."""
+        self._unfinished.drop(self.live(run))
+        raise NoAnswer
 
     async def pause(self, run: CompensationRun, until_ms: float, needed_until_ms: float = 0) -> None:
         """Wait until this time of the log's clock, or until the next decision about the call.

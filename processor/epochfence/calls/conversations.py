@@ -45,25 +45,45 @@ class Unseen:
     bookmark: str | None
     lost: list[Seen] = field(default_factory=list)
     """Calls whose effect may stand, and that the history lacks."""
+    lost_and_undone: list[Seen] = field(default_factory=list)
+    """Calls that the history lacks, and whose success was taken back. An earlier note may have told of them."""
     taken_back: list[Seen] = field(default_factory=list)
+
+
+@dataclass
+class _Bookmark:
+    """How far a history has seen a conversation. `unended` and `with_a_person` have numbers of entries."""
+
+    seen: int = 0
+    unended: list[int] = field(default_factory=list)
+    """Their calls had no end yet, and were not told."""
+    with_a_person: list[int] = field(default_factory=list)
+    """Their undos were told as left to a person. They are told again at their end."""
+
+    @classmethod
+    def of(cls, text: str | None, head: Head) -> "_Bookmark":
+        ledger, _, numbers = str(text).partition("/")
+        if ledger != _ledger_of(head) or not re.fullmatch("[0-9]{1,18}(/p?[0-9]{1,18})*", numbers):
+            return cls()
+        seen, *more = numbers.split("/")
+        found = cls(min(int(seen), head.count))
+        for one in more:
+            (found.with_a_person if one[0] == "p" else found.unended).append(min(int(one.lstrip("p")), head.count))
+        return found
+
+    def text(self, head: Head) -> str:
+        parts = [_ledger_of(head), self.seen, *self.unended, *(f"p{number}" for number in self.with_a_person)]
+        return "/".join(map(str, parts))
 
 
 def entries_before(bookmark: str | None, head: Head) -> int:
     """The number of entries that a bookmark has seen."""
-    return _numbers_in(bookmark, head)[0]
+    return _Bookmark.of(bookmark, head).seen
 
 
 def _ledger_of(head: Head) -> str:
     """A ledger that was forgotten counts from 0 again, and a history may be copied to another conversation."""
     return f"{zlib.crc32(head.name.encode()):08x}-{head.incarnation}"
-
-
-def _numbers_in(bookmark: str | None, head: Head) -> list[int]:
-    """The number of entries that a bookmark has seen, and then those among them whose calls had no end yet."""
-    ledger, *numbers = str(bookmark).split("/")
-    if ledger != _ledger_of(head) or not numbers or not all(re.fullmatch("[0-9]{1,18}", one) for one in numbers):
-        return [0]
-    return [min(int(one), head.count) for one in numbers]
 
 
 async def unseen(
@@ -82,35 +102,44 @@ async def unseen(
     head = await calls.head(f"conversation/{as_label(conversation)}")
     if head is None or head.incarnation is None:
         return Unseen(bookmark)
-    seen, *were_open = _numbers_in(bookmark, head)
-    entries = await calls.entries(head, max(0, min([seen, *(number - 1 for number in were_open)])))
-    entries = [entry for entry in entries if entry.number > seen or entry.number in were_open]
-    found, still_open, never_known = Unseen(None), [], set()
+    old, new, found = _Bookmark.of(bookmark, head), _Bookmark(head.count), Unseen(None)
+    again = {*old.unended, *old.with_a_person}
+    entries = await calls.entries(head, max(0, min([old.seen, *(number - 1 for number in again)])))
+    entries = [entry for entry in entries if entry.number > old.seen or entry.number in again]
+    undos_of_lost: dict[str, Opened | None] = {}
     until_s = asyncio.get_running_loop().time() + wait_timeout_ms / 1000
     for entry in first_entries(entries, agent):
         if not is_lost(entry.fields):
             continue
-        never_known.add(entry.fields["call"])
+        undos_of_lost[entry.fields["call"]] = None
         outer = await _unfinished_outer(calls, entry.fields.get("outer"), within, until_s)
         state = outer if isinstance(outer, Permit) else await _ended(calls, entry.fields["call"], until_s)
         if isinstance(state, Compensating | Compensated | Escalated) and not is_absent(state):
             state = await calls.state(state.call_id, with_reason=True)
         if state is None or isinstance(state, Permit):
             if state is not None or head.now_ms - entry.at_ms < _OPENS_WITHIN_MS:
-                still_open.append(entry.number)
-        elif (lost := await _seen(calls, entry, conversation, state)) is not None and lost.may_stand:
-            found.lost.append(lost._replace(undo=lost.undo or outer) if isinstance(lost.state, Committed) else lost)
-    for call_id, entry in {
-        one.fields.get("taken_back"): one for one in entries if one.fields["agent"] == agent
-    }.items():
-        if call_id is None or call_id in never_known:
-            continue
-        state, undo = await calls.with_undo(await calls.state(call_id))
-        if isinstance(state, Committed) and undo is not None:
-            found.taken_back.append(Seen(entry.fields, await calls.tool_call(call_id, state.incarnation), state, undo))
-        elif state is not None and head.now_ms - entry.at_ms < _OPENS_WITHIN_MS:
-            still_open.append(entry.number)
-    found.bookmark = "/".join(map(str, [_ledger_of(head), head.count, *still_open]))
+                new.unended.append(entry.number)
+        elif (lost := await _seen(calls, entry, conversation, state)) is not None:
+            undos_of_lost[lost.call.call_id] = lost.undo
+            if isinstance(lost.state, Committed):
+                (found.lost if lost.may_stand else found.lost_and_undone).append(lost._replace(undo=lost.undo or outer))
+            elif lost.may_stand:
+                found.lost.append(lost)
+    ours = (one for one in entries if one.fields["agent"] == agent and "taken_back" in one.fields)
+    for call_id, entry in {one.fields["taken_back"]: one for one in ours}.items():
+        if call_id in undos_of_lost:
+            undo = undos_of_lost[call_id]
+        else:
+            state, undo = await calls.with_undo(await calls.state(call_id))
+            if not isinstance(state, Committed) or undo is None:
+                if state is not None and head.now_ms - entry.at_ms < _OPENS_WITHIN_MS:
+                    new.unended.append(entry.number)
+            elif is_over(undo) or entry.number not in old.with_a_person:
+                call = await calls.tool_call(call_id, state.incarnation)
+                found.taken_back.append(Seen(entry.fields, call, state, undo))
+        if not is_over(undo) and (isinstance(undo, Escalated) or entry.number in old.with_a_person):
+            new.with_a_person.append(entry.number)
+    found.bookmark = new.text(head)
     return found
 
 

@@ -32,7 +32,7 @@ from epochfence.clients.asyncio_compat import timeout
 from epochfence.clients.call_state import HOLD_MAX_MS
 from epochfence.clients.compensator import CompensationRun, NoAnswer, NotCompensated
 from epochfence.clients.handlers import NoEffect
-from epochfence.clients.outcomes import Committed
+from epochfence.clients.outcomes import Committed, Escalated
 from epochfence.clients.round_trip import again_and_again, pauses_s
 from epochfence.clients.token import FenceToken
 from epochfence.errors import LogError
@@ -130,7 +130,11 @@ class Undoing:
             await self._calls.append(name, fields, expect=head.count, keep_ms=KEEP_WHILE_UNDONE_MS)
 
     async def _undo(self, run: CompensationRun) -> None:
-        self._caretaker.live(run)
+        if (
+            self._caretaker.live(run).is_escalated
+            and await self._calls.refusal(Escalated(run.call_id, *run.token)) is not None
+        ):
+            self._caretaker.leave_to_a_person(run)
         if (ours := self._unfinished.runs.get(run.call_id)) is not None:
             ours.meets(Happened.GIVEN_UP)
         case = await self._case_of(run)

@@ -1,6 +1,7 @@
-"""What a model is told of calls within a transaction or another tool, and what a rewind does with them."""
+"""What a model is told of calls that its history lacks or that were taken back, and what a rewind does with them."""
 
 import asyncio
+import re
 from functools import partial
 
 import pytest
@@ -8,6 +9,7 @@ import pytest
 from epochfence.agents import fenced
 from epochfence.agents.adapter import CallIdentity, ModelCall
 from epochfence.agents.restoring import History, restored, rollback_to
+from epochfence.clients.operator import Operator
 from tests.logs.shop import scene
 
 
@@ -103,3 +105,61 @@ async def test_a_rewind_takes_back_all_later_calls_whatever_is_around_them(shop,
     assert shop.changed == dict.fromkeys("ab", 1)
     await rollback_to(fence, History("trip"))
     assert shop.changed == {}
+
+
+@scene
+async def test_a_history_without_a_bookmark_is_told_that_a_restored_call_was_taken_back(shop):
+    fence, add = await shop.replica()
+    await asked(fence, "1", partial(bundle, fence, add, "a"))
+    said = [await told(fence)]
+    await asked(fence, "2", partial(add, "b"))
+    await fence.rollback("trip")
+    said.append((await restored(fence, History("trip", said=said))).note)
+    assert re.findall(r'add\(.*"row": "(.)".* taken back', said[-1]) == ["a"]
+    assert not (await restored(fence, History("trip", said=said))).note
+
+
+@scene
+async def test_a_note_about_one_call_does_not_stand_for_an_equal_call(shop):
+    fence, add = await shop.replica()
+    await asked(fence, "lost", partial(add, "a"))
+    bookmark = (await restored(fence, History("trip"))).bookmark
+    await fence.rollback("trip")
+    said = [(await restored(fence, History("trip", bookmark))).note]
+    await asked(fence, "known", partial(add, "a"))
+    await fence.rollback("trip")
+    assert "taken back" in (await restored(fence, History("trip", answered=[("known", "book")], said=said))).note
+
+
+async def refused_undo(shop, fence, add):
+    """Leave the undo of the first call to a person, and then remove the reason."""
+    await asked(fence, "1", partial(add, "a"))
+    await shop.ask(fence, add, "a", conversation="other")
+    assert (await fence.rollback("trip")).not_undone
+    await asyncio.sleep(60)
+    await fence.rollback("other")
+
+
+@scene
+async def test_a_refused_undo_is_not_tried_again_until_someone_asks(shop):
+    fence, add = await shop.replica()
+    await refused_undo(shop, fence, add)
+    other, _ = await shop.replica()
+    await asyncio.sleep(3600)
+    assert shop.changed == {"a": 1}
+    assert ((await other.rollback("trip")).not_undone, shop.changed) == ([], {})
+
+
+@scene
+async def test_a_model_that_has_read_of_a_refused_undo_is_told_once_when_a_person_has_ended_it(shop):
+    fence, add = await shop.replica()
+    await refused_undo(shop, fence, add)
+    notes, found = [], None
+    for turn in range(4):
+        if turn == 2:
+            async with shop.cluster.connect() as connection:
+                [_ async for _ in Operator(connection, "ada").compensate_again(f"undo/{shop.ids[0]}")]
+            await asyncio.sleep(60)
+        found = await restored(fence, History("trip", found and found.bookmark, [] if found else [("1", "book")]))
+        notes.append(re.findall("could not be taken back|has been undone", found.note))
+    assert (notes, shop.changed) == ([["could not be taken back"], [], ["has been undone"], []], {})
