@@ -28,7 +28,7 @@ AttentionFunction = Callable[[Story], object]
 """A coroutine function, or a plain function, which runs in a thread."""
 
 _AT_ONCE = 16
-_LOOK_BACK_S = 5.0
+_LOOK_BACK_S = 30.0
 _FUNCTION_S = 60.0
 _RETRY_FIRST_S, _RETRY_MAX_S = 1.0, 60.0
 

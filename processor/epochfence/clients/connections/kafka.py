@@ -394,6 +394,8 @@ class KafkaConnection(LogConnection):
 
     async def decisions_near(self, found: CommittedDecision, back: int) -> list[CommittedDecision]:
         """See ReadsNearby."""
+        if self._recent.has(found.partition, found.offset):
+            return []  # `decision` finds the entries in memory, up to the first one that is older
         return await self._look_up(self._points.near, found, back)
 
     async def max_body_bytes(self) -> int:

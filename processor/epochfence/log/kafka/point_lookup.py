@@ -2,10 +2,12 @@
 
 import threading
 import time
-from collections import deque
-from collections.abc import Callable, Generator
+from bisect import bisect_right, insort
+from collections import defaultdict, deque
+from collections.abc import Callable, Generator, Iterator
 from contextlib import closing
-from itertools import takewhile
+from itertools import chain, count, takewhile
+from operator import attrgetter
 from typing import NamedTuple
 
 from confluent_kafka.admin import AdminClient
@@ -28,6 +30,9 @@ from epochfence.wire.schemas import INPUT_TOPICS
 _POLL_S = 0.1
 _SCAN_S = 5.0
 _LAST_OFFSETS = 4_000
+_READ_ON = 60
+"""Reading so many decisions takes less time than another guess."""
+_PLACES = 2_000
 _NEAR = 1_000
 """The number of records before a decision that are searched first for the opening of its call."""
 
@@ -61,6 +66,8 @@ class PointLookup:
         self._admin = open_admin(settings, bootstrap) if admin is None else admin
         self._readers: dict[str, CommittedReader] = {}
         """One reader for each topic."""
+        self._places: defaultdict[int, list[_Place]] = defaultdict(list)
+        """The places that earlier searches have found in each partition, in their order."""
         self._decoder = OutputDecoder(lookup)
         self._tool_calls = EventDecoder("tool-calls", lookup)
 
@@ -74,65 +81,64 @@ class PointLookup:
         """The decision with this `seq`.
 
         `seq` has no gaps, but offsets have, because each transaction takes one for its marker. So this guesses the
-        offset from two places with a known `seq`, and repeats it between closer places. In a regular log the second or
-        third guess is right; the worst case is a binary search.
+        offset from two places with a known `seq`, and repeats it between closer places, until one is shortly before the
+        decision. Later searches begin with these places. The worst case is a binary search.
 
         Raises ClusterError if the cluster does not answer within 10 s, LogError if there is no such decision.
         """
         with self._lock:
-            topic = self._facts.decisions_topic
-            bounds = KafkaHistory(partition, self._admin, self._config).bounds(topic)
-            low, high = bounds.earliest, bounds.high_watermark
-            before, after = _Place(0, min(low - 1, 0)), None
-            halve = False
-            while low < high:
-                guess = _guess(seq, before, after, low, high, halve)
-                halve = not halve
-                found = self._first_decision(partition, guess)
-                if found is None or found.offset >= high:
-                    high = guess
-                    continue
-                if found.decision.seq == seq:
-                    return self._as_sealed(found)
-                place = _Place(found.decision.seq, found.offset)
-                if place.seq < seq:
+            topic, places = self._facts.decisions_topic, self._places[partition]
+            low, high = KafkaHistory(partition, self._admin, self._config).bounds(topic)
+            before, after = _around(places, seq, low, high)
+            low, high = max(low, before.offset), high if after is None else after.offset
+            for tries in count():
+                if low >= high:
+                    break
+                guess = _guess(seq - _READ_ON // 4, before, after, low, high, halve=tries > 0 and tries % 2 == 0)
+                with closing(self._records(topic, partition, guess)) as records:
+                    first = next(records)
+                    if first is None or first.offset >= high:
+                        high = guess
+                        continue
+                    place = _Place(decision_of(topic, first, self._decoder).decision.seq, first.offset)
+                    _remember(places, place)
+                    if 0 <= seq - place.seq <= _READ_ON and (found := self._read_on(first, records, seq)) is not None:
+                        return found
+                if place.seq <= seq:
                     before, low = place, place.offset + 1
                 else:
                     after, high = place, guess
             raise LogError(f"{topic}[{partition}] has no decision with seq {seq}. `epochfence audit verify` shows more")
 
-    def _as_sealed(self, found: CommittedDecision) -> CommittedDecision:
-        """The copy of this decision that counts, because an earlier, void one may have the same seq.
-
-        This reads on to the first checkpoint with this seq or a higher one. The last copy counts (protocol, *The
-        seal*).
-        """
-        if found.decision.checkpoint is not None:
-            return found
-        topic, seq = self._facts.decisions_topic, found.decision.seq
-        with closing(self._sealed_records(found.partition, found.offset)) as records:
-            for record in records:
-                if self._decoder.glance(record.value).seq == seq:
-                    return decision_of(topic, record, self._decoder)
-        raise LogError(f"{topic}[{found.partition}]: no checkpoint seals the decision with seq {seq} yet")
+    def _read_on(
+        self, first: CommittedRecord, rest: Iterator[CommittedRecord | None], seq: int
+    ) -> CommittedDecision | None:
+        """The copy of a decision that counts, because an earlier, void one may have the same seq (protocol, *The
+        seal*). None if no checkpoint seals it."""
+        for record in self._sealed(chain([first], rest)):
+            try:
+                found = self._decoder.glance(record.value).seq
+            except DecodeError:
+                continue
+            if found >= seq:
+                return decision_of(self._facts.decisions_topic, record, self._decoder) if found == seq else None
+        return None
 
     def _sealed_records(self, partition: int, offset: int) -> Generator[CommittedRecord, None, None]:
         """The decisions that count, from an offset to the end."""
-        seal: Seal[CommittedRecord] = Seal()
         with closing(self._records(self._facts.decisions_topic, partition, offset)) as records:
-            for record in records:
-                if record is None:
-                    return
-                try:
-                    sealed = seal.take(record, *self._decoder.glance(record.value))
-                except DecodeError:
-                    sealed = [record]  # the reader reports it
-                yield from sealed
+            yield from self._sealed(records)
 
-    def _first_decision(self, partition: int, offset: int) -> CommittedDecision | None:
-        topic = self._facts.decisions_topic
-        record = self._first(topic, partition, offset)
-        return None if record is None else decision_of(topic, record, self._decoder)
+    def _sealed(self, records: Iterator[CommittedRecord | None]) -> Iterator[CommittedRecord]:
+        seal: Seal[CommittedRecord] = Seal()
+        for record in records:
+            if record is None:
+                return
+            try:
+                sealed = seal.take(record, *self._decoder.glance(record.value))
+            except DecodeError:
+                sealed = [record]  # the reader reports it
+            yield from sealed
 
     def tool_call(self, partition: int, offset: int) -> ToolCall:
         """The ToolCall at an offset. Raises LogError if there is none, and ClusterError like `decision`."""
@@ -271,7 +277,21 @@ class PointLookup:
         raise no_answer(f"read {topic}[{partition}]@{offset}", "no record arrived")
 
 
-def _guess(seq: int, before: _Place, after: _Place | None, low: int, high: int, halve: bool) -> int:
+def _around(places: list[_Place], seq: int, low: int, high: int) -> tuple[_Place, _Place | None]:
+    """The nearest known places at or before a seq, and after it."""
+    at = bisect_right(places, seq, key=attrgetter("seq"))
+    before = places[at - 1] if at and low <= places[at - 1].offset < high else _Place(0, min(low - 1, 0))
+    is_after = at < len(places) and before.offset < places[at].offset < high  # a void decision may be out of order
+    return before, places[at] if is_after else None
+
+
+def _remember(places: list[_Place], place: _Place) -> None:
+    if len(places) >= _PLACES:
+        del places[::2]
+    insort(places, place)
+
+
+def _guess(seq: int, before: _Place, after: _Place | None, low: int, high: int, *, halve: bool) -> int:
     """A guess for the offset of the decision, from `low` to before `high`."""
     if halve:
         return (low + high - 1) // 2

@@ -1,0 +1,45 @@
+"""Finding a decision by its seq on a real broker, where markers and void decisions move the offsets."""
+
+import asyncio
+import random
+
+import pytest
+
+from epochfence.clients import connect
+from epochfence.errors import LogError
+from epochfence.settings import load_settings
+from tests.servers.corner import Corner, until
+
+
+def test_each_decision_is_found_in_its_sealed_copy_and_later_searches_need_few_reads(cluster, prefix, tmp_path):
+    chance, reads = random.Random(1), []
+
+    async def search():
+        async with connect(load_settings(bootstrap_servers=corner.bootstrap, topic_prefix=prefix)) as connection:
+            sealed, points, records = [], connection._points, connection._points._records
+            async for batch in connection.read({}):
+                sealed += batch.decisions
+                if batch.caught_up:
+                    break
+            points._records = lambda *place: reads.append(place) or records(*place)
+            for found in [sealed[0], sealed[-1], *sealed[-40::4], *chance.sample(sealed, 12)]:
+                assert points.decision(0, found.decision.seq) == found
+            with pytest.raises(LogError, match="no decision with seq"):
+                points.decision(0, len(sealed) + 1)
+            reads.clear()
+            for found in sealed[-30:]:
+                assert points.decision(0, found.decision.seq) == found
+            assert len(reads) < 45
+
+    with Corner(cluster, prefix, tmp_path, partitions=1, commit_interval_ms=5_000) as corner:
+        corner.apply().send_nothing(sent := 9_000)
+        processor = corner.torn_processor("early")
+        processor.start()
+        until(lambda: corner.sealed() == sent, "all that was sent is decided")
+        assert sum(map(len, corner.read("decisions"))) > sent, "some decisions are void"
+        for more in (1, 1, 200, 1, 3, 1):
+            corner.send_nothing(more)
+            sent += more
+            until(lambda sent=sent: corner.sealed() == sent, "all that was sent is decided")
+        assert processor.stop() == 0, processor.excerpt()
+        asyncio.run(search())
