@@ -6,7 +6,7 @@ from functools import partial
 
 import pytest
 
-from epochfence.agents import fenced
+from epochfence.agents import Fence, fenced
 from epochfence.agents.adapter import CallIdentity, ModelCall
 from epochfence.agents.restoring import History, restored, rollback_to
 from epochfence.clients.operator import Operator
@@ -148,6 +148,17 @@ async def test_a_refused_undo_is_not_tried_again_until_someone_asks(shop):
     await asyncio.sleep(3600)
     assert shop.changed == {"a": 1}
     assert ((await other.rollback("trip")).not_undone, shop.changed) == ([], {})
+
+
+@pytest.mark.parametrize("lives_s", [0, 30])
+@scene
+async def test_a_refused_undo_does_not_hold_up_the_end_of_a_later_program(shop, lives_s):
+    await refused_undo(shop, *await shop.replica())
+    clock = asyncio.get_running_loop().time
+    async with Fence.open([shop.tool()], connection=shop.cluster.connect()):
+        await asyncio.sleep(lives_s)
+        closing_s = clock()
+    assert (clock() - closing_s < 5, shop.changed) == (True, {"a": 1})
 
 
 @scene

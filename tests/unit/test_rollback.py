@@ -226,8 +226,9 @@ async def test_a_call_whose_undo_has_waited_for_an_hour_is_still_told_to_the_mod
     late = await fence.missed("trip", bookmark=early.bookmark, is_known=lambda *_: True)
     assert [[f"'{row}'" in told.text or f'"{row}"' in told.text for row in "ab"] for told in (early, late)] == [
         [False, True],
-        [True, False],
+        [True, True],
     ]
+    assert ("A person has been asked" in early.text, late.text.count("has been undone")) == (True, 2)
 
 
 @scene

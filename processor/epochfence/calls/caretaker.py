@@ -184,6 +184,8 @@ class Caretaker(Compensator):
     def leave_to_a_person(self, run: CompensationRun) -> NoReturn:
         """End a try of an undo that was refused. Callers were told that its effect stands, so only they ask again."""
         self._unfinished.drop(self.live(run))
+        self._open.leave(run.call_id, run.token)
+        self._changed.set()
         raise NoAnswer
 
     async def pause(self, run: CompensationRun, until_ms: float, needed_until_ms: float = 0) -> None:

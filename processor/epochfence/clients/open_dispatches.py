@@ -89,6 +89,11 @@ class OpenDispatches:
         for opened in [one for one in self if one.offset < offsets.get(one.partition, 0)]:
             self._drop(opened)
 
+    def leave(self, call_id: str, token: FenceToken) -> None:
+        """End a dispatch that gets no answer."""
+        if (opened := self.standing(call_id, token)) is not None:
+            self._drop(opened)
+
     def _add(self, found: CommittedDecision, dispatch: Dispatch) -> None:
         fits = self._held_bytes + _body_bytes(dispatch) <= self._held_max_bytes
         opened = OpenDispatch(
