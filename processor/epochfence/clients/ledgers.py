@@ -23,6 +23,8 @@ _HASHED = "#sha256:"
 _HASHED_BYTES = len(_HASHED) + 64
 _NEARBY_MOST = 4_000
 """The most decisions that are read at once to find earlier entries."""
+_NEARBY_APART = 64
+"""If entries have more decisions between them, a search for each is quicker."""
 _NEARBY_LAZILY = 8
 _CACHE_BYTES = 32 << 20
 _BYTES_OF_AN_ENTRY = 400
@@ -187,7 +189,7 @@ class Ledgers:
                 if linked is None or more < 2 or self._known.get(head.partition, linked.previous_seq) is not None:
                     return linked
                 apart = seq - linked.previous_seq
-                if 2 * apart <= _NEARBY_MOST and isinstance(connection, ReadsNearby):
+                if apart <= _NEARBY_APART and isinstance(connection, ReadsNearby):
                     for earlier in await connection.decisions_near(found, min(_NEARBY_MOST, 4 * apart * more)):
                         self._known.note(earlier)
                 return linked
