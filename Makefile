@@ -115,7 +115,7 @@ chaos: compiled ## Test every fault on real brokers, and write the table in docs
 	@EPOCHFENCE_TEST_PACKAGE=$(abspath $(COMPILED)) $(BIN)/python -m tests.chaos --write $(FAULTS)
 	@$(if $(FAULTS),,$(MAKE) --no-print-directory chaos-conversations)
 
-chaos-conversations: setup ## Hold 7,000 conversations of agent frameworks under faults, and compare the shop with what the models read: half an hour
+chaos-conversations: setup ## Hold 7,000 conversations of agent frameworks under faults, and compare the shop with what the models read: an hour
 	@$(BIN)/python -m tests.chaos.conversations --write
 
 chaos-mutants: setup ## Show that the judge of `make chaos` finds faults: some minutes
