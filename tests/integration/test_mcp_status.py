@@ -67,7 +67,8 @@ def test_status_does_not_say_that_a_call_runs_or_is_being_undone_without_a_keepe
         with fence.client():
             pass  # its keeper ends the server of the killed one
     calls = json.loads(status.stdout)["calls"]
-    assert (status.returncode, [one["state"] for one in calls]) == (1, ["was cut off", "is not undone yet"])
+    states = sorted((one["tool"], one["state"]) for one in calls)
+    assert (status.returncode, states) == (1, [("seats/book", "is not undone yet"), ("seats/mail", "was cut off")])
     assert all("start the client" in one["waits"] for one in calls)
 
 

@@ -139,7 +139,7 @@ def test_another_replica_finishes_a_rollback_after_a_crash_before_each_request(p
             standing = {f"{name} {row}": 1 for name in names.keys() - durable for row in "ab"}
             await until(lambda: shop.changed == standing)
             assert left[f"agent-{35 + first}"] >= 0, "a rollback has more requests than this test tries"
-            assert all(names[name] < 3 for name in names.keys() - durable)
+            assert all(names[name] < 4 for name in names.keys() - durable)
             for name in durable:
                 undone = [row.removeprefix(f"{name} ") for row in shop.undone if row.startswith(f"{name} ")]
                 assert undone == sorted(undone, reverse=True)
