@@ -46,7 +46,7 @@ class Missed:
     notes: list[str] = field(default_factory=list)
     """A sentence for each call that was taken back."""
     corrections: dict[str, str] = field(default_factory=dict)
-    """The end of each note about a lost call that was taken back -> the sentence for a history with such a note."""
+    """The mark of a lost call that was taken back -> its sentence. A history needs it only if it has the mark."""
 
     @property
     def text(self) -> str:

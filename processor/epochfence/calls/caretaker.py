@@ -182,7 +182,7 @@ class Caretaker(Compensator):
         return call
 
     def leave_to_a_person(self, run: CompensationRun) -> NoReturn:
-        """End a try of an undo that was refused. Callers were told that its effect stands, so only they ask again."""
+        """End a try of an undo that was refused. A caller may rely on the effect, so a try needs a new request."""
         self._unfinished.drop(self.live(run))
         self._open.leave(run.call_id, run.token)
         self._changed.set()

@@ -49,6 +49,14 @@ class Unseen:
     """Calls that the history lacks, and whose success was taken back. An earlier note may have told of them."""
     taken_back: list[Seen] = field(default_factory=list)
 
+    def add_lost(self, lost: Seen, outer: Opened | None) -> None:
+        """Add a call that the history lacks. `outer` is the state of a given-up call around it, or None."""
+        has_succeeded = isinstance(lost.state, Committed)
+        if lost.may_stand:
+            self.lost.append(lost._replace(undo=lost.undo or outer) if has_succeeded else lost)
+        elif has_succeeded:
+            self.lost_and_undone.append(lost)
+
 
 @dataclass
 class _Bookmark:
@@ -97,7 +105,7 @@ async def unseen(
 ) -> Unseen:
     """The calls after a bookmark. `is_lost` gets the entry of each. `within`: the calls around the reader.
 
-    A lost call is waited for while it is open, or while a transaction around it is.
+    This waits for a lost call that is open, and for an open transaction around a lost call.
     """
     head = await calls.head(f"conversation/{as_label(conversation)}")
     if head is None or head.incarnation is None:
@@ -121,10 +129,7 @@ async def unseen(
                 new.unended.append(entry.number)
         elif (lost := await _seen(calls, entry, conversation, state)) is not None:
             undos_of_lost[lost.call.call_id] = lost.undo
-            if isinstance(lost.state, Committed):
-                (found.lost if lost.may_stand else found.lost_and_undone).append(lost._replace(undo=lost.undo or outer))
-            elif lost.may_stand:
-                found.lost.append(lost)
+            found.add_lost(lost, outer)
     ours = (one for one in entries if one.fields["agent"] == agent and "taken_back" in one.fields)
     for call_id, entry in {one.fields["taken_back"]: one for one in ours}.items():
         if call_id in undos_of_lost:
@@ -163,7 +168,7 @@ async def _ended(calls: CallLog, call_id: str, until_s: float) -> Opened | Cance
 async def _unfinished_outer(
     calls: CallLog, call_id: str | None, within: Container[str], until_s: float
 ) -> Opened | None:
-    """The state of the nearest call around a call that is still open, or whose inner calls are being taken back."""
+    """Go outwards from `call_id`. Returns the state of the first call that is open or is being undone."""
     while call_id is not None and call_id not in within:
         state, undo = await calls.with_undo(await _ended(calls, call_id, until_s))
         if state is None or isinstance(state, Cancelled) or isinstance(undo or state, Kept):

@@ -108,7 +108,8 @@ class PointLookup:
                     before, low = place, place.offset + 1
                 else:
                     after, high = place, guess
-            raise LogError(f"{topic}[{partition}] has no decision with seq {seq}. `epochfence audit verify` shows more")
+            missing = f"has no decision with seq {seq}, or no checkpoint seals it yet"
+            raise LogError(f"{topic}[{partition}] {missing}. `epochfence audit verify` shows more")
 
     def _read_on(
         self, first: CommittedRecord, rest: Iterator[CommittedRecord | None], seq: int
