@@ -34,9 +34,11 @@ class Cards:
 
     def __init__(self) -> None:
         self.charged: dict[str, bytes] = {}
+        self.asked: asyncio.Queue[str] = asyncio.Queue()
         self.bank_answers = asyncio.Event()
 
     async def charge(self, run: ToolRun) -> str:
+        self.asked.put_nowait(run.call_id)
         await self.bank_answers.wait()
         self.charged[run.idempotency_key] = run.arguments or b""
         return "charged"
@@ -55,8 +57,11 @@ async def charged_late(fenced: Fenced, cards: Cards) -> AsyncIterator[None]:
         ToolGateway(connection, {"charge": cards.charge}, journal=MemoryJournal()),
         Planner(connection, "agent", terms=terms) as planner,
     ):
-        calls = [planner.call("charge", b"9 EUR", timeout_ms=1_000) for _ in range(CALLS)]
-        given_up = await asyncio.gather(*calls)
+        # A short deadline could pass before the bank is asked.
+        calls = asyncio.gather(*(planner.call("charge", b"9 EUR", timeout_ms=60_000) for _ in range(CALLS)))
+        asked = [await cards.asked.get() for _ in range(CALLS)]
+        await asyncio.gather(*map(planner.cancel, asked))
+        given_up = await calls
         settled = [await planner.settled(outcome.call_id, 30_000) for outcome in given_up]
         assert all(isinstance(outcome, Compensated) for outcome in settled)
         assert cards.charged == {}

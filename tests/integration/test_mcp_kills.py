@@ -112,7 +112,7 @@ def test_two_machines_with_one_config_undo_a_call_once(tmp_path: Path) -> None:
     log, data = log_in_file(tmp_path), tmp_path / "data"
     with Fence(tmp_path / "a", TOOLS, data, **log) as one, Fence(tmp_path / "b", TOOLS, data, **log) as other:
         with one.client() as ours, other.client() as theirs:
-            while "not started" in words(theirs.call("book-late", seat="theirs")):
+            while "not started" in words(theirs.call("book", seat="theirs")):
                 pass
             while "not started" in words(ours.call("book-late", seat="ours", say_when="said")):
                 pass

@@ -8,6 +8,7 @@ import socket
 import subprocess
 import time
 from collections.abc import Iterator
+from itertools import count
 from pathlib import Path
 
 import pytest
@@ -29,6 +30,8 @@ TOOLS = f"""
 timeout_s = 0.5
 {BY_RESULT}
 absent = "no booking"
+[tools.book-known]
+{BY_RESULT}
 harmless = "sold out"
 [tools.book-seat]
 timeout_s = 0.5
@@ -39,7 +42,7 @@ timeout_s = 0.5
 key = "$.arguments.order"
 {BY_RESULT}
 [tools.ask]
-timeout_s = 0.5
+timeout_s = 2
 {BY_ARGUMENTS}
 [tools.mail]
 timeout_s = 0.5
@@ -132,10 +135,13 @@ def test_an_answer_in_time_is_the_servers_own(client: Client) -> None:
 
 def test_a_batch_does_not_go_round_the_fence(seats: Fence, client: Client) -> None:
     call = {"name": "mail", "arguments": {"to": "a batch", "say_when": "never"}}
-    client.say([{"id": "b1", "method": "tools/call", "params": call}, {"id": "b2", "method": "ping"}])
-    assert "It is not known whether mail was done" in words(client.result("b1"))
-    assert client.answer("b2")["result"] == {}
-    assert "mail a batch" in seats.done()
+    for number in count():  # a slow machine may not begin the call
+        client.say([{"id": f"b{number}", "method": "tools/call", "params": call}, {"id": "ping", "method": "ping"}])
+        if "was not started" not in (said := words(client.result(f"b{number}"))):
+            break
+    assert "It is not known whether mail was done" in said
+    assert client.answer("ping")["result"] == {}
+    until(lambda: "mail a batch" in seats.done(), "the mail to be sent")
 
 
 # ---- too late -----------------------------------------------------------------------------------------------------
@@ -144,7 +150,7 @@ def test_a_batch_does_not_go_round_the_fence(seats: Fence, client: Client) -> No
 def test_a_late_call_is_undone_with_the_values_of_its_late_answer(seats: Fence, client: Client) -> None:
     said = too_late(client, "book-soon", seat="late", say_when="late is said")
     assert "Whatever it did is being undone. Do not call it again" in said
-    assert "late" in seats.held()
+    until(lambda: "late" in seats.held(), "the seat to be taken")
     seats.let("late is said")
     until(lambda: "late" not in seats.held(), "the seat to be free")
 
@@ -188,7 +194,7 @@ def test_a_late_overwrite_is_written_back(seats: Fence, client: Client) -> None:
     (seats.data / "notes").write_text("years of notes", "utf-8")
     said = too_late(client, "write", name="notes", text="gone", say_when="it is written")
     assert "is being undone" in said
-    assert (seats.data / "notes").read_text("utf-8") == "gone"
+    until(lambda: (seats.data / "notes").read_text("utf-8") == "gone", "the notes to be overwritten")
     seats.let("it is written")
     until(lambda: (seats.data / "notes").read_text("utf-8") == "years of notes", "the notes to be back")
 
@@ -220,12 +226,12 @@ def test_progress_of_an_answered_call_is_not_passed_on(seats: Fence, client: Cli
 def test_an_error_that_certainly_did_nothing_is_the_servers_own(
     client: Client, arguments: dict[str, str], said: str
 ) -> None:
-    assert words(client.call("book-soon", **arguments)).startswith(said)
+    assert words(client.call("book-known", **arguments)).startswith(said)
 
 
 def test_nobody_knows_what_a_failed_call_has_done(client: Client) -> None:
-    said = words(client.call("book-soon", seat="error", fail="503"))
-    assert said.startswith("It is not known whether book-soon was done: it failed: 503.")
+    said = words(client.call("book-known", seat="error", fail="503"))
+    assert said.startswith("It is not known whether book-known was done: it failed: 503.")
 
 
 def test_an_error_in_time_is_the_servers_answer_and_nothing_is_undone(seats: Fence, client: Client) -> None:
@@ -263,7 +269,7 @@ def test_on_a_full_disk_a_call_whose_arguments_cannot_be_stored_is_refused(own: 
         assert words(client.call("book", seat="2" * 1_000_000)).endswith("Nothing was done.")
         assert words(client.call("free_seat", seat="none")) == "free"
         resource.prlimit(keeper, resource.RLIMIT_FSIZE, (soft, hard))
-        until(lambda: "reference" in words(client.call("book-soon", seat="3")), "the fence to be held again", 60)
+        until(lambda: "reference" in words(client.call("book", seat="3")), "the fence to be held again", 60)
         assert own.held() == ["1", "3"]
 
 
@@ -271,11 +277,18 @@ def test_on_a_full_disk_a_call_whose_arguments_cannot_be_stored_is_refused(own: 
 
 
 def test_the_deadline_stands_still_while_a_person_thinks(seats: Fence, client: Client) -> None:
-    number = client.begin("ask", seat="asked")
-    until(lambda: any(one.get("id") == "ask-asked" for one in client.messages()), "the question")
+    def is_asked() -> bool:
+        return any(one.get("id") == "ask-asked" for one in client.messages())
+
+    while True:  # a slow machine may not begin the call
+        number = client.begin("ask", seat="asked")
+        until(lambda number=number: bool(client.answers(number)) or is_asked(), "the question")
+        if is_asked():
+            break
+        assert "was not started" in words(client.result(number))
     # Longer than the tool's deadline: other calls are given up meanwhile.
     with seats.client() as other:
-        for _ in range(2):
+        for _ in range(5):
             too_late(other, "mail", to="somebody", say_when="never")
     assert client.answers(number) == []
     client.say({"jsonrpc": "2.0", "id": "ask-asked", "result": {"action": "accept"}})

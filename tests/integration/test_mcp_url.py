@@ -52,7 +52,7 @@ def test_a_late_call_to_a_server_with_a_url_is_undone(fence: Fence) -> None:
         while "not started" in (said := words(client.call("book-soon", seat="2", say_when="said"))):
             pass
         assert "Whatever it did is being undone" in said
-        assert fence.held() == ["1", "2"]
+        until(lambda: fence.held() == ["1", "2"], "the seat to be taken")
         fence.let("said")
         until(lambda: fence.held() == ["1"], "the seat to be free")
 
@@ -89,6 +89,7 @@ def test_a_client_on_http_is_fenced(tmp_path: Path, mode: str) -> None:
                 if "not started" not in result.content[0].text:
                     break
             assert "Whatever it did is being undone" in result.content[0].text
+            await asyncio.to_thread(until, lambda: fence.held() == ["1"], "the seat to be taken")
             fence.let("said")
             await asyncio.to_thread(until, lambda: fence.held() == [], "the seat to be free")
             assert not (await client.call_tool("book", {"seat": "2"})).is_error

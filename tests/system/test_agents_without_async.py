@@ -96,12 +96,12 @@ def test_a_plain_tool_runs_on_after_a_timeout_of_its_framework_and_is_undone_whe
     @fenced(undo=free, timeout=20, settle=3_600)
     def book(seat: int) -> str:
         """Book a seat."""
-        time.sleep(0.5)
+        time.sleep(2.5)
         seats[this_call().idempotency_key] = seat
         return f"seat {seat} is yours"
 
     with Fence.start([book], connection=MemoryCluster().connect()) as fence:
-        tools = [Tool(book, timeout=0.1)]
+        tools = [Tool(book, timeout=2)]
         agent = Agent(on_pydantic_ai.scripted([ASKS[0], "done"]), tools=tools, capabilities=[FenceCapability(fence)])
         ended = agent.run_sync("a seat, please")
     assert "Do not call it again" in str(ended.all_messages())

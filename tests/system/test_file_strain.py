@@ -44,7 +44,8 @@ def test_a_full_disk_is_named_and_the_same_call_goes_on_when_there_is_room(folde
             connect(address(folder)) as connection,
             Planner(connection, answer_timeout_ms=1_000, compensated_elsewhere=True) as planner,
         ):
-            assert isinstance(await planner.run(nothing, timeout_ms=60_000), Committed)
+            async with Planner(connection, compensated_elsewhere=True) as patient:
+                assert isinstance(await patient.run(nothing, timeout_ms=60_000), Committed)
             full.touch()
             unknown = await planner.run(nothing, call_id="7")
             assert isinstance(unknown, Unknown)
