@@ -2,10 +2,11 @@
 
 import asyncio
 
-from epochfence.clients import Kept, Planner
+from epochfence.clients import Kept, Planner, Unknown
 from epochfence.clients.operator import Operator
 from epochfence.errors import ClusterError
 from epochfence.testing.memory import MemoryConnection
+from tests.contract.planner import answer_ok
 from tests.logs.shop import scene
 
 
@@ -35,3 +36,21 @@ async def test_an_effect_that_a_person_has_kept_is_not_called_undone_if_the_sear
         [_ async for _ in Operator(connection, "ada").keep(shop.ids[0])]
         monkeypatch.setattr(MemoryConnection, "decisions_before", too_slow)
         assert isinstance(await Planner(connection).resume(shop.ids[0]), Kept)
+
+
+@scene
+async def test_a_late_effect_that_a_person_has_kept_is_not_known_while_the_search_fails(shop, monkeypatch):
+    async def too_slow(*_):
+        raise ClusterError("too slow")
+
+    async with shop.cluster.connect() as connection:
+        planner = Planner(connection, compensated_elsewhere=True)
+        permit = await planner.open("charge", call_id="7", timeout_ms=60_000)
+        await planner.cancel("7")
+        await answer_ok(connection, shop.cluster.decisions()[-1].decision)
+        await planner.complete(permit, b"charged")
+        [_ async for _ in Operator(connection, "ada").keep("7")]
+        with monkeypatch.context() as broken:
+            broken.setattr(MemoryConnection, "decisions_before", too_slow)
+            assert isinstance(await Planner(connection).resume("7"), Unknown)
+        assert isinstance(await Planner(connection).resume("7"), Kept)

@@ -104,7 +104,7 @@ class CallHistory:
     """
 
     def __init__(self, connection: Connection, call_id: str, *, with_reason: bool = True) -> None:
-        self._connection, self._with_reason = connection, with_reason
+        self._connection, self._call_id, self._with_reason = connection, call_id, with_reason
         self._watch = connection.watch(call_id)
         self._look_back_s = _LOOK_BACK_S
         self._newest: CommittedDecision | None = None
@@ -213,7 +213,7 @@ class CallHistory:
         return Committed(call_id, incarnation, epoch, payload, decision.unsettled)
 
     async def _is_kept(self, found: CommittedDecision) -> bool:
-        """Whether the OK of the live epoch came from a person who keeps the effect."""
+        """Whether the OK of the live epoch came from a person who keeps the effect. Raises the errors of a search."""
         decision, live = found.decision, found.decision.live_epoch
         if decision.unsettled or (decision.committed_by is CommittedBy.RESULT and decision.committed_epoch == live):
             return False
@@ -226,7 +226,7 @@ class CallHistory:
             if decision.committed_epoch == live and decision.commit_seq:
                 known = [_facts(await self._connection.decision(found.partition, decision.commit_seq))]
             else:
-                known = await self.from_first_decision(closes_live_epoch)
+                known = await self._searched(closes_live_epoch)
         return any(facts.closes == (live, State.KEPT) for facts in known)
 
     async def _committed_payload(self, found: CommittedDecision) -> bytes | None:
@@ -256,18 +256,24 @@ class CallHistory:
 
         The list is shorter or empty if decisions cannot be read.
         """
+        try:
+            return await self._searched(enough, self._look_back_s)
+        except (EpochfenceError, TimeoutError) as error:
+            why = str(error) or "it took too long"
+            log.warning("a call's first decisions cannot be read", call_id=self._call_id, why=why)
+            return self._gapless()
+
+    async def _searched(
+        self, enough: Callable[[DecisionFacts], bool], within_s: float | None = None
+    ) -> list[DecisionFacts]:
+        """Like `from_first_decision`. Raises TimeoutError, ClusterError or LogError if decisions cannot be read."""
         known, newest, connection = self._gapless(), self._newest, self._connection
         if newest is None or len(known) >= newest.decision.call_seq or any(map(enough, known)):
             return known
         if not isinstance(connection, LooksBack):
             return known
-        try:
-            async with timeout(self._look_back_s):
-                before = await connection.decisions_before(newest, lambda found: enough(_facts(found)))
-        except (EpochfenceError, TimeoutError) as error:
-            why = str(error) or "it took too long"
-            log.warning("a call's first decisions cannot be read", call_id=newest.decision.call_id, why=why)
-            return known
+        async with timeout(within_s):
+            before = await connection.decisions_before(newest, lambda found: enough(_facts(found)))
         for found in before:
             self._note(found)
         return self._gapless()
