@@ -5,7 +5,7 @@ but with large bodies they depend on its speed of SHA-256. Rates and latencies f
 machine only CPU time and memory count. Noise comes and goes, and a regression stays: the guard fails only if a ratio is
 worse than its tolerance in every attempt.
 
-    python -m bench.check            # `make bench-check`: about two minutes
+    python -m bench.check            # `make bench-check`: some minutes
     python -m bench.check --write    # expect the medians of this run from now on
     python -m bench.check --few      # few events, to see that it works: it compares nothing
 """
@@ -61,6 +61,8 @@ def attempts(bootstrap: str, directory: Path, *, few: bool = False) -> Iterator[
     tables = {calls: new_stage("check", bootstrap) for calls in (0, int(share * _CLOSED_CALLS))}
     for calls, stage in tables.items():
         made_table.write(stage, calls, closed=True, body_bytes=SMALL.body_bytes)
+    if not few:
+        latency.warm_broker(bootstrap, directory)
     for _ in range(_ATTEMPTS):
         busy: list[float] = []
         found = _start_ratios(tables, directory)

@@ -8,10 +8,12 @@ come ever later is no rate for that program. Then the time of a whole fenced cal
 """
 
 import asyncio
+import math
 import time
 import uuid
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
+from pathlib import Path
 from typing import NamedTuple
 
 from confluent_kafka import Consumer, Producer, TopicPartition
@@ -38,8 +40,11 @@ _TIMEOUT_MS = 3_600_000
 """Longer than the bench: no watchdog adds events to those that are counted."""
 _WARM_UP_PER_S = 2_000
 _WARM_UP_S = 15.0
-_BROKER_WARM_UP_S = 45.0
-"""A JVM compiles what it does often. Small transactions took ten times as long in a broker's first seconds."""
+_BROKER_ROUND_S = 10.0
+_BROKER_MAX_ROUNDS = 30
+_STEADY_ROUNDS = 3
+_FASTER = 0.93
+"""A round counts as faster if its p50 is below this share of the best one before it."""
 _LATE_S = 3.0
 """Decisions that come so long after the last event was sent: the contestant does not keep up."""
 _PATIENCE_S = 120.0
@@ -112,6 +117,26 @@ def warm_up(stage: Stage, seconds: float = _WARM_UP_S) -> None:
     events_in_time(stage, _WARM_UP_PER_S, seconds, decides=False)
 
 
+def warm_broker(bootstrap: str, directory: Path) -> None:
+    """Run bare transactions until they stop getting faster.
+
+    A JVM compiles what it does often. In a broker's first seconds, small transactions take ten times as long.
+    """
+    who, stage = pass_through(), new_stage("warm", bootstrap)
+    middles: list[float] = []
+    with running(who.name, who.command(stage, directory), directory, who.readies, who.environment):
+        while not is_steady(middles) and len(middles) < _BROKER_MAX_ROUNDS:
+            times = events_in_time(stage, _WARM_UP_PER_S, _BROKER_ROUND_S, decides=False)
+            middles.append(quantiles(times)["p50"] if times else math.inf)
+    print(f"the broker's warm-up, p50 in ms: {', '.join(f'{middle:.1f}' for middle in middles)}", flush=True)
+
+
+def is_steady(middles: list[float]) -> bool:
+    """Whether none of the last rounds was faster than those before them."""
+    earlier, last = middles[:-_STEADY_ROUNDS], middles[-_STEADY_ROUNDS:]
+    return bool(earlier) and math.isfinite(min(earlier)) and min(last) >= _FASTER * min(earlier)
+
+
 def _reader_at_end(stage: Stage) -> Consumer:
     reader = Consumer(reader_config(stage.settings, stage.bootstrap))
     partitions = [TopicPartition(topic_name(stage.prefix, "decisions"), n) for n in range(stage.partitions)]
@@ -134,9 +159,12 @@ def _tool_calls(calls: int, partitions: int) -> Iterator[Ready]:
 
 
 def contestants() -> list[Contestant]:
-    """Kafka Streams commits by the clock, and its best interval depends on the rate. So it runs with two."""
+    """In the order of their runs. epochfence is first, so a broker that still gets faster favours the others.
+
+    Kafka Streams commits by the clock, and its best interval depends on the rate. So it runs with two.
+    """
     streams = [replace(kafka_streams(1, ms), name=f"Kafka Streams, 1 thread, commits every {ms} ms") for ms in (1, 10)]
-    return [pass_through(), ours(1), *streams]
+    return [ours(1), pass_through(), *streams]
 
 
 def section(rounds: int, few: bool) -> str | None:
@@ -145,11 +173,13 @@ def section(rounds: int, few: bool) -> str | None:
     busy: list[float] = []
     measured: Measured = {}
     with broker() as (bootstrap, directory):
-        for number, who in enumerate(contestants()):
+        if not few:
+            warm_broker(bootstrap, directory)
+        for who in contestants():
             stage = new_stage("latency", bootstrap)
             busy.append(machine.busy_share())
             with running(who.name, who.command(stage, directory), directory, who.readies, who.environment):
-                warm_up(stage, share * (_WARM_UP_S if number else _BROKER_WARM_UP_S))
+                warm_up(stage, share * _WARM_UP_S)
                 for rate in RATES[: 1 if few else None]:
                     found = [events_in_time(stage, rate, share * _ROUND_S, who.decides) for _ in range(rounds)]
                     measured[rate, who.name] = [quantiles(times) if times else None for times in found]

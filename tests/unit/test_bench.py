@@ -186,3 +186,17 @@ def test_a_section_is_written_between_its_markers_and_nowhere_else(
         report.write(section, "new")
         assert page.read_text("utf-8") == f"{text[:start]}\n\nnew\n\n{text[text.index(report.END, start) :]}"
     assert page.read_text("utf-8").count("<!-- made by") == len(SECTIONS)
+
+
+@pytest.mark.parametrize(
+    ("middles", "is_steady"),
+    [
+        ([9.0, 9.0, 9.0], False),
+        ([50.0, 20.0, 12.0, 9.0], False),
+        ([50.0, 9.0, 9.5, 8.0, 9.1], False),
+        ([50.0, 9.0, 9.5, 8.8, 9.1], True),
+        ([float("inf")] * 5, False),
+    ],
+)
+def test_a_broker_is_warm_when_its_transactions_stop_getting_faster(middles, is_steady):
+    assert latency.is_steady(middles) is is_steady
