@@ -22,6 +22,7 @@ from epochfence.calls.call_log import read
 from epochfence.calls.keys import slow_digest
 from epochfence.calls.values import is_secret, secrets_in
 from epochfence.clients.bodies import NoBodyError, as_bytes
+from epochfence.errors import UsageError
 from epochfence.protocol.events import ToolCall
 from epochfence.stories.relations import CONVERSATION
 from epochfence.wire.jsonl import canonical_json
@@ -89,31 +90,32 @@ class Given:
 
     - `owner`: the object of a method. `is_only_owner`: the call needs no digest of it to be told from others.
     - `asked`: the model's own arguments, for a call that is the model's call.
-    - `salt`: for the digest of secrets.
+    - `name`: the tool's name in the log. It is also the salt for the digest of secrets.
     """
 
     def __init__(
         self,
         tool: FencedTool,
         arguments: dict[str, Any],
-        salt: str,
+        name: str,
         *,
         owner: Any = NOT_SAID,
         is_only_owner: bool = True,
         asked: Mapping[str, Any] | None = None,
     ) -> None:
         self._tool, self._arguments, self._asked, self.owner = tool, arguments, asked, owner
+        self._name = name
         self.values = Values(tool.with_defaults(arguments))
         self.values.owner = owner
         self._hidden: dict[str, Any] = {}
         self._logged: dict[str, Any] = {}
-        for name, value in arguments.items():
-            self._take(name, value)
+        for argument, value in arguments.items():
+            self._take(argument, value)
         self.body = as_bytes(canonical_json(self._logged))
         if _MASK in self.body:
             inner = {name: list(secrets_in(arguments[name])) for name in self._logged if name in arguments}
             self._hidden |= {name: found for name, found in inner.items() if found}
-        digests = self._digests(salt, is_only_owner)
+        digests = self._digests(self._name, is_only_owner)
         if digests:
             self._logged |= digests
             self.body = as_bytes(canonical_json(self._logged))
@@ -174,7 +176,9 @@ class Given:
         return not self._logged.get(_OBJECT, _BY_ID).startswith(_BY_ID)
 
     def is_same(self, call: ToolCall) -> bool:
-        """Whether a call of the same tool has these arguments."""
+        """Whether a call has this tool and these arguments."""
+        if call.tool != self._name:
+            return False
         theirs, ours = read(call.arguments), self._logged
         if comparable(self._tool, theirs) == self.what:
             return True
@@ -183,7 +187,16 @@ class Given:
         # Version 0.2.0 logged the arguments as it got them, and gave the call no label.
         return CONVERSATION not in call.labels and theirs in (json_of(self._arguments), json_of(self._asked))
 
-    def may_be_same(self, call: ToolCall) -> bool:
+    def doubt_about(self, call: ToolCall) -> Exception | None:
+        """The error if it is not known whether a call in the log is this one."""
+        if call.tool != self._name or not self._may_be_same(call):
+            return None
+        return UsageError(
+            f"{self._tool.name} was not called. An earlier try of this step made an equal call ({call.call_id}), on "
+            "this object or on another. Give the objects an attribute `id`, or the tool a key"
+        )
+
+    def _may_be_same(self, call: ToolCall) -> bool:
         """Whether a call differs only in its object, and that may be this object with other texts."""
         theirs = read(call.arguments)
         is_known = theirs.get(_OBJECT, _BY_ID).startswith(_BY_ID) and not self.has_object_without_id

@@ -38,7 +38,6 @@ from epochfence.clients.round_trip import CallRefusedError
 from epochfence.errors import ClusterError, MisplacedError, UsageError
 from epochfence.log.interface import TooLargeError
 from epochfence.logger import Log
-from epochfence.protocol.events import ToolCall
 from epochfence.protocol.vocabulary import Reason
 from epochfence.wire.jsonl import canonical_json
 
@@ -169,7 +168,8 @@ class FencedCall:
         self._given = Given(tool, arguments, in_core.name, owner=owner, is_only_owner=is_only, asked=asked)
         self._identity = self._identity_by_place() if tool.key is None else self._identity_by_key(tool.key)
         self._loop = running_loop()
-        self._started: Started | None = None
+        self._started: Started | Ended | None = None
+        """The request, and then its end. The request refers to this object, and such a cycle is costly to free."""
         self.returned: Any = NOT_SAID
         self.error: BaseException | None = None
         """The value or the error of the function, if this call has run it."""
@@ -179,9 +179,6 @@ class FencedCall:
             self._asked.inside.append(self)
 
     # ---- identity ---------------------------------------------------------------------------------------------------
-
-    def _is_same(self, call: ToolCall) -> bool:
-        return call.tool == self._in_core.name and self._given.is_same(call)
 
     def _identity_by_place(self) -> Identity:
         place, call = self._place, self._model_call
@@ -203,9 +200,8 @@ class FencedCall:
             ) from error
         changed_id = call_ids.for_business_key("changed", call_id, self._in_core.name, self._given.digest)
         earlier = [] if call.earlier is None or place.salt else [one.call_id for one in call.earlier()]
-        return Identity(
-            call_id, is_same=self._is_same, changed_id=None if call.refuse_changes else changed_id, earlier=earlier
-        )
+        changed = None if call.refuse_changes else changed_id
+        return Identity(call_id, is_same=self._given.is_same, changed_id=changed, earlier=earlier)
 
     def _identity_in_step(self, step: places.Step) -> Identity:
         slots, what, owner = step.slots(self._fence), self._what, self._given.owner
@@ -220,19 +216,11 @@ class FencedCall:
                 RepeatedCallWarning,
                 stacklevel=_level_of_caller(),
             )
-        return InStep(slots, what, self._is_same, self._doubt_about)
+        return InStep(slots, what, self._given.is_same, self._given.doubt_about)
 
     @property
     def _what(self) -> str:
         return f"{self.tool.name} {self._given.what}"
-
-    def _doubt_about(self, call: ToolCall) -> Exception | None:
-        if call.tool != self._in_core.name or not self._given.may_be_same(call):
-            return None
-        return UsageError(
-            f"{self.tool.name} was not called. An earlier try of this step made an equal call ({call.call_id}), on "
-            "this object or on another. Give the objects an attribute `id`, or the tool a key"
-        )
 
     def _identity_by_key(self, key_of: Callable[[dict[str, Any]], object]) -> Identity:
         keys, call, name = [], self._model_call, self._in_core.name
@@ -366,7 +354,8 @@ class FencedCall:
         if self.is_abandoned:
             raise OuterCallEndedError
         self._started = self._core.calls.start(request)
-        return await self._core.calls.wait(self._started)
+        self._started = await self._core.calls.wait(self._started)
+        return self._started
 
     @contextmanager
     def _ending(self) -> Iterator[None]:

@@ -196,17 +196,19 @@ class Calls:
             self._leave(started)
             raise
 
-    async def take_back(self, started: Started) -> Ended | None:
+    async def take_back(self, request: Started | Ended) -> Ended | None:
         """End a request whose caller cannot get its answer. A success of this request is undone, if it has an undo.
 
         Returns the state after the undo has become durable, or None if the request has opened no call.
         """
-        started.call.request.undo_if_cancelled = True
-        self._leave(started)
-        await asyncio.wait([started.task])
-        if started.task.cancelled():
-            return None
-        outcome, run = started.task.result()
+        if isinstance(request, Started):
+            request.call.request.undo_if_cancelled = True
+            self._leave(request)
+            await asyncio.wait([request.task])
+            if request.task.cancelled():
+                return None
+            request = request.task.result()
+        outcome, run = request
         if isinstance(outcome, Committed) and run is not None and (await self.undo(run.call_id, wait=False)).undone:
             outcome = Compensating(outcome.call_id, outcome.incarnation, outcome.epoch, TAKEN_BACK)
         return Ended(outcome, run)
