@@ -40,7 +40,7 @@ def pass_through() -> Contestant:
     )
 
 
-def ours(workers: int, commit_interval_ms: int = 100, *, interpreted: bool = False) -> Contestant:
+def ours(workers: int, commit_interval_ms: int | None = None, *, interpreted: bool = False) -> Contestant:
     """The processor as a person starts it; `interpreted`: this tree's source, whatever was compiled."""
 
     def command(stage: Stage, directory: Path) -> list[str]:
@@ -48,7 +48,10 @@ def ours(workers: int, commit_interval_ms: int = 100, *, interpreted: bool = Fal
         return [sys.executable, "-m", "epochfence", "run", *options]
 
     name = f"epochfence, {count(workers, 'worker')}{', interpreted' if interpreted else ''}"
-    environment = {"EPOCHFENCE_COMMIT_INTERVAL_MS": str(commit_interval_ms)}
+    environment = {}
+    if commit_interval_ms is not None:
+        name += f", commits every {commit_interval_ms} ms"
+        environment["EPOCHFENCE_COMMIT_INTERVAL_MS"] = str(commit_interval_ms)
     if interpreted:
         environment["PYTHONPATH"] = str(ROOT / "processor")
     return Contestant(name, command, readies=workers, environment=environment)

@@ -74,9 +74,9 @@ def describe(run: Run) -> str:
 
 
 def contestants(mix: Mix) -> list[Contestant]:
-    """In the order of a round."""
+    """In the order of a round. The last of epochfence has the commit interval of Kafka Streams."""
     streams = [] if mix is HUGE else [kafka_streams(1), kafka_streams(2)]
-    return [pass_through(), ours(1), ours(2), *streams]
+    return [pass_through(), ours(1), ours(2), ours(2, 1_000), *streams]
 
 
 def other_settings() -> list[Contestant]:
