@@ -1,13 +1,36 @@
-"""A call that has ended leaves no cycle. With cycles, Python's collector took a quarter of a busy agent's CPU time."""
+"""A call that has succeeded leaves no cycle, because Python's collector would cost a busy agent much CPU time."""
 
 import asyncio
 import gc
+from contextlib import contextmanager
 
 import pytest
 
 from epochfence.agents.calls import FencedCall
+from epochfence.agents.places import CallIdentity, ModelCall, Step
 from epochfence.calls.call import Call
 from tests.logs.shop import scene
+
+
+def in_memory():
+    return {id(one) for one in gc.get_objects() if type(one) in (Call, FencedCall, Step)}
+
+
+@contextmanager
+def nothing_left_for_the_collector():
+    gc.disable()
+    try:
+        yield
+        before = in_memory()
+        gc.collect()
+        assert in_memory() == before
+    finally:
+        gc.enable()
+
+
+@pytest.fixture(autouse=True)
+def no_earlier_garbage():
+    gc.collect()
 
 
 @pytest.mark.parametrize(
@@ -16,18 +39,18 @@ from tests.logs.shop import scene
     ids=["plain", "resource", "key"],
 )
 @scene
-async def test_a_call_that_has_succeeded_is_freed_without_the_collector(shop, options):
+async def test_a_call_in_a_step_is_freed_at_once(shop, options):
     fence, add = await shop.replica(**options)
-    gc.collect()
-    before = calls_in_memory()
-    gc.disable()
-    try:
+    with nothing_left_for_the_collector():
         assert [await shop.ask(fence, add, row) for row in "abc"] == [1, 1, 1]
-        await asyncio.sleep(0.1)
-        assert calls_in_memory() <= before
-    finally:
-        gc.enable()
+        await asyncio.sleep(60)
 
 
-def calls_in_memory():
-    return {id(one) for one in gc.get_objects() if type(one) in (Call, FencedCall)}
+@scene
+async def test_a_call_of_a_model_is_freed_at_once(shop):
+    fence, add = await shop.replica()
+    with nothing_left_for_the_collector():
+        for row in "abc":
+            call = ModelCall(lambda row=row: CallIdentity("trip", "1", row), "add")
+            assert await fence.around(call, lambda row=row: add(row)) == 1
+        await asyncio.sleep(60)

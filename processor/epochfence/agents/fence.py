@@ -472,6 +472,7 @@ def _answer_or_raise(asked: Asked, answer: Any, error: Exception | None, told: l
     for not_done in filter(None, told):
         raise not_done from not_done.__cause__ or error
     newest = next(reversed([call for call in asked.inside if call.is_direct] or asked.inside), None)
+    asked.inside = []  # they refer to `asked`, and a cycle is costly to free
     if newest is not None and newest.not_done is not None:
         is_hidden = newest.is_direct and not newest.not_done.is_without_effect
         is_its_error = newest.is_direct or _comes_from(error, newest.not_done) or error is None

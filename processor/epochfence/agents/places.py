@@ -230,7 +230,8 @@ def of_model_call(fence: Door, call: ModelCall) -> Place:
         return None
 
     def beside() -> CallIdentity:
-        return CallIdentity(place.salted(call.identity()).call_id, "beside", "inside")
+        identity = call.identity() if around is None else around.salted(call.identity())
+        return CallIdentity(identity.call_id, "beside", "inside")
 
     inherited = around.conversation if around is not None and outside else conversation
     place = _within(fence, Step(beside, repeats=False), inherited, asked=(*outside, Asked(call)), is_asked=True)
