@@ -81,8 +81,8 @@ test: check $(if $(RINGS),compiled) ## Run lint, types, the quick tests, and one
 test-all: compiled google-adk ## Run the tests that `make test` leaves out: a quarter of an hour
 	@$(BIN)/python -m tests.runner.rings $(or $(RINGS),rest)
 
-bench: compiled ## Measure throughput, latency and scale, and write docs/performance.md: half an hour
-	@PYTHONPATH=$(COMPILED) $(BIN)/python -m bench --write
+bench: compiled ## Measure throughput, latency and scale, and write docs/performance.md: an hour (SECTIONS='file mcp': only these)
+	@PYTHONPATH=$(COMPILED) $(BIN)/python -m bench --write $(SECTIONS)
 
 bench-check: compiled ## Compare a short run with bench/expected.json: some minutes
 	@PYTHONPATH=$(COMPILED) $(BIN)/python -m bench.check

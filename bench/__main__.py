@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable
 from functools import partial
 
-from bench import file_log, latency, mcp_latency, report, scale, throughput
+from bench import file_log, latency, machine, mcp_latency, report, scale, throughput
 from bench.durable import compare
 from bench.workload import HUGE, LARGE, SMALL
 
@@ -29,26 +29,30 @@ SECTIONS: dict[str, Callable[[int, bool], str | None]] = {
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser("python -m bench", None, __doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("sections", nargs="*", metavar="SECTION", help=f"{', '.join(SECTIONS)}; all if left out")
     either = parser.add_mutually_exclusive_group()
     either.add_argument("--write", action="store_true", help="into docs/performance.md")
     either.add_argument("--few", action="store_true", help="few events")
-    parser.add_argument("--rounds", type=int, default=2)
+    parser.add_argument("--rounds", type=report.positive, default=2)
     given = parser.parse_args()
     if unknown := set(given.sections) - SECTIONS.keys():
         parser.error(f"there is no section {', '.join(sorted(unknown))}: choose from {', '.join(SECTIONS)}")
-    if given.rounds < 1:
-        parser.error("--rounds must be at least 1")
+    if given.write and not machine.is_compiled():
+        parser.error("the page has figures of the compiled package: run `make bench SECTIONS='…'`")
+    failed = []
     for name in given.sections or SECTIONS:
         began = time.monotonic()
         text = SECTIONS[name](given.rounds, given.few)
         if text is None:
             print(f"The section {name} has no figure, because other programs kept the machine busy.", flush=True)
+            failed.append(name)
             continue
         print(f"\n{text}\n\nThe section {name} took {time.monotonic() - began:.0f} s.\n", flush=True)
         if given.write:
             report.write(name, text)
+    if failed and not given.few:
+        raise SystemExit(f"not measured: {', '.join(failed)}")
 
 
 if __name__ == "__main__":

@@ -15,6 +15,7 @@ import time
 
 from bench import release_comparison
 from bench.client_latency import quantiles
+from bench.report import positive
 from epochfence.agents import Fence, fenced
 from epochfence.settings import Settings, load_settings
 
@@ -41,7 +42,7 @@ async def measure(log: str | Settings, calls: int) -> dict[str, float]:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--calls", type=int, default=CALLS)
+    parser.add_argument("--calls", type=positive, default=CALLS)
     parser.add_argument("--bootstrap-servers")
     parser.add_argument("--prefix")
     parser.add_argument("--against", metavar="COMMIT")

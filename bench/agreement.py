@@ -14,6 +14,7 @@ from pathlib import Path
 from bench.backlog import Backlog, WrongRunError, fill
 from bench.contestants import Contestant, kafka_streams, ours
 from bench.processes import running
+from bench.report import positive
 from bench.stage import Stage, broker, new_stage
 from bench.watching import wait_until_decided
 from bench.workload import LAG_CALLS, SMALL, Mix
@@ -68,7 +69,7 @@ def demand(stage: Stage, mix: Mix, events: int, directory: Path, lag_calls: int 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--events", type=int, default=EVENTS)
+    parser.add_argument("--events", type=positive, default=EVENTS)
     given = parser.parse_args()
     with broker() as (bootstrap, directory):
         agreed = demand(new_stage("agreement", bootstrap), SMALL, given.events, directory)

@@ -13,6 +13,7 @@ import statistics
 import time
 from collections.abc import Sequence
 
+from bench.report import positive
 from epochfence.clients.connections.opening import connect
 from epochfence.clients.outcomes import Committed, Permit
 from epochfence.clients.planner import Planner
@@ -63,7 +64,7 @@ async def measure(calls_per_s: int, seconds: float, prefix: str | None, bootstra
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--calls-per-s", type=int, default=500)
+    parser.add_argument("--calls-per-s", type=positive, default=500)
     parser.add_argument("--seconds", type=float, default=10)
     parser.add_argument("--prefix")
     parser.add_argument("--bootstrap-servers")

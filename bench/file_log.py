@@ -110,7 +110,7 @@ async def measure(path: Path, calls: int) -> dict[str, float]:
         "call p50, ms": quantiles(took)["p50"],
         "p99, ms": quantiles(took)["p99"],
         f"calls/s, {AT_ONCE} at once": rate,
-        "call after `kill -9`, s": after_kill_s,
+        "call after `kill -9` of the processor, s": after_kill_s,
         "processor's memory, MiB": memory_kib / 1024,
     }
 
@@ -126,7 +126,7 @@ def section(rounds: int, few: bool) -> str | None:
                 path = Path(folder) / "agent.epochfence"
                 fill(path, calls)
                 busy.append(machine.busy_share())
-                disk = {"file, MiB": path.stat().st_size / (1 << 20), "sync, ms": sync_ms(Path(folder))}
+                disk = {"file, MiB": path.stat().st_size / (1 << 20), "one sync of the disk, ms": sync_ms(Path(folder))}
                 mine.append({**disk, **asyncio.run(measure(path, ONE_BY_ONE // (20 if few else 1)))})
     if not machine.was_quiet(busy):
         return None

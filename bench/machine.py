@@ -20,11 +20,25 @@ from epochfence.engine import task
 
 _POM = ROOT / "bench" / "kafka-streams" / "pom.xml"
 _SAMPLE_S = 0.5
+_SAMPLES = 8
+_IDLE_SHARE = 0.05
 _QUIET_SHARE = 0.2
 
 
 def busy_share() -> float:
-    """The share of the cores that other programs use just now. The bench and its broker do not count."""
+    """The share of the cores that other programs use just now. The bench and its broker do not count.
+
+    It waits some seconds for a low share, because the detached processes of the last run may still be ending.
+    """
+    shares = []
+    for _ in range(_SAMPLES):
+        shares.append(_sample())
+        if shares[-1] <= _IDLE_SHARE:
+            return shares[-1]
+    return statistics.median(shares)
+
+
+def _sample() -> float:
     stat, cores = Path("/proc/stat"), os.cpu_count() or 1
     if not stat.exists():
         return min(1.0, os.getloadavg()[0] / cores)
@@ -44,9 +58,14 @@ def was_quiet(busy_shares: Sequence[float]) -> bool:
     return statistics.mean(busy_shares) <= _QUIET_SHARE
 
 
+def is_compiled() -> bool:
+    """Whether the hot path is machine code."""
+    return not str(task.__file__).endswith(".py")
+
+
 def conditions(busy_shares: Sequence[float], *versions: str) -> str:
     """The sentences that stand under a table."""
-    hot_path = "interpreted" if str(task.__file__).endswith(".py") else "compiled"
+    hot_path = "compiled" if is_compiled() else "interpreted"
     facts = [f"{os.cpu_count()} cores of {_processor()}", f"SHA-256 at {cell(sha256_bytes_per_s() / 1e6)} MB/s"]
     facts += [f"Python {platform.python_version()}", f"hot path {hot_path}"]
     load = f"Other programs used {statistics.mean(busy_shares):.0%} of the cores"

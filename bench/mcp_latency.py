@@ -9,6 +9,7 @@ prints a table of milliseconds:
 import argparse
 import json
 import os
+import signal
 import subprocess
 import sys
 import tempfile
@@ -18,7 +19,8 @@ from pathlib import Path
 
 from bench import machine
 from bench.client_latency import quantiles
-from bench.report import count, steady, table
+from bench.report import count, positive, steady, table
+from epochfence.mcp_proxy.state_directory import Place
 
 _WARM_UP = 50
 _CONFIG = """[server]
@@ -70,11 +72,22 @@ def measure(calls: int, bootstrap: str | None) -> dict[str, dict[str, float]]:
         log = {"EPOCHFENCE_BOOTSTRAP_SERVERS": bootstrap} if bootstrap else {"EPOCHFENCE_LOG": f"file:{folder}/log"}
         environment = {**os.environ, **log, "XDG_STATE_HOME": folder}
         proxy = [sys.executable, "-m", "epochfence", "mcp", str(config)]
-        return {
-            "the server itself": quantiles(times_s(bare, "free", calls, environment)),
-            "a tool that is not fenced": quantiles(times_s(proxy, "free", calls, environment)),
-            "a fenced tool": quantiles(times_s(proxy, "fenced", calls, environment)),
-        }
+        try:
+            return {
+                "the server itself": quantiles(times_s(bare, "free", calls, environment)),
+                "a tool that is not fenced": quantiles(times_s(proxy, "free", calls, environment)),
+                "a fenced tool": quantiles(times_s(proxy, "fenced", calls, environment)),
+            }
+        finally:
+            _end_keepers(Path(folder))
+
+
+def _end_keepers(state_home: Path) -> None:
+    """A keeper would wait a minute for the next client."""
+    for folder in state_home.glob("epochfence/*/*/"):
+        keeper = Place(folder).running()
+        if keeper is not None and keeper.is_alive:
+            os.kill(keeper.pid, signal.SIGTERM)
 
 
 def section(rounds: int, few: bool) -> str | None:
@@ -89,12 +102,12 @@ def section(rounds: int, few: bool) -> str | None:
     names = ["p50", "p99"]
     rows = [[wait, *(steady(one[wait][name] for one in found) for name in names)] for wait in found[0]]
     said = f"{count(rounds, 'round')} of {calls} calls. {machine.conditions(busy)}"
-    return f"{table(['wait', *(f'{name}, ms' for name in names)], rows)}\n{said}"
+    return f"{table(['call to', *(f'{name}, ms' for name in names)], rows)}\n{said}"
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--calls", type=int, default=500)
+    parser.add_argument("--calls", type=positive, default=500)
     parser.add_argument("--bootstrap-servers")
     parser.add_argument("--server", action="store_true", help=argparse.SUPPRESS)
     given = parser.parse_args()

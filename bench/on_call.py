@@ -20,6 +20,7 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Any
 
+from bench.report import positive
 from epochfence.clients.round_trip import new_id
 from epochfence.engine.file.decider import Decider
 from epochfence.log.file.messages import Said
@@ -129,7 +130,7 @@ def measure(path: Path) -> dict[str, Any]:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--calls", type=int, default=300_000)
+    parser.add_argument("--calls", type=positive, default=300_000)
     parser.add_argument("--file", type=Path, help="keep the log here; an existing one is used as it is")
     given = parser.parse_args()
     with tempfile.TemporaryDirectory() as folder:

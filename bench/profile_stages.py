@@ -18,6 +18,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+from bench.report import positive
 from bench.workload import LARGE, PARTITIONS, SMALL, START_MS, Mix, Sent, records
 from epochfence.engine.merge import InputRecord, Merge
 from epochfence.engine.task import PartitionTask, TaskState
@@ -237,8 +238,8 @@ def profile(mix: Mix, events: int, rounds: int) -> dict[str, float]:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--events", type=int, default=200_000)
-    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--events", type=positive, default=200_000)
+    parser.add_argument("--rounds", type=positive, default=3)
     parser.add_argument("--mix", choices=["small", "large"], default="small")
     parser.add_argument("--json", type=Path)
     given = parser.parse_args()

@@ -1,5 +1,6 @@
 """How figures get into docs/performance.md: each section stands between two markers, and noise is left out."""
 
+import argparse
 import statistics
 from collections.abc import Iterable, Sequence
 
@@ -51,6 +52,13 @@ def cell(value: Cell) -> str:
         rounded = float(f"{value:.2g}")
         return f"{rounded:,.0f}" if rounded >= 10 else f"{rounded:#.2g}"
     return f"{value:,}" if isinstance(value, int) else value
+
+
+def positive(text: str) -> int:
+    """The value of an option that counts something."""
+    if not text.isdecimal() or int(text) < 1:
+        raise argparse.ArgumentTypeError(f"{text!r} is not a whole number from 1")
+    return int(text)
 
 
 def count(number: int, what: str) -> str:

@@ -5,13 +5,14 @@ It prints one line of JSON for each size, and exits with 1 if 1,000 calls take l
     python -m bench.rollback [1000 10000]
 """
 
+import argparse
 import asyncio
 import json
 import resource
-import sys
 import tempfile
 import time
 
+from bench.report import positive
 from epochfence import Fence, fenced
 from epochfence.agents import Undo
 
@@ -43,8 +44,10 @@ async def measure(folder: str, calls: int) -> dict[str, float]:
 
 
 def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("calls", nargs="*", type=positive, default=SIZES)
     is_quick = True
-    for calls in map(int, sys.argv[1:] or SIZES):
+    for calls in parser.parse_args().calls:
         with tempfile.TemporaryDirectory() as folder:
             measured = asyncio.run(measure(folder, calls))
         print(json.dumps(measured), flush=True)

@@ -109,7 +109,7 @@ class Scale:
                 wait_until_decided(stage, process, wanted, begin=before)
             with self._started(stage, who) as (process, ready_s):
                 starts.append(f"{cell(ready_s)} s after {length:,} events")
-        return f"If most calls are forgotten, a start takes {' and '.join(starts)}."
+        return f"If a short `retention_ms` has removed most calls, a start takes {' and '.join(starts)}."
 
     def _disk(self, stage: Stage) -> str:
         calls = stage.ends("tool-calls")
@@ -139,7 +139,7 @@ def section(rounds: int, few: bool) -> str:
     quiet = machine.was_quiet(scale.busy_shares)
     conditions = machine.conditions(scale.busy_shares, *machine.kafka_versions())
     return (
-        f"{_starts(starts, quiet)}\n{table(['with', 'CPU µs/event'], costs)}\n"
+        f"{_starts(starts, quiet)}\n{table(['variant', 'CPU µs/event'], costs)}\n"
         f"{f'{history} ' if quiet else ''}{disk}\n\n{count(rounds, 'round')}. {conditions}"
     )
 

@@ -18,7 +18,7 @@ from bench import agreement, machine
 from bench.backlog import Backlog, fill
 from bench.contestants import Contestant, kafka_streams, ours, pass_through, profiled
 from bench.processes import running
-from bench.report import cell, count, steady, table
+from bench.report import Cell, cell, count, positive, steady, table
 from bench.stage import broker, new_stage
 from bench.watching import second_half, wait_until_decided
 from bench.workload import HUGE, LARGE, SMALL, Mix
@@ -95,7 +95,7 @@ def section(mix: Mix, rounds: int, few: bool) -> str:
 
 
 def render(runs: list[Run], *versions: str) -> str:
-    """The table of the runs on one mix, and the ratio of each program at its best count."""
+    """The table of the runs on one mix, and the ratio of each program in its best row."""
     busy = [run.busy_share for run in runs]
     names = list(dict.fromkeys(run.who for run in runs))
     cpus = {name: steady(run.cpu_us_per_event for run in runs if run.who == name) for name in names}
@@ -105,11 +105,11 @@ def render(runs: list[Run], *versions: str) -> str:
     rows = [[name, rates[name], cpus[name]] for name in names]
     said = [f"{count(len(runs) // len(names), 'round')} of {runs[0].events:,} events."]
     if ratio := _ratio_of_best(rates, max, "pass-through"):
-        said.append(f"At its best count, epochfence has {cell(ratio)} of the rate of the pass-through.")
+        said.append(f"In its best row, epochfence has {cell(ratio)} of the rate of the pass-through.")
     if ratio := _ratio_of_best(rates, max, "Kafka Streams"):
-        said.append(f"At their best counts, epochfence has {cell(ratio)} times the warm rate of Kafka Streams.")
+        said.append(f"In their best rows, epochfence has {cell(ratio)} times the warm rate of Kafka Streams.")
     if ratio := _ratio_of_best(cpus, min, "Kafka Streams"):
-        said.append(f"epochfence needs {cell(ratio)} times the CPU time of Kafka Streams.")
+        said.append(f"Its least CPU time is {cell(ratio)} times that of Kafka Streams.")
     said.append(machine.conditions(busy, *versions))
     return f"{table(['program', 'warm events/s', 'CPU µs/event'], rows)}\n{' '.join(said)}"
 
@@ -128,21 +128,25 @@ def _ratio_of_best(figures: dict[str, float | None], best: Callable[[list[float]
 def parts(mix: Mix, events: int, bootstrap: str, directory: Path) -> str:
     """A table of where the time of a whole run goes. Measuring adds about 1 µs to each event."""
     file = directory / "parts.json"
-    measure(fill(new_stage("parts", bootstrap), mix, events), profiled(file), directory)
+    run = measure(fill(new_stage("parts", bootstrap), mix, events), profiled(file), directory)
     told = json.loads(file.read_text())
     seconds = {**told["cpu_s"], "librdkafka's threads": told["other_threads_cpu_s"]}
-    return table(["part", "CPU µs/event"], [[name, cpu_s / events * 1e6] for name, cpu_s in seconds.items()])
+    seconds["all"] = sum(seconds.values())
+    rows: list[list[Cell]] = [[name, cpu_s / events * 1e6] for name, cpu_s in seconds.items()]
+    return f"{table(['part', 'CPU µs/event'], rows)}\n{machine.conditions([run.busy_share])}"
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--mix", choices=sorted(MIXES), default="small")
-    parser.add_argument("--events", type=int, help="with fewer than the default, Kafka Streams is not warm")
-    parser.add_argument("--rounds", type=int, default=2)
+    parser.add_argument("--events", type=positive, help="with fewer than the default, Kafka Streams is not warm")
+    parser.add_argument("--rounds", type=positive, default=2)
     parser.add_argument("--only", nargs="+", help="contestants whose name holds one of these")
     parser.add_argument("--settings", action="store_true", help="try other settings of Kafka Streams")
     parser.add_argument("--parts", action="store_true", help="say where the time of epochfence goes")
     given = parser.parse_args()
+    if given.parts and (given.settings or given.only):
+        parser.error("--parts is one run of epochfence, so it takes neither --settings nor --only")
     mix = MIXES[given.mix]
     events = given.events or EVENTS[mix]
     who = other_settings() if given.settings else contestants(mix)

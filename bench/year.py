@@ -19,6 +19,7 @@ from unittest import mock
 
 from bench import machine
 from bench.processes import cpu_s_of
+from bench.report import positive
 from epochfence.clients import Compensator, MemoryJournal, connect
 from epochfence.clients.round_trip import new_id
 from epochfence.engine.file import decider
@@ -126,7 +127,7 @@ def measure(folder: Path, days: int, each_day: int, *, with_memory: bool) -> dic
 def main() -> None:
     """See the module."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--calls", type=int, default=30_000, help="the calls of the longer history")
+    parser.add_argument("--calls", type=positive, default=30_000, help="the calls of the longer history")
     parser.add_argument("--no-memory", action="store_true", help="leave out the import and the archive of all calls")
     options, found, busy = parser.parse_args(), {}, []
     for days in DAYS:

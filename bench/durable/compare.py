@@ -117,7 +117,7 @@ def section(rounds: int, few: bool) -> str:
         for peer, mine in found.items():
             busy.append(machine.busy_share())
             mine.append(measure(peer, _WINDOW_S / (8 if few else 1)))
-            print(f"{peer.name}: {mine[-1]}, other load {busy[-1]:.0%}", flush=True)
+            print(f"{peer.name}: {mine[-1]['call_ms']:.1f} ms a call, other load {busy[-1]:.0%}", flush=True)
     columns = {**(_TIMES if machine.was_quiet(busy) else {}), **_COSTS}
     rows = [[peer.name, *(steady(one[name] for one in mine) for name in columns)] for peer, mine in found.items()]
     said = [f"{count(rounds, 'round')} of {_WINDOW_S:g} s."]

@@ -133,7 +133,7 @@ def test_rounds_that_differ_much_give_no_figure_and_no_ratio() -> None:
 def test_a_busy_machine_gives_cpu_time_and_no_rate() -> None:
     text = throughput.render(runs("epochfence", 50_000, busy_share=0.9) + runs("Kafka Streams", 25_000, busy_share=0.7))
     assert "| epochfence | 20 |" in text
-    assert "0.50 times the CPU time" in text
+    assert "CPU time is 0.50 times" in text
     assert "Other programs used 80% of the cores" in text
     assert "warm" not in text
 
