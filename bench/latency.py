@@ -159,7 +159,7 @@ def _tool_calls(calls: int, partitions: int) -> Iterator[Ready]:
 
 
 def contestants() -> list[Contestant]:
-    """In the order of their runs. epochfence is first, so a broker that still gets faster favours the others.
+    """The programs in the order of their runs. epochfence is first, so a warmer broker can only favour the others.
 
     Kafka Streams commits by the clock, and its best interval depends on the rate. So it runs with two.
     """

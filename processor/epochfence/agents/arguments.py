@@ -115,7 +115,7 @@ class Given:
         if _MASK in self.body:
             inner = {name: list(secrets_in(arguments[name])) for name in self._logged if name in arguments}
             self._hidden |= {name: found for name, found in inner.items() if found}
-        digests = self._digests(self._name, is_only_owner)
+        digests = self._digests(is_only_owner)
         if digests:
             self._logged |= digests
             self.body = as_bytes(canonical_json(self._logged))
@@ -142,8 +142,8 @@ class Given:
         if shape is not None:
             self._logged.setdefault(SHAPES, {})[name] = shape
 
-    def _digests(self, salt: str, is_only_owner: bool) -> dict[str, str]:
-        digests, asked = {}, self._asked
+    def _digests(self, is_only_owner: bool) -> dict[str, str]:
+        digests, asked, salt = {}, self._asked, self._name
         # A value that the program adds to a model's call, such as a token, may be new in each try.
         hidden = {name: form for name, form in self._hidden.items() if asked is None or name in asked}
         if hidden:
@@ -188,7 +188,7 @@ class Given:
         return CONVERSATION not in call.labels and theirs in (json_of(self._arguments), json_of(self._asked))
 
     def doubt_about(self, call: ToolCall) -> Exception | None:
-        """The error if it is not known whether a call in the log is this one."""
+        """An error for a call in the log that may or may not be this one. None for other calls."""
         if call.tool != self._name or not self._may_be_same(call):
             return None
         return UsageError(
