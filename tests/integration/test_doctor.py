@@ -137,6 +137,7 @@ def test_calls_that_wait_for_a_compensator_that_nobody_runs(corner: Corner) -> N
     processor = running(corner)
     names = ("waits", "waits-too", "is-answered", "is-open")
     opened = {name: corner.send(builders.call(call_id=name, occurred_at_ms=wall_clock_ms())) for name in names}
+    corner.wait_decided(4, processor)
     for name in names[:3]:
         corner.send(builders.timeout(1, call_id=name))
     corner.wait_decided(7, processor)
@@ -166,6 +167,7 @@ def test_an_effect_flagged_under_rules_1_is_reported_if_its_success_came_after_t
     def answers(kind: Any, epoch: int, name: str) -> None:
         corner.send(kind(epoch, call_id=name, incarnation=opened[name], source=f"said of {name}"))
 
+    corner.wait_decided(2, processor)
     for name in names:
         corner.send(builders.timeout(1, call_id=name))
     corner.wait_decided(4, processor)

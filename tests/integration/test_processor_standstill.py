@@ -31,6 +31,7 @@ def test_results_that_came_in_time_while_it_stood_still_are_committed(
         processor.start()
         processor.wait_ready()
         ended = corner.send(builders.call(call_id="ended", occurred_at_ms=2**50))
+        corner.wait_decided(1, processor)
         corner.send(builders.result(1, call_id="ended", incarnation=ended))
         too_late = builders.timeout(1, call_id="ended")
         decided = 2

@@ -58,6 +58,7 @@ def test_each_change_of_a_call_is_published_also_across_a_kill_and_a_lost_file(c
     labels = {"conversation": "trip-7", "order": "4711"}
     done, late = opened(corner, "done", labels=labels), opened(corner, "late", labels=labels)
     failed, _ = opened(corner, "failed"), opened(corner, "running")
+    corner.wait_decided(4)
     corner.send(builders.result(1, payload=b'{"returned": {"seat": 12}}', **done))
     corner.send(builders.result(1, Outcome.FAILURE, **failed))
     corner.wait_decided(6)
@@ -75,6 +76,7 @@ def test_each_change_of_a_call_is_published_also_across_a_kill_and_a_lost_file(c
             running.kill()
     corner.send(builders.compensation(2, **late))
     undo = opened(corner, "undo/done", labels={"undoes": "done"})
+    corner.wait_decided(9)
     corner.send(builders.timeout(1, call_id="undo/done"))
     corner.wait_decided(10)
     corner.send(builders.compensation(2, **undo))

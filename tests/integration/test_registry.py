@@ -141,6 +141,7 @@ def test_confluents_deserializer_reads_published_outcomes(server, cluster, prefi
     with Corner(cluster, prefix, tmp_path, partitions=1) as corner:
         corner.apply().processor().start()
         corner.send(builders.call(occurred_at_ms=2**50, labels={"order": "4711"}))
+        corner.wait_decided(1)
         corner.send(builders.result(1))
         corner.wait_decided(2)
         options = ["--format", "avro", "--answers", "--once", "--state", str(tmp_path / "publish.db")]

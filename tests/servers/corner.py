@@ -167,7 +167,11 @@ class Corner:
         return processor
 
     def send(self, event: Event) -> int:
-        """Send one event. Returns its offset, when the cluster has it: so the broker dates them in this order."""
+        """Send one event. Returns its offset, when the cluster has it: so the broker dates them in this order.
+
+        A running processor may still swap two events of different topics that one fetch brings. If their order
+        matters, wait for the decision of the first, as a client does.
+        """
         offsets: list[int] = []
         self._sender.produce(
             self.prefix + TOPIC_OF_EVENT[type(event)],
