@@ -1,7 +1,7 @@
 """Records that are there and do not come: somebody's open transaction is waited out, anything else is said loudly."""
 
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -25,7 +25,7 @@ from tests.servers.cluster import Cluster
 from tests.servers.corner import Corner
 
 STALL_S = 2.0
-RESULTS = INPUT_TOPICS.index("results")
+RESULTS, TIMEOUTS = INPUT_TOPICS.index("results"), INPUT_TOPICS.index("timeouts")
 
 
 class _Deaf(Consumer):
@@ -66,18 +66,18 @@ class Fetching:
         while time.monotonic() < until_s:
             self.go_on()
 
-    def until_at_end(self) -> None:
+    def until(self, seen: Callable[[], bool]) -> None:
         deadline = time.monotonic() + 30
-        while not all(self.task.merge.is_at_end(number) for number in range(len(INPUT_TOPICS))):
+        while not seen():
             assert time.monotonic() < deadline
             self.go_on()
 
+    def until_at_end(self) -> None:
+        self.until(lambda: all(self.task.merge.is_at_end(number) for number in range(len(INPUT_TOPICS))))
+
     def until_at_end_of(self, results: int) -> None:
         """Until so many records wait, and all ends are known."""
-        deadline = time.monotonic() + 30
-        while self.task.merge.buffered(RESULTS)[0] < results or self.task.merge.waiting_for():
-            assert time.monotonic() < deadline
-            self.go_on()
+        self.until(lambda: self.task.merge.buffered(RESULTS)[0] >= results and not self.task.merge.waiting_for())
 
 
 @pytest.fixture
@@ -163,4 +163,67 @@ def test_a_damaged_fetch_is_read_again_and_an_unreadable_record_is_never_skipped
     else:
         with pytest.raises(PartitionFaultError, match=r"results\[0\]@1: a record cannot be read"):
             fetch.until_at_end_of(500)
+    fetch.consumer.close()
+
+
+class _Untold(Consumer):
+    """librdkafka before the fetch that tells the end of `results`: only the high watermark shows it."""
+
+    is_silent = True
+
+    def poll(self, *arguments: Any, **options: Any) -> Message | None:
+        message = super().poll(*arguments, **options)
+        return None if message is None or self._hides(message) else message
+
+    def consume(self, *arguments: Any, **options: Any) -> list[Message]:
+        return [message for message in super().consume(*arguments, **options) if not self._hides(message)]
+
+    def _hides(self, message: Message) -> bool:
+        return self.is_silent and message.error() is not None and _is_a_result(message)
+
+
+@pytest.mark.parametrize("kind", [Consumer, _Untold], ids=["its end was told", "its end was not told yet"])
+def test_after_a_pause_a_timeout_waits_for_a_slow_input_that_had_a_record_waiting(
+    corner: Corner, kind: type[Consumer]
+) -> None:
+    corner.send_nothing(1)
+    fetch = Fetching(kind, corner)
+    merge, slow = fetch.task.merge, [TopicPartition(corner.prefix + "results", 0)]
+    taken = []
+    fetch.until(lambda: merge.buffered(RESULTS)[0] == 1 and not merge.waiting_for())
+    fetch.until(lambda: merge.has_end(RESULTS) or kind is _Untold)
+    fetch.consumer.pause(slow)  # as if it had another leader, which answers later
+    time.sleep(fetching.STANDSTILL_S + 0.05)
+    corner.send_nothing(1)
+    corner.send_nothing(1, to="timeouts")
+    fetch.go_on()
+    fetch.until(lambda: merge.position(TIMEOUTS) == 1 and not merge.waiting_for())
+
+    def decides() -> list[int]:
+        taken.extend(record.input for record in merge.take(10))
+        return taken
+
+    decides()
+    fetch.go_on()
+    assert decides() == [RESULTS]
+    if isinstance(fetch.consumer, _Untold):
+        fetch.consumer.is_silent = False
+    fetch.consumer.resume(slow)
+    fetch.until(lambda: len(decides()) == 3)
+    assert taken == [RESULTS, RESULTS, TIMEOUTS]
+    fetch.consumer.close()
+
+
+def test_a_pause_in_the_wait_for_an_open_transaction_does_not_make_the_wait_last(corner: Corner) -> None:
+    held = corner.transactional("somebody")
+    fetch = Fetching(Consumer, corner)
+    fetch.until_at_end()
+    held.begin_transaction()
+    held.produce(corner.prefix + "results", b"later", b"7", 0)
+    assert held.flush(30) == 0
+    fetch.until(lambda: fetch.task.merge.waiting_for() == [RESULTS])
+    time.sleep(fetching.STANDSTILL_S + 0.05)
+    fetch.go_on()
+    fetch.until_at_end()
+    held.abort_transaction(30)
     fetch.consumer.close()

@@ -43,6 +43,9 @@ class Inbox:
     def consume(self, *_: Any) -> list[Came]:
         return self._batch
 
+    def get_watermark_offsets(self, *_: Any, **__: Any) -> tuple[int, int]:
+        return 0, 2
+
     def seek(self, place: TopicPartition) -> None:
         self.sought.append(place.offset)
 

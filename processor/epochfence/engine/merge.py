@@ -60,6 +60,10 @@ class Merge:
         watermark. Offsets of records do not show it, because control records take offsets too."""
         self._at_end[input] = True
 
+    def has_end(self, input: int) -> bool:
+        """Whether the merge would not wait for the input after its waiting records."""
+        return self._at_end[input]
+
     def is_at_end(self, input: int) -> bool:
         """Whether the input has no waiting record and has probably reached its end."""
         return self._at_end[input] and not self._queues[input]

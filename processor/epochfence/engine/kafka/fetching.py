@@ -28,7 +28,7 @@ log = Log()
 DOUBT_S = 1.0
 """How long the merge waits for a record that only the high watermark shows, after the input was at its end."""
 STANDSTILL_S = 1.0
-"""After a longer pause between two fetches no end is believed."""
+"""If a fetch returns so much later than the one before, no end is believed. It is far above any `patience_s`."""
 _BATCH = 4_000
 _BUFFERED_MAX_RECORDS = 400_000
 _BUFFERED_MAX_BYTES = 256 << 20
@@ -123,7 +123,7 @@ class Fetcher:
         fetched = self._fetch(tasks, patience_s, assigned)
         now_s, before_s = time.monotonic(), self._fetched_at_s
         self._fetched_at_s = now_s
-        if now_s - before_s - patience_s > STANDSTILL_S:
+        if now_s - before_s > STANDSTILL_S:
             self._ask_for_every_end(tasks)
         return fetched
 
@@ -211,8 +211,8 @@ class Fetcher:
         for number in range(len(self._topics)):
             here = (number, task.number)
             if task.merge.buffered(number)[0]:
-                for moments in (self._waiting_since_s, self._doubts, self._untold_since_s):
-                    moments.pop(here, None)
+                self._waiting_since_s.pop(here, None)
+                self._doubts.pop(here, None)
                 continue
             if now_s - self._untold_since_s.get(here, -_UNTOLD_S) < _UNTOLD_S:
                 continue  # the known high watermark is older than the pause
@@ -270,14 +270,13 @@ class Fetcher:
         """After a pause no end is known. Fetch each input again from its position, so that its end is reported
         again."""
         self._waiting_since_s.clear()
-        self._doubts.clear()
         self._hearing.stood_still()
         log.info("the process stood still: asking for the ends of all inputs again")
         for task in tasks.values():
             for number in range(len(self._topics)):
-                if not task.merge.is_at_end(number):
-                    continue
                 here = (number, task.number)
+                if not self._seems_fetched_to_its_end(task, here):
+                    continue
                 partition = self._partition(here)
                 partition.offset = max(task.merge.position(number), self._ends.pop(here, 0))
                 try:
@@ -287,6 +286,17 @@ class Fetcher:
                     continue
                 task.merge.doubt_end(number)
                 self._untold_since_s[here] = self._fetched_at_s
+        self._doubts.clear()
+
+    def _seems_fetched_to_its_end(self, task: PartitionTask, here: Here) -> bool:
+        """Whether the merge would go on without this input, at once or after its waiting records or a doubt.
+
+        Any other input is in a backlog or not fetched yet. Asking it again would only drop what was read ahead.
+        """
+        if task.merge.has_end(here[0]) or here in self._doubts:
+            return True
+        high_watermark: int = self._consumer.get_watermark_offsets(self._partition(here), cached=True)[1]
+        return task.merge.position(here[0]) == high_watermark
 
     def decided_to(self, tasks: Tasks) -> dict[tuple[str, int], int]:
         """(topic, partition) -> the offset before which everything is decided and committed.
