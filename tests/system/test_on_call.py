@@ -126,6 +126,12 @@ def test_resolve_takes_the_name_of_a_function_and_the_id_of_a_call_whose_undo_is
     assert "it is COMMITTED (undone or kept)" in verb(folder, "resolve", "silent", code=1)
 
 
+def test_resolve_says_that_it_has_only_asked_for_the_undo(folder):
+    said = verb(folder, "resolve", shop.CHARGE)
+    assert "It runs only if an agent or a compensator with this tool is running" in said
+    assert "epochfence audit timeline " in said
+
+
 def test_resolve_creates_no_log_at_a_wrong_path(tmp_path):
     assert "there is no log at" in verb(tmp_path, "resolve", "7", "--done", code=2)
     assert not list(tmp_path.iterdir())

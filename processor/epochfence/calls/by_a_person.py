@@ -10,14 +10,20 @@ from epochfence.calls.rollbacks import Rollbacks, rollback_id
 from epochfence.calls.taking_back import Entered, NotUndone, TakingBack
 from epochfence.calls.tools import EPOCHS_WITHOUT_UNDO
 from epochfence.calls.unfinished import Unfinished
-from epochfence.clients.outcomes import Committed, Escalated, Kept
+from epochfence.clients.outcomes import Committed, Compensating, Escalated, Kept
 from epochfence.clients.round_trip import pauses_s
 from epochfence.errors import UsageError
 from epochfence.stories.relations import is_undo
 from epochfence.stories.remarks import NO_UNDO
+from epochfence.stories.states import State
 
 TO_UNDO, UNDONE, BEING_UNDONE, WAITS, CANNOT = "to undo", "undone", "being undone", "waits", "cannot be undone"
 NO_PROCESS = "no process has begun the undo. It is on record, and runs when an agent or proxy with this tool starts"
+NEEDS_A_PERSON = State.NEEDS_A_PERSON.value
+UNFINISHED = (WAITS, BEING_UNDONE, NEEDS_A_PERSON)
+"""The states of a call whose undo is asked for, and holds up the earlier calls."""
+_NO_SUCCESS = "its undo has not succeeded"
+_NO_NEW_TRY = "no process has tried it while this command waited: check that an agent or proxy with this tool runs"
 _SILENCE_S = 10.0
 """Without a sign of an undo for this long, no process has the tool."""
 
@@ -65,12 +71,21 @@ class PersonsUndo:
 
     async def lines(self) -> list[Line]:
         """The chosen calls that have or had an effect, newest first. This changes no call."""
-        lines, going = list[Line](), set[str]()
+        lines, going, is_held_up = list[Line](), set[str](), False
         for entered in self._chosen:
-            if (line := await self._line(entered, going)) is not None:
-                lines.append(line)
-                going |= {line.call_id} if line.state != CANNOT else set()
+            if (line := await self._line(entered, going)) is None:
+                continue
+            if line.state == TO_UNDO and line.reason:
+                is_held_up = True
+            elif line.state == TO_UNDO and is_held_up:
+                line = line._replace(reason="it waits for the undo of a later call")
+            lines.append(line)
+            going |= {line.call_id} if line.state != CANNOT else set()
         return lines
+
+    async def is_asked_for(self) -> bool:
+        """Whether a rollback of the chosen calls is open already."""
+        return self._plan is not None and await self._rollbacks.open_one_like(self._plan) is not None
 
     async def _line(self, entered: Entered, going: Collection[str]) -> Line | None:
         found = await self._taking_back.find(entered)
@@ -78,19 +93,22 @@ class PersonsUndo:
             return found and Line(found.call_id, found.tool, None, CANNOT, found.reason)
         state, call = found
         line = Line(call.call_id, call.tool, call.arguments, TO_UNDO)
-        if is_absent((await self._calls.with_undo(state))[1]):
+        undo = (await self._calls.with_undo(state))[1]
+        if is_absent(undo):
             return line._replace(state=UNDONE)
         if call.max_epochs == EPOCHS_WITHOUT_UNDO:
             return line._replace(state=CANNOT, reason=NO_UNDO)
         if await self._resources.is_changed_since([call.call_id, state.incarnation], going):
             return line._replace(state=CANNOT, reason=CHANGED_SINCE)
-        return line
+        if isinstance(undo or state, Escalated):
+            return line._replace(reason=f"it needs a person: {_NO_SUCCESS}")
+        return line._replace(reason="it is being undone already") if isinstance(undo or state, Compensating) else line
 
     async def apply(self, lines: list[Line], wait_s: float) -> AsyncIterator[Line]:
         """Ask for the undo, and yield each line at its end. It waits for `wait_s` for each call."""
         if self._plan is None:
             await self._taking_back.one(self._chosen[0], wait=False)
-        else:
+        elif not await self.is_asked_for():
             await self._rollbacks.open(self._plan, rollback_id())
         stuck = None
         for line in lines:
@@ -102,30 +120,39 @@ class PersonsUndo:
                 )
             else:
                 ended = await self._watch(line, wait_s)
-                stuck = ended if ended.state in (WAITS, BEING_UNDONE) else None
+                stuck = ended if ended.state in UNFINISHED else None
                 yield ended
 
     async def _watch(self, line: Line, wait_s: float) -> Line:
         clock, pauses = asyncio.get_running_loop().time, pauses_s()
-        began_s = clock()
+        began_s, turns = clock(), set[int]()
         while True:
             state, undo = await self._calls.with_undo(await self._calls.state(line.call_id))
             doing = undo if isinstance(state, Committed) else state
             if is_absent(doing):
-                return line._replace(state=UNDONE)
+                return line._replace(state=UNDONE, reason="")
             is_begun = False
             if doing is not None and hasattr(doing, "incarnation"):
                 turn = await self._calls.newest(await self._calls.head(f"undos/{doing.call_id}@{doing.incarnation}"))
                 if isinstance(doing, Kept) or (isinstance(doing, Escalated) and turn and "refused" in turn.fields):
                     return line._replace(state=CANNOT, reason=turn.fields.get("refused", "kept") if turn else "kept")
+                turns.add(0 if turn is None else turn.number)
                 is_begun = turn is not None or await self._has_closed_inner_calls(line.call_id, state)
             if not is_begun and clock() - began_s >= min(_SILENCE_S, wait_s):
                 return line._replace(state=WAITS, reason=NO_PROCESS)
             if clock() - began_s >= wait_s:
-                return line._replace(state=BEING_UNDONE, reason="its undo fails, or waits for a request that may land")
+                return _unfinished(line, is_escalated=isinstance(doing, Escalated), is_tried=len(turns) > 1)
             await asyncio.sleep(min(next(pauses), 1))
 
     async def _has_closed_inner_calls(self, call_id: str, state: object) -> bool:
         """This is the first step of each undo."""
         head = await self._calls.head("inner/" + as_label(f"{call_id}@{getattr(state, 'incarnation', '')}"))
         return head is not None and head.closed
+
+
+def _unfinished(line: Line, *, is_escalated: bool, is_tried: bool) -> Line:
+    """The line of an undo that has begun at some time, and has not ended in the wait."""
+    why = _NO_SUCCESS if is_escalated else "its undo fails, or waits for a request that may land"
+    return line._replace(
+        state=NEEDS_A_PERSON if is_escalated else BEING_UNDONE, reason=why if is_tried else f"{why}; {_NO_NEW_TRY}"
+    )

@@ -108,7 +108,7 @@ class Rollbacks:
 
     async def run(self, plan: Mapping[str, Any]) -> TakenBack:
         """Take back the calls of a conversation. If this is cancelled, the rollback goes on."""
-        same = await self._open_one_like(plan)
+        same = await self.open_one_like(plan)
         call_id = rollback_id() if same is None else same.call_id
         self._unfinished.follow(call_id)
         try:
@@ -117,7 +117,7 @@ class Rollbacks:
         finally:
             self._unfinished.leave(call_id)
 
-    async def _open_one_like(self, plan: Mapping[str, Any]) -> ToolCall | None:
+    async def open_one_like(self, plan: Mapping[str, Any]) -> ToolCall | None:
         """An open rollback of the same calls. Callers ask again after a crash, and each rollback would read all."""
         head = await self._calls.head(f"conversation/{as_label(plan['conversation'])}")
         async for entry in self._calls.newest_first(head):

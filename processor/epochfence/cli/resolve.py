@@ -11,7 +11,7 @@ import typer
 
 from epochfence.audit.render.words import only_flagged, sentence, standing_effects
 from epochfence.audit.times import TimeRange
-from epochfence.cli._archive import Since, Until, require_tool, time_range
+from epochfence.cli._archive import Since, Until, log_options, require_tool, time_range
 from epochfence.cli._lines import Lines
 from epochfence.cli._options import BootstrapServers, Prefix, ToolOption
 from epochfence.cli._streams import notify
@@ -29,6 +29,7 @@ from epochfence.protocol.records import CallRecord
 from epochfence.settings import Settings, load_settings
 from epochfence.stories import State, state_after
 from epochfence.stories.relations import undo_id
+from epochfence.stories.sentences import command
 from epochfence.text.printable import printable
 from epochfence.wire.jsonl import write_decision
 from epochfence.wire.routing import key_of, partition_of
@@ -128,6 +129,12 @@ def resolve(
         )
     if not as_json:
         Lines().text(f"the call is {state_after(last) or way.state}")
+    if way.state is State.BEING_UNDONE:
+        timeline = command("audit timeline", call_id, log_options(bootstrap_servers, prefix))
+        notify(
+            "the undo is only asked for. It runs only if an agent or a compensator with this tool is running. "
+            f"`{timeline}` shows how it ends"
+        )
 
 
 def _user() -> str:

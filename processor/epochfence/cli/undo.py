@@ -6,8 +6,9 @@ from typing import Annotated, NamedTuple
 
 import typer
 
-from epochfence.calls.by_a_person import CANNOT, TO_UNDO, UNDONE, Line, PersonsUndo
+from epochfence.calls.by_a_person import CANNOT, TO_UNDO, UNDONE, UNFINISHED, Line, PersonsUndo
 from epochfence.calls.call_log import CallLog, read
+from epochfence.cli._archive import log_options
 from epochfence.cli._lines import Lines
 from epochfence.cli._options import BootstrapServers, Prefix
 from epochfence.cli._streams import notify
@@ -16,6 +17,7 @@ from epochfence.clients.connections.opening import connect
 from epochfence.errors import UsageError
 from epochfence.logger import configure_logs
 from epochfence.settings import Settings, load_settings
+from epochfence.stories.sentences import command
 from epochfence.text.printable import printable
 
 _ANSWER_TIMEOUT_MS = 30_000
@@ -69,13 +71,18 @@ def undo(
     settings = load_settings(bootstrap_servers=bootstrap_servers, topic_prefix=prefix)
     configure_logs()
     chosen = Chosen(call_id, conversation, after, agent)
-    if not asyncio.run(_undo(settings, chosen, wait if apply else None, as_json)):
+    if not asyncio.run(
+        _undo(settings, chosen, wait if apply else None, as_json, log_options(bootstrap_servers, prefix))
+    ):
         raise typer.Exit(1)
 
 
-async def _undo(settings: Settings, chosen: Chosen, wait_s: float | None, as_json: bool) -> bool:
-    """Print the calls, and undo them if `wait_s` is given. Returns whether no effect is left, or would be."""
-    out, states = Lines(), []
+async def _undo(settings: Settings, chosen: Chosen, wait_s: float | None, as_json: bool, log: str) -> bool:
+    """Print the calls, and undo them if `wait_s` is given. Returns whether no effect is left, or would be.
+
+    `log` has the options for a printed command.
+    """
+    out, states, is_asked_for = Lines(), [], False
     async with connect(settings) as connection:
         asked = PersonsUndo(CallLog(connection, f"operator {_user()}", _ANSWER_TIMEOUT_MS))
         if chosen.conversation is None:
@@ -85,14 +92,22 @@ async def _undo(settings: Settings, chosen: Chosen, wait_s: float | None, as_jso
         lines = await asked.lines()
         if wait_s is None:
             states = [_print(out, line, as_json) for line in lines]
+            is_asked_for = await asked.is_asked_for()
         elif lines:
             states = [_print(out, line, as_json) async for line in asked.apply(lines, wait_s)]
     if not lines:
         notify("none of the chosen calls has an effect")
     elif wait_s is not None:
         notify(f"{states.count(UNDONE):,} of {len(states):,} calls are undone")
+        if stuck := next((line for line, state in zip(lines, states, strict=True) if state in UNFINISHED), None):
+            timeline = command("audit timeline", stuck.call_id, log)
+            notify(f"the request stays on record. `{timeline}` shows the tries and errors of the undo that is next")
+    elif is_asked_for:
+        notify(
+            "a rollback of these calls is on record already, and has not ended. With --apply the command waits for it"
+        )
     elif TO_UNDO in states:
-        notify(f"nothing was changed. The same command with --apply undoes {states.count(TO_UNDO):,} of these calls")
+        notify(f"no call was changed. The same command with --apply undoes {states.count(TO_UNDO):,} of these calls")
     return CANNOT not in states if wait_s is None else set(states) <= {UNDONE}
 
 

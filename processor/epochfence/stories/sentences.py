@@ -102,7 +102,7 @@ def reason_of(story: Facts) -> str:
     given_up = "request" if is_asked_for else story.given_up_by
     words = [story.tool_error or "error"] if given_up == "error" else [_GIVEN_UP.get(given_up or "", "a late effect")]
     if (
-        story.state is State.NEEDS_A_PERSON
+        story.state in (State.NEEDS_A_PERSON, State.KEPT)
         and given_up in _GIVEN_UP.keys() - {"request"}
         and story.tool_outcome in _LATE
     ):
@@ -211,7 +211,10 @@ def _of_effect(story: Facts) -> str:
     if story.state is State.KEPT:
         return _ended(f"{person} decided that the effect stays", story.note)
     if story.state is State.UNDONE and story.resolved_by is not None:
-        return _ended(f"{person} recorded that the effect is gone", story.note)
+        had_effect = story.tool_outcome is Outcome.SUCCESS or not story.has_tool
+        return _ended(
+            f"{person} recorded that {'the effect is gone' if had_effect else 'no effect stands'}", story.note
+        )
     if story.state is not State.DONE and block_of(story.call_id, story.tool) is not None:
         return _OF_BLOCK.get(story.state, "")
     if story.tool_outcome is Outcome.FAILURE and story.state not in (State.FAILED, State.RUNNING):
