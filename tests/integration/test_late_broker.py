@@ -4,11 +4,11 @@ import sys
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from confluent_kafka.admin import NewTopic
+from confluent_kafka.admin import AlterConfigOpType, ConfigEntry, ConfigResource, NewTopic, ResourceType
 
 from epochfence.broker.security import Security
 from epochfence.engine.process import temporary_processor
-from epochfence.log.kafka import propagation
+from epochfence.log.kafka import propagation, topic_setup
 from epochfence.log.kafka.rights_by_role import TOPIC, Right
 from epochfence.log.kafka.topic_setup import load_topic_specs
 from epochfence.operations.acls import apply_grants, grants_of, principals_of
@@ -18,7 +18,7 @@ from tests.integration.test_topics import Topics
 from tests.processes.verbs import run_verb
 from tests.servers.cluster import Cluster
 from tests.servers.corner import until
-from tests.servers.topic_changes import settings_at
+from tests.servers.topic_changes import set_topic, settings_at
 
 pytestmark = pytest.mark.integration
 
@@ -135,6 +135,31 @@ def test_two_applies_at_once_both_leave_no_difference(topics):
     make_results_with_short_retention(topics)
     with ThreadPoolExecutor(2) as pool:
         assert [(done.returncode, done.stderr) for done in pool.map(apply, range(2))] == [(0, b"")] * 2
+
+
+def test_fix_config_also_waits_for_a_correction_that_another_has_just_made(topics, monkeypatch):
+    compare, afterwards = topic_setup._compare_settings, []
+
+    def after_the_other(admin, *arguments):
+        until(lambda: admin.list_topics(timeout=10).controller_id != LATE, "the client asks the other broker")
+        entry = ConfigEntry("retention.ms", "-1", incremental_operation=AlterConfigOpType.SET)
+        resource = ConfigResource(ResourceType.TOPIC, topics.prefix + "results", incremental_configs=[entry])
+        admin.incremental_alter_configs([resource])[resource].result(10)
+        while (compared := compare(admin, *arguments)).differences:
+            pass
+        return compared
+
+    make_results_with_short_retention(topics)
+    topics.apply()
+    monkeypatch.setattr(topic_setup, "_compare_settings", after_the_other)
+    # The next step takes so long that the late broker would catch up by chance.
+    monkeypatch.setattr(
+        topic_setup, "missing_schemas", lambda *_: afterwards.append(late_retention(topics, "results")) or {}
+    )
+    for _ in range(3):
+        assert topics.apply(fix_config=True) == []
+        set_topic(topics.admin, topics.prefix + "results", "retention.ms", "1000")
+    assert afterwards == ["-1"] * 3
 
 
 def test_the_wait_needs_no_right_to_read_settings(topics, brokers):

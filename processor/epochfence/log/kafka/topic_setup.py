@@ -108,6 +108,8 @@ class Comparison:
     differences: list[Difference] = field(default_factory=list)
     not_known: dict[str, list[str]] = field(default_factory=dict)
     """For each setting that the cluster does not show, the topics."""
+    good: dict[str, dict[str, str]] = field(default_factory=dict)
+    """For each topic, the settings that need no change, as one broker has shown them."""
 
     def notes(self) -> list[str]:
         """A sentence for each setting that is not known."""
@@ -169,7 +171,7 @@ def apply_topics(
     _wait_for_leaders(admin, prefix, where)
     if fix_config:
         cluster = _describe(admin, prefix, where)
-        done += _fix_config(admin, cluster.brokers, _compare_settings(admin, prefix, cluster, needs).differences)
+        done += _fix_config(admin, cluster.brokers, _compare_settings(admin, prefix, cluster, needs))
     schemas = topic_name(prefix, SCHEMAS)
     missing = missing_schemas(admin, reader_config, schemas)
     if missing:
@@ -249,7 +251,7 @@ def compare_topics(
             )
             for key, name in missing_schemas(admin, reader_config, topic_name(prefix, SCHEMAS)).items()
         ]
-    return Comparison(differences, settings.not_known)
+    return replace(settings, differences=differences)
 
 
 def refuse_two_copies(replication: int | None) -> None:
@@ -395,7 +397,9 @@ def _compare_settings(admin: AdminClient, prefix: str, cluster: _Cluster, needs:
             if value is None:
                 if setting not in needs.skipped:
                     compared.not_known.setdefault(setting, []).append(topic)
-            elif not needs.is_enough(spec, copies, setting, str(value)):
+            elif needs.is_enough(spec, copies, setting, str(value)):
+                compared.good.setdefault(topic, {})[setting] = str(value)
+            else:
                 remedy = "ask the cluster's owner to set it" if setting in needs.skipped else _FIX
                 if setting == MESSAGE_LIMIT:
                     expected, remedy = str(needs.message_limit(spec.name)), f"{remedy}; or lower max_body_bytes"
@@ -403,10 +407,11 @@ def _compare_settings(admin: AdminClient, prefix: str, cluster: _Cluster, needs:
     return compared
 
 
-def _fix_config(admin: AdminClient, brokers: list[int], differences: list[Difference]) -> list[str]:
+def _fix_config(admin: AdminClient, brokers: list[int], compared: Comparison) -> list[str]:
     done = []
-    changed: dict[str, dict[str, str]] = {}
-    for difference in differences:
+    # Another program may just have corrected a good setting. Then other brokers still have the old value.
+    wanted = {topic: dict(settings) for topic, settings in compared.good.items()}
+    for difference in compared.differences:
         if not difference.remedy.startswith(_FIX):
             continue
         entry = ConfigEntry(difference.what, difference.expected, incremental_operation=AlterConfigOpType.SET)
@@ -415,7 +420,7 @@ def _fix_config(admin: AdminClient, brokers: list[int], differences: list[Differ
         needs = f"ALTER_CONFIGS on the topic {difference.topic}"
         wait(f"set {difference.what} of {difference.topic}", altered, needs)
         done.append(f"set {difference.what} of {difference.topic}: {difference.expected}, was {difference.actual}")
-        changed.setdefault(difference.topic, {})[difference.what] = difference.expected
-    if changed:
-        wait_for_every_broker(admin, brokers, changed)
+        wanted.setdefault(difference.topic, {})[difference.what] = difference.expected
+    if wanted:
+        wait_for_every_broker(admin, brokers, wanted)
     return done
