@@ -24,6 +24,7 @@ from epochfence.wire.codec import DecisionEncoder, NoLookup, OutputDecoder
 from tests.independent.murmur2 import partition_of
 from tests.logs.written_log import decision_value, make_topics, opened, where, write
 from tests.processes.processor_process import RunningProcessor
+from tests.processes.sending import send_and_wait
 from tests.processes.verbs import run_verb
 from tests.servers.cluster import Cluster, unique_prefix
 
@@ -62,10 +63,7 @@ def log(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Log:
     events += [{**result, "execution_id": f"x{n}"} for n in range(3)]
     with RunningProcessor(cluster, prefix, tmp_path_factory.mktemp("run")) as processor:
         processor.wait_ready()
-        lines = "".join(json.dumps(event) + "\n" for event in events).encode()
-        assert run_verb("send", *where(cluster, prefix), stdin=lines).returncode == 0
-        follower = run_verb("decisions", *where(cluster, prefix), "--follow", "--limit", str(EVENTS))
-        assert follower.returncode == 0
+        send_and_wait(cluster, prefix, events)
         assert processor.stop() == 0
     return Log(cluster, prefix)
 

@@ -21,6 +21,7 @@ from epochfence.settings import load_settings
 from tests.independent.murmur2 import partition_of
 from tests.logs.written_log import make_topics, where
 from tests.processes.processor_process import RunningProcessor
+from tests.processes.sending import send_and_wait
 from tests.processes.verbs import run_verb, start_verb
 from tests.servers.cluster import Cluster, unique_prefix
 
@@ -51,7 +52,7 @@ class Log:
         return run_verb("audit", verb, *where(self.cluster, self.prefix), *map(str, arguments))
 
 
-def round_of_events(number: int) -> bytes:
+def round_of_events(number: int) -> list[dict[str, Any]]:
     """Calls, half of which are fenced and answered late."""
     call = {"type": "tool_call", "tool": "reserve", "timeout_ms": 3_600_000, "arguments": "top-secret"}
     events: list[dict[str, Any]] = [{**call, "call_id": f"c{number * CALLS + n}"} for n in range(CALLS)]
@@ -59,7 +60,7 @@ def round_of_events(number: int) -> bytes:
     events += [{"type": "timeout", "call_id": call_id, "epoch": 1} for call_id in late]
     said = {"incarnation": 0, "execution_id": "x", "outcome": "SUCCESS", "payload": "top-secret"}
     events += [{"type": "result", "call_id": call_id, "epoch": 1, **said} for call_id in late]
-    return "".join(json.dumps(event) + "\n" for event in events).encode()
+    return events
 
 
 @pytest.fixture(scope="module")
@@ -68,11 +69,9 @@ def log(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[
     make_topics(cluster, prefix)
     with RunningProcessor(cluster, prefix, tmp_path_factory.mktemp("run")) as processor:
         processor.wait_ready()
-        found = Log(cluster, prefix, processor)
         for number in range(ROUNDS):  # each in transactions of its own, or a range of time might hold all of them
-            assert run_verb("send", *where(cluster, prefix), stdin=round_of_events(number)).returncode == 0
-            found.wait_decided((number + 1) * ROUND)
-        yield found
+            send_and_wait(cluster, prefix, round_of_events(number))
+        yield Log(cluster, prefix, processor)
 
 
 def offline(verb: str, *arguments: str | Path) -> Any:
@@ -120,7 +119,7 @@ def test_an_export_while_the_processor_writes_is_sound(log: Log, tmp_path: Path)
     sender = start_verb("send", *where(log.cluster, log.prefix))
     assert sender.stdin is not None
     for number in rounds:
-        sender.stdin.write(round_of_events(number))
+        sender.stdin.write("".join(json.dumps(event) + "\n" for event in round_of_events(number)).encode())
     sender.stdin.close()
     sizes = []
     for number in range(4):

@@ -15,9 +15,9 @@ import pytest
 from tests.independent.murmur2 import partition_of
 from tests.logs.written_log import decision_value, make_topics, open_transaction, opened, where, write
 from tests.processes.processor_process import RunningProcessor
+from tests.processes.sending import send_and_wait
 from tests.processes.verbs import run_verb, start_verb
 from tests.servers.cluster import Cluster, unique_prefix
-from tests.servers.topic_reading import read_topic
 
 pytestmark = pytest.mark.integration
 
@@ -78,8 +78,7 @@ def decided(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> str:
     make_topics(cluster, prefix)
     with RunningProcessor(cluster, prefix, tmp_path_factory.mktemp("run")) as processor:
         processor.wait_ready()
-        send(cluster, prefix, EVENTS)
-        until(lambda: len(read_topic(cluster.bootstrap_servers, f"{prefix}decisions")) == len(EVENTS))
+        send_and_wait(cluster, prefix, EVENTS)
         assert processor.stop() == 0
     return prefix
 

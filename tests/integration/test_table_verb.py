@@ -13,6 +13,7 @@ from tests.independent.codec import Codec
 from tests.independent.murmur2 import partition_of
 from tests.logs.written_log import make_topics, open_record, open_transaction, record_value, where, write
 from tests.processes.processor_process import RunningProcessor
+from tests.processes.sending import send_and_wait
 from tests.processes.verbs import run_verb
 from tests.servers.cluster import Cluster
 from tests.servers.topic_reading import read_topic
@@ -56,10 +57,7 @@ def test_the_table_of_a_real_processor(cluster: Cluster, prefix: str, tmp_path: 
     events += [{"type": "timeout", "call_id": "early", "epoch": 1}]
     with RunningProcessor(cluster, prefix, tmp_path) as processor:
         processor.wait_ready()
-        lines = "".join(json.dumps(event) + "\n" for event in events).encode()
-        assert run_verb("send", *where(cluster, prefix), stdin=lines).returncode == 0
-        follower = run_verb("decisions", *where(cluster, prefix), "--follow", "--limit", str(len(events)))
-        assert follower.returncode == 0
+        send_and_wait(cluster, prefix, events)
         assert processor.stop() == 0
 
     codec = Codec()

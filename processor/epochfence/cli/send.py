@@ -33,8 +33,9 @@ def send(
 ) -> None:
     """Read events from standard input, one JSON object on each line, and write them to their topics.
 
-    The command waits until the cluster has acknowledged every event. The events of one call keep the order of their
-    lines.
+    The command waits until the cluster has acknowledged every event. The events of one call are written in the order
+    of their lines. On Kafka a running processor may still swap two that come within a few milliseconds, so wait for a
+    call's decision before you answer it.
 
     A `result` or a `compensation` needs the field `incarnation`: the offset of the `tool_call` that opened the call.
     The option --json prints this offset.
