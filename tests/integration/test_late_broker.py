@@ -65,6 +65,15 @@ def ask_the_late_broker(admin):
     until(lambda: admin.list_topics(timeout=10).controller_id == LATE, "the client asks the late broker")
 
 
+def holds_at_the_late_broker(admin, scene):
+    """Any refresh of the metadata can turn the client to the other broker, which spoils a try."""
+    for number in range(3):
+        ask_the_late_broker(admin)
+        if scene(number):
+            return True
+    return False
+
+
 def make_results_with_short_retention(topics):
     topics.make("results", **load_topic_specs()["results"].topic_config(1) | {"retention.ms": "1000"})
 
@@ -88,18 +97,22 @@ def test_after_fix_config_every_broker_has_the_new_setting(topics):
 
 
 def test_rights_that_were_just_given_are_not_given_again(topics):
-    ask_the_late_broker(topics.admin)
-    grants = grants_of(principals_of(("planner",), ()), topics.prefix)
-    assert apply_grants(topics.admin, grants) == list(grants)
-    assert apply_grants(topics.admin, grants) == []
+    def scene(number):
+        grants = grants_of(principals_of(("planner",), ()), f"{topics.prefix}{number}.")
+        assert apply_grants(topics.admin, grants) == list(grants)
+        return apply_grants(topics.admin, grants) == []
+
+    assert holds_at_the_late_broker(topics.admin, scene)
 
 
 def test_a_new_user_is_known_when_the_settings_file_is_there(topics, tmp_path):
-    ask_the_late_broker(topics.admin)
+    def scene(number):
+        security.set_users(topics.admin, [f"user{number}"], topics.bootstrap)
+        return f"user{number}" in topics.admin.describe_user_scram_credentials().result(10)
+
     security = Security(tmp_path)
     security.clients.mkdir()
-    security.set_users(topics.admin, ["planner"], topics.bootstrap)
-    assert "planner" in topics.admin.describe_user_scram_credentials().result(10)
+    assert holds_at_the_late_broker(topics.admin, scene)
 
 
 def test_temporary_topics_are_gone_from_every_broker_afterwards(topics):

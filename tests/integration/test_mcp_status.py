@@ -29,9 +29,8 @@ def late(client: Client, tool: str, **arguments: str) -> str:
     return said
 
 
-def test_status_shows_an_owed_undo_until_a_person_has_looked(tmp_path: Path) -> None:
-    log = log_in_file(tmp_path)
-    with Fence(tmp_path / "own", BOOK + "[tools.mail]\ntimeout_s = 0.5\n", **log) as fence, fence.client() as client:
+def test_status_shows_an_owed_undo_until_it_is_done(tmp_path: Path) -> None:
+    with Fence(tmp_path / "own", BOOK, linger_s=600, **log_in_file(tmp_path)) as fence, fence.client() as client:
         late(client, "book", seat="1", say_when="said")
         running = fence.verb("status")
         assert "its keeper runs, open calls: 1" in running.stdout
@@ -40,6 +39,10 @@ def test_status_shows_an_owed_undo_until_a_person_has_looked(tmp_path: Path) -> 
         fence.let("said")
         until(lambda: "open calls: 0" in fence.verb("status").stdout, "the seat to be free")
 
+
+def test_status_shows_a_call_without_an_undo_until_a_person_has_looked(tmp_path: Path) -> None:
+    log = log_in_file(tmp_path)
+    with Fence(tmp_path / "own", "[tools.mail]\ntimeout_s = 0.5\n", **log) as fence, fence.client() as client:
         late(client, "mail", to="somebody", say_when="never")
         until(lambda: "a person must look" in fence.verb("status").stdout, "a person to be asked")
         asked = fence.verb("status", "--json")
@@ -58,7 +61,8 @@ def test_status_shows_an_owed_undo_until_a_person_has_looked(tmp_path: Path) -> 
 
 
 def test_status_does_not_say_that_a_call_runs_or_is_being_undone_without_a_keeper(tmp_path: Path) -> None:
-    with Fence(tmp_path / "own", BOOK + "[tools.mail]\n", **log_in_file(tmp_path)) as fence, fence.client() as client:
+    tools = BOOK + "[tools.mail]\n"
+    with Fence(tmp_path / "own", tools, linger_s=600, **log_in_file(tmp_path)) as fence, fence.client() as client:
         client.begin("mail", to="somebody", say_when="never")
         until(lambda: fence.done() != [], "the mail to be sent")
         late(client, "book", seat="1", say_when="never")

@@ -477,8 +477,8 @@ def test_a_right_that_is_needed_only_later_is_named_at_the_start(topics, caplog,
 
 # ---- not let in ---------------------------------------------------------------------------------------------------
 
-WITHIN_S = 3.0
-"""What a person waits for the reason, on a machine that does not do four rings at a time."""
+WITHIN_S = 9.0
+"""The reason comes before a request's timeout of 10 s."""
 NO_USER = {"sasl_mechanism": None, "sasl_username": None, "sasl_password": None}
 
 

@@ -142,7 +142,10 @@ def log_in_file(folder: Path) -> dict[str, str]:
 
 
 class Fence:
-    """A config, and what its clients need. Leaves no keeper behind. `server`: else that of `mcp_server.py`."""
+    """A config, and what its clients need. Leaves no keeper behind. `server`: else that of `mcp_server.py`.
+
+    A test that looks at a call which waits for its late answer needs a `linger_s` that no slow machine reaches.
+    """
 
     def __init__(
         self,
@@ -151,6 +154,7 @@ class Fence:
         data: Path | None = None,
         server: list[str] | None = None,
         url: str | None = None,
+        linger_s: int = 5,
         **variables: str,
     ) -> None:
         self.folder, self.data = folder, data or folder / "data"
@@ -158,7 +162,7 @@ class Fence:
         self.variables = {**variables, "XDG_STATE_HOME": str(folder / "state")}
         self.server = server or [sys.executable, str(Path(mcp_server.__file__)), str(self.data)]
         place = f"command = {json.dumps(self.server)}" if url is None else f'url = "{url}"'
-        head = f'[server]\nname = "seats"\n{place}\nsettle_s = 0.1\nlinger_s = 5\n'
+        head = f'[server]\nname = "seats"\n{place}\nsettle_s = 0.1\nlinger_s = {linger_s}\n'
         folder.mkdir(exist_ok=True)
         self.config.write_text(head + tools, "utf-8")
 
