@@ -165,6 +165,39 @@ def test_a_record_that_is_no_decision_stops_the_worker_each_time(corner: Corner,
     assert len(worker.lines()) <= 2, "the one after the damage was never shown; the one before it may come again"
 
 
+SLOW_TO_COMMIT = """
+import asyncio, threading
+from faust.transport.drivers.aiokafka import AIOKafkaConsumerThread, Consumer
+from examples.faust_planner import app
+
+commit, on_thread_stop = Consumer._commit, AIOKafkaConsumerThread.on_thread_stop
+takes_no_calls, has_called = threading.Event(), threading.Event()
+
+async def stop_slowly(self):
+    await on_thread_stop(self)
+    takes_no_calls.set()
+    await asyncio.to_thread(has_called.wait)
+
+async def commit_late(self, offsets):
+    await asyncio.to_thread(takes_no_calls.wait)
+    asyncio.get_running_loop().call_later(0.1, has_called.set)
+    return await commit(self, offsets)
+
+Consumer._commit, AIOKafkaConsumerThread.on_thread_stop = commit_late, stop_slowly
+app.conf.broker_commit_interval = 3600
+"""
+
+
+def test_a_worker_leaves_if_its_consumer_thread_ends_during_the_last_commit(corner, tmp_path):
+    (tmp_path / "slow.py").write_text(SLOW_TO_COMMIT)
+    corner.send_raw("decisions", [(b"k", value_of(committed_of("good")))])
+    with FaustWorker(corner, "slow", tmp_path) as worker:
+        worker.wait_lines(1)
+        corner.send_raw("decisions", [(b"k", b"no decision")])
+        assert worker.wait_exit() != 0
+        assert "]@1 is no decision" in worker.said()
+
+
 def test_a_decision_of_another_version_is_read_with_the_schema_from_the_topic(corner: Corner, tmp_path: Path) -> None:
     newer = load_schema("decision")
     newer = {**newer, "fields": [*newer["fields"], {"name": "mood", "type": "string", "default": "", "doc": "New."}]}

@@ -266,6 +266,17 @@ class _CommittedThread(driver.AIOKafkaConsumerThread):
             raise UsageError("this version of Faust also reads uncommitted records: use another version")
         return created
 
+    async def commit(self, offsets: Any) -> bool:
+        """Commit as Faust does. After a crash this thread ends, and Faust would wait for its answer for ever."""
+        committing = asyncio.ensure_future(super().commit(offsets))
+        try:
+            while True:
+                await asyncio.wait([committing], timeout=_ASK_AGAIN_S)
+                if committing.done() or self.crashed:
+                    return committing.done() and committing.result()
+        finally:
+            committing.cancel()
+
 
 class _CommittedConsumer(driver.Consumer):
     """Returns decisions when a checkpoint seals them (protocol, *The seal*). Held decisions are not acknowledged."""
