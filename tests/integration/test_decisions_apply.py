@@ -1,6 +1,7 @@
 """Decisions of a real processor applied to a real PostgreSQL by several processes that come, go and are killed."""
 
 import asyncio
+import threading
 from collections.abc import Iterator
 from itertools import count
 from pathlib import Path
@@ -9,8 +10,10 @@ import pytest
 from sqlalchemy import Connection, Engine, create_engine, text
 
 from epochfence.clients.connections.opening import connect
+from epochfence.clients.reading.decision_filter import DecisionFilter
 from epochfence.clients.reading.decision_reader import Decisions
 from epochfence.clients.reading.listing import list_decisions
+from epochfence.clients.reading.view import View
 from epochfence.errors import LogError
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.settings import Settings, load_settings
@@ -117,6 +120,54 @@ def test_processes_that_join_leave_and_are_killed_apply_each_decision_once(
     apply_the_rest(decided, engine)
     assert applied(engine) == decided.places()
     assert all(applied(engine, name) for name in ("one", "two", "three", "test"))
+
+
+def test_a_member_that_reads_again_from_its_positions_gets_nothing_that_it_had_read_ahead(decided):
+    """Its view has dropped the rest of a batch. What follows that batch would look like a gap."""
+    decided.send(40)
+
+    async def scene():
+        async with connect(decided.settings) as connection:
+            reading = connection.share("ahead", lambda numbers: {})
+            try:
+                read, there = 0, len(decided.places())
+                while read < there:
+                    read += len((await reading.next()).decisions)
+                while True:
+                    decided.send(40)
+                    if reading._ahead.result().records:
+                        break
+                    await reading.next()
+                await reading.read_from_positions()
+                while not (found := (await reading.next()).decisions):
+                    pass
+                assert found[0].decision.seq == 1
+            finally:
+                await reading.close()
+
+    asyncio.run(asyncio.wait_for(scene(), 120))
+
+
+def test_a_rebalance_in_the_middle_of_a_batch_does_not_apply_it_twice(decided, engine):
+    """The reader's thread asks for the positions, just after another process has applied the same decisions."""
+    decided.send(40)
+    batch = [found for found in list_decisions(decided.settings, decided.corner.bootstrap) if found.partition == 0]
+    ours, theirs = (View(engine, "orders", "decisions", "id", insert, DecisionFilter()) for _ in range(2))
+    ours.create()
+    ours.positions([0])
+    theirs.positions([0])
+    require_gapless, rebalance = ours._require_gapless, threading.Thread(target=ours.positions, args=([0],))
+
+    def meanwhile(*arguments):
+        require_gapless(*arguments)
+        assert theirs.apply(0, batch)
+        rebalance.start()
+        rebalance.join(1)  # it must wait for the batch
+
+    ours._require_gapless = meanwhile
+    ours.apply(0, batch)
+    rebalance.join()
+    assert len(applied(engine)) == len(batch) > 0
 
 
 def test_one_that_is_killed_in_the_middle_of_a_batch_has_done_nothing_of_it(

@@ -58,6 +58,7 @@ class SharedReading(CommittedReading):
 
     async def read_from_positions(self) -> None:
         """Ask again where each partition of this member begins, and read from there."""
+        self._ahead = None  # it has read on from the old positions
         await asyncio.get_running_loop().run_in_executor(self._thread, self._begin_again)
 
     def _begin_again(self) -> None:

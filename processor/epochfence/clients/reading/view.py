@@ -18,6 +18,7 @@ transaction. So a decision may be delivered several times, and to several proces
 LogError is raised.
 """
 
+import threading
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext
 from typing import NamedTuple
@@ -73,7 +74,7 @@ class _AbortedError(Exception):
 
 
 class View:
-    """The positions of one view in one topic of decisions. Only one thread at a time may use it."""
+    """The positions of one view in one topic of decisions. A rebalance reads them in a thread of its own."""
 
     def __init__(
         self, engine: Engine, name: str, topic: str, topic_id: str, handler: Handler, wanted: DecisionFilter
@@ -87,6 +88,8 @@ class View:
         self._savepoints = False
         """Whether each statement of the handler gets a savepoint."""
         self._at: dict[int, _Position] = {}
+        self._lock = threading.RLock()
+        """A position that changed during a batch would pass for the one that the batch continues."""
         self._table = Table(
             "epochfence_positions",
             MetaData(),
@@ -111,8 +114,9 @@ class View:
 
         Raises LogError if a position belongs to an earlier topic of the same name.
         """
-        self._at |= self._transactions.run(lambda over: {number: self._read(over, number) for number in numbers})
-        return {number: self._at[number].next_offset for number in numbers if self._at[number] != _NOTHING}
+        with self._lock:
+            self._at |= self._transactions.run(lambda over: {number: self._read(over, number) for number in numbers})
+            return {number: self._at[number].next_offset for number in numbers if self._at[number] != _NOTHING}
 
     def standing(self) -> str:
         """The positions of the view, for a message."""
@@ -125,6 +129,10 @@ class View:
 
         Raises LogError if decisions are missing, and the errors of the handler and the database.
         """
+        with self._lock:
+            return self._apply_fresh(number, decisions)
+
+    def _apply_fresh(self, number: int, decisions: Sequence[CommittedDecision]) -> bool:
         fresh = [found for found in decisions if found.decision.seq > self._at[number].seq]
         if not fresh:
             return True
