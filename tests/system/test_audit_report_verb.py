@@ -21,7 +21,8 @@ from tests.logs.builders import call, compensation, result, timeout
 from tests.logs.incident import acted_out
 from tests.logs.memory_archive import MemoryArchive
 from tests.processes.audit_verb import Said, run_audit
-from tests.processes.pages import EVIL, Parsed, dom, needs_browser, probed, without_policy
+from tests.processes.browser import needs_browser, runs_a_foreign_script, show, tab, without_policy
+from tests.processes.pages import EVIL, Parsed
 
 Tell = Callable[..., Said]
 EVIL_ID = EVIL[:80]
@@ -323,30 +324,29 @@ def test_a_page_needs_no_network_and_no_foreign_text_is_markup(tmp_path: Path) -
     assert policy.startswith("default-src 'none'; style-src 'sha256-")
 
 
-_PROBE = """<script>
-addEventListener('load', () => {
+_LOOKS = """() => {
   const root = document.documentElement;
   dispatchEvent(new Event('beforeprint'));
-  document.body.setAttribute('data-probe', JSON.stringify({
+  return {
     title: document.title, wide: root.scrollWidth - root.clientWidth,
     charts: [...document.querySelectorAll('svg.chart')].map(s => s.getBoundingClientRect().height > 50),
     alarm: getComputedStyle(document.querySelector('.alarm b')).color,
     open: [...document.querySelectorAll('details')].every(d => d.open),
-  }));
-});
-</script>"""
+  };
+}"""
 
 
 @needs_browser
 @pytest.mark.parametrize("width", [1280, 500])
 def test_in_a_real_browser_it_fits_and_nothing_foreign_runs(tmp_path: Path, width: int) -> None:
     text = report_page(make_report(incident(EVIL_ID, EVIL)), {EVIL_ID: "x.html"})
-    opened = dom(tmp_path, without_policy(text).replace("</body>", _PROBE + "</body>"), width=width)
-    assert json.loads(probed(opened)) == {
-        "title": "Incident report m.",
-        "wide": 0,
-        "charts": [True] * 4,
-        "alarm": "rgb(193, 18, 31)",
-        "open": True,
-    }
-    assert "data-probe" not in dom(tmp_path, text.replace("</body>", _PROBE + "</body>")).split("<script>")[0]
+    with tab(width) as shown:
+        show(shown, tmp_path, without_policy(text))
+        assert shown.evaluate(_LOOKS) == {
+            "title": "Incident report m.",
+            "wide": 0,
+            "charts": [True] * 4,
+            "alarm": "rgb(193, 18, 31)",
+            "open": True,
+        }
+        assert not runs_a_foreign_script(shown, tmp_path, text)

@@ -22,7 +22,8 @@ from epochfence.console.access import TOKEN_VARIABLE, Access
 from epochfence.errors import UsageError
 from tests.logs import staged_incident as shop
 from tests.logs.file_log import address, end_processors, run, until
-from tests.processes.pages import Parsed, dom, dom_at, needs_browser, probed, without_policy
+from tests.processes.browser import needs_browser, show, tab, without_policy
+from tests.processes.pages import Parsed
 from tests.processes.verbs import ROOT, command_line, environment, run_verb, start_verb
 
 
@@ -357,38 +358,40 @@ def test_with_a_token_each_request_needs_it_and_the_first_page_follows_the_log(f
         until(lambda: "5 calls need a person" in client.get("/").text, "the new call on the page")
 
 
-_PROBE = """<script>
-addEventListener('load', () => {
-  const root = document.documentElement;
+_TOO_WIDE = """() => {
   document.querySelectorAll('details').forEach(d => { d.open = true; });
-  const wide = [root, ...document.querySelectorAll('.wide')].reduce((n, e) => n + e.scrollWidth - e.clientWidth, 0);
-  document.body.setAttribute('data-probe', JSON.stringify([document.title == 'taken', wide]));
-});
-</script>"""
+  const parts = [document.documentElement, ...document.querySelectorAll('.wide')];
+  return parts.reduce((n, e) => n + e.scrollWidth - e.clientWidth, 0);
+}"""
 
 
 @needs_browser
 @pytest.mark.parametrize("link", ["./", f"call?{urlencode({'id': shop.EVIL_ID})}"], ids=["first page", "call"])
 def test_in_a_narrow_browser_a_page_fits_and_nothing_foreign_runs(console, tmp_path, link):
-    page = without_policy(console.get(link).text).replace("</body>", _PROBE + "</body>")
-    assert json.loads(probed(dom(tmp_path, page, width=500))) == [False, 0]
+    with tab(500) as shown:
+        show(shown, tmp_path, without_policy(console.get(link).text))
+        assert shown.evaluate(_TOO_WIDE) == 0
+        assert shown.title() != "taken"
 
 
 @needs_browser
-def test_in_a_browser_the_first_page_renews_itself_under_its_own_policy(console, tmp_path):
-    (notice,) = (p for p in Parsed(dom_at(tmp_path, str(console.base_url))).of("p") if p.get("id") == "away")
-    assert "hidden" in notice  # a refused request would show it
-
-
-_CHANGE = """<script>
-const changed = document.documentElement.outerHTML.replace('4 calls need', '5 calls need');
-window.fetch = async () => ({ok: true, text: async () => changed});
-document.querySelectorAll('details')[1].open = true;
-</script>"""
+def test_in_a_browser_the_first_page_says_for_as_long_as_the_console_does_not_answer(console):
+    with tab() as shown:
+        shown.goto(str(console.base_url))
+        notice = shown.get_by_text("The console does not answer")
+        assert notice.is_hidden()
+        shown.route("**/*", lambda request: request.abort())
+        notice.wait_for()
+        shown.unroute("**/*")
+        notice.wait_for(state="hidden")  # so the page's own policy lets it ask
 
 
 @needs_browser
-def test_in_a_browser_an_opened_command_stays_open_when_the_first_page_changes(console, tmp_path):
-    page = Parsed(dom(tmp_path, without_policy(console.get("/").text).replace("</body>", _CHANGE + "</body>")))
-    assert "5 calls need a person" in page.text
-    assert ["open" in one for one in page.of("details")] == [False, True, False, False]
+def test_in_a_browser_an_opened_command_stays_open_when_the_first_page_changes(console):
+    changed = console.get("/").text.replace("4 calls need", "5 calls need")
+    with tab() as shown:
+        shown.goto(str(console.base_url))
+        shown.locator("summary").nth(1).click()
+        shown.route("**/*", lambda request: request.fulfill(body=changed, content_type="text/html"))
+        shown.get_by_text("5 calls need a person").wait_for()
+        assert shown.locator("details").evaluate_all("all => all.map(one => one.open)") == [False, True, False, False]

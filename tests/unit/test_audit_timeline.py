@@ -21,7 +21,8 @@ from tests.logs.builders import Log, call, compensation, result, timeout
 from tests.logs.incident import acted_out
 from tests.logs.memory_archive import DECISIONS, NAMES, MemoryArchive, asked_about
 from tests.processes.audit_verb import Said, run_audit
-from tests.processes.pages import EVIL, Parsed, dom, needs_browser, probed, without_policy
+from tests.processes.browser import needs_browser, runs_a_foreign_script, show, tab, without_policy
+from tests.processes.pages import EVIL, Parsed
 
 Tell = Callable[..., Said]
 
@@ -390,40 +391,29 @@ def test_a_file_that_cannot_be_written_is_wrong_use(tmp_path: Path, tell: Tell) 
     assert said.err.startswith(f"epochfence: cannot write {tmp_path}: ")
 
 
-_PROBE = """<script>
-addEventListener('load', () => {
-  const arrow = document.querySelector('a[href="#seq-5"]');
-  const before = document.getElementById('seq-5').open;
-  arrow.dispatchEvent(new MouseEvent('click', {bubbles: true, cancelable: true}));
-  setTimeout(() => {
-    const red = getComputedStyle(arrow.querySelector('path')).stroke;
-    document.body.style.paddingBottom = '100vh';
-    document.querySelector('svg a:last-of-type').scrollIntoView();
-    const heads = Math.round(document.querySelector('.heads').getBoundingClientRect().top);
-    const wide = document.documentElement.scrollWidth - document.documentElement.clientWidth;
-    document.body.setAttribute('data-probe', JSON.stringify({
-      title: document.title, before, after: document.getElementById('seq-5').open, red, wide, heads,
-      others: [...document.querySelectorAll('details')].filter(d => d.open).length,
-    }));
-  }, 100);
-});
-</script>"""
+_LOOKS = """() => {
+  const red = getComputedStyle(document.querySelector('a[href="#seq-5"] path')).stroke;
+  document.body.style.paddingBottom = '100vh';
+  document.querySelector('svg a:last-of-type').scrollIntoView();
+  const heads = Math.round(document.querySelector('.heads').getBoundingClientRect().top);
+  const wide = document.documentElement.scrollWidth - document.documentElement.clientWidth;
+  return {title: document.title, red, wide, heads};
+}"""
 
 
 @needs_browser
 def test_in_a_real_browser_an_arrow_opens_its_details_and_nothing_foreign_runs(tmp_path: Path) -> None:
     text = page(of(ghost_write("7", EVIL)))
-    # The probe would not be let run by the page's own policy: that is looked at apart, below.
-    opened = dom(tmp_path, without_policy(text).replace("</body>", _PROBE + "</body>"))
-    assert json.loads(probed(opened)) == {
-        "title": "Call 7",
-        "before": False,
-        "after": True,
-        "red": "rgb(193, 18, 31)",
-        "wide": 0,
-        "heads": 0,
-        "others": 1,
-    }
-    assert "data-probe" not in dom(tmp_path, text.replace("</body>", _PROBE + "</body>")).split("<script>")[0]
-    # The page's own script is let run: a fragment opens what it names.
-    assert re.search(r'<details id="seq-5"[^>]* open=""', dom(tmp_path, text, "#seq-5"))
+    with tab() as shown:
+        show(shown, tmp_path, without_policy(text))
+        assert shown.locator("details[open]").count() == 0
+        shown.locator('a[href="#seq-5"]').first.dispatch_event("click")
+        shown.locator("#seq-5[open]").wait_for()
+        assert shown.locator("details[open]").count() == 1
+        assert shown.evaluate(_LOOKS) == {"title": "Call 7", "red": "rgb(193, 18, 31)", "wide": 0, "heads": 0}
+
+        assert runs_a_foreign_script(shown, tmp_path, without_policy(text))
+        assert not runs_a_foreign_script(shown, tmp_path, text)
+        # The policy lets the page's own script run: a fragment opens what it names.
+        show(shown, tmp_path, text, "#seq-5")
+        shown.locator("#seq-5[open]").wait_for()
