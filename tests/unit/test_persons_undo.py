@@ -4,14 +4,19 @@ import asyncio
 
 import pytest
 
-from epochfence.calls.by_a_person import PersonsUndo
+from epochfence.calls.by_a_person import LEFT_OUT, UNFINISHED, PersonsUndo
 from epochfence.calls.call_log import CallLog
+from epochfence.calls.taking_back import RELIED_ON
 from tests.logs.shop import scene
 
 
-async def chosen(shop):
+async def person(shop):
     connection = await shop.stack.enter_async_context(shop.cluster.connect())
-    asked = PersonsUndo(CallLog(connection, "operator", 30_000))
+    return PersonsUndo(CallLog(connection, "operator", 30_000))
+
+
+async def chosen(shop):
+    asked = await person(shop)
     await asked.choose_conversation("trip", None, None)
     return asked
 
@@ -64,3 +69,61 @@ async def test_a_rollback_that_is_asked_for_twice_is_one_and_the_next_agent_does
     await shop.replica()
     await asyncio.sleep(60)
     assert (shop.undone, shop.changed) == (["a"], {})
+
+
+async def with_a_tool_that_has_gone(shop):
+    """Row a was booked by `add`, then rows b and c by `old`. The agent that runs now has only `add`."""
+    fence, kill = await shop.mortal(add := shop.tool(), old := shop.tool(name="old"))
+    for tool, row in ((add, "a"), (old, "b"), (old, "c")):
+        await shop.ask(fence, tool, row)
+    kill()
+    await shop.replica()
+
+
+@scene
+async def test_calls_that_the_rollback_has_left_out_are_not_said_to_be_on_record(shop):
+    await with_a_tool_that_has_gone(shop)
+    assert await applied(shop) == [("cannot be undone", LEFT_OUT)] * 2 + [("undone", "")]
+    assert shop.changed == {"b": 1, "c": 1}
+
+
+@scene
+async def test_so_it_is_while_that_rollback_waits_for_an_earlier_call(shop):
+    await with_a_tool_that_has_gone(shop)
+    shop.undo_fails = lambda undo: True
+    for _ in ("opens the rollback", "joins it"):
+        *left_out, (state, _) = await applied(shop)
+        assert (left_out, state in UNFINISHED) == ([("cannot be undone", LEFT_OUT)] * 2, True)
+
+
+@scene
+async def test_a_call_that_was_left_out_is_undone_alone_by_an_agent_with_its_tool(shop):
+    await with_a_tool_that_has_gone(shop)
+    await applied(shop)
+    asked = await person(shop)
+    await asked.choose_call(shop.ids[-1])
+    await shop.open(shop.tool(name="old"))
+    assert [line.state async for line in asked.apply(await asked.lines(), 300)] == ["undone"]
+    assert shop.changed == {"b": 1}
+
+
+@scene
+async def test_the_preview_names_a_call_whose_answer_a_transaction_has_got_by_its_key(shop):
+    fence, add = await shop.replica(key=lambda args: args["row"])
+    await shop.ask(fence, add, "a")
+    async with fence.transaction("other"):
+        await add("a")
+    assert [(line.state, line.reason) for line in await (await chosen(shop)).lines()] == await applied(shop)
+    assert await applied(shop) == [("cannot be undone", RELIED_ON)]
+    assert shop.changed == {"a": 1}
+
+
+@scene
+async def test_a_transaction_that_goes_with_the_same_rollback_keeps_no_call(shop):
+    fence, add = await shop.replica(key=lambda args: args["row"])
+    await shop.ask(fence, add, "a")
+    with fence.step("trip", step=2, tool_call_id="a"):
+        async with fence.transaction("other"):
+            await add("a")
+    assert {line.state for line in await (await chosen(shop)).lines()} == {"to undo"}
+    assert (set(await applied(shop)), shop.changed) == ({("undone", "")}, {})

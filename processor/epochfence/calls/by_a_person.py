@@ -7,18 +7,21 @@ from typing import Any, NamedTuple
 from epochfence.calls.call_log import CallLog, as_label, is_absent
 from epochfence.calls.resources import CHANGED_SINCE, Resources
 from epochfence.calls.rollbacks import Rollbacks, rollback_id
-from epochfence.calls.taking_back import Entered, NotUndone, TakingBack
+from epochfence.calls.taking_back import RELIED_ON, Entered, NotUndone, TakingBack
 from epochfence.calls.tools import EPOCHS_WITHOUT_UNDO
 from epochfence.calls.unfinished import Unfinished
-from epochfence.clients.outcomes import Committed, Compensating, Escalated, Kept
+from epochfence.clients.outcomes import Committed, Compensating, Escalated, Kept, Permit
 from epochfence.clients.round_trip import pauses_s
 from epochfence.errors import UsageError
-from epochfence.stories.relations import is_undo
+from epochfence.stories.relations import is_undo, order_of
 from epochfence.stories.remarks import NO_UNDO
 from epochfence.stories.states import State
 
 TO_UNDO, UNDONE, BEING_UNDONE, WAITS, CANNOT = "to undo", "undone", "being undone", "waits", "cannot be undone"
 NO_PROCESS = "no process has begun the undo. It is on record, and runs when an agent or proxy with this tool starts"
+LEFT_OUT = (
+    "the rollback has left it out, as an agent without its tool does. `epochfence undo` with its call_id asks for it"
+)
 NEEDS_A_PERSON = State.NEEDS_A_PERSON.value
 UNFINISHED = (WAITS, BEING_UNDONE, NEEDS_A_PERSON)
 """The states of a call whose undo is asked for, and holds up the earlier calls."""
@@ -98,6 +101,9 @@ class PersonsUndo:
             return line._replace(state=UNDONE)
         if call.max_epochs == EPOCHS_WITHOUT_UNDO:
             return line._replace(state=CANNOT, reason=NO_UNDO)
+        is_success_in_a_rollback = self._plan is not None and isinstance(state, Committed) and undo is None
+        if is_success_in_a_rollback and await self._taking_back.is_relied_on(state, call, going):
+            return line._replace(state=CANNOT, reason=RELIED_ON)
         if await self._resources.is_changed_since([call.call_id, state.incarnation], going):
             return line._replace(state=CANNOT, reason=CHANGED_SINCE)
         if isinstance(undo or state, Escalated):
@@ -106,12 +112,9 @@ class PersonsUndo:
 
     async def apply(self, lines: list[Line], wait_s: float) -> AsyncIterator[Line]:
         """Ask for the undo, and yield each line at its end. It waits for `wait_s` for each call."""
-        if self._plan is None:
-            await self._taking_back.one(self._chosen[0], wait=False)
-        elif not await self.is_asked_for():
-            await self._rollbacks.open(self._plan, rollback_id())
-        stuck = None
-        for line in lines:
+        rollback = await self._ask()
+        stuck, passed = None, 0
+        for index, line in enumerate(lines):
             if line.state != TO_UNDO:
                 yield line
             elif stuck is not None:
@@ -119,11 +122,34 @@ class PersonsUndo:
                     state=WAITS, reason=NO_PROCESS if stuck.reason == NO_PROCESS else "a later call is first"
                 )
             else:
-                ended = await self._watch(line, wait_s)
+                ended = await self._watch(line, wait_s, is_passed=index < passed)
+                if ended.reason == NO_PROCESS and rollback and index < (passed := await self._passed(rollback, lines)):
+                    ended = await self._watch(line, wait_s, is_passed=True)
                 stuck = ended if ended.state in UNFINISHED else None
                 yield ended
 
-    async def _watch(self, line: Line, wait_s: float) -> Line:
+    async def _ask(self) -> str | None:
+        """Make the request durable. Returns the call_id of the rollback, if it is one."""
+        if self._plan is None:
+            await self._taking_back.one(self._chosen[0], wait=False)
+            return None
+        if (same := await self._rollbacks.open_one_like(self._plan)) is not None:
+            return same.call_id
+        await self._rollbacks.open(self._plan, call_id := rollback_id())
+        return call_id
+
+    async def _passed(self, rollback: str, lines: list[Line]) -> int:
+        """The number of lines that the rollback is known to have behind it."""
+        if is_absent(await self._calls.state(rollback)):
+            return len(lines)
+        for index, line in reversed(list(enumerate(lines))):
+            if (undo := (await self._calls.with_undo(await self._calls.state(line.call_id)))[1]) is not None:
+                order = order_of((await self._calls.tool_call(undo.call_id, undo.incarnation)).labels)
+                if order is not None and order.group == rollback:
+                    return index
+        return 0
+
+    async def _watch(self, line: Line, wait_s: float, *, is_passed: bool) -> Line:
         clock, pauses = asyncio.get_running_loop().time, pauses_s()
         began_s, turns = clock(), set[int]()
         while True:
@@ -131,6 +157,8 @@ class PersonsUndo:
             doing = undo if isinstance(state, Committed) else state
             if is_absent(doing):
                 return line._replace(state=UNDONE, reason="")
+            if is_passed and (doing is None or isinstance(doing, Permit)):
+                return line._replace(state=CANNOT, reason=LEFT_OUT)
             is_begun = False
             if doing is not None and hasattr(doing, "incarnation"):
                 turn = await self._calls.newest(await self._calls.head(f"undos/{doing.call_id}@{doing.incarnation}"))

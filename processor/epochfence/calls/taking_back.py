@@ -5,7 +5,7 @@ processes. That call is opened and cancelled at once, so that its compensation i
 """
 
 import asyncio
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Iterable
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -164,7 +164,7 @@ class TakingBack:
             if found is None or isinstance(found, NotUndone):
                 return found
             call = found[1]
-            if group and isinstance(found[0], Committed) and await self._is_relied_on(*found):
+            if group and isinstance(found[0], Committed) and await self.is_relied_on(*found):
                 return NotUndone(call.call_id, call.tool, RELIED_ON)
             with CallHistory(self._calls.connection, both[1], with_reason=False) as of_undo:
                 state = await self._begin(*found, entered.number, group, of_undo, prepared)
@@ -217,10 +217,11 @@ class TakingBack:
         head = await self._calls.head(f"shared/{call.call_id}@{incarnation}") if KEY in call.labels else None
         return [entry.fields for entry in await self._calls.entries(head)]
 
-    async def _is_relied_on(self, state: Opened, call: ToolCall) -> bool:
-        """Whether another outer call, which may stand, has taken this call's effect for its own."""
+    async def is_relied_on(self, state: Opened, call: ToolCall, going: Collection[str] = ()) -> bool:
+        """Whether another outer call, which may stand and is not `going`, has taken this call's effect for its own."""
         outers = {sharer["outer"] for sharer in await self._sharers(call, state.incarnation)}
-        return any([await self._calls.has_effect(outer) for outer in outers - {None, call.labels.get(OUTER)}])
+        others = [outer for outer in outers - {None, call.labels.get(OUTER)} if outer not in going]
+        return any([await self._calls.has_effect(outer) for outer in others])
 
     async def _tell_conversations(self, call: ToolCall, incarnation: int) -> None:
         """This comes first, so that no crash leaves an undo of which a model is never told."""
