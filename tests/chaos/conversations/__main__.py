@@ -55,6 +55,8 @@ def main() -> int:
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--write", action="store_true", help="write the table to docs/testing.md")
     given = parser.parse_args()
+    if given.write and (given.framework or given.log or given.without):
+        parser.error("--write replaces the whole table, so it needs all runs")
     frameworks, logs = tuple(given.framework or FRAMEWORKS), given.log or ("file", "kafka")
     plan = Plan(frameworks, given.conversations, given.seed)
     runs = [] if given.without else [(replace(plan, frameworks=(one,)), log) for one in frameworks for log in logs]
