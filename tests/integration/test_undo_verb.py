@@ -84,7 +84,8 @@ def test_a_person_sees_a_rollback_first_and_a_running_agent_does_it(trip):
         assert trip.seats == ["flight"]
     alone = trip.undo(first, "--apply", "--wait", "1")
     assert (alone.returncode, "no process has begun the undo" in alone.stdout, trip.seats) == (1, True, ["flight"])
-    assert f"`epochfence audit timeline {first}" in alone.stderr
+    assert "Start the agent or proxy" in alone.stderr
+    assert "audit timeline" not in alone.stderr
     trip.agent()
     assert trip.seats == []
     unknown = trip.undo("--conversation", "another", "--apply")

@@ -131,6 +131,13 @@ def test_resolve_says_that_it_has_only_asked_for_the_undo(folder):
     said = verb(folder, "resolve", shop.CHARGE)
     assert "It runs only if an agent or a compensator with this tool is running" in said
     assert "epochfence audit timeline " in said
+    assert "had no undo" not in said
+
+
+def test_resolve_warns_if_the_tool_had_no_undo(folder):
+    said = verb(folder, "resolve", shop.MAIL)
+    assert "shop/mail had no undo" in said
+    assert "--keep" in said
 
 
 def test_resolve_creates_no_log_at_a_wrong_path(tmp_path):

@@ -6,7 +6,9 @@ import pytest
 
 from epochfence.calls.by_a_person import LEFT_OUT, UNFINISHED, PersonsUndo
 from epochfence.calls.call_log import CallLog
-from epochfence.calls.taking_back import RELIED_ON
+from epochfence.calls.taking_back import KEPT_BY_A_PERSON, RELIED_ON
+from epochfence.clients.operator import Operator
+from epochfence.stories.relations import undo_id
 from tests.logs.shop import scene
 
 
@@ -114,8 +116,9 @@ async def test_the_preview_names_a_call_whose_answer_a_transaction_has_got_by_it
     async with fence.transaction("other"):
         await add("a")
     assert [(line.state, line.reason) for line in await (await chosen(shop)).lines()] == await applied(shop)
-    assert await applied(shop) == [("cannot be undone", RELIED_ON)]
-    assert shop.changed == {"a": 1}
+    ((state, reason),) = await applied(shop)
+    assert (state, reason.startswith(RELIED_ON), shop.changed) == ("cannot be undone", True, {"a": 1})
+    assert "`epochfence undo`" in reason
 
 
 @scene
@@ -127,3 +130,67 @@ async def test_a_transaction_that_goes_with_the_same_rollback_keeps_no_call(shop
             await add("a")
     assert {line.state for line in await (await chosen(shop)).lines()} == {"to undo"}
     assert (set(await applied(shop)), shop.changed) == ({("undone", "")}, {})
+
+
+async def with_a_shared_inner_call(shop):
+    """The transaction `trip` has booked rows a and b. Another one has got the answer of a by its key."""
+    fence, add = await shop.replica(key=lambda args: args["row"])
+    for name, rows in (("trip", "ab"), ("other", "a")):
+        async with fence.transaction(name):
+            for row in rows:
+                await add(row)
+    return fence
+
+
+@scene
+async def test_the_preview_of_a_transaction_with_a_call_that_stays_is_what_happens(shop):
+    await with_a_shared_inner_call(shop)
+    shown = await (await chosen(shop)).lines()
+    assert [line.state for line in shown] == ["to undo", "cannot be undone", "cannot be undone"]
+    assert "needs a person" in shown[-1].reason
+    assert [state for state, _ in await applied(shop)] == ["undone", "cannot be undone", "cannot be undone"]
+    assert (shop.changed, len(shop.for_a_person())) == ({"a": 1}, 1)
+
+
+@scene
+async def test_a_transaction_is_undone_when_its_shared_call_has_been_undone_alone(shop):
+    fence = await with_a_shared_inner_call(shop)
+    await fence.rollback("trip")
+    await fence.undo(shop.ids[0])
+    report = await fence.rollback("trip")
+    assert (report.not_undone, shop.changed, shop.for_a_person()) == ([], {}, [])
+    assert set(await applied(shop)) == {("undone", "")}
+
+
+@scene
+async def test_the_preview_of_one_call_warns_that_another_relies_on_it(shop):
+    await with_a_shared_inner_call(shop)
+    asked = await person(shop)
+    await asked.choose_call(shop.ids[0])
+    ((state, reason),) = [(line.state, line.reason) for line in await asked.lines()]
+    assert (state, reason.startswith(RELIED_ON)) == ("to undo", True)
+
+
+@scene
+async def test_a_success_that_a_person_has_kept_after_its_undo_failed_is_shown_as_kept(shop):
+    fence, add = await shop.replica()
+    await shop.ask(fence, add, "a")
+    shop.undo_fails = lambda undo: True
+    while not shop.for_a_person():
+        await applied(shop)
+    operator = Operator(await shop.stack.enter_async_context(shop.cluster.connect()), "ada")
+    assert [found async for found in operator.keep(undo_id(shop.ids[0]))]
+    kept = [("cannot be undone", KEPT_BY_A_PERSON)]
+    assert [(line.state, line.reason) for line in await (await chosen(shop)).lines()] == kept
+    assert (await applied(shop), shop.changed) == (kept, {"a": 1})
+
+
+@scene
+async def test_a_late_call_without_an_undo_is_said_to_need_a_person(shop):
+    fence, add = await shop.replica(undo=None, before=None)
+    await shop.ask(fence, add, "a")
+    await shop.ask(fence, add, "b", takes=4)
+    while not shop.for_a_person():
+        await asyncio.sleep(1)
+    late, in_time = (line.reason for line in await (await chosen(shop)).lines())
+    assert ("`epochfence resolve`" in late, in_time) == (True, "no undo")

@@ -4,16 +4,17 @@ import asyncio
 from collections.abc import AsyncIterator, Collection
 from typing import Any, NamedTuple
 
-from epochfence.calls.call_log import CallLog, as_label, is_absent
+from epochfence.calls.call_log import CallLog, Opened, as_label, is_absent
 from epochfence.calls.resources import CHANGED_SINCE, Resources
 from epochfence.calls.rollbacks import Rollbacks, rollback_id
-from epochfence.calls.taking_back import RELIED_ON, Entered, NotUndone, TakingBack
+from epochfence.calls.taking_back import KEPT_BY_A_PERSON, RELIED_ON, Entered, NotUndone, TakingBack
 from epochfence.calls.tools import EPOCHS_WITHOUT_UNDO
 from epochfence.calls.unfinished import Unfinished
-from epochfence.clients.outcomes import Committed, Compensating, Escalated, Kept, Permit
+from epochfence.clients.outcomes import Cancelled, Committed, Compensating, Escalated, Kept, Permit
 from epochfence.clients.round_trip import pauses_s
 from epochfence.errors import UsageError
-from epochfence.stories.relations import is_undo, order_of
+from epochfence.protocol.events import ToolCall
+from epochfence.stories.relations import OUTER, is_undo, order_of
 from epochfence.stories.remarks import NO_UNDO
 from epochfence.stories.states import State
 
@@ -25,6 +26,8 @@ LEFT_OUT = (
 NEEDS_A_PERSON = State.NEEDS_A_PERSON.value
 UNFINISHED = (WAITS, BEING_UNDONE, NEEDS_A_PERSON)
 """The states of a call whose undo is asked for, and holds up the earlier calls."""
+_CLOSE_IT = "`epochfence resolve` with --done or --keep closes it"
+_INNER_CALL_STAYS = "an inner call stays. The rest is undone, and then it needs a person"
 _NO_SUCCESS = "its undo has not succeeded"
 _NO_NEW_TRY = "no process has tried it while this command waited: check that an agent or proxy with this tool runs"
 _SILENCE_S = 10.0
@@ -74,10 +77,14 @@ class PersonsUndo:
 
     async def lines(self) -> list[Line]:
         """The chosen calls that have or had an effect, newest first. This changes no call."""
-        lines, going, is_held_up = list[Line](), set[str](), False
+        lines, going, outers, is_held_up = list[Line](), set[str](), set[str | None](), False
         for entered in self._chosen:
             if (line := await self._line(entered, going)) is None:
                 continue
+            if line.state == TO_UNDO and line.call_id in outers:
+                line = line._replace(state=CANNOT, reason=_INNER_CALL_STAYS)
+            if line.state == CANNOT:
+                outers.add(await self._outer_of(line.call_id))
             if line.state == TO_UNDO and line.reason:
                 is_held_up = True
             elif line.state == TO_UNDO and is_held_up:
@@ -85,6 +92,12 @@ class PersonsUndo:
             lines.append(line)
             going |= {line.call_id} if line.state != CANNOT else set()
         return lines
+
+    async def _outer_of(self, call_id: str) -> str | None:
+        state = await self._calls.state(call_id)
+        if state is None or isinstance(state, Cancelled):
+            return None
+        return (await self._calls.tool_call(call_id, state.incarnation)).labels.get(OUTER)
 
     async def is_asked_for(self) -> bool:
         """Whether a rollback of the chosen calls is open already."""
@@ -99,23 +112,34 @@ class PersonsUndo:
         undo = (await self._calls.with_undo(state))[1]
         if is_absent(undo):
             return line._replace(state=UNDONE)
-        if call.max_epochs == EPOCHS_WITHOUT_UNDO:
-            return line._replace(state=CANNOT, reason=NO_UNDO)
-        is_success_in_a_rollback = self._plan is not None and isinstance(state, Committed) and undo is None
-        if is_success_in_a_rollback and await self._taking_back.is_relied_on(state, call, going):
-            return line._replace(state=CANNOT, reason=RELIED_ON)
-        if await self._resources.is_changed_since([call.call_id, state.incarnation], going):
-            return line._replace(state=CANNOT, reason=CHANGED_SINCE)
+        if (reason := await self._why_it_stays(state, undo, call, going)) is not None:
+            return line._replace(state=CANNOT, reason=reason)
+        if isinstance(state, Committed) and undo is None and await self._taking_back.is_relied_on(state, call, going):
+            if self._plan is None:
+                return line._replace(reason=f"{RELIED_ON}. That one is not undone with it")
+            return line._replace(
+                state=CANNOT, reason=f"{RELIED_ON}. `epochfence undo` with its call_id still undoes it"
+            )
         if isinstance(undo or state, Escalated):
             return line._replace(reason=f"it needs a person: {_NO_SUCCESS}")
         return line._replace(reason="it is being undone already") if isinstance(undo or state, Compensating) else line
+
+    async def _why_it_stays(
+        self, state: Opened, undo: Opened | None, call: ToolCall, going: Collection[str]
+    ) -> str | None:
+        if isinstance(undo, Kept):
+            return KEPT_BY_A_PERSON
+        if call.max_epochs == EPOCHS_WITHOUT_UNDO:
+            return f"{NO_UNDO}. It needs a person: {_CLOSE_IT}" if isinstance(state, Escalated) else NO_UNDO
+        is_changed = await self._resources.is_changed_since([call.call_id, state.incarnation], going)
+        return CHANGED_SINCE if is_changed else None
 
     async def apply(self, lines: list[Line], wait_s: float) -> AsyncIterator[Line]:
         """Ask for the undo, and yield each line at its end. It waits for `wait_s` for each call."""
         rollback = await self._ask()
         stuck, passed = None, 0
         for index, line in enumerate(lines):
-            if line.state != TO_UNDO:
+            if line.state != TO_UNDO and line.reason != _INNER_CALL_STAYS:
                 yield line
             elif stuck is not None:
                 yield line._replace(
@@ -162,8 +186,10 @@ class PersonsUndo:
             is_begun = False
             if doing is not None and hasattr(doing, "incarnation"):
                 turn = await self._calls.newest(await self._calls.head(f"undos/{doing.call_id}@{doing.incarnation}"))
-                if isinstance(doing, Kept) or (isinstance(doing, Escalated) and turn and "refused" in turn.fields):
-                    return line._replace(state=CANNOT, reason=turn.fields.get("refused", "kept") if turn else "kept")
+                if isinstance(doing, Kept):
+                    return line._replace(state=CANNOT, reason=KEPT_BY_A_PERSON)
+                if isinstance(doing, Escalated) and turn and "refused" in turn.fields:
+                    return line._replace(state=CANNOT, reason=f"{turn.fields['refused']}. It needs a person")
                 turns.add(0 if turn is None else turn.number)
                 is_begun = turn is not None or await self._has_closed_inner_calls(line.call_id, state)
             if not is_begun and clock() - began_s >= min(_SILENCE_S, wait_s):

@@ -218,10 +218,14 @@ class TakingBack:
         return [entry.fields for entry in await self._calls.entries(head)]
 
     async def is_relied_on(self, state: Opened, call: ToolCall, going: Collection[str] = ()) -> bool:
-        """Whether another outer call, which may stand and is not `going`, has taken this call's effect for its own."""
+        """Whether another outer call, which may stand and is not `going`, has taken this call's effect for its own.
+
+        Nothing relies on an effect that is gone.
+        """
         outers = {sharer["outer"] for sharer in await self._sharers(call, state.incarnation)}
         others = [outer for outer in outers - {None, call.labels.get(OUTER)} if outer not in going]
-        return any([await self._calls.has_effect(outer) for outer in others])
+        stands = self._calls.has_effect
+        return any([await stands(outer) for outer in others]) and await stands(call.call_id) is not False
 
     async def _tell_conversations(self, call: ToolCall, incarnation: int) -> None:
         """This comes first, so that no crash leaves an undo of which a model is never told."""

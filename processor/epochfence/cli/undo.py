@@ -6,7 +6,16 @@ from typing import Annotated, NamedTuple
 
 import typer
 
-from epochfence.calls.by_a_person import CANNOT, TO_UNDO, UNDONE, UNFINISHED, Line, PersonsUndo
+from epochfence.calls.by_a_person import (
+    CANNOT,
+    NEEDS_A_PERSON,
+    NO_PROCESS,
+    TO_UNDO,
+    UNDONE,
+    UNFINISHED,
+    Line,
+    PersonsUndo,
+)
 from epochfence.calls.call_log import CallLog, read
 from epochfence.cli._archive import log_options
 from epochfence.cli._lines import Lines
@@ -82,7 +91,7 @@ async def _undo(settings: Settings, chosen: Chosen, wait_s: float | None, as_jso
 
     `log` has the options for a printed command.
     """
-    out, states, is_asked_for = Lines(), [], False
+    out, is_asked_for = Lines(), False
     async with connect(settings) as connection:
         asked = PersonsUndo(CallLog(connection, f"operator {_user()}", _ANSWER_TIMEOUT_MS))
         if chosen.conversation is None:
@@ -91,33 +100,44 @@ async def _undo(settings: Settings, chosen: Chosen, wait_s: float | None, as_jso
             await asked.choose_conversation(chosen.conversation, chosen.after, chosen.agent)
         lines = await asked.lines()
         if wait_s is None:
-            states = [_print(out, line, as_json) for line in lines]
+            for line in lines:
+                _print(out, line, as_json)
             is_asked_for = await asked.is_asked_for()
         elif lines:
-            states = [_print(out, line, as_json) async for line in asked.apply(lines, wait_s)]
+            lines = [_print(out, line, as_json) async for line in asked.apply(lines, wait_s)]
+    states = [line.state for line in lines]
     if not lines:
         notify("none of the chosen calls has an effect")
     elif wait_s is not None:
         notify(f"{states.count(UNDONE):,} of {len(states):,} calls are undone")
-        if stuck := next((line for line, state in zip(lines, states, strict=True) if state in UNFINISHED), None):
-            timeline = command("audit timeline", stuck.call_id, log)
-            notify(f"the request stays on record. `{timeline}` shows the tries and errors of the undo that is next")
+        if stuck := next((line for line in lines if line.state in UNFINISHED), None):
+            notify(f"the request stays on record. {_next_step(stuck, chosen, log)}")
     elif is_asked_for:
         notify(
             "a rollback of these calls is on record already, and has not ended. With --apply the command waits for it"
         )
     elif TO_UNDO in states:
-        notify(f"no call was changed. The same command with --apply undoes {states.count(TO_UNDO):,} of these calls")
+        notify(f"no call was changed. With --apply the command asks to undo {states.count(TO_UNDO):,} of these calls")
     return CANNOT not in states if wait_s is None else set(states) <= {UNDONE}
 
 
-def _print(out: Lines, line: Line, as_json: bool) -> str:
+def _next_step(stuck: Line, chosen: Chosen, log: str) -> str:
+    if stuck.reason == NO_PROCESS:
+        check = ", and then repeat this command: an agent leaves out the calls whose tools it does not have"
+        return f"Start the agent or proxy{'' if chosen.conversation is None else check}"
+    step = f"`{command('audit timeline', stuck.call_id, log)}` shows the error of the undo that is next"
+    if stuck.state != NEEDS_A_PERSON:
+        return step
+    return f"{step}. `{command('resolve', stuck.call_id, log)}` tries it again, or closes it with --done or --keep"
+
+
+def _print(out: Lines, line: Line, as_json: bool) -> Line:
     arguments = {name: value for name, value in read(line.arguments).items() if not name.startswith("@")}
     if as_json:
         out.json(json.dumps(line._asdict() | {"arguments": arguments}).encode() + b"\n")
-        return line.state
+        return line
     shown = json.dumps(arguments, ensure_ascii=False) if arguments else ""
     shown = shown if len(shown) <= _SHOWN_CHARACTERS else shown[:_SHOWN_CHARACTERS] + "…"
     call = " ".join(filter(None, (line.call_id, line.tool, shown)))
     out.text(printable(f"{line.state}: {call}{line.reason and f' ({line.reason})'}"))
-    return line.state
+    return line
