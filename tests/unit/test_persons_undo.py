@@ -194,3 +194,20 @@ async def test_a_late_call_without_an_undo_is_said_to_need_a_person(shop):
         await asyncio.sleep(1)
     late, in_time = (line.reason for line in await (await chosen(shop)).lines())
     assert ("`epochfence resolve`" in late, in_time) == (True, "no undo")
+
+
+@scene
+async def test_the_refusal_of_an_earlier_rollback_is_not_the_result_of_this_one(shop):
+    fence = await with_a_shared_inner_call(shop)
+    await fence.rollback("trip")
+    await fence.undo(shop.ids[0])
+    assert (set(await applied(shop)), shop.for_a_person()) == ({("undone", "")}, [])
+
+
+@scene
+async def test_a_refusal_that_holds_again_is_reported_again(shop):
+    await with_a_shared_inner_call(shop)
+    first = await applied(shop)
+    await asyncio.sleep(60)
+    assert await applied(shop) == first
+    assert first[-1][1].startswith("its inner call add")

@@ -52,6 +52,8 @@ class PersonsUndo:
         self._act_for("")
         self._chosen: list[Entered] = []
         self._plan: dict[str, Any] | None = None
+        self._before: dict[str, Opened] = {}
+        """By call_id: the state of its compensation before the request."""
 
     def _act_for(self, agent: str) -> None:
         unfinished = Unfinished({})
@@ -110,6 +112,7 @@ class PersonsUndo:
         state, call = found
         line = Line(call.call_id, call.tool, call.arguments, TO_UNDO)
         undo = (await self._calls.with_undo(state))[1]
+        self._before[call.call_id] = undo or state
         if is_absent(undo):
             return line._replace(state=UNDONE)
         if (reason := await self._why_it_stays(state, undo, call, going)) is not None:
@@ -188,10 +191,11 @@ class PersonsUndo:
                 turn = await self._calls.newest(await self._calls.head(f"undos/{doing.call_id}@{doing.incarnation}"))
                 if isinstance(doing, Kept):
                     return line._replace(state=CANNOT, reason=KEPT_BY_A_PERSON)
-                if isinstance(doing, Escalated) and turn and "refused" in turn.fields:
+                if not (isinstance(doing, Escalated) and turn and "refused" in turn.fields):
+                    turns.add(0 if turn is None else turn.number)
+                    is_begun = turn is not None or await self._has_closed_inner_calls(line.call_id, state)
+                elif is_passed or doing != self._before[line.call_id]:  # a new request tries a refused undo again
                     return line._replace(state=CANNOT, reason=f"{turn.fields['refused']}. It needs a person")
-                turns.add(0 if turn is None else turn.number)
-                is_begun = turn is not None or await self._has_closed_inner_calls(line.call_id, state)
             if not is_begun and clock() - began_s >= min(_SILENCE_S, wait_s):
                 return line._replace(state=WAITS, reason=NO_PROCESS)
             if clock() - began_s >= wait_s:

@@ -123,8 +123,8 @@ async def _undo(settings: Settings, chosen: Chosen, wait_s: float | None, as_jso
 
 def _next_step(stuck: Line, chosen: Chosen, log: str) -> str:
     if stuck.reason == NO_PROCESS:
-        check = ", and then repeat this command: an agent leaves out the calls whose tools it does not have"
-        return f"Start the agent or proxy{'' if chosen.conversation is None else check}"
+        check = ". Then repeat this command: an agent leaves out the calls whose tools it does not have"
+        return f"Start the agent or proxy if it does not run{'' if chosen.conversation is None else check}"
     step = f"`{command('audit timeline', stuck.call_id, log)}` shows the error of the undo that is next"
     if stuck.state != NEEDS_A_PERSON:
         return step
