@@ -35,7 +35,7 @@ def show(page, directory, text, fragment=""):
 
 
 def without_policy(text):
-    """The page, that would run a stranger's script if it had one."""
+    """The page without its content security policy. It then runs any script."""
     return re.sub(r"<meta http-equiv[^>]*>", "", text)
 
 

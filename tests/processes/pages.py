@@ -1,4 +1,4 @@
-"""What a page is made of, and what a stranger may try to put into it."""
+"""A parser of pages, and a stranger's text that tries to become markup."""
 
 from __future__ import annotations
 

@@ -90,12 +90,13 @@ async def test_calls_that_the_rollback_has_left_out_are_not_said_to_be_on_record
 
 
 @scene
-async def test_so_it_is_while_that_rollback_waits_for_an_earlier_call(shop):
+async def test_a_rollback_that_waits_for_an_earlier_call_names_the_calls_that_it_has_left_out(shop):
     await with_a_tool_that_has_gone(shop)
     shop.undo_fails = lambda undo: True
     for _ in ("opens the rollback", "joins it"):
         *left_out, (state, _) = await applied(shop)
         assert (left_out, state in UNFINISHED) == ([("cannot be undone", LEFT_OUT)] * 2, True)
+    assert shop.changed == {"a": 1, "b": 1, "c": 1}
 
 
 @scene
@@ -201,13 +202,14 @@ async def test_the_refusal_of_an_earlier_rollback_is_not_the_result_of_this_one(
     fence = await with_a_shared_inner_call(shop)
     await fence.rollback("trip")
     await fence.undo(shop.ids[0])
-    assert (set(await applied(shop)), shop.for_a_person()) == ({("undone", "")}, [])
+    assert (set(await applied(shop)), shop.for_a_person(), shop.changed) == ({("undone", "")}, [], {})
 
 
 @scene
 async def test_a_refusal_that_holds_again_is_reported_again(shop):
     await with_a_shared_inner_call(shop)
     first = await applied(shop)
-    await asyncio.sleep(60)
-    assert await applied(shop) == first
+    while await (await chosen(shop)).is_asked_for():
+        await asyncio.sleep(1)
+    assert (await applied(shop), shop.changed) == (first, {"a": 1})
     assert first[-1][1].startswith("its inner call add")

@@ -10,19 +10,17 @@ from epochfence.calls.rollbacks import Rollbacks, rollback_id
 from epochfence.calls.taking_back import KEPT_BY_A_PERSON, RELIED_ON, Entered, NotUndone, TakingBack
 from epochfence.calls.tools import EPOCHS_WITHOUT_UNDO
 from epochfence.calls.unfinished import Unfinished
-from epochfence.clients.outcomes import Cancelled, Committed, Compensating, Escalated, Kept, Permit
+from epochfence.clients.outcomes import Committed, Compensating, Escalated, Kept, Permit
 from epochfence.clients.round_trip import pauses_s
 from epochfence.errors import UsageError
 from epochfence.protocol.events import ToolCall
-from epochfence.stories.relations import OUTER, is_undo, order_of
+from epochfence.stories.relations import is_undo, order_of
 from epochfence.stories.remarks import NO_UNDO
 from epochfence.stories.states import State
 
 TO_UNDO, UNDONE, BEING_UNDONE, WAITS, CANNOT = "to undo", "undone", "being undone", "waits", "cannot be undone"
 NO_PROCESS = "no process has begun the undo. It is on record, and runs when an agent or proxy with this tool starts"
-LEFT_OUT = (
-    "the rollback has left it out, as an agent without its tool does. `epochfence undo` with its call_id asks for it"
-)
+LEFT_OUT = "the rollback has left it out. Its agent may lack the tool. Try `epochfence undo` with its call_id"
 NEEDS_A_PERSON = State.NEEDS_A_PERSON.value
 UNFINISHED = (WAITS, BEING_UNDONE, NEEDS_A_PERSON)
 """The states of a call whose undo is asked for, and holds up the earlier calls."""
@@ -86,7 +84,7 @@ class PersonsUndo:
             if line.state == TO_UNDO and line.call_id in outers:
                 line = line._replace(state=CANNOT, reason=_INNER_CALL_STAYS)
             if line.state == CANNOT:
-                outers.add(await self._outer_of(line.call_id))
+                outers.add(entered.outer)
             if line.state == TO_UNDO and line.reason:
                 is_held_up = True
             elif line.state == TO_UNDO and is_held_up:
@@ -94,12 +92,6 @@ class PersonsUndo:
             lines.append(line)
             going |= {line.call_id} if line.state != CANNOT else set()
         return lines
-
-    async def _outer_of(self, call_id: str) -> str | None:
-        state = await self._calls.state(call_id)
-        if state is None or isinstance(state, Cancelled):
-            return None
-        return (await self._calls.tool_call(call_id, state.incarnation)).labels.get(OUTER)
 
     async def is_asked_for(self) -> bool:
         """Whether a rollback of the chosen calls is open already."""
@@ -119,7 +111,7 @@ class PersonsUndo:
             return line._replace(state=CANNOT, reason=reason)
         if isinstance(state, Committed) and undo is None and await self._taking_back.is_relied_on(state, call, going):
             if self._plan is None:
-                return line._replace(reason=f"{RELIED_ON}. That one is not undone with it")
+                return line._replace(reason=f"{RELIED_ON}. This undo does not take back that call or transaction")
             return line._replace(
                 state=CANNOT, reason=f"{RELIED_ON}. `epochfence undo` with its call_id still undoes it"
             )

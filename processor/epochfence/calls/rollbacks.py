@@ -48,7 +48,7 @@ def of_conversation(entry: Said, conversation: str) -> Entered:
         unlabelled = label if call.call_id.startswith("step") else _NO_CALL
         return call.tool == fields["tool"] and call.labels.get(CONVERSATION, unlabelled) == label
 
-    return Entered(fields["call"], fields["tool"], entry.at_ms, belongs, entry.number)
+    return Entered(fields["call"], fields["tool"], entry.at_ms, belongs, entry.number, fields.get("outer"))
 
 
 class Rollbacks:

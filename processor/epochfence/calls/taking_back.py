@@ -98,6 +98,8 @@ class Entered(NamedTuple):
     belongs: Belongs = lambda _: True
     number: int = 0
     """That of its entry."""
+    outer: str | None = None
+    """The outer call that a conversation's entry names."""
 
 
 class Success(NamedTuple):

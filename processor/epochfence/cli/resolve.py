@@ -5,19 +5,17 @@ import getpass
 import os
 from collections import Counter
 from collections.abc import AsyncIterator, Iterable, Sequence
-from contextlib import suppress
 from typing import Annotated, NamedTuple
 
 import typer
 
 from epochfence.audit.render.words import only_flagged, sentence, standing_effects
 from epochfence.audit.times import TimeRange
-from epochfence.audit.waiting import tools_without_undo
-from epochfence.cli._archive import Since, Until, log_options, open_cluster, require_tool, time_range
+from epochfence.cli._archive import Since, Until, log_options, require_tool, time_range
 from epochfence.cli._lines import Lines
 from epochfence.cli._options import BootstrapServers, Prefix, ToolOption
 from epochfence.cli._streams import notify
-from epochfence.cli.table import call_cells, call_json, header, without_undo
+from epochfence.cli.table import call_cells, call_json, header, without_undo, without_undo_at
 from epochfence.clients.connections.opening import connect
 from epochfence.clients.operator import NothingToResolveError, Operator, Resolved, is_what_was_wanted
 from epochfence.clients.reading.table import CallInTable
@@ -27,7 +25,6 @@ from epochfence.log.committed_decision import CommittedDecision
 from epochfence.log.file.database import LogFile
 from epochfence.log.file.paths import path_of
 from epochfence.logger import configure_logs
-from epochfence.protocol.decisions import Decision
 from epochfence.protocol.records import CallRecord
 from epochfence.settings import Settings, load_settings
 from epochfence.stories import State, state_after
@@ -138,17 +135,11 @@ def resolve(
             "the undo is only asked for. It runs only if an agent or a compensator with this tool is running. "
             f"`{timeline}` shows how it ends"
         )
-        _warn_without_undo(last, bootstrap_servers, prefix)
-
-
-def _warn_without_undo(fence: Decision, bootstrap_servers: str | None, prefix: str | None) -> None:
-    """The command does not refuse such a call, because its tool may have got an undo since."""
-    calls = [(fence.tool or "", fence.call_id, fence.decided_at_ms)]
-    with suppress(EpochfenceError):
-        for tool in tools_without_undo(open_cluster(bootstrap_servers, prefix), calls):
+        # A warning and no refusal, because the tool may have got an undo since.
+        for name in without_undo_at([(last.tool or "", last.call_id, last.decided_at_ms)], bootstrap_servers, prefix):
             notify(
-                f"{printable(tool)} had no undo at its last try. If it still has none, the effect stays, and the call "
-                "will need a person again: then close it with --done or --keep"
+                f"{printable(name)} had no undo at its last try. If it still has none, the effect stays, and the call "
+                "will need a person again. Then close it with --done or --keep"
             )
 
 

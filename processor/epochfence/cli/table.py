@@ -155,6 +155,11 @@ def _print_may_stand(
 def without_undo(records: Iterable[CallRecord], bootstrap_servers: str | None, prefix: str | None) -> set[str]:
     """The tools of these calls that have no undo, as far as the log may be read."""
     calls = [(record.tool, record.call_id, record.opened_at_ms) for record in records]
+    return without_undo_at(calls, bootstrap_servers, prefix)
+
+
+def without_undo_at(calls: list[tuple[str, str, int]], bootstrap_servers: str | None, prefix: str | None) -> set[str]:
+    """The same for calls without their records: (tool, call_id, a time in its life)."""
     try:
         return tools_without_undo(open_cluster(bootstrap_servers, prefix), calls)
     except EpochfenceError:

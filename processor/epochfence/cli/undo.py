@@ -123,9 +123,9 @@ async def _undo(settings: Settings, chosen: Chosen, wait_s: float | None, as_jso
 
 def _next_step(stuck: Line, chosen: Chosen, log: str) -> str:
     if stuck.reason == NO_PROCESS:
-        check = ". Then repeat this command: an agent leaves out the calls whose tools it does not have"
+        check = ". Then repeat this command, because an agent skips a call if it does not have the tool"
         return f"Start the agent or proxy if it does not run{'' if chosen.conversation is None else check}"
-    step = f"`{command('audit timeline', stuck.call_id, log)}` shows the error of the undo that is next"
+    step = f"`{command('audit timeline', stuck.call_id, log)}` shows how the next undo stands"
     if stuck.state != NEEDS_A_PERSON:
         return step
     return f"{step}. `{command('resolve', stuck.call_id, log)}` tries it again, or closes it with --done or --keep"
