@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 
+from epochfence.agents import fenced
 from epochfence.calls.by_a_person import LEFT_OUT, UNFINISHED, PersonsUndo
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.taking_back import KEPT_BY_A_PERSON, RELIED_ON
@@ -213,3 +214,53 @@ async def test_a_refusal_that_holds_again_is_reported_again(shop):
         await asyncio.sleep(1)
     assert (await applied(shop), shop.changed) == (first, {"a": 1})
     assert first[-1][1].startswith("its inner call add")
+
+
+@pytest.mark.parametrize("by_a_person", [True, False])
+@scene
+async def test_a_shared_call_that_goes_with_its_own_transaction_later_is_reported_as_undone(shop, by_a_person):
+    """The rollback meets the call first, while the other transaction still relies on it."""
+    fence, add = await shop.replica(key=lambda args: args["row"])
+
+    async def book(name, begins_s, books_s):
+        await asyncio.sleep(begins_s)
+        async with fence.transaction(name):
+            await asyncio.sleep(books_s)
+            await add("a")
+
+    with fence.step("trip", step=1, tool_call_id="a"):
+        await asyncio.gather(book("first", 0, 1), book("second", 0.5, 2))
+    if by_a_person:
+        assert await applied(shop) == [("undone", "")] * 3
+    else:
+        report = await fence.rollback("trip")
+        assert (len(report.undone), report.not_undone) == (3, [])
+    assert shop.changed == {}
+
+
+@scene
+async def test_a_call_that_stays_for_a_left_out_tool_is_not_said_to_lack_its_own(shop):
+    add = shop.tool(key=lambda args: args["row"])
+
+    @fenced(undo=lambda undo: None, timeout=3)
+    async def outer() -> int:
+        return await add("a")
+
+    fence, kill = await shop.mortal(add, outer)
+    await shop.ask(fence, add, "a")
+    await shop.ask(fence, outer)
+    kill()
+    await shop.replica(key=lambda args: args["row"])
+    (_, of_outer), (_, of_shared) = await applied(shop)
+    assert (of_outer, of_shared.startswith(RELIED_ON), shop.changed) == (LEFT_OUT, True, {"a": 1})
+
+
+@scene
+async def test_a_call_whose_resource_has_changed_is_said_to_be_asked_for_all_the_same(shop):
+    fence, kill = await shop.mortal(add := shop.tool())
+    await shop.ask(fence, add, "a")
+    await shop.ask(fence, add, "a", conversation="other")
+    kill()
+    ((state, reason),) = await applied(shop)
+    assert (state, "The request is on record" in reason, shop.changed) == ("cannot be undone", True, {"a": 2})
+    assert await (await chosen(shop)).is_asked_for()

@@ -26,6 +26,10 @@ UNFINISHED = (WAITS, BEING_UNDONE, NEEDS_A_PERSON)
 """The states of a call whose undo is asked for, and holds up the earlier calls."""
 _CLOSE_IT = "`epochfence resolve` with --done or --keep closes it"
 _INNER_CALL_STAYS = "an inner call stays. The rest is undone, and then it needs a person"
+_SHARED = f"{RELIED_ON}. `epochfence undo` with its call_id still undoes it"
+_ASKED_ANYWAY = (
+    f"{CHANGED_SINCE}. The request is on record. It succeeds if that call is undone first, and else needs a person"
+)
 _NO_SUCCESS = "its undo has not succeeded"
 _NO_NEW_TRY = "no process has tried it while this command waited: check that an agent or proxy with this tool runs"
 _SILENCE_S = 10.0
@@ -112,9 +116,7 @@ class PersonsUndo:
         if isinstance(state, Committed) and undo is None and await self._taking_back.is_relied_on(state, call, going):
             if self._plan is None:
                 return line._replace(reason=f"{RELIED_ON}. This undo does not take back that call or transaction")
-            return line._replace(
-                state=CANNOT, reason=f"{RELIED_ON}. `epochfence undo` with its call_id still undoes it"
-            )
+            return line._replace(state=CANNOT, reason=_SHARED)
         if isinstance(undo or state, Escalated):
             return line._replace(reason=f"it needs a person: {_NO_SUCCESS}")
         return line._replace(reason="it is being undone already") if isinstance(undo or state, Compensating) else line
@@ -131,11 +133,22 @@ class PersonsUndo:
 
     async def apply(self, lines: list[Line], wait_s: float) -> AsyncIterator[Line]:
         """Ask for the undo, and yield each line at its end. It waits for `wait_s` for each call."""
+        held = list[Line]()  # a shared call may still go with its outer call, which comes later
+        async for line in self._ends(lines, wait_s):
+            if held or line.reason == _SHARED:
+                held.append(line)
+            else:
+                yield line
+        for line in held:
+            is_gone = line.reason == _SHARED and await self._calls.has_effect(line.call_id) is False
+            yield line._replace(state=UNDONE, reason="") if is_gone else line
+
+    async def _ends(self, lines: list[Line], wait_s: float) -> AsyncIterator[Line]:
         rollback = await self._ask()
         stuck, passed = None, 0
         for index, line in enumerate(lines):
             if line.state != TO_UNDO and line.reason != _INNER_CALL_STAYS:
-                yield line
+                yield line._replace(reason=_ASKED_ANYWAY) if line.reason == CHANGED_SINCE else line
             elif stuck is not None:
                 yield line._replace(
                     state=WAITS, reason=NO_PROCESS if stuck.reason == NO_PROCESS else "a later call is first"
@@ -177,7 +190,8 @@ class PersonsUndo:
             if is_absent(doing):
                 return line._replace(state=UNDONE, reason="")
             if is_passed and (doing is None or isinstance(doing, Permit)):
-                return line._replace(state=CANNOT, reason=LEFT_OUT)
+                now = await self._line(Entered(line.call_id), ())
+                return now if now and now.reason == _SHARED else line._replace(state=CANNOT, reason=LEFT_OUT)
             is_begun = False
             if doing is not None and hasattr(doing, "incarnation"):
                 turn = await self._calls.newest(await self._calls.head(f"undos/{doing.call_id}@{doing.incarnation}"))
@@ -202,7 +216,7 @@ class PersonsUndo:
 
 def _unfinished(line: Line, *, is_escalated: bool, is_tried: bool) -> Line:
     """The line of an undo that has begun at some time, and has not ended in the wait."""
-    why = _NO_SUCCESS if is_escalated else "its undo fails, or waits for a request that may land"
+    why = _NO_SUCCESS if is_escalated or not is_tried else "its undo fails, or waits for a request that may land"
     return line._replace(
         state=NEEDS_A_PERSON if is_escalated else BEING_UNDONE, reason=why if is_tried else f"{why}; {_NO_NEW_TRY}"
     )

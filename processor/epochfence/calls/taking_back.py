@@ -284,6 +284,10 @@ class TakingBack:
 
             for entered in calls[begin : begin + _AHEAD]:
                 report.add(await again_and_again(partial(take_back, entered)))
+        for shared in [one for one in report.not_undone if one.reason == RELIED_ON]:
+            if await again_and_again(partial(self._calls.has_effect, shared.call_id)) is False:  # with its outer call
+                report.not_undone.remove(shared)
+                report.add(Undone(shared.call_id, shared.tool))
         return report
 
     async def _prepare(self, some: list[Entered]) -> dict[str, Success]:
