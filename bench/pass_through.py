@@ -15,6 +15,7 @@ from types import FrameType
 
 from confluent_kafka import Consumer, Message, Producer, TopicPartition
 
+from epochfence.log.kafka.group_exit import close_member
 from epochfence.log.kafka.options import processor_consumer_config, processor_producer_config
 from epochfence.log.topics import topic_name
 from epochfence.settings import load_settings
@@ -23,7 +24,6 @@ from epochfence.wire.schemas import INPUT_TOPICS
 _IDLE_POLL_S = 0.05
 _BATCH = 4_000
 _ANSWER_S = 30.0
-_LEAVE_S = 10.0
 
 
 def run(prefix: str, bootstrap: str) -> None:
@@ -63,12 +63,7 @@ def run(prefix: str, bootstrap: str) -> None:
             producer.send_offsets_to_transaction(offsets, consumer.consumer_group_metadata(), _ANSWER_S)
             producer.commit_transaction(_ANSWER_S)
             moved = {}
-    # A static member that just closes stays in the group until its session is over.
-    consumer.unsubscribe()
-    deadline = time.monotonic() + _LEAVE_S
-    while consumer.assignment() and time.monotonic() < deadline:
-        consumer.poll(_IDLE_POLL_S)
-    consumer.close()
+    close_member(consumer)
 
 
 def _pass_on(producer: Producer, topic: str, partition: int, record: Message) -> None:

@@ -7,9 +7,12 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from confluent_kafka import Producer
+from confluent_kafka import Consumer, Producer
 from confluent_kafka.admin import ConsumerGroupDescription
 
+from epochfence.errors import FencedError
+from epochfence.operations import repair as repair_module
+from epochfence.settings import load_settings
 from tests.independent.codec import Codec
 from tests.logs import builders
 from tests.processes.processor_process import RunningProcessor
@@ -169,12 +172,16 @@ def test_it_is_refused_while_a_processor_runs_and_leaves_the_group_at_once_when_
     assert processor.stop() == 0
 
 
-def held_in_the_middle(corner: Corner, processor: RunningProcessor) -> tuple["subprocess.Popen[bytes]", Producer]:
-    """A repair of a gap that waits for somebody's open transaction, in its seat; and that somebody."""
+def make_a_gap(corner: Corner, processor: RunningProcessor) -> None:
     decided_some(corner, processor)
     lost = corner.send(builders.call(call_id=corner.call_id_in(1, "lost")))
     corner.send(builders.call(call_id=corner.call_id_in(1, "later"), occurred_at_ms=2**50))
     corner.delete_records("tool-calls", 1, lost + 1)
+
+
+def held_in_the_middle(corner: Corner, processor: RunningProcessor) -> tuple["subprocess.Popen[bytes]", Producer]:
+    """A repair of a gap that waits for somebody's open transaction, in its seat; and that somebody."""
+    make_a_gap(corner, processor)
     somebody = corner.transactional("somebody")
     somebody.begin_transaction()
     somebody.produce(corner.prefix + "decisions", b"not committed", b"7", 1)
@@ -200,6 +207,8 @@ def test_a_processor_that_is_started_meanwhile_waits_until_the_repair_is_done(co
 def test_a_repair_that_stood_still_and_lost_its_place_writes_nothing(corner: Corner) -> None:
     processor = corner.processor()
     held, somebody = held_in_the_middle(corner, processor)
+    # Before this line a request may be open. Its time would run out during the pause, and that is another error.
+    assert b"waiting for an open transaction" in held.stderr.readline()
     held.send_signal(signal.SIGSTOP)
     processor.start()
     until(lambda: members(corner) == {"main-0"}, "the group has forgotten it")
@@ -209,6 +218,39 @@ def test_a_repair_that_stood_still_and_lost_its_place_writes_nothing(corner: Cor
     assert held.returncode == FENCED, said.decode()
     assert "it has lost its place in the group" in said.decode()
     assert processor.wait_exit() == LOG  # the gap is there, as before
+    assert len(corner.read("decisions")[1]) == 3
+
+
+def test_a_repair_that_has_joined_again_beside_a_processor_writes_nothing(corner, monkeypatch):
+    processor = corner.processor()
+    make_a_gap(corner, processor)
+
+    def is_shared():
+        return sum(bool(member.assignment.topic_partitions) for member in described(corner).members) == 2
+
+    class Overtaken(Consumer):
+        """One poll gives it all partitions and takes them away. librdkafka then joins again by itself."""
+
+        def subscribe(self, topics, on_assign):
+            def assigned(*told):
+                events.append("given")
+                on_assign(*told)
+
+            super().subscribe(topics, on_assign=assigned, on_revoke=lambda *_: events.append("taken"))
+
+        def poll(self, timeout):
+            message = super().poll(timeout)
+            if events == ["given"]:
+                processor.start()
+                until(lambda: Consumer.poll(self, 0) is None and "taken" in events, "they are taken away")
+                until(is_shared, "both have partitions")
+            return message
+
+    events = []
+    monkeypatch.setattr(repair_module, "Consumer", Overtaken)
+    settings = load_settings(bootstrap_servers=corner.bootstrap, topic_prefix=corner.prefix)
+    with pytest.raises(FencedError, match="lost its place in the group"):
+        repair_module.Repairer(settings, corner.bootstrap).repair(None, print)
     assert len(corner.read("decisions")[1]) == 3
 
 

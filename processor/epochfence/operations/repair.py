@@ -29,6 +29,7 @@ from epochfence.errors import ClusterError, FencedError, LogError, TableFaultErr
 from epochfence.log.clock import wall_clock_ms
 from epochfence.log.interface import History, Sink, TopicFacts
 from epochfence.log.kafka.first_connection import open_admin
+from epochfence.log.kafka.group_exit import close_member
 from epochfence.log.kafka.options import (
     open_client,
     processor_consumer_config,
@@ -275,16 +276,16 @@ class Repairer:
         self._wait_until_empty(notify)
         consumer = open_client(Consumer, processor_consumer_config(self._settings, self._bootstrap, SLOT))
         try:
-            self._join(consumer)
+            membership = self._join(consumer)
             plans = self.plans(partition)
             refused = [f"partition {plan.number} {plan.sentences()[0]}" for plan in plans if plan.refusal is not None]
             if refused:
                 raise LogError("; ".join(refused))
             if any(plan.needed for plan in plans):
-                self._write(consumer, plans)
+                self._write(membership, plans)
             return plans
         finally:
-            _leave(consumer)
+            close_member(consumer)
 
     def _wait_until_empty(self, notify: Notify) -> None:
         """Wait for old members. A processor that ended without leaving, for example after a refusal, stays a member
@@ -300,25 +301,29 @@ class Repairer:
                 has_notified = True
             time.sleep(_ASK_EVERY_S)
 
-    def _join(self, consumer: Consumer) -> None:
-        """Become the only member of the group, without fetching."""
-        given: list[TopicPartition] = []
+    def _join(self, consumer: Consumer) -> Any:
+        """Become the only member of the group, without fetching. Returns the membership, with its generation.
+
+        The consumer may later join again by itself, beside a processor. Only this generation had every partition.
+        """
+        seats: list[tuple[int, Any]] = []
 
         def on_assign(consumer: Consumer, partitions: list[TopicPartition]) -> None:
-            consumer.assign(partitions)
-            consumer.pause(partitions)
-            given.extend(partitions)
+            seats.append((len(partitions), consumer.consumer_group_metadata()))
+            consumer.assign([])
 
         consumer.subscribe(list(self._facts.input_topics), on_assign=on_assign)
         deadline = time.monotonic() + _JOIN_TIMEOUT_S
-        while not given:
+        while not seats:
             if time.monotonic() > deadline:
                 raise ClusterError(f"the group {self._group} gave no partitions within {_JOIN_TIMEOUT_S:.0f} s")
             consumer.poll(0.1)
-        if len(given) != len(self._facts.input_topics) * self._facts.partition_count:
+        given, membership = seats[0]
+        if given != len(self._facts.input_topics) * self._facts.partition_count:
             raise FencedError("a processor has joined the group: stop every processor first")
+        return membership
 
-    def _write(self, consumer: Consumer, plans: list[Plan]) -> None:
+    def _write(self, membership: Any, plans: list[Plan]) -> None:
         config = processor_producer_config(self._settings, self._bootstrap, SLOT)
         transactions = Transactions(partial(open_client, Producer), config, self._settings.transaction_timeout_ms)
         transactions.start()
@@ -330,7 +335,7 @@ class Repairer:
                 for next_offsets in steps if plan.needed else ():
                     pairs = zip(self._facts.input_topics, next_offsets, strict=True)
                     offsets = [TopicPartition(topic, plan.number, offset, last) for topic, offset in pairs]
-                    transactions.commit(offsets, consumer.consumer_group_metadata())
+                    transactions.commit(offsets, membership)
         except (AbortedError, FencedError) as error:
             raise FencedError(
                 f"the repair was interrupted, because it has lost its place in the group ({error}). Partitions that it "
@@ -338,12 +343,3 @@ class Repairer:
             ) from None
         finally:
             transactions.abort()
-
-
-def _leave(consumer: Consumer) -> None:
-    """Give up the partitions first. A static member that only closes keeps them until its session timeout."""
-    consumer.unsubscribe()
-    deadline = time.monotonic() + _JOIN_TIMEOUT_S
-    while consumer.assignment() and time.monotonic() < deadline:
-        consumer.poll(0.05)
-    consumer.close()

@@ -43,6 +43,7 @@ from epochfence.errors import ClusterError, EpochfenceError, FencedError, LogErr
 from epochfence.log.clock import wall_clock_ms
 from epochfence.log.kafka.errors import RecordTooLargeError
 from epochfence.log.kafka.first_connection import open_admin
+from epochfence.log.kafka.group_exit import close_member
 from epochfence.log.kafka.options import (
     open_client,
     processor_consumer_config,
@@ -179,6 +180,7 @@ class Worker:
     _blocked_until = 0.0
     _fresh = False
     """This poll has assigned partitions. They stay paused until it is over."""
+    _is_closing = False
     _uncommitted_since: float | None = None
     """When the first uncommitted decision was made, in monotonic seconds."""
 
@@ -293,14 +295,14 @@ class Worker:
     def _let_go(self) -> None:
         """Close everything, because an open transaction would block all readers until its timeout.
 
-        After a failure nothing may be committed, because the state of the last commit may be unknown. But close()
+        After a failure nothing may be committed, because the state of the last commit may be unknown. But closing
         revokes the partitions, and a revoke commits. So the tasks are dropped first.
         """
-        self._tasks, self._doubtful = {}, set()
+        self._tasks, self._doubtful, self._is_closing = {}, set(), True
         self._transactions.hurry(self._give_up_s)
         self._transactions.leave()
         with self._overseer.watching("leave the group", self._give_up_s + _LEAVE_S):
-            self._consumer.close()
+            close_member(self._consumer, keep_partitions=True)
         self._store.close()
         self._overseer.stop()
 
@@ -524,6 +526,9 @@ class Worker:
 
     def _on_assign(self, consumer: Consumer, partitions: list[TopicPartition]) -> None:
         try:
+            if self._is_closing:
+                consumer.assign([])
+                return
             if partitions:
                 self._tell_duty(Duty.SOMETHING)  # now, because a restore may take minutes
             self._tasks = self._restorer.restore(partitions)

@@ -19,6 +19,7 @@ from confluent_kafka.admin import AdminClient
 from epochfence.errors import ClusterError, starting_a_thread
 from epochfence.log.kafka.errors import NO_ANSWER
 from epochfence.log.kafka.fork_guard import ClientOwner
+from epochfence.log.kafka.group_exit import close_member
 from epochfence.log.kafka.options import open_client
 from epochfence.logger import Log
 
@@ -130,7 +131,7 @@ def _another_is_answered(config: Mapping[str, Any], ask: Callable[[Consumer], ob
     try:
         return _is_answered(partial(ask, another))
     finally:
-        _close_aside(another)
+        _close_aside(another.close)
 
 
 def _is_answered(ask: Callable[[], object]) -> bool:
@@ -141,10 +142,10 @@ def _is_answered(ask: Callable[[], object]) -> bool:
     return True
 
 
-def _close_aside(consumer: Consumer) -> None:
+def _close_aside(close: Callable[[], None]) -> None:
     """A consumer without a broker may take long to close, so do not wait for it."""
     with starting_a_thread():
-        threading.Thread(target=consumer.close, name="old consumer", daemon=True).start()
+        threading.Thread(target=close, name="old consumer", daemon=True).start()
 
 
 class LastingConsumer(ClientOwner):
@@ -164,15 +165,22 @@ class LastingConsumer(ClientOwner):
         self._subscribe: Callable[[], None] | None = None
         self._assigned = 0
         """How often partitions were assigned."""
+        self._is_closed = False
 
     def subscribe(self, topics: list[str], on_assign: Rebalanced, on_revoke: Rebalanced) -> None:
         """See Consumer. The callbacks get this object."""
 
-        def passed_on(callback: Rebalanced) -> Callable[[Consumer, list[TopicPartition]], None]:
-            return lambda consumer, partitions: callback(self, partitions) if consumer is self._consumer else None
+        def is_in_use(consumer: Consumer) -> bool:
+            return consumer is self._consumer and not self._is_closed
+
+        def assigned(consumer: Consumer, partitions: list[TopicPartition]) -> None:
+            on_assign(self, partitions) if is_in_use(consumer) else consumer.assign([])
+
+        def revoked(consumer: Consumer, partitions: list[TopicPartition]) -> None:
+            on_revoke(self, partitions) if is_in_use(consumer) else consumer.unassign()
 
         def subscribe() -> None:
-            self._consumer.subscribe(topics, on_assign=passed_on(on_assign), on_revoke=passed_on(on_revoke))
+            self._consumer.subscribe(topics, on_assign=assigned, on_revoke=revoked)
 
         self._subscribe = subscribe
         subscribe()
@@ -242,8 +250,12 @@ class LastingConsumer(ClientOwner):
         if why is None:
             return
         log.warning("a consumer has lost the cluster and is replaced", why=why)
-        _close_aside(self._consumer)
-        self._consumer, self._hearing = open_client(Consumer, self._config), Hearing()
+        lost, self._consumer, self._hearing = self._consumer, open_client(Consumer, self._config), Hearing()
+        self._continue()
+        _close_aside(partial(self._close, lost))
+
+    def _continue(self) -> None:
+        """Let a new consumer do the work of the lost one."""
         if self._subscribe is not None:
             self._positions = {}
             self._subscribe()
@@ -258,8 +270,15 @@ class LastingConsumer(ClientOwner):
 
     def close(self) -> None:
         """See Consumer."""
-        if not self.is_inherited:
-            self._consumer.close()
+        if not self.is_inherited and not self._is_closed:
+            self._is_closed = True
+            self._close(self._consumer)
+
+    def _close(self, consumer: Consumer) -> None:
+        if self._subscribe is None:
+            consumer.close()
+        else:
+            close_member(consumer)
 
 
 def lasting_admin(config: Mapping[str, Any], first: AdminClient | None = None) -> AdminClient:
