@@ -7,7 +7,8 @@ import pytest
 from epochfence.agents import fenced
 from epochfence.calls.by_a_person import LEFT_OUT, UNFINISHED, PersonsUndo
 from epochfence.calls.call_log import CallLog
-from epochfence.calls.taking_back import KEPT_BY_A_PERSON, RELIED_ON
+from epochfence.calls.sharing import RELIED_ON
+from epochfence.calls.taking_back import KEPT_BY_A_PERSON
 from epochfence.clients.operator import Operator
 from epochfence.stories.relations import undo_id
 from tests.logs.shop import scene

@@ -5,9 +5,11 @@ from collections.abc import AsyncIterator, Collection
 from typing import Any, NamedTuple
 
 from epochfence.calls.call_log import CallLog, Opened, as_label, is_absent
+from epochfence.calls.labels import LINEAGE
 from epochfence.calls.resources import CHANGED_SINCE, Resources
 from epochfence.calls.rollbacks import Rollbacks, rollback_id
-from epochfence.calls.taking_back import KEPT_BY_A_PERSON, RELIED_ON, Entered, NotUndone, TakingBack
+from epochfence.calls.sharing import OUTER_RELIED_ON, RELIED_ON, Sharing
+from epochfence.calls.taking_back import KEPT_BY_A_PERSON, Entered, NotUndone, TakingBack
 from epochfence.calls.tools import EPOCHS_WITHOUT_UNDO
 from epochfence.calls.unfinished import Unfinished
 from epochfence.clients.outcomes import Committed, Compensating, Escalated, Kept, Permit
@@ -25,8 +27,9 @@ NEEDS_A_PERSON = State.NEEDS_A_PERSON.value
 UNFINISHED = (WAITS, BEING_UNDONE, NEEDS_A_PERSON)
 """The states of a call whose undo is asked for, and holds up the earlier calls."""
 _CLOSE_IT = "`epochfence resolve` with --done or --keep closes it"
-_INNER_CALL_STAYS = "an inner call stays. The rest is undone, and then it needs a person"
-_SHARED = f"{RELIED_ON}. `epochfence undo` with its call_id still undoes it"
+_THE_REST_GOES = "The rest is undone, and then it needs a person"
+_STILL_UNDOES = "`epochfence undo` with its call_id still undoes it"
+_SHARED = (f"{RELIED_ON}. {_STILL_UNDOES}", f"{OUTER_RELIED_ON}. {_STILL_UNDOES}")
 _ASKED_ANYWAY = (
     f"{CHANGED_SINCE}. The request is on record. It succeeds if that call is undone first, and else needs a person"
 )
@@ -53,6 +56,7 @@ class PersonsUndo:
         self._calls, self._resources = calls, Resources(calls)
         self._act_for("")
         self._chosen: list[Entered] = []
+        self._sharing = Sharing(calls, ())
         self._plan: dict[str, Any] | None = None
         self._before: dict[str, Opened] = {}
         """By call_id: the state of its compensation before the request."""
@@ -81,12 +85,35 @@ class PersonsUndo:
 
     async def lines(self) -> list[Line]:
         """The chosen calls that have or had an effect, newest first. This changes no call."""
+        if self._plan is not None:
+            return await self._lines_of(self._chosen)
+        (chosen,) = self._chosen
+        lines = await self._lines_of([*await self._within(chosen), chosen], chosen.call_id)
+        shown = [line for line in lines if line.call_id == chosen.call_id]
+        if shown and shown[0].reason.endswith(_THE_REST_GOES):
+            first = next(line for line in lines if line.state == CANNOT)
+            why = first.reason.removesuffix(f". {_STILL_UNDOES}")
+            return [shown[0]._replace(reason=f"its inner call {first.call_id} stays: {why}. {_THE_REST_GOES}")]
+        return shown
+
+    async def _within(self, outer: Entered) -> list[Entered]:
+        """The inner calls of a call at all depths, in the order of their undos."""
+        found, within = await self._taking_back.find(outer), list[Entered]()
+        if found is not None and not isinstance(found, NotUndone):
+            state, call = found
+            lineage = call.labels.get(LINEAGE, f"{call.call_id}@{state.incarnation}")
+            for inner in reversed(await self._taking_back.listed(await self._calls.head(f"inner/{as_label(lineage)}"))):
+                within += [*await self._within(inner), inner._replace(outer=call.call_id)]
+        return within
+
+    async def _lines_of(self, calls: list[Entered], forced: str | None = None) -> list[Line]:
+        self._sharing = Sharing(self._calls, {entered.call_id for entered in calls}, forced)
         lines, going, outers, is_held_up = list[Line](), set[str](), set[str | None](), False
-        for entered in self._chosen:
+        for entered in calls:
             if (line := await self._line(entered, going)) is None:
                 continue
             if line.state == TO_UNDO and line.call_id in outers:
-                line = line._replace(state=CANNOT, reason=_INNER_CALL_STAYS)
+                line = line._replace(state=CANNOT, reason=f"an inner call stays. {_THE_REST_GOES}")
             if line.state == CANNOT:
                 outers.add(entered.outer)
             if line.state == TO_UNDO and line.reason:
@@ -113,10 +140,11 @@ class PersonsUndo:
             return line._replace(state=UNDONE)
         if (reason := await self._why_it_stays(state, undo, call, going)) is not None:
             return line._replace(state=CANNOT, reason=reason)
-        if isinstance(state, Committed) and undo is None and await self._taking_back.is_relied_on(state, call, going):
-            if self._plan is None:
-                return line._replace(reason=f"{RELIED_ON}. This undo does not take back that call or transaction")
-            return line._replace(state=CANNOT, reason=_SHARED)
+        is_untouched = isinstance(state, Committed) and undo is None
+        if is_untouched and (reason := await self._sharing.why_it_stays(state, call, going)):
+            if self._plan is None and call.call_id == self._chosen[0].call_id:
+                return line._replace(reason=f"{reason}. This undo does not take back that call or transaction")
+            return line._replace(state=CANNOT, reason=f"{reason}. {_STILL_UNDOES}")
         if isinstance(undo or state, Escalated):
             return line._replace(reason=f"it needs a person: {_NO_SUCCESS}")
         return line._replace(reason="it is being undone already") if isinstance(undo or state, Compensating) else line
@@ -135,19 +163,19 @@ class PersonsUndo:
         """Ask for the undo, and yield each line at its end. It waits for `wait_s` for each call."""
         held = list[Line]()  # a shared call may still go with its outer call, which comes later
         async for line in self._ends(lines, wait_s):
-            if held or line.reason == _SHARED:
+            if held or line.reason in _SHARED:
                 held.append(line)
             else:
                 yield line
         for line in held:
-            is_gone = line.reason == _SHARED and await self._calls.has_effect(line.call_id) is False
+            is_gone = line.reason in _SHARED and await self._calls.has_effect(line.call_id) is False
             yield line._replace(state=UNDONE, reason="") if is_gone else line
 
     async def _ends(self, lines: list[Line], wait_s: float) -> AsyncIterator[Line]:
         rollback = await self._ask()
         stuck, passed = None, 0
         for index, line in enumerate(lines):
-            if line.state != TO_UNDO and line.reason != _INNER_CALL_STAYS:
+            if line.state != TO_UNDO and not line.reason.endswith(_THE_REST_GOES):
                 yield line._replace(reason=_ASKED_ANYWAY) if line.reason == CHANGED_SINCE else line
             elif stuck is not None:
                 yield line._replace(
@@ -191,7 +219,7 @@ class PersonsUndo:
                 return line._replace(state=UNDONE, reason="")
             if is_passed and (doing is None or isinstance(doing, Permit)):
                 now = await self._line(Entered(line.call_id), ())
-                return now if now and now.reason == _SHARED else line._replace(state=CANNOT, reason=LEFT_OUT)
+                return now if now and now.reason in _SHARED else line._replace(state=CANNOT, reason=LEFT_OUT)
             is_begun = False
             if doing is not None and hasattr(doing, "incarnation"):
                 turn = await self._calls.newest(await self._calls.head(f"undos/{doing.call_id}@{doing.incarnation}"))

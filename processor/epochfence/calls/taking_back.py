@@ -5,11 +5,11 @@ processes. That call is opened and cancelled at once, so that its compensation i
 """
 
 import asyncio
-from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Iterable
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from epochfence.calls.call_log import (
     NOBODY,
@@ -21,10 +21,12 @@ from epochfence.calls.call_log import (
     known,
 )
 from epochfence.calls.identity import again_id
-from epochfence.calls.labels import KEY, LINEAGE, of_user
+from epochfence.calls.labels import LINEAGE, of_user
+from epochfence.calls.sharing import OUTER_RELIED_ON, RELIED_ON, Sharing, sharers
 from epochfence.calls.tools import EPOCHS_WITHOUT_UNDO
 from epochfence.calls.unfinished import Unfinished
 from epochfence.clients.call_state import CallHistory
+from epochfence.clients.ledgers import Head
 from epochfence.clients.operator import NothingToResolveError, Operator
 from epochfence.clients.outcomes import Cancelled, Committed, Compensating, Escalated, Failed, Kept, Permit
 from epochfence.clients.planner import Terms
@@ -37,7 +39,6 @@ from epochfence.stories.remarks import NO_UNDO
 
 FORGOTTEN = "the log has forgotten the call, or never knew it"
 KEPT_BY_A_PERSON = "a person has decided that its effect stays"
-RELIED_ON = "another call or transaction has got its answer by its key"
 OTHER_TOOL = "this fence does not have its tool"
 KEEP_WHILE_UNDONE_MS = 30 * 24 * 3600 * 1000
 """A call's ledgers are kept for this long after each try of its undo, because a person may need days."""
@@ -99,7 +100,7 @@ class Entered(NamedTuple):
     number: int = 0
     """That of its entry."""
     outer: str | None = None
-    """The outer call that a conversation's entry names."""
+    """The outer call that its entry names."""
 
 
 class Success(NamedTuple):
@@ -108,6 +109,14 @@ class Success(NamedTuple):
     state: Committed
     call: ToolCall
     may_have_inner_calls: bool = True
+
+
+class Group(NamedTuple):
+    """Calls that are taken back together. `name` is the rollback or the outer call, so that the audit can check the
+    order."""
+
+    name: str
+    sharing: Sharing
 
 
 class TakingBack:
@@ -149,12 +158,12 @@ class TakingBack:
         return (state, call) if self._has_tool(call.tool) else NotUndone(call.call_id, call.tool, OTHER_TOOL)
 
     async def one(
-        self, entered: Entered, *, wait: bool = True, group: str = "", prepared: Success | None = None
+        self, entered: Entered, *, wait: bool = True, group: Group | None = None, prepared: Success | None = None
     ) -> Undone | NotUndone | None:
         """Take back a call, and wait until its effect is gone or a person is needed.
 
-        Returns None if it has no effect. Without `wait`, it returns Undone when the undo is durable. `group` and
-        `prepared`: see `all`.
+        Returns None if it has no effect. Without `wait`, it returns Undone when the undo is durable. Without
+        `group`, a shared call is undone too. `prepared`: see `_prepare`.
         """
         both = entered.call_id, undo_id(entered.call_id)
         for call_id in both:
@@ -166,10 +175,10 @@ class TakingBack:
             if found is None or isinstance(found, NotUndone):
                 return found
             call = found[1]
-            if group and isinstance(found[0], Committed) and await self.is_relied_on(*found):
-                return NotUndone(call.call_id, call.tool, RELIED_ON)
+            if group and isinstance(found[0], Committed) and (reason := await group.sharing.why_it_stays(*found)):
+                return NotUndone(call.call_id, call.tool, reason)
             with CallHistory(self._calls.connection, both[1], with_reason=False) as of_undo:
-                state = await self._begin(*found, entered.number, group, of_undo, prepared)
+                state = await self._begin(*found, entered.number, group.name if group else "", of_undo, prepared)
                 if isinstance(state, Failed | Cancelled) and is_absent(state):
                     return None
                 reason = NO_UNDO if isinstance(state, Committed) else None
@@ -214,25 +223,11 @@ class TakingBack:
                     now = Compensating(now.call_id, now.incarnation, found.decision.live_epoch)
         return now
 
-    async def _sharers(self, call: ToolCall, incarnation: int) -> list[dict[str, Any]]:
-        """The conversations and outer calls that have got the answer of a keyed call."""
-        head = await self._calls.head(f"shared/{call.call_id}@{incarnation}") if KEY in call.labels else None
-        return [entry.fields for entry in await self._calls.entries(head)]
-
-    async def is_relied_on(self, state: Opened, call: ToolCall, going: Collection[str] = ()) -> bool:
-        """Whether another outer call, which may stand and is not `going`, has taken this call's effect for its own.
-
-        Nothing relies on an effect that is gone.
-        """
-        outers = {sharer["outer"] for sharer in await self._sharers(call, state.incarnation)}
-        others = [outer for outer in outers - {None, call.labels.get(OUTER)} if outer not in going]
-        stands = self._calls.has_effect
-        return any([await stands(outer) for outer in others]) and await stands(call.call_id) is not False
-
     async def _tell_conversations(self, call: ToolCall, incarnation: int) -> None:
         """This comes first, so that no crash leaves an undo of which a model is never told."""
         agent = f"{call.runner}/" if call.tool.startswith(f"{call.runner}/") else self._agent
-        told = {call.labels.get(CONVERSATION), *(one["conversation"] for one in await self._sharers(call, incarnation))}
+        told = {one["conversation"] for one in await sharers(self._calls, call, incarnation)}
+        told.add(call.labels.get(CONVERSATION))
         for conversation in sorted(filter(None, told)):
             entry = {"taken_back": call.call_id, "tool": call.tool, "agent": agent}
             await self._calls.append(f"conversation/{conversation}", entry)
@@ -267,16 +262,14 @@ class TakingBack:
                         return reason or NO_UNDO
         raise AssertionError("the states of a call do not end")
 
-    async def all(self, newest_first: Iterable[Entered], group: str) -> TakenBack:
-        """Take back calls one after another. An undo that fails lets the later ones of the list wait.
-
-        `group` names the rollback or the outer call, so that the audit can check the order.
-        """
+    async def all(self, newest_first: Iterable[Entered], name: str) -> TakenBack:
+        """Take back calls one after another, as a `Group`. An undo that fails lets the later ones of the list wait."""
         report, clock = TakenBack(), asyncio.get_running_loop().time
         calls = list(newest_first)
+        group = Group(name, Sharing(self._calls, {entered.call_id for entered in calls}))
         for begin in range(0, len(calls), _AHEAD):
             until_s = clock() + _PREPARED_FOR_S
-            prepared = await self._prepare(calls[begin : begin + _AHEAD])
+            prepared = await self._prepare(calls[begin : begin + _AHEAD], group.sharing)
 
             def take_back(entered: Entered) -> Awaitable[Undone | NotUndone | None]:
                 success = prepared.get(entered.call_id) if clock() < until_s else None  # noqa: B023 - used in this turn
@@ -284,20 +277,22 @@ class TakingBack:
 
             for entered in calls[begin : begin + _AHEAD]:
                 report.add(await again_and_again(partial(take_back, entered)))
-        for shared in [one for one in report.not_undone if one.reason == RELIED_ON]:
+        for shared in [one for one in report.not_undone if one.reason in (RELIED_ON, OUTER_RELIED_ON)]:
             if await again_and_again(partial(self._calls.has_effect, shared.call_id)) is False:  # with its outer call
                 report.not_undone.remove(shared)
                 report.add(Undone(shared.call_id, shared.tool))
         return report
 
-    async def _prepare(self, some: list[Entered]) -> dict[str, Success]:
+    async def _prepare(self, some: list[Entered], sharing: Sharing) -> dict[str, Success]:
         """Take the steps that do not depend on the order for all calls at once: find them, tell their conversations,
-        and refuse further inner calls. A keyed call is left out, because later undos decide whether it is shared.
+        and refuse further inner calls. A call that may be shared is left out, because later undos decide whether it is.
 
         `one` takes the steps of a call that is left out, and meets its errors.
         """
 
-        async def prepared(state: Committed, call: ToolCall) -> Success:
+        async def prepared(state: Committed, call: ToolCall) -> Success | None:
+            if await sharing.may_be_shared(call):
+                return None
             lineage = call.labels.get(LINEAGE, f"{call.call_id}@{state.incarnation}")
             await self._tell_conversations(call, state.incarnation)
             head = await self._calls.close(f"inner/{as_label(lineage)}", keep_ms=KEEP_WHILE_UNDONE_MS)
@@ -305,7 +300,7 @@ class TakingBack:
 
         found = await asyncio.gather(*map(self.find, some), return_exceptions=True)
         calls = [one for one in found if isinstance(one, tuple) and not isinstance(one, NotUndone)]
-        asked = [prepared(one, call) for one, call in calls if isinstance(one, Committed) and KEY not in call.labels]
+        asked = [prepared(one, call) for one, call in calls if isinstance(one, Committed)]
         done = await asyncio.gather(*asked, return_exceptions=True)
         return {one.call.call_id: one for one in done if isinstance(one, Success)}
 
@@ -314,11 +309,17 @@ class TakingBack:
     async def inner_calls(self, lineage: str, known_here: list[str], *, keep_ms: int) -> TakenBack | None:
         """Refuse further inner calls of a call, and take back those that it has. None if its ledger is empty."""
         head = await self._calls.close(f"inner/{as_label(lineage)}", keep_ms=keep_ms)
-        first = {call_id: Entered(call_id) for call_id in known_here if head is None}
+        inner = [Entered(call_id) for call_id in dict.fromkeys(known_here)] if head is None else await self.listed(head)
+        return await self.all(reversed(inner), lineage) if inner else None
+
+    async def listed(self, head: Head | None) -> list[Entered]:
+        """The calls in the ledger of an outer call, the oldest first."""
+        first: dict[str, Entered] = {}
         for entry in await self._calls.entries(head):
-            call_id, belongs = entry.fields["call"], partial(_is_within, entry.fields["outer"])
-            first.setdefault(call_id, Entered(call_id, entry.fields["tool"], entry.at_ms, belongs, entry.number))
-        return await self.all(reversed(first.values()), lineage) if first else None
+            call_id, tool, outer = (entry.fields[name] for name in ("call", "tool", "outer"))
+            belongs = partial(_is_within, outer)
+            first.setdefault(call_id, Entered(call_id, tool, entry.at_ms, belongs, entry.number, outer))
+        return list(first.values())
 
 
 def _is_within(outer: str, call: ToolCall) -> bool:
