@@ -3,13 +3,15 @@
 import asyncio
 import random
 from contextlib import suppress
+from contextvars import Context
 
 import pytest
 
-from epochfence.agents import fenced
+from epochfence.agents import NotDone, fenced
 from epochfence.calls.by_a_person import PersonsUndo
 from epochfence.calls.call_log import CallLog
-from epochfence.calls.sharing import RELIED_ON
+from epochfence.calls.sharing import RELIED_ON, Sharing
+from epochfence.calls.taking_back import TakingBack
 from epochfence.clients import NoEffect
 from tests.logs.shop import scene
 
@@ -144,3 +146,108 @@ async def test_the_preview_of_one_transaction_looks_at_its_inner_calls(shop, is_
     assert (shown.state, shop.ids[0] in shown.reason) == (state, is_shared)
     ends = [line.state async for line in asked.apply([shown], 300)]
     assert (ends, shop.changed) == (([state], {"a": 1}) if is_shared else (["undone"], {"c": 1}))
+
+
+async def with_a_keyed_trip(shop):
+    """The tool `trip` has booked rows a and b. Its key is its name."""
+    add = shop.tool()
+
+    @fenced(undo=lambda undo: None, timeout=3, key=lambda args: args["name"])
+    async def trip(name: str) -> int:
+        return await add("a") + await add("b")
+
+    fence = await shop.open(add, trip)
+    await shop.ask(fence, trip, "Rome")
+    return fence, trip
+
+
+@pytest.mark.parametrize("is_in_a_transaction", [False, True])
+@scene
+async def test_a_key_gives_no_old_answer_while_a_rollback_undoes_the_inner_calls(shop, is_in_a_transaction):
+    fence, trip = await with_a_keyed_trip(shop)
+    shop.undo_fails = lambda undo: undo.args["row"] == "a"
+    rollback = asyncio.create_task(fence.rollback("trip"))
+    while not shop.undone:
+        await asyncio.sleep(0.01)
+    again = asyncio.create_task(book(fence, trip, ["Rome"], "other") if is_in_a_transaction else trip("Rome"))
+    await asyncio.sleep(0.5)
+    shop.undo_fails = lambda undo: False
+    await again
+    assert ((await rollback).not_undone, shop.changed, shop.started) == ([], {"a": 1, "b": 1}, list("abab"))
+
+
+@pytest.mark.parametrize("way", ["rollback", "undo"])
+@scene
+async def test_a_key_gives_no_old_answer_after_an_inner_call_was_undone(shop, way):
+    fence, trip = await with_a_keyed_trip(shop)
+    await (fence.rollback("trip", after=shop.ids[0]) if way == "rollback" else fence.undo(shop.ids[1]))
+    with pytest.raises(NotDone, match="key is free after the undo of the whole call"):
+        await trip("Rome")
+    assert shop.changed == {"a": 1}
+    await fence.undo((await fence.calls_of("trip"))[0].call_id)
+    assert (await trip("Rome"), shop.changed) == (2, {"a": 1, "b": 1})
+
+
+@scene
+async def test_a_keyed_tool_that_undoes_its_own_inner_call_keeps_its_answer(shop):
+    add = shop.tool()
+
+    @fenced(undo=lambda undo: None, timeout=30, key=lambda args: args["name"])
+    async def trip(name: str) -> int:
+        with suppress(LookupError):
+            await book(fence, add, ["a"], then=give_up)
+        await add("b")
+        await fence.undo(shop.ids[-1])
+        return await add("c")
+
+    fence = await shop.open(add, trip)
+    assert (await trip("Rome"), await trip("Rome"), shop.changed) == (1, 1, {"c": 1})
+
+
+@pytest.mark.parametrize("moment", ["before", "after"])
+@scene
+async def test_a_transaction_that_asks_just_as_the_undo_begins_has_the_effect(shop, monkeypatch, moment):
+    """It asks when the rollback has found no sharer, or at the last step before the undo opens."""
+    fence, add = await shop.replica(key=by_row)
+    await shop.ask(fence, add, "a")
+    owner, name = (Sharing, "why_it_stays") if moment == "before" else (TakingBack, "_tell_conversations")
+    step, asked = getattr(owner, name), []
+
+    async def then_ask(*arguments):
+        found = await step(*arguments)
+        if not asked:
+            asked.append(asyncio.create_task(book(fence, add, ["a"], "other"), context=Context()))
+            await asyncio.sleep(1)
+        return found
+
+    monkeypatch.setattr(owner, name, then_ask)
+    await fence.rollback("trip")
+    await asked[0]
+    assert shop.changed == {"a": 1}
+
+
+@scene
+async def test_a_shared_call_that_is_being_undone_by_its_id_is_not_said_to_stay(shop):
+    fence, add = await shop.replica(key=by_row)
+    await shop.ask(fence, add, "a")
+    await book(fence, add, ["a"], "other")
+    shop.undo_fails = lambda undo: True
+    undo = asyncio.create_task(fence.undo(shop.ids[0]))
+    await asyncio.sleep(1)
+    rollback = asyncio.create_task(fence.rollback("trip"))
+    await asyncio.sleep(1)
+    shop.undo_fails = lambda undo: False
+    assert ((await rollback).not_undone, (await undo).not_undone, shop.changed) == ([], [], {})
+
+
+@scene
+async def test_a_repeated_transaction_learns_of_an_undo_from_the_inner_call_itself(shop):
+    fence, add = await shop.replica()
+    await book(fence, add, ["a", "b"])
+    await fence.undo(shop.ids[1])
+    answers = []
+    with pytest.raises(NotDone, match="taken back"):  # noqa: PT012 - the first call must still answer
+        async with fence.transaction("trip"):
+            answers += [await add("a")]
+            answers += [await add("b")]
+    assert (answers, shop.changed) == ([1], {"a": 1})

@@ -106,8 +106,8 @@ class PersonsUndo:
                 within += [*await self._within(inner), inner._replace(outer=call.call_id)]
         return within
 
-    async def _lines_of(self, calls: list[Entered], forced: str | None = None) -> list[Line]:
-        self._sharing = Sharing(self._calls, {entered.call_id for entered in calls}, forced)
+    async def _lines_of(self, calls: list[Entered], owner: str | None = None) -> list[Line]:
+        self._sharing = Sharing(self._calls, {entered.call_id for entered in calls}, owner)
         lines, going, outers, is_held_up = list[Line](), set[str](), set[str | None](), False
         for entered in calls:
             if (line := await self._line(entered, going)) is None:

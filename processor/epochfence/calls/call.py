@@ -19,6 +19,7 @@ from epochfence.calls.identity import Identity, newest_run, raise_newest_run
 from epochfence.calls.labels import CLAIMS, KEY, KEY_RUN, LINEAGE
 from epochfence.calls.resources import BusyError, Free, Resources, Turn
 from epochfence.calls.runs import Happened, Lineage, Phase, Run, RunningCall
+from epochfence.calls.sharing import TakenBackInPartError, shared_ledger
 from epochfence.calls.taking_back import TakingBack
 from epochfence.calls.tools import Effect, Tool
 from epochfence.calls.unfinished import Unfinished, as_target, equal_calls_ledger, target_of
@@ -34,7 +35,7 @@ from epochfence.errors import EpochfenceError, UsageError
 from epochfence.logger import Log
 from epochfence.protocol.events import ToolCall
 from epochfence.protocol.vocabulary import Orphans, Policy
-from epochfence.stories.relations import CONVERSATION, OUTER
+from epochfence.stories.relations import CONVERSATION, OUTER, undo_id
 
 log = Log()
 
@@ -569,7 +570,8 @@ class Call:
             return None if await self._is_tried_again(outcome) else outcome
         given_up: Standing = outcome
         if isinstance(outcome, Committed):
-            await self._note_sharing(outcome)
+            if not await self._is_answer_given(outcome):
+                await self._until_undo_opens(outcome)
             still, undo = await self._calls.with_undo(outcome)
             if still is None:
                 self._number -= 1  # the log has just forgotten this run, so its call_id is free
@@ -591,12 +593,30 @@ class Call:
             return replace(given_up, call_id=outcome.call_id, reason=TAKEN_BACK)
         return given_up
 
-    async def _note_sharing(self, success: Committed) -> None:
+    async def _is_answer_given(self, success: Committed) -> bool:
         """Another conversation or outer call may have made a keyed call. Its undo concerns this one too."""
+        if not self._identity.is_key:
+            return True
         conversation, outer = self.request.conversation, self.request.outer
-        if self._identity.is_key and (conversation is not None or outer is not None):
-            entry = {"conversation": conversation and as_label(conversation), "outer": outer and outer.lineage.call_id}
-            await self._calls.append(f"shared/{success.call_id}@{success.incarnation}", entry)
+        name = shared_ledger(success.call_id, success.incarnation)
+        entry = {"conversation": conversation and as_label(conversation), "outer": outer and outer.lineage.call_id}
+        head = await (self._calls.append(name, entry) if any(entry.values()) else self._calls.head(name))
+        return head is None or not head.closed
+
+    async def _until_undo_opens(self, success: Committed) -> None:
+        """A rollback undoes the inner calls of a keyed call first. Their undo may also be all that was asked for."""
+        if await self._calls.with_undo(success) != (success, None):
+            return
+        await self._tell_of_waiting()
+        self.is_waiting = True
+        try:
+            async with aclosing(self._calls.states(undo_id(success.call_id), self._wait_until_s)) as states:
+                async for state in states:
+                    if state is not None and not isinstance(state, Cancelled):
+                        return
+        finally:
+            self.is_waiting = False
+        raise TakenBackInPartError(success.call_id)
 
     async def _until_undone(self, state: Standing) -> Standing:
         """A key is free after the last undo of its call."""

@@ -175,7 +175,7 @@ class TakingBack:
             if found is None or isinstance(found, NotUndone):
                 return found
             call = found[1]
-            if group and isinstance(found[0], Committed) and (reason := await group.sharing.why_it_stays(*found)):
+            if isinstance(found[0], Committed) and not prepared and (reason := await self._release(*found, group)):
                 return NotUndone(call.call_id, call.tool, reason)
             with CallHistory(self._calls.connection, both[1], with_reason=False) as of_undo:
                 state = await self._begin(*found, entered.number, group.name if group else "", of_undo, prepared)
@@ -191,6 +191,16 @@ class TakingBack:
             self.successes.pop(entered.call_id, None)
             for call_id in both:
                 self._unfinished.leave(call_id)
+
+    async def _release(self, state: Opened, call: ToolCall, group: Group | None) -> str | None:
+        """Keep further repetitions from relying on a success, or return the reason why it stays."""
+        if group is None:
+            await Sharing(self._calls, ()).withhold(state, call)
+            return None
+        reason = await group.sharing.why_it_stays(state, call)
+        if reason is None and await group.sharing.withhold(state, call):
+            return await group.sharing.why_it_stays(state, call)  # a repetition may have come just before
+        return reason
 
     async def _is_opening(self, entered: Entered) -> bool:
         """End a call whose ToolCall may be on its way. Returns whether it has opened meanwhile."""
@@ -262,11 +272,11 @@ class TakingBack:
                         return reason or NO_UNDO
         raise AssertionError("the states of a call do not end")
 
-    async def all(self, newest_first: Iterable[Entered], name: str) -> TakenBack:
+    async def all(self, newest_first: Iterable[Entered], name: str, owner: str | None = None) -> TakenBack:
         """Take back calls one after another, as a `Group`. An undo that fails lets the later ones of the list wait."""
         report, clock = TakenBack(), asyncio.get_running_loop().time
         calls = list(newest_first)
-        group = Group(name, Sharing(self._calls, {entered.call_id for entered in calls}))
+        group = Group(name, Sharing(self._calls, {entered.call_id for entered in calls}, owner))
         for begin in range(0, len(calls), _AHEAD):
             until_s = clock() + _PREPARED_FOR_S
             prepared = await self._prepare(calls[begin : begin + _AHEAD], group.sharing)
@@ -310,7 +320,7 @@ class TakingBack:
         """Refuse further inner calls of a call, and take back those that it has. None if its ledger is empty."""
         head = await self._calls.close(f"inner/{as_label(lineage)}", keep_ms=keep_ms)
         inner = [Entered(call_id) for call_id in dict.fromkeys(known_here)] if head is None else await self.listed(head)
-        return await self.all(reversed(inner), lineage) if inner else None
+        return await self.all(reversed(inner), lineage, inner[0].outer) if inner else None
 
     async def listed(self, head: Head | None) -> list[Entered]:
         """The calls in the ledger of an outer call, the oldest first."""
