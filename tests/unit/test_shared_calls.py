@@ -12,7 +12,7 @@ from epochfence.calls.by_a_person import PersonsUndo
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.sharing import RELIED_ON, Sharing
 from epochfence.calls.taking_back import TakingBack
-from epochfence.clients import NoEffect
+from epochfence.clients import NoEffect, Planner
 from tests.logs.shop import scene
 
 
@@ -148,11 +148,11 @@ async def test_the_preview_of_one_transaction_looks_at_its_inner_calls(shop, is_
     assert (ends, shop.changed) == (([state], {"a": 1}) if is_shared else (["undone"], {"c": 1}))
 
 
-async def with_a_keyed_trip(shop):
+async def with_a_keyed_trip(shop, **options):
     """The tool `trip` has booked rows a and b. Its key is its name."""
     add = shop.tool()
 
-    @fenced(undo=lambda undo: None, timeout=3, key=lambda args: args["name"])
+    @fenced(**{"undo": lambda undo: None} | options, timeout=3, key=lambda args: args["name"])
     async def trip(name: str) -> int:
         return await add("a") + await add("b")
 
@@ -201,7 +201,10 @@ async def test_a_keyed_tool_that_undoes_its_own_inner_call_keeps_its_answer(shop
         return await add("c")
 
     fence = await shop.open(add, trip)
-    assert (await trip("Rome"), await trip("Rome"), shop.changed) == (1, 1, {"c": 1})
+    assert (await shop.ask(fence, trip, "Rome"), await trip("Rome"), shop.changed) == (1, 1, {"c": 1})
+    await book(fence, trip, ["Rome"], "other")
+    await fence.rollback("trip")
+    assert (await trip("Rome"), shop.changed) == (1, {"c": 1}), "a rollback that keeps the call leaves its key"
 
 
 @pytest.mark.parametrize("moment", ["before", "after"])
@@ -223,7 +226,7 @@ async def test_a_transaction_that_asks_just_as_the_undo_begins_has_the_effect(sh
     monkeypatch.setattr(owner, name, then_ask)
     await fence.rollback("trip")
     await asked[0]
-    assert shop.changed == {"a": 1}
+    assert (await add("a"), shop.changed) == (1, {"a": 1})
 
 
 @scene
@@ -251,3 +254,47 @@ async def test_a_repeated_transaction_learns_of_an_undo_from_the_inner_call_itse
             answers += [await add("a")]
             answers += [await add("b")]
     assert (answers, shop.changed) == ([1], {"a": 1})
+
+
+@scene
+async def test_a_key_gives_no_old_answer_if_an_inner_call_was_undone_from_outside_while_its_tool_ran(shop):
+    add = shop.tool()
+
+    @fenced(undo=lambda undo: None, timeout=30, key=lambda args: args["name"])
+    async def trip(name: str) -> int:
+        return await asyncio.sleep(5, await add("a"))
+
+    fence = await shop.open(add, trip)
+    running = asyncio.create_task(trip("Rome"))
+    await asyncio.sleep(1)
+    await fence.undo(shop.ids[0])
+    await running
+    with pytest.raises(NotDone, match="an inner call"):
+        await trip("Rome")
+
+
+@scene
+async def test_a_keyed_tool_without_an_undo_refuses_at_once_when_its_inner_calls_are_gone(shop):
+    fence, trip = await with_a_keyed_trip(shop, undo=None)
+    await fence.rollback("trip")
+    async with asyncio.timeout(1):
+        with pytest.raises(NotDone, match="no undo, so the key stays taken"):
+            await trip("Rome")
+    assert shop.changed == {}
+
+
+@scene
+async def test_a_call_that_succeeds_just_before_its_cancellation_is_checked_for_sharers(shop, monkeypatch):
+    fence, add = await shop.replica(key=by_row)
+    first = asyncio.create_task(shop.ask(fence, add, "a", takes=1))
+    await asyncio.sleep(0.1)
+    other = asyncio.create_task(book(fence, add, ["a"], "other"))
+    cancel = Planner.cancel
+
+    async def too_late(*arguments):
+        await other
+        return await cancel(*arguments)
+
+    monkeypatch.setattr(Planner, "cancel", too_late)
+    (left,) = (await fence.rollback("trip")).not_undone
+    assert (left.reason, await first, shop.changed) == (RELIED_ON, 1, {"a": 1})

@@ -199,11 +199,14 @@ class Fence:
 
         It waits while the undo fails. If this is cancelled, the undo goes on.
         """
-        return await self._core.do(partial(self._core.calls.undo, call_id), "fence.undo")
+        return await self._core.do(self._undo(call_id), "fence.undo")
 
     def undo_blocking(self, call_id: str) -> TakenBack:
         """`undo` for a program without an event loop."""
-        return self._core.wait_for(partial(self._core.calls.undo, call_id), "fence.undo_blocking")
+        return self._core.wait_for(self._undo(call_id), "fence.undo_blocking")
+
+    def _undo(self, call_id: str) -> Callable[[], Coroutine[Any, Any, TakenBack]]:
+        return partial(self._core.calls.undo, call_id, asking=places.tools_around(self))
 
     async def rollback(self, conversation: str, *, after: str | None = None, bookmark: str | None = None) -> TakenBack:
         """Undo the calls of a conversation, newest first: all, those `after` a call_id, or those after a bookmark.

@@ -21,7 +21,7 @@ from epochfence.stories.remarks import NO_UNDO
 from epochfence.stories.states import State
 
 TO_UNDO, UNDONE, BEING_UNDONE, WAITS, CANNOT = "to undo", "undone", "being undone", "waits", "cannot be undone"
-NO_PROCESS = "no process has begun the undo. It is on record, and runs when an agent or proxy with this tool starts"
+NO_PROCESS = "no process has begun the undo. It is on record for the next agent or proxy that starts"
 LEFT_OUT = "the rollback has left it out. Its agent may lack the tool. Try `epochfence undo` with its call_id"
 NEEDS_A_PERSON = State.NEEDS_A_PERSON.value
 UNFINISHED = (WAITS, BEING_UNDONE, NEEDS_A_PERSON)
@@ -56,7 +56,7 @@ class PersonsUndo:
         self._calls, self._resources = calls, Resources(calls)
         self._act_for("")
         self._chosen: list[Entered] = []
-        self._sharing = Sharing(calls, ())
+        self._sharing = Sharing(calls)
         self._plan: dict[str, Any] | None = None
         self._before: dict[str, Opened] = {}
         """By call_id: the state of its compensation before the request."""

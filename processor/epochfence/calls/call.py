@@ -19,9 +19,9 @@ from epochfence.calls.identity import Identity, newest_run, raise_newest_run
 from epochfence.calls.labels import CLAIMS, KEY, KEY_RUN, LINEAGE
 from epochfence.calls.resources import BusyError, Free, Resources, Turn
 from epochfence.calls.runs import Happened, Lineage, Phase, Run, RunningCall
-from epochfence.calls.sharing import TakenBackInPartError, shared_ledger
+from epochfence.calls.sharing import TakenBackInPartError, may_share
 from epochfence.calls.taking_back import TakingBack
-from epochfence.calls.tools import Effect, Tool
+from epochfence.calls.tools import EPOCHS_WITHOUT_UNDO, Effect, Tool
 from epochfence.calls.unfinished import Unfinished, as_target, equal_calls_ledger, target_of
 from epochfence.clients import spans
 from epochfence.clients.asyncio_compat import timeout_at
@@ -595,18 +595,15 @@ class Call:
 
     async def _is_answer_given(self, success: Committed) -> bool:
         """Another conversation or outer call may have made a keyed call. Its undo concerns this one too."""
-        if not self._identity.is_key:
-            return True
-        conversation, outer = self.request.conversation, self.request.outer
-        name = shared_ledger(success.call_id, success.incarnation)
-        entry = {"conversation": conversation and as_label(conversation), "outer": outer and outer.lineage.call_id}
-        head = await (self._calls.append(name, entry) if any(entry.values()) else self._calls.head(name))
-        return head is None or not head.closed
+        outer = None if self.request.outer is None else self.request.outer.lineage.call_id
+        return not self._identity.is_key or await may_share(self._calls, success, self.request.conversation, outer)
 
     async def _until_undo_opens(self, success: Committed) -> None:
         """A rollback undoes the inner calls of a keyed call first. Their undo may also be all that was asked for."""
         if await self._calls.with_undo(success) != (success, None):
             return
+        if self._tool.max_epochs == EPOCHS_WITHOUT_UNDO:
+            raise TakenBackInPartError(success.call_id, has_undo=False)
         await self._tell_of_waiting()
         self.is_waiting = True
         try:
@@ -616,7 +613,7 @@ class Call:
                         return
         finally:
             self.is_waiting = False
-        raise TakenBackInPartError(success.call_id)
+        raise TakenBackInPartError(success.call_id, has_undo=True)
 
     async def _until_undone(self, state: Standing) -> Standing:
         """A key is free after the last undo of its call."""

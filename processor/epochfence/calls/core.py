@@ -300,10 +300,14 @@ class Calls:
         """A transaction that has not begun."""
         return Transaction(self._shared, self.run, self._own_tools[TRANSACTION], name, timeout_ms)
 
-    async def undo(self, call_id: str, *, wait: bool = True) -> TakenBack:
-        """Undo a call in any state, once. Without `wait`, this returns when the undo is durable."""
+    async def undo(self, call_id: str, *, wait: bool = True, asking: Iterable[str] = ()) -> TakenBack:
+        """Undo a call in any state, once. Without `wait`, this returns when the undo is durable.
+
+        `asking`: the calls whose tools ask for this undo. If it is of their inner call, their answers stay valid.
+        """
         taking_back, report = self._shared.taking_back, TakenBack()
-        report.add(await taking_back.one(Entered(await taking_back.newest_run(call_id)), wait=wait))
+        entered = Entered(await taking_back.newest_run(call_id))
+        report.add(await taking_back.one(entered, wait=wait, group=taking_back.alone(set(asking))))
         return report
 
     async def rollback(

@@ -138,7 +138,8 @@ class Rollbacks:
         return await asyncio.shield(self._walks[call_id])
 
     async def _walk(self, call_id: str, plan: Mapping[str, Any]) -> TakenBack:
-        report = await self._taking_back.all(await again_and_again(lambda: self.calls_in(plan)), call_id)
+        chosen = await again_and_again(lambda: self.calls_in(plan))
+        report = await self._taking_back.all(chosen, call_id, asking=plan.get("asking", ()))
         for left in report.not_undone:
             log.warning("a rollback has left an effect", rollback=call_id, call_id=left.call_id, why=left.reason)
         return report

@@ -1,7 +1,12 @@
 """Decides between the undo of a keyed call and a repetition that wants its answer.
 
-A repetition enters the call's ledger `shared/`, and its outer call then keeps the effect. An undo of the call or of an
-inner call closes that ledger first, and no later repetition gets the answer.
+Both write to the call's ledger `shared/`, and the order of their entries decides:
+
+- A repetition enters it. Its outer call then keeps the effect.
+- An undo of the call or of an inner call adds a mark, but only if no entry has come since it looked. No repetition
+  after the mark gets the answer.
+
+The undo closes the ledger `withheld/` before that. While it is open, a repetition need not read the other entries.
 """
 
 from collections.abc import Collection
@@ -12,6 +17,7 @@ from epochfence.calls.call_log import TRANSACTION, CallLog, Opened, as_label, ki
 from epochfence.calls.identity import again_id
 from epochfence.calls.labels import KEY, KEY_RUN, LINEAGE
 from epochfence.calls.resources import BusyError
+from epochfence.clients.ledgers import Head
 from epochfence.clients.outcomes import Cancelled, Committed, Failed, Permit
 from epochfence.errors import EpochfenceError, LogError
 from epochfence.protocol.events import ToolCall
@@ -19,17 +25,17 @@ from epochfence.stories.relations import OUTER
 
 RELIED_ON = "another call or transaction has got its answer by its key"
 OUTER_RELIED_ON = "another call or transaction has got the answer of its outer call by a key"
+_STAYS_TAKEN = "Its tool has no undo, so the key stays taken"
+_MARK = {"withheld": True}
 
 
 class TakenBackInPartError(BusyError):
     """A keyed call gives no answer any more, and it was not undone within the time that a call may wait."""
 
-    def __init__(self, earlier: str) -> None:
-        EpochfenceError.__init__(
-            self,
-            f"an earlier call has this key ({earlier}), and an undo of it or of an inner call was asked for. The key "
-            "is free after the undo of the whole call",
-        )
+    def __init__(self, earlier: str, *, has_undo: bool) -> None:
+        then = "The key is free after the undo of the whole call" if has_undo else _STAYS_TAKEN
+        why = f"an earlier call has this key ({earlier}), and an undo of it or of an inner call was asked for"
+        EpochfenceError.__init__(self, f"{why}. {then}")
 
 
 class _Outer(NamedTuple):
@@ -39,22 +45,40 @@ class _Outer(NamedTuple):
     lineage: str
 
 
-def shared_ledger(call_id: str, incarnation: int) -> str:
-    """The ledger of the repetitions of a keyed call."""
-    return f"shared/{call_id}@{incarnation}"
+async def may_share(calls: CallLog, success: Committed, conversation: str | None, outer: str | None) -> bool:
+    """Enter a repetition of a keyed call. Returns whether it gets the answer."""
+    name, entry = _name(success), {"conversation": conversation and as_label(conversation), "outer": outer}
+    head = await calls.append(f"shared/{name}", entry) if conversation is not None or outer is not None else None
+    flag = await calls.head(f"withheld/{name}")
+    if flag is None or not flag.closed:
+        return True
+    return not await _is_marked(calls, head or await calls.head(f"shared/{name}"))
 
 
 async def sharers(calls: CallLog, call: ToolCall, incarnation: int) -> list[dict[str, Any]]:
     """The conversations and outer calls that have got the answer of a keyed call."""
-    head = await calls.head(shared_ledger(call.call_id, incarnation)) if KEY in call.labels else None
-    return [entry.fields for entry in await calls.entries(head)]
+    head = await calls.head(f"shared/{call.call_id}@{incarnation}") if KEY in call.labels else None
+    return list(takewhile(lambda fields: "withheld" not in fields, (one.fields for one in await calls.entries(head))))
+
+
+async def _is_marked(calls: CallLog, head: Head | None) -> bool:
+    return any("withheld" in entry.fields for entry in await calls.entries(head))
+
+
+def _name(state: Opened) -> str:
+    return f"{state.call_id}@{state.incarnation}"
 
 
 class Sharing:
-    """For one list of calls to take back, which is `chosen`. `owner`: the outer call that goes with them."""
+    """For one list of calls to take back, which is `chosen`. Without a list, a call is undone although it is shared.
 
-    def __init__(self, calls: CallLog, chosen: Collection[str], owner: str | None = None) -> None:
-        self._calls, self._chosen, self._owner = calls, chosen, owner
+    `owner`: the outer call that goes with them. `asking`: the running tools that have asked for the undo themselves.
+    """
+
+    def __init__(
+        self, calls: CallLog, chosen: Collection[str] = (), owner: str | None = None, asking: Collection[str] = ()
+    ) -> None:
+        self._calls, self._chosen, self._owner, self._asking = calls, chosen, owner, asking
         self._known: dict[str, list[_Outer]] = {}
 
     async def why_it_stays(self, state: Opened, call: ToolCall, going: Collection[str] = ()) -> str | None:
@@ -65,12 +89,29 @@ class Sharing:
         # Nothing can rely on an effect whose undo has begun.
         return reason if reason is not None and await self._calls.with_undo(state) == (state, None) else None
 
-    async def withhold(self, state: Opened, call: ToolCall) -> bool:
-        """Let no further repetition get an answer that needs this effect. Returns whether there is such an answer."""
-        keyed = await self._keyed_around(call) + ([(state, call)] if _answers_by_key(call) else [])
-        for one, _ in keyed:
-            await self._calls.close(shared_ledger(one.call_id, one.incarnation))
-        return bool(keyed)
+    async def release(self, state: Committed, call: ToolCall) -> str | None:
+        """Let no further repetition get an answer that needs this effect, or return the reason why it stays."""
+        keyed = [one for one, _ in reversed(await self._keyed_around(call))]  # the outermost first
+        keyed += [state] if _answers_by_key(call) else []
+        if keyed and await self._calls.with_undo(state) != (state, None):
+            return None  # this was decided when its undo began
+        while True:
+            heads = [await self._calls.head(f"shared/{_name(one)}") for one in keyed]
+            if self._chosen and (reason := await self.why_it_stays(state, call)):
+                return reason
+            for one, head in zip(keyed, heads, strict=True):
+                if not await self._mark(one, head):
+                    break
+            else:
+                return None
+
+    async def _mark(self, keyed: Opened, seen: Head | None) -> bool:
+        """Returns False if a repetition has come since `seen`."""
+        if seen is None or await _is_marked(self._calls, seen):
+            return True
+        await self._calls.close(f"withheld/{_name(keyed)}")
+        head = await self._calls.append(f"shared/{_name(keyed)}", _MARK, expect=seen.count if self._chosen else None)
+        return head is None or head.accepted
 
     async def may_be_shared(self, call: ToolCall) -> bool:
         """Whether the call, or a tool around it, has a key."""
@@ -137,16 +178,13 @@ class Sharing:
         return self._known[call_id]
 
     async def _keyed_run(self, outer: _Outer) -> tuple[Opened, ToolCall] | None:
-        """The run of a keyed outer call that owns the inner calls, if it has succeeded or is chosen while it runs.
-
-        Any other running tool may undo its inner calls itself.
-        """
+        """The run of a keyed outer call that owns the inner calls, if its answer may rest on them."""
         labels = outer.call.labels
         state, number = await self._calls.state(outer.call.call_id), int(labels[KEY_RUN])
         while isinstance(state, Failed):
             number += 1
             state = await self._calls.state(again_id(labels[KEY], number))
-        if not (isinstance(state, Committed) or (isinstance(state, Permit) and state.call_id in self._chosen)):
+        if not (isinstance(state, Committed) or (isinstance(state, Permit) and state.call_id not in self._asking)):
             return None
         call = await self._calls.tool_call(state.call_id, state.incarnation)
         is_its_run = call.call_id == outer.call.call_id or call.labels.get(LINEAGE) == as_label(outer.lineage)

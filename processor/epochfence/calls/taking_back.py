@@ -5,7 +5,7 @@ processes. That call is opened and cancelled at once, so that its compensation i
 """
 
 import asyncio
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Iterable
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -157,6 +157,10 @@ class TakingBack:
             return NotUndone(call.call_id, call.tool, NO_UNDO)
         return (state, call) if self._has_tool(call.tool) else NotUndone(call.call_id, call.tool, OTHER_TOOL)
 
+    def alone(self, asking: Collection[str] = ()) -> Group:
+        """For a call that is undone by its id. `asking`: see `Sharing`."""
+        return Group("", Sharing(self._calls, asking=asking))
+
     async def one(
         self, entered: Entered, *, wait: bool = True, group: Group | None = None, prepared: Success | None = None
     ) -> Undone | NotUndone | None:
@@ -174,11 +178,15 @@ class TakingBack:
                 found = await self.find(entered)
             if found is None or isinstance(found, NotUndone):
                 return found
-            call = found[1]
-            if isinstance(found[0], Committed) and not prepared and (reason := await self._release(*found, group)):
+            call, group = found[1], group or self.alone()
+            state: Opened | Cancelled = found[0]
+            if isinstance(state, Permit):
+                state = known(await self._calls.planner.cancel(call.call_id))
+            may_be_kept = prepared is None and call.max_epochs != EPOCHS_WITHOUT_UNDO
+            if isinstance(state, Committed) and may_be_kept and (reason := await group.sharing.release(state, call)):
                 return NotUndone(call.call_id, call.tool, reason)
             with CallHistory(self._calls.connection, both[1], with_reason=False) as of_undo:
-                state = await self._begin(*found, entered.number, group.name if group else "", of_undo, prepared)
+                state = await self._begin(state, call, entered.number, group.name, of_undo, prepared)
                 if isinstance(state, Failed | Cancelled) and is_absent(state):
                     return None
                 reason = NO_UNDO if isinstance(state, Committed) else None
@@ -192,16 +200,6 @@ class TakingBack:
             for call_id in both:
                 self._unfinished.leave(call_id)
 
-    async def _release(self, state: Opened, call: ToolCall, group: Group | None) -> str | None:
-        """Keep further repetitions from relying on a success, or return the reason why it stays."""
-        if group is None:
-            await Sharing(self._calls, ()).withhold(state, call)
-            return None
-        reason = await group.sharing.why_it_stays(state, call)
-        if reason is None and await group.sharing.withhold(state, call):
-            return await group.sharing.why_it_stays(state, call)  # a repetition may have come just before
-        return reason
-
     async def _is_opening(self, entered: Entered) -> bool:
         """End a call whose ToolCall may be on its way. Returns whether it has opened meanwhile."""
         if await self._calls.state(entered.call_id) is None:
@@ -209,12 +207,15 @@ class TakingBack:
         return True
 
     async def _begin(
-        self, state: Opened, call: ToolCall, number: int, group: str, of_undo: CallHistory, prepared: Success | None
+        self,
+        now: Opened | Cancelled,
+        call: ToolCall,
+        number: int,
+        group: str,
+        of_undo: CallHistory,
+        prepared: Success | None,
     ) -> Opened | Cancelled:
         """Make the undo durable. Returns the state of the call whose compensation does it."""
-        now: Opened | Cancelled = state
-        if isinstance(state, Permit):
-            now = known(await self._calls.planner.cancel(call.call_id))
         if isinstance(now, Committed) and call.max_epochs != EPOCHS_WITHOUT_UNDO:
             labels = of_user(call.labels) | {UNDOES: call.call_id}
             labels |= {name: call.labels[name] for name in (CONVERSATION,) if name in call.labels}
@@ -272,11 +273,13 @@ class TakingBack:
                         return reason or NO_UNDO
         raise AssertionError("the states of a call do not end")
 
-    async def all(self, newest_first: Iterable[Entered], name: str, owner: str | None = None) -> TakenBack:
+    async def all(
+        self, newest_first: Iterable[Entered], name: str, owner: str | None = None, asking: Collection[str] = ()
+    ) -> TakenBack:
         """Take back calls one after another, as a `Group`. An undo that fails lets the later ones of the list wait."""
         report, clock = TakenBack(), asyncio.get_running_loop().time
         calls = list(newest_first)
-        group = Group(name, Sharing(self._calls, {entered.call_id for entered in calls}, owner))
+        group = Group(name, Sharing(self._calls, {entered.call_id for entered in calls}, owner, asking))
         for begin in range(0, len(calls), _AHEAD):
             until_s = clock() + _PREPARED_FOR_S
             prepared = await self._prepare(calls[begin : begin + _AHEAD], group.sharing)
