@@ -298,3 +298,33 @@ async def test_a_call_that_succeeds_just_before_its_cancellation_is_checked_for_
     monkeypatch.setattr(Planner, "cancel", too_late)
     (left,) = (await fence.rollback("trip")).not_undone
     assert (left.reason, await first, shop.changed) == (RELIED_ON, 1, {"a": 1})
+
+
+@scene
+async def test_the_tries_of_a_refused_transaction_do_not_multiply_the_alarms(shop):
+    alarms, add = [], shop.tool(key=by_row)
+    fence = await shop.open(add, on_attention=alarms.append)
+    await book(fence, add, [[["a"]]])
+    await book(fence, add, ["a"], "other")
+    await fence.undo((await fence.calls_of("trip"))[0].call_id)
+    await asyncio.sleep(600)
+    assert (shop.changed, len(shop.for_a_person())) == ({"a": 1}, 3)
+    assert 3 <= len(alarms) <= 1 + 2 + 4, "each transaction asks twice for its inner one"
+
+
+@scene
+async def test_a_transaction_ends_whose_older_part_has_repeated_a_call_of_its_newer_part(shop):
+    fence, add = await shop.replica(key=by_row)
+
+    async def part(name, begins_s, books_s):
+        await asyncio.sleep(begins_s)
+        async with fence.transaction(name):
+            await asyncio.sleep(books_s)
+            await add("a")
+
+    with suppress(LookupError):
+        async with fence.transaction("trip"):
+            await asyncio.gather(part("older", 0, 2), part("newer", 1, 0))
+            give_up()
+    await asyncio.sleep(60)
+    assert (shop.changed, shop.for_a_person()) == ({}, [])

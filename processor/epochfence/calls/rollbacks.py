@@ -9,7 +9,8 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from epochfence.calls.call_log import ROLLBACK, CallLog, Said, as_label, read
-from epochfence.calls.taking_back import Entered, TakenBack, TakingBack
+from epochfence.calls.sharing import Sharing
+from epochfence.calls.taking_back import Entered, Group, TakenBack, TakingBack
 from epochfence.calls.unfinished import Unfinished
 from epochfence.clients import call_ids
 from epochfence.clients.call_state import CallHistory
@@ -139,7 +140,8 @@ class Rollbacks:
 
     async def _walk(self, call_id: str, plan: Mapping[str, Any]) -> TakenBack:
         chosen = await again_and_again(lambda: self.calls_in(plan))
-        report = await self._taking_back.all(chosen, call_id, asking=plan.get("asking", ()))
+        sharing = Sharing(self._calls, {entered.call_id for entered in chosen}, asking=plan.get("asking", ()))
+        report = await self._taking_back.all(chosen, Group(call_id, sharing))
         for left in report.not_undone:
             log.warning("a rollback has left an effect", rollback=call_id, call_id=left.call_id, why=left.reason)
         return report

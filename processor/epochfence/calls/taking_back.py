@@ -5,7 +5,7 @@ processes. That call is opened and cancelled at once, so that its compensation i
 """
 
 import asyncio
-from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Iterable
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -117,6 +117,8 @@ class Group(NamedTuple):
 
     name: str
     sharing: Sharing
+    asks_again: bool = True
+    """Whether an undo that was refused gets another try."""
 
 
 class TakingBack:
@@ -186,7 +188,7 @@ class TakingBack:
             if isinstance(state, Committed) and may_be_kept and (reason := await group.sharing.release(state, call)):
                 return NotUndone(call.call_id, call.tool, reason)
             with CallHistory(self._calls.connection, both[1], with_reason=False) as of_undo:
-                state = await self._begin(state, call, entered.number, group.name, of_undo, prepared)
+                state = await self._begin(state, call, entered.number, group, of_undo, prepared)
                 if isinstance(state, Failed | Cancelled) and is_absent(state):
                     return None
                 reason = NO_UNDO if isinstance(state, Committed) else None
@@ -211,7 +213,7 @@ class TakingBack:
         now: Opened | Cancelled,
         call: ToolCall,
         number: int,
-        group: str,
+        group: Group,
         of_undo: CallHistory,
         prepared: Success | None,
     ) -> Opened | Cancelled:
@@ -219,14 +221,16 @@ class TakingBack:
         if isinstance(now, Committed) and call.max_epochs != EPOCHS_WITHOUT_UNDO:
             labels = of_user(call.labels) | {UNDOES: call.call_id}
             labels |= {name: call.labels[name] for name in (CONVERSATION,) if name in call.labels}
-            labels[ORDER] = as_label(str(Order(now.incarnation, number, group if number else "")))
+            labels[ORDER] = as_label(str(Order(now.incarnation, number, group.name if number else "")))
             key = call.idempotency_key or f"{call.call_id}@{now.incarnation}"
             self.successes[call.call_id] = prepared or Success(now, call)
             if prepared is None:
                 await self._tell_conversations(call, now.incarnation)
             undo = replace(call, call_id=undo_id(call.call_id), idempotency_key=key, labels=labels)
             now = await self.open_to_undo(undo, of_undo)
-        if isinstance(now, Escalated) and not isinstance(now, Kept) and await self._calls.refusal(now) is not None:
+        if not group.asks_again or isinstance(now, Kept):
+            return now
+        if isinstance(now, Escalated) and await self._calls.refusal(now) is not None:
             # The reason may be gone: the later call on its resource may have been undone since.
             operator = Operator(self._calls.connection, self._calls.source)
             with suppress(NothingToResolveError):
@@ -273,13 +277,9 @@ class TakingBack:
                         return reason or NO_UNDO
         raise AssertionError("the states of a call do not end")
 
-    async def all(
-        self, newest_first: Iterable[Entered], name: str, owner: str | None = None, asking: Collection[str] = ()
-    ) -> TakenBack:
-        """Take back calls one after another, as a `Group`. An undo that fails lets the later ones of the list wait."""
+    async def all(self, calls: list[Entered], group: Group) -> TakenBack:
+        """Take back calls one after another, the newest first. An undo that fails lets the rest of the list wait."""
         report, clock = TakenBack(), asyncio.get_running_loop().time
-        calls = list(newest_first)
-        group = Group(name, Sharing(self._calls, {entered.call_id for entered in calls}, owner, asking))
         for begin in range(0, len(calls), _AHEAD):
             until_s = clock() + _PREPARED_FOR_S
             prepared = await self._prepare(calls[begin : begin + _AHEAD], group.sharing)
@@ -319,11 +319,16 @@ class TakingBack:
 
     # ---- inner calls ------------------------------------------------------------------------------------------------
 
-    async def inner_calls(self, lineage: str, known_here: list[str], *, keep_ms: int) -> TakenBack | None:
+    async def inner_calls(
+        self, lineage: str, known_here: list[str], *, keep_ms: int, asks_again: bool = True
+    ) -> TakenBack | None:
         """Refuse further inner calls of a call, and take back those that it has. None if its ledger is empty."""
         head = await self._calls.close(f"inner/{as_label(lineage)}", keep_ms=keep_ms)
         inner = [Entered(call_id) for call_id in dict.fromkeys(known_here)] if head is None else await self.listed(head)
-        return await self.all(reversed(inner), lineage, inner[0].outer) if inner else None
+        if not inner:
+            return None
+        sharing = Sharing(self._calls, {entered.call_id for entered in inner}, inner[0].outer)
+        return await self.all(inner[::-1], Group(lineage, sharing, asks_again))
 
     async def listed(self, head: Head | None) -> list[Entered]:
         """The calls in the ledger of an outer call, the oldest first."""

@@ -205,8 +205,12 @@ class Undoing:
 
     async def _take_back_inner_calls(self, case: _Case, known_here: list[str]) -> str | None:
         """Returns the reason if an inner call still has its effect."""
-        lineage = case.labels.get(LINEAGE, case.name)
-        report = await self._taking_back.inner_calls(lineage, known_here, keep_ms=KEEP_WHILE_UNDONE_MS)
+        lineage, call = case.labels.get(LINEAGE, case.name), self._unfinished.calls.get(case.run.call_id)
+        # The first try may have removed the reason of a refusal. More tries would only repeat the alarms.
+        asks_again = call is None or not call.is_refused or call.failures <= 1
+        report = await self._taking_back.inner_calls(
+            lineage, known_here, keep_ms=KEEP_WHILE_UNDONE_MS, asks_again=asks_again
+        )
         if report is None:
             is_transaction = kind_of(case.effect.call_id) == TRANSACTION
             return "the log has forgotten its calls" if is_transaction and self._may_be_forgotten(case) else None
