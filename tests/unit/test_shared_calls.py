@@ -328,3 +328,30 @@ async def test_a_transaction_ends_whose_older_part_has_repeated_a_call_of_its_ne
             give_up()
     await asyncio.sleep(60)
     assert (shop.changed, shop.for_a_person()) == ({}, [])
+
+
+@pytest.mark.parametrize("asks_again", [False, True])
+@scene
+async def test_a_sharer_goes_just_after_the_rollback_has_kept_a_continued_tool(shop, monkeypatch, asks_again):
+    """The run that continues a question is newer than its inner calls, so the rollback meets it first."""
+    around = tool_around(add := shop.tool(), asks=True, key=by_row)
+    fence = await shop.open(add, around)
+    await answered(shop, fence, around, "trip")
+    await book(fence, around, ["a"], "other")
+    release, has_kept = Sharing.release, asyncio.Event()
+
+    async def slowly(*arguments):
+        if (reason := await release(*arguments)) == RELIED_ON and not has_kept.is_set():
+            has_kept.set()
+            await asyncio.sleep(5)
+        return reason
+
+    monkeypatch.setattr(Sharing, "release", slowly)
+    first = asyncio.create_task(fence.rollback("trip"))
+    await has_kept.wait()
+    await fence.rollback("other")
+    if asks_again:
+        assert ((await fence.rollback("trip")).not_undone, shop.changed) == ([], {})
+    else:
+        assert (len((await first).not_undone), shop.changed) == (2, {"a": 1})
+    await first

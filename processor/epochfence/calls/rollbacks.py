@@ -114,7 +114,10 @@ class Rollbacks:
         self._unfinished.follow(call_id)
         try:
             arguments = await self.open(plan, call_id) if same is None else same.arguments
-            return await self.finish(call_id, arguments)
+            joins_late = same is not None and call_id in self._walks
+            report = await self.finish(call_id, arguments)
+            # The reason why a call was left before this request may be gone.
+            return await self.finish(call_id, arguments) if joins_late and report.not_undone else report
         finally:
             self._unfinished.leave(call_id)
 

@@ -80,14 +80,19 @@ class Sharing:
     ) -> None:
         self._calls, self._chosen, self._owner, self._asking = calls, chosen, owner, asking
         self._known: dict[str, list[_Outer]] = {}
+        self._kept: set[str] = set()
+        """Calls that the list has passed. Their inner calls stay too, even if the sharer has gone since."""
 
     async def why_it_stays(self, state: Opened, call: ToolCall, going: Collection[str] = ()) -> str | None:
         """The reason if an outer call relies on this effect. The calls `going` will be undone before this one."""
         reason = RELIED_ON if await self._is_relied_on(state, call, going) else None
-        if reason is None and any([await self._is_relied_on(*one, going) for one in await self._keyed_around(call)]):
-            reason = OUTER_RELIED_ON
-        # Nothing can rely on an effect whose undo has begun.
-        return reason if reason is not None and await self._calls.with_undo(state) == (state, None) else None
+        for outer in await self._keyed_around(call) if reason is None else ():
+            if outer[1].call_id in self._kept or await self._is_relied_on(*outer, going):
+                reason = OUTER_RELIED_ON
+        if reason is None or await self._calls.with_undo(state) != (state, None):
+            return None  # nothing can rely on an effect whose undo has begun
+        self._kept.add(call.call_id)
+        return reason
 
     async def release(self, state: Committed, call: ToolCall) -> str | None:
         """Let no further repetition get an answer that needs this effect, or return the reason why it stays."""
