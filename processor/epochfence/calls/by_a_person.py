@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import AsyncIterator, Collection
 from typing import Any, NamedTuple
 
-from epochfence.calls.call_log import CallLog, Opened, as_label, is_absent
+from epochfence.calls.call_log import CallLog, Opened, as_label, inner_ledger, is_absent
 from epochfence.calls.labels import LINEAGE
 from epochfence.calls.resources import CHANGED_SINCE, Resources
 from epochfence.calls.rollbacks import Rollbacks, rollback_id
@@ -102,7 +102,7 @@ class PersonsUndo:
         if found is not None and not isinstance(found, NotUndone):
             state, call = found
             lineage = call.labels.get(LINEAGE, f"{call.call_id}@{state.incarnation}")
-            for inner in reversed(await self._taking_back.listed(await self._calls.head(f"inner/{as_label(lineage)}"))):
+            for inner in reversed(await self._taking_back.listed(await self._calls.head(inner_ledger(lineage)))):
                 within += [*await self._within(inner), inner._replace(outer=call.call_id)]
         return within
 
@@ -238,8 +238,7 @@ class PersonsUndo:
 
     async def _has_closed_inner_calls(self, call_id: str, state: object) -> bool:
         """This is the first step of each undo."""
-        head = await self._calls.head("inner/" + as_label(f"{call_id}@{getattr(state, 'incarnation', '')}"))
-        return head is not None and head.closed
+        return await self._calls.is_closed(inner_ledger(f"{call_id}@{getattr(state, 'incarnation', '')}"))
 
 
 def _unfinished(line: Line, *, is_escalated: bool, is_tried: bool) -> Line:

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, NamedTuple
 
-from epochfence.calls.call_log import CallLog, Standing, as_label, is_absent, is_over, known, read
+from epochfence.calls.call_log import CallLog, Standing, as_label, inner_ledger, is_absent, is_over, known, read
 from epochfence.calls.conversations import has_later_effect
 from epochfence.calls.identity import Identity, newest_run, raise_newest_run
 from epochfence.calls.labels import CLAIMS, KEY, KEY_RUN, LINEAGE
@@ -364,7 +364,7 @@ class Call:
         if outer is not None:
             keep_ms = max(run.tool.quiet_ms for run in outer.chain)
             entry["outer"] = outer.lineage.call_id
-            asked.append(self._enter_outer_call(f"inner/{as_label(str(outer.lineage))}", entry, keep_ms))
+            asked.append(self._enter_outer_call(inner_ledger(str(outer.lineage)), entry, keep_ms))
         if request.conversation is not None:
             more = {"agent": self._shared.agent, **request.note}
             more |= {"step": self._identity.step} if self._identity.step else {}
@@ -594,12 +594,12 @@ class Call:
         return given_up
 
     async def _is_answer_given(self, success: Committed) -> bool:
-        """Another conversation or outer call may have made a keyed call. Its undo concerns this one too."""
+        """Enter this request as a repetition of a keyed call. Returns False if an undo has withheld the answer."""
         outer = None if self.request.outer is None else self.request.outer.lineage.call_id
         return not self._identity.is_key or await may_share(self._calls, success, self.request.conversation, outer)
 
     async def _until_undo_opens(self, success: Committed) -> None:
-        """A rollback undoes the inner calls of a keyed call first. Their undo may also be all that was asked for."""
+        """Wait for the undo of a call whose answer is withheld. It never comes if only an inner call was undone."""
         if await self._calls.with_undo(success) != (success, None):
             return
         if self._tool.max_epochs == EPOCHS_WITHOUT_UNDO:

@@ -76,6 +76,11 @@ def read(payload: bytes | None) -> dict[str, Any]:
     return said if isinstance(said, dict) else {}
 
 
+def inner_ledger(lineage: str) -> str:
+    """The ledger of a call's inner calls. The call's undo closes it first."""
+    return f"inner/{as_label(lineage)}"
+
+
 def as_label(text: str) -> str:
     """The text, or its beginning and its hash if it is too long for a label."""
     encoded = text.encode()
@@ -222,6 +227,11 @@ class CallLog:
     async def close(self, name: str, *, keep_ms: int = 0) -> Head | None:
         """See `Ledgers.close`."""
         return await self._answered(self._ledgers.close(name, keep_ms=keep_ms)) if self.has_ledgers else None
+
+    async def is_closed(self, name: str) -> bool:
+        """Whether a ledger is known to be closed."""
+        head = await self.head(name)
+        return head is not None and head.closed
 
     async def require_head(self, name: str, option: str) -> Head:
         """The head of a ledger that `option` cannot do without. Raises LedgersUnavailableError with this name."""

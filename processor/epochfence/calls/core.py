@@ -303,7 +303,7 @@ class Calls:
     async def undo(self, call_id: str, *, wait: bool = True, asking: Iterable[str] = ()) -> TakenBack:
         """Undo a call in any state, once. Without `wait`, this returns when the undo is durable.
 
-        `asking`: the calls whose tools ask for this undo. If it is of their inner call, their answers stay valid.
+        `asking`: the calls whose tools ask for this undo. A tool that undoes its own inner call keeps its answer.
         """
         taking_back, report = self._shared.taking_back, TakenBack()
         entered = Entered(await taking_back.newest_run(call_id))

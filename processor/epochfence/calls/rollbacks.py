@@ -116,7 +116,7 @@ class Rollbacks:
             arguments = await self.open(plan, call_id) if same is None else same.arguments
             joins_late = same is not None and call_id in self._walks
             report = await self.finish(call_id, arguments)
-            # The reason why a call was left before this request may be gone.
+            # The walk may have left a call before this request came. Its reason may be gone now.
             return await self.finish(call_id, arguments) if joins_late and report.not_undone else report
         finally:
             self._unfinished.leave(call_id)

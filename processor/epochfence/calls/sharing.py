@@ -6,14 +6,14 @@ Both write to the call's ledger `shared/`, and the order of their entries decide
 - An undo of the call or of an inner call adds a mark, but only if no entry has come since it looked. No repetition
   after the mark gets the answer.
 
-The undo closes the ledger `withheld/` before that. While it is open, a repetition need not read the other entries.
+The undo closes the ledger `withheld/` before it adds the mark. A repetition looks for a mark only if that is closed.
 """
 
 from collections.abc import Collection
 from itertools import takewhile
 from typing import Any, NamedTuple
 
-from epochfence.calls.call_log import TRANSACTION, CallLog, Opened, as_label, kind_of, read
+from epochfence.calls.call_log import TRANSACTION, CallLog, Opened, as_label, inner_ledger, kind_of, read
 from epochfence.calls.identity import again_id
 from epochfence.calls.labels import KEY, KEY_RUN, LINEAGE
 from epochfence.calls.resources import BusyError
@@ -49,8 +49,7 @@ async def may_share(calls: CallLog, success: Committed, conversation: str | None
     """Enter a repetition of a keyed call. Returns whether it gets the answer."""
     name, entry = _name(success), {"conversation": conversation and as_label(conversation), "outer": outer}
     head = await calls.append(f"shared/{name}", entry) if conversation is not None or outer is not None else None
-    flag = await calls.head(f"withheld/{name}")
-    if flag is None or not flag.closed:
+    if not await calls.is_closed(f"withheld/{name}"):
         return True
     return not await _is_marked(calls, head or await calls.head(f"shared/{name}"))
 
@@ -70,9 +69,9 @@ def _name(state: Opened) -> str:
 
 
 class Sharing:
-    """For one list of calls to take back, which is `chosen`. Without a list, a call is undone although it is shared.
+    """Decides for the calls `chosen`, which are taken back together. If there are none, a shared call is undone too.
 
-    `owner`: the outer call that goes with them. `asking`: the running tools that have asked for the undo themselves.
+    `owner`: the outer call whose undo takes them back. `asking`: the running tools that have asked for the undo.
     """
 
     def __init__(
@@ -134,7 +133,7 @@ class Sharing:
         found = []
         for outer in await self._keyed_outers(call):
             if (run := await self._keyed_run(outer)) is not None:
-                if run[1].call_id == self._owner or await self._is_closed(outer.lineage):
+                if run[1].call_id == self._owner or await self._is_being_undone(outer.lineage):
                     break
                 found.append(run)
         return found
@@ -148,7 +147,7 @@ class Sharing:
         others = {outer for outer in found - {None, call.labels.get(OUTER)} if outer not in going}
         for outer in await self._outers(call.labels.get(OUTER)) if others else ():
             call_id = outer.call.call_id
-            if call_id in others and (call_id in self._chosen or await self._is_closed(outer.lineage)):
+            if call_id in others and (call_id in self._chosen or await self._is_being_undone(outer.lineage)):
                 others.remove(call_id)
         return any([await self._stands(outer) for outer in others])
 
@@ -159,12 +158,11 @@ class Sharing:
             return bool(await self._calls.has_effect(outer))
         if outer in self._chosen or "asks" not in read(state.payload):
             return False
-        return not await self._is_closed(f"{outer}@{state.incarnation}")
+        return not await self._is_being_undone(f"{outer}@{state.incarnation}")
 
-    async def _is_closed(self, lineage: str) -> bool:
+    async def _is_being_undone(self, lineage: str) -> bool:
         """Whether the undo of an outer call has begun."""
-        head = await self._calls.head(f"inner/{as_label(lineage)}")
-        return head is not None and head.closed
+        return await self._calls.is_closed(inner_ledger(lineage))
 
     async def _outers(self, call_id: str | None, below: Collection[str] = ()) -> list[_Outer]:
         """An outer call and the calls around it, the innermost first, as far as the log remembers them."""

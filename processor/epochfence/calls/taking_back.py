@@ -17,6 +17,7 @@ from epochfence.calls.call_log import (
     Opened,
     Standing,
     as_label,
+    inner_ledger,
     is_absent,
     known,
 )
@@ -112,8 +113,7 @@ class Success(NamedTuple):
 
 
 class Group(NamedTuple):
-    """Calls that are taken back together. `name` is the rollback or the outer call, so that the audit can check the
-    order."""
+    """Calls that are taken back together. `name` is their rollback or outer call. The audit checks their order."""
 
     name: str
     sharing: Sharing
@@ -308,7 +308,7 @@ class TakingBack:
                 return None
             lineage = call.labels.get(LINEAGE, f"{call.call_id}@{state.incarnation}")
             await self._tell_conversations(call, state.incarnation)
-            head = await self._calls.close(f"inner/{as_label(lineage)}", keep_ms=KEEP_WHILE_UNDONE_MS)
+            head = await self._calls.close(inner_ledger(lineage), keep_ms=KEEP_WHILE_UNDONE_MS)
             return Success(state, call, head is None or head.count > 0)
 
         found = await asyncio.gather(*map(self.find, some), return_exceptions=True)
@@ -323,7 +323,7 @@ class TakingBack:
         self, lineage: str, known_here: list[str], *, keep_ms: int, asks_again: bool = True
     ) -> TakenBack | None:
         """Refuse further inner calls of a call, and take back those that it has. None if its ledger is empty."""
-        head = await self._calls.close(f"inner/{as_label(lineage)}", keep_ms=keep_ms)
+        head = await self._calls.close(inner_ledger(lineage), keep_ms=keep_ms)
         inner = [Entered(call_id) for call_id in dict.fromkeys(known_here)] if head is None else await self.listed(head)
         if not inner:
             return None
