@@ -36,7 +36,7 @@ ARROWS = {
     "text": {"errors"},
     "logger": {"text"},
     "settings": {"errors", "logger", "protocol", "text"},
-    "protocol": set[str](),
+    "protocol": {"text"},  # only its conventions
     "wire": {"protocol", "errors", "text"},
     "stories": {"protocol", "errors", "text"},
     "log": BELOW,
@@ -231,7 +231,11 @@ def test_third_party_imports_are_the_allowed_ones(path: Path) -> None:
 @pytest.mark.parametrize("path", sorted((PACKAGE / "protocol").rglob("*.py")), ids=name_of)
 def test_the_protocol_cannot_reach_a_clock_chance_or_the_world(path: Path) -> None:
     outside = {module for module in imports_of(path) if not module.startswith("epochfence")}
-    assert outside <= PROTOCOL_STANDARD_LIBRARY
+    if path.parent.name == "conventions":
+        assert outside <= PROTOCOL_STANDARD_LIBRARY | {"json", "re", "urllib.parse"}
+    else:
+        assert outside <= PROTOCOL_STANDARD_LIBRARY
+        assert not [module for module in imports_of(path) if "conventions" in module or ".text" in module]
     calls = [node.func for node in ast.walk(tree_of(path)) if isinstance(node, ast.Call)]
     names = {called.id for called in calls if isinstance(called, ast.Name)}
     assert names & PROTOCOL_FORBIDDEN_CALLS <= PROTOCOL_EXCEPTIONS.get(path.name, set())

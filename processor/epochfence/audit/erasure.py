@@ -15,10 +15,10 @@ from typing import NamedTuple
 from epochfence.audit.archive import Archive, decision_reader
 from epochfence.audit.times import offset_at
 from epochfence.log.interface import Bounds, History, LogRecord
+from epochfence.protocol.conventions.remarks import remark_of
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Event, Timeout, ToolCall
 from epochfence.protocol.ledgers import PREFIX, is_about_ledger, is_request
-from epochfence.stories.remarks import remark_of
 from epochfence.wire.codec import DecisionEncoder, OutputDecoder, encode_event, event_decoders
 
 ERASED = "(erased)"

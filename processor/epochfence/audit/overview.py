@@ -11,10 +11,10 @@ from contextlib import contextmanager
 from typing import Any, NamedTuple
 
 from epochfence.errors import UsageError
+from epochfence.protocol.conventions.relations import UNDO_PREFIX, is_undo, undo_id
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.vocabulary import Outcome, Verdict
 from epochfence.stories import State, Story
-from epochfence.stories.relations import UNDO_PREFIX, is_undo, undo_id
 from epochfence.stories.sentences import is_named, reason_of
 
 _AT_ONCE = 2_000

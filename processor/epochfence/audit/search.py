@@ -15,11 +15,11 @@ from epochfence.audit.overview import Overview, Wanted
 from epochfence.audit.stories import CLOCKS_DIFFER_MS, read_stories
 from epochfence.audit.times import ALL_TIME, TimeRange, bounds_in
 from epochfence.errors import UsageError
+from epochfence.protocol.conventions.relations import OWN_LABELS
+from epochfence.protocol.conventions.remarks import remark_of
 from epochfence.protocol.events import Compensation, Event, Result, ToolCall
 from epochfence.protocol.ledgers import is_request
 from epochfence.stories import Story
-from epochfence.stories.relations import OWN_LABELS
-from epochfence.stories.remarks import remark_of
 from epochfence.stories.sentences import arguments_in, as_text, function_name, is_named
 from epochfence.text.printable import printable
 from epochfence.wire.codec import event_decoders

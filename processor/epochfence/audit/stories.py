@@ -11,13 +11,13 @@ from epochfence.audit.archive import Archive, believed, read_records_at, read_se
 from epochfence.audit.times import TimeRange, bounds_in
 from epochfence.errors import AccessError
 from epochfence.log.interface import LogRecord, SearchableHistory
+from epochfence.protocol.conventions.relations import conversation_of, is_undo, undo_id
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Event, ToolCall
 from epochfence.protocol.seal import Seal
 from epochfence.protocol.vocabulary import EventType, Outcome, Verdict
 from epochfence.replay.sealed_runs import logged_decision
 from epochfence.stories import State, Story
-from epochfence.stories.relations import conversation_of, is_undo, undo_id
 from epochfence.wire.codec import OutputDecoder, event_decoders
 from epochfence.wire.routing import key_of, partition_of
 

@@ -16,14 +16,14 @@ from epochfence.audit.render.words import released, sentence
 from epochfence.audit.stories import CLOCKS_DIFFER_MS, read_stories, stories_in
 from epochfence.audit.times import ALL_TIME, TimeRange, bounds_in
 from epochfence.log.interface import History, LogRecord
+from epochfence.protocol.conventions.relations import undo_id
+from epochfence.protocol.conventions.remarks import remark_of
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Event, ToolCall
 from epochfence.protocol.seal import Seal
 from epochfence.protocol.vocabulary import Cause, EventType
 from epochfence.replay.sealed_runs import logged_decision
 from epochfence.stories import State, Story
-from epochfence.stories.relations import undo_id
-from epochfence.stories.remarks import remark_of
 from epochfence.wire.codec import OutputDecoder, event_decoders
 from epochfence.wire.jsonl import to_json
 from epochfence.wire.routing import partition_of

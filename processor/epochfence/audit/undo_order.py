@@ -8,10 +8,10 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 
+from epochfence.protocol.conventions.relations import Order, is_undo, order_of
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Event, ToolCall
 from epochfence.protocol.vocabulary import Verdict
-from epochfence.stories.relations import Order, is_undo, order_of
 
 
 @dataclass(slots=True)

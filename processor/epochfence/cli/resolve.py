@@ -25,10 +25,10 @@ from epochfence.log.committed_decision import CommittedDecision
 from epochfence.log.file.database import LogFile
 from epochfence.log.file.paths import path_of
 from epochfence.logger import configure_logs
+from epochfence.protocol.conventions.relations import undo_id
 from epochfence.protocol.records import CallRecord
 from epochfence.settings import Settings, load_settings
 from epochfence.stories import State, state_after
-from epochfence.stories.relations import undo_id
 from epochfence.stories.sentences import command
 from epochfence.text.printable import printable
 from epochfence.wire.jsonl import write_decision

@@ -29,11 +29,11 @@ from epochfence.cli._streams import notify
 from epochfence.clients.reading.table import CallInTable, Standing, TablePartition, read_call, read_table, standing_of
 from epochfence.errors import EpochfenceError, UsageError
 from epochfence.logger import configure_logs
+from epochfence.protocol.conventions.relations import is_undo, undo_id
 from epochfence.protocol.records import CallRecord
 from epochfence.protocol.vocabulary import Status
 from epochfence.settings import load_settings
 from epochfence.stories import State, state_of_record
-from epochfence.stories.relations import is_undo, undo_id
 from epochfence.stories.states import state_named, taken_back
 from epochfence.text.printable import printable
 from epochfence.wire.jsonl import to_json

@@ -15,6 +15,7 @@ from epochfence.errors import ClusterError, EpochfenceError
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.log.interface import TooLargeError
 from epochfence.logger import Log
+from epochfence.protocol.conventions.remarks import Why
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Result, Timeout, ToolCall
 from epochfence.protocol.vocabulary import Action, Cause, Outcome, Reason, Status
@@ -107,7 +108,7 @@ class RunningTools:
     async def answer_too_large(self, permit: Permit) -> None:
         """Answer UNKNOWN in place of an answer that is too large. The planner cannot get the success, so it is
         undone."""
-        unknown = result_of(permit, Outcome.UNKNOWN, None, self._source, self._connection.now_ms(), "size")
+        unknown = result_of(permit, Outcome.UNKNOWN, None, self._source, self._connection.now_ms(), Why.SIZE)
         await again_and_again(lambda: self._connection.append(unknown))
 
     async def close(self, grace_ms: int) -> None:

@@ -5,9 +5,8 @@ A client watches the decisions. If they do not say enough, it also reads earlier
 
 import asyncio
 import os
-import re
 from collections import OrderedDict
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 from dataclasses import replace
 from itertools import count, takewhile
 from types import TracebackType
@@ -32,6 +31,10 @@ from epochfence.errors import ClusterError, EpochfenceError, LogError
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.logger import Log
 from epochfence.protocol.admission import Parameters, fault
+from epochfence.protocol.conventions.remarks import Why, plain_why
+from epochfence.protocol.conventions.right_to_start import ASKING_WHY, opening_why
+from epochfence.protocol.conventions.right_to_start import HOLD_MAX_MS as HOLD_MAX_MS
+from epochfence.protocol.conventions.right_to_start import holder as holder
 from epochfence.protocol.decisions import Decision, Dispatch
 from epochfence.protocol.events import Event
 from epochfence.protocol.vocabulary import Action, Cause, CommittedBy, EventType, Outcome, Reason, Status
@@ -52,10 +55,6 @@ _WHY = {
     Cause.CANCELLED: "cancelled",
     Cause.OPERATOR: "operator",
 }
-_SAID = re.compile(r"[a-z ]{1,40}(?:: [\w.,: ]{1,200})?")
-"""The form of a reason that a client writes before an event's id. Other texts come from senders and are not
-repeated."""
-_SIZE = "size"
 _FACTS_MAX = 1_000
 _LOOK_BACK_S = 5.0
 
@@ -88,13 +87,12 @@ def _facts(found: CommittedDecision) -> DecisionFacts:
 def _why(decision: Decision) -> str:
     """The reason, in a few words, if this decision gives up the call. Otherwise it is empty."""
     if decision.event is EventType.RESULT and decision.reason is Reason.OVERSIZED:
-        return _SIZE
+        return Why.SIZE.value
     if decision.dispatch is None or decision.dispatch.action is not Action.COMPENSATE:
         return ""
     if decision.cause is not None:
         return _WHY.get(decision.cause, "unknown")
-    said = _SAID.fullmatch(decision.input.event_id.rpartition("/")[0])
-    return "unknown" if said is None else said[0]
+    return plain_why(decision.input.event_id) or "unknown"
 
 
 class CallHistory:
@@ -243,7 +241,7 @@ class CallHistory:
         precedence."""
         known = self._gapless()
         if self._with_reason:
-            known = await self.from_first_decision(lambda facts: facts.why not in ("", _SIZE))
+            known = await self.from_first_decision(lambda facts: facts.why not in ("", Why.SIZE))
         return next((facts.why for facts in known if facts.why), "unknown")
 
     # ---- what came before -------------------------------------------------------------------------------------------
@@ -302,45 +300,19 @@ def _incarnation(decision: Decision) -> int:
 
 
 # ---- the right to start a tool ----------------------------------------------------------------------------------
-# Planners that run tools themselves have no journal, and a token may be started only once. Requests are cancelled and
-# repeated, in one process or in several, and processes die. So the log says which planner starts the tool, and all
-# planners read the same. The right to start belongs to an event. A planner that knows the event's id has the right:
-#
-# 1. The id of the event that opens the call says how long its sender waits. If the event was decided within that time,
-#    by the brokers' clocks, its sender starts the tool at once. No other planner may start it.
-# 2. If the event was decided later, its sender may be gone. Then a planner of the same name that is asked for the call
-#    asks for the right. Its question changes nothing (`round_trip.question`). The first decided question has the right.
-# 3. If another program has opened the call, the ids say nothing about a right, and that program runs the tool.
-#
-# If a planner dies after step 1 and before it starts the tool, the tool does not run. The call is fenced at its
-# deadline.
+# `epochfence.protocol.conventions.right_to_start` has the rule.
 
-
-HOLD_MAX_MS = 2_000
-"""The longest time in an `opening_id`. A planner waits at least twice as long for the decision."""
-_OPENING = re.compile(r"run within ([0-9]{1,9}) ms/.*")
-_ASKING = "run/"
 _LEFT_MAX = 100_000
 
 
 def opening_id(answer_timeout_ms: int) -> str:
     """The event_id of a ToolCall whose sender runs the tool. It says how long the sender waits for the decision."""
-    return new_id(f"run within {min(HOLD_MAX_MS, answer_timeout_ms // 2)} ms")
+    return new_id(opening_why(answer_timeout_ms))
 
 
 def asking_id() -> str:
-    """The event_id of a question for the right to start. It has no time limit, because brokers' clocks may differ."""
-    return new_id("run")
-
-
-def holder(facts: Sequence[DecisionFacts]) -> str | None:
-    """The id of the event that has the right to start epoch 1, or None if no event has it yet. `facts` has all
-    decisions about the call."""
-    opened = facts[0]
-    within = _OPENING.fullmatch(opened.event_id)
-    if within is None or opened.waited_ms <= int(within[1]):
-        return opened.event_id
-    return next((each.event_id for each in facts if each.event_id.startswith(_ASKING)), None)
+    """The event_id of a question for the right to start."""
+    return new_id(ASKING_WHY)
 
 
 class AbandonedRights:

@@ -27,10 +27,10 @@ from epochfence.errors import PortableError, UsageError, must_be, must_be_functi
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.log.interface import TooLargeError
 from epochfence.logger import Log
+from epochfence.protocol.conventions.remarks import Why, without_credentials
 from epochfence.protocol.decisions import Dispatch
 from epochfence.protocol.events import Compensation
 from epochfence.protocol.vocabulary import Action, EventType, Outcome, Reason, Verdict
-from epochfence.stories import remarks
 from epochfence.stories.sentences import command
 
 log = Log()
@@ -53,7 +53,7 @@ class NotCompensated(PortableError):  # noqa: N818 - an answer, not a fault of t
     `payload` is stored in the log.
     """
 
-    remark = remarks.NOT_UNDONE
+    remark: str = Why.NOT_UNDONE
 
     def __init__(self, payload: Body = None) -> None:
         super().__init__()
@@ -350,7 +350,7 @@ class Compensator(DispatchLoop):
             done = Done(dispatch.idempotency_key, execution_id, payload)
             _, execution_id, payload = done = await self._finishing.do((done, self._connection.now_ms()))
             self._erase_later(done)
-        elif opened.attempt >= _KEEPS_FAILING and not why.startswith(remarks.REFUSED):
+        elif opened.attempt >= _KEEPS_FAILING and not why.startswith(Why.REFUSED):
             self._log_once_as_failing(run, dispatch.idempotency_key, why)
         await self._answer(opened, execution_id, outcome, payload, why)
 
@@ -457,8 +457,8 @@ async def _run(function: CompensationFunction, run: CompensationRun, messages: b
     if isinstance(end.error, NoAnswer):
         raise end.error
     if isinstance(end.error, NotCompensated):
-        text = remarks.without_credentials((end.error.payload or b"").decode(errors="replace"))
-        why = text if text == remarks.NO_UNDO else f"{end.error.remark}\n{text if messages else ''}"
+        text = without_credentials((end.error.payload or b"").decode(errors="replace"))
+        why = text if text == Why.NO_UNDO else f"{end.error.remark}\n{text if messages else ''}"
         return Said(Outcome.FAILED, end.error.payload, why)
     if end.error is None:
         return Said(Outcome.OK, end.payload)

@@ -26,6 +26,7 @@ from epochfence.errors import FencedError, UsageError
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.log.interface import TooLargeError
 from epochfence.logger import Log
+from epochfence.protocol.conventions.remarks import Why
 from epochfence.protocol.decisions import Dispatch
 from epochfence.protocol.events import Result
 from epochfence.protocol.vocabulary import Action, EventType, Outcome, Reason
@@ -278,7 +279,7 @@ class ToolGateway(DispatchLoop):
         is then undone."""
         self._unread.pop(answer.event_id, None)
         if answer.outcome is Outcome.SUCCESS:
-            await self._answer(start, Outcome.UNKNOWN, None, "size")
+            await self._answer(start, Outcome.UNKNOWN, None, Why.SIZE)
         else:
             await self._answer(start, answer.outcome, None)
 

@@ -20,8 +20,8 @@ from epochfence.clients.threads import Threads, in_thread
 from epochfence.clients.token import FenceToken
 from epochfence.errors import MisplacedError, PortableError
 from epochfence.logger import Log
+from epochfence.protocol.conventions.remarks import ERROR, without_credentials
 from epochfence.protocol.vocabulary import Outcome
-from epochfence.stories.remarks import without_credentials
 
 log = Log()
 
@@ -121,7 +121,7 @@ def warn_of_outcome(what: str, tool: str, call_id: str, error: BaseException) ->
     details = {"why": str(error)} if isinstance(error, MisplacedError) else {}
     message = f"{what} raised, so its outcome is unknown"
     log.warning(message, tool=tool, call_id=call_id, error=kind, at=place, **details)
-    return f"error: {kind}"
+    return f"{ERROR}{kind}"
 
 
 # ---- a function, to its end ------------------------------------------------------------------------------------------

@@ -9,14 +9,13 @@ from dataclasses import dataclass
 
 from epochfence.clients.token import FenceToken
 from epochfence.log.committed_decision import CommittedDecision
+from epochfence.protocol.conventions.closings import prepares_keeping
 from epochfence.protocol.decisions import Decision, Dispatch
 from epochfence.protocol.vocabulary import Action, EventType, Status, Verdict
-from epochfence.stories.remarks import KEEPING
 
 HELD_MAX_BYTES = 64 << 20
 """The largest size of all bodies in memory. Other bodies are read again from the log when they are needed."""
 
-_KEEPING = f"{KEEPING}/"
 _DONE = frozenset({Verdict.COMMIT, Verdict.SETTLE, Verdict.ESCALATE})
 
 
@@ -76,8 +75,7 @@ class OpenDispatches:
         standing = self._of_call.get(decision.call_id)
         if standing is not None and _ends(decision, standing):
             self._drop(standing)
-        is_for_a_keep = decision.input.event_id.startswith(_KEEPING)
-        if decision.dispatch is not None and self._wanted(decision.dispatch) and not is_for_a_keep:
+        if decision.dispatch is not None and self._wanted(decision.dispatch) and not prepares_keeping(decision):
             self._add(found, decision.dispatch)
 
     def read_up_to(self, next_offsets: Mapping[int, int]) -> None:

@@ -10,11 +10,13 @@ from epochfence.clients.connections.interface import Connection, ListsCalls, Wat
 from epochfence.clients.round_trip import NoSuchCallError, ask, end_tasks, new_id, question
 from epochfence.errors import EpochfenceError, UsageError
 from epochfence.log.committed_decision import CommittedDecision
+from epochfence.protocol.conventions.closings import KEPT_EXECUTION_ID, signed_note
+from epochfence.protocol.conventions.remarks import DETAIL_CHARACTERS, Why
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Compensation, Timeout
 from epochfence.protocol.records import CallRecord
 from epochfence.protocol.vocabulary import Cause, CommittedBy, Outcome, Reason, Status, Verdict
-from epochfence.stories import State, remarks, state_after
+from epochfence.stories import State, state_after
 from epochfence.stories.sentences import is_named
 
 _OPEN: dict[Status | None, str] = {Status.INFLIGHT: State.RUNNING, Status.COMPENSATING: State.BEING_UNDONE}
@@ -155,7 +157,7 @@ class Operator:
 
         For a reported effect, step 1 is left out, because the live epoch is older than the effect.
         """
-        remark = self._remark(remarks.BY_HAND, note)
+        remark = self._remark(Why.BY_HAND, note)
         with self._connection.watch(call_id) as watch:
             stands = await self._waiting(watch, call_id)
             if waits_for_a_person(stands):
@@ -174,21 +176,21 @@ class Operator:
         The event is an OK with the execution_id `kept`. A late effect needs a newer epoch first. Compensators ignore
         the dispatch of that epoch, so nothing is undone. Raises UsageError if the note is too long.
         """
-        remark = self._remark(remarks.KEPT, note)
+        remark = self._remark(Why.KEPT, note)
         with self._connection.watch(call_id) as watch:
             stands = await self._waiting(watch, call_id)
             if stands.status is not Status.ESCALATED or stands.unsettled:
-                fenced = await self._fence(watch, stands, remarks.KEEPING)
+                fenced = await self._fence(watch, stands, Why.KEEPING)
                 yield fenced
                 if fenced.decision.verdict is not Verdict.FENCE:
                     return  # another program was first, and the live epoch may have an undo on its way
                 stands = fenced.decision
-            yield await self._ok(watch, stands, remark, remarks.KEPT)
+            yield await self._ok(watch, stands, remark, KEPT_EXECUTION_ID)
 
     def _remark(self, why: str, note: str) -> str:
-        detail = f"{self._name.replace(': ', ' ')}: {note}".removesuffix(": ")
-        if len(detail) > remarks.DETAIL_CHARACTERS:
-            raise UsageError(f"the note is too long: with your name it may have {remarks.DETAIL_CHARACTERS} characters")
+        detail = signed_note(self._name, note)
+        if len(detail) > DETAIL_CHARACTERS:
+            raise UsageError(f"the note is too long: with your name it may have {DETAIL_CHARACTERS} characters")
         return f"{why}\n{detail}"
 
     async def _waiting(self, watch: Watch, call_id: str) -> Decision:

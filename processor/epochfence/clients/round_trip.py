@@ -11,10 +11,11 @@ from epochfence.clients.outcomes import Answer
 from epochfence.errors import AccessError, ClusterError, EpochfenceError, UsageError
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.logger import Log
+from epochfence.protocol.conventions import remarks
+from epochfence.protocol.conventions.questions import question_event
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Event, Timeout
-from epochfence.protocol.vocabulary import Cause, Reason
-from epochfence.stories import remarks
+from epochfence.protocol.vocabulary import Reason
 
 log = Log()
 
@@ -55,7 +56,7 @@ class NoSuchCallError(EpochfenceError):
 
 def new_id(why: str = "") -> str:
     """A new event_id or execution_id. `why` becomes its first part. The decision repeats the id, so readers see the
-    reason. A second line of `why` is a detail for people: see `epochfence.stories.remarks`."""
+    reason. A second line of `why` is a detail for people: see `epochfence.protocol.conventions.remarks`."""
     chance = os.urandom(16).hex()  # a fifth of the time of uuid.uuid4, and a call takes four
     if not why:
         return chance
@@ -90,13 +91,8 @@ def answers(decision: Decision, event: Event) -> bool:
 
 
 def question(call_id: str, source: str, now_ms: int, event_id: str = "") -> Timeout:
-    """An event that changes nothing. The decision about it contains the state of the call.
-
-    It asks to end an epoch of incarnation -1, which no call has. So it is rejected by row 8 (WRONG_INCARNATION), or by
-    row 7 (UNKNOWN_CALL) if there is no call. A Timeout is never evidence of an effect.
-    """
-    source = f"{source} asks where the call stands"
-    return Timeout(event_id or new_id(), call_id, 1, -1, Cause.OPERATOR, source, now_ms)
+    """An event that changes nothing. The decision about it contains the state of the call."""
+    return question_event(event_id or new_id(), call_id, f"{source} asks where the call stands", now_ms)
 
 
 async def end_tasks(tasks: Iterable["asyncio.Task[Any]"]) -> None:

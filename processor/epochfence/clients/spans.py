@@ -13,7 +13,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
 
-from epochfence.stories.relations import SPAN_ID, TRACE_ID
+from epochfence.protocol.conventions.relations import SPAN_ID, TRACE_ID
 
 _IDS = re.compile(r"([0-9a-f]{32}) ([0-9a-f]{16})-([0-9a-f]{2})")
 

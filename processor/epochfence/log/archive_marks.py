@@ -5,11 +5,11 @@ from contextlib import suppress
 from itertools import count
 
 from epochfence.log.interface import History, TopicFacts
+from epochfence.protocol.conventions.questions import question_event
 from epochfence.protocol.decisions import Checkpoint, Decision
 from epochfence.protocol.events import Event, Input, Timeout
 from epochfence.protocol.ledgers import PREFIX, LedgerAnswer, is_ledger_key, key_in_table
 from epochfence.protocol.records import CallRecord, cancelled
-from epochfence.protocol.vocabulary import Cause
 from epochfence.wire.codec import EventDecoder, OutputDecoder, encode_checkpoint
 from epochfence.wire.errors import DecodeError
 from epochfence.wire.routing import partition_of
@@ -49,7 +49,7 @@ def question(number: int, partition_count: int, now_ms: int, cut: Checkpoint | N
     call_ids = (f"{_CALL_ID}{one}" for one in count())
     call_id = next(one for one in call_ids if partition_of(one.encode(), partition_count) == number)
     event_id = f"archive:{now_ms}" if cut is None else _CUT + encode_checkpoint(cut).hex()
-    return Timeout(event_id, call_id, 1, -1, Cause.OPERATOR, "archive", now_ms)
+    return question_event(event_id, call_id, "archive", now_ms)
 
 
 def is_of_archive(decision: Decision) -> bool:

@@ -4,8 +4,6 @@
 - `facts`: the facts about one call, from its decisions.
 - `sentences`: the texts for a person, and the facts as JSON.
 - `story`: both in one object.
-- `remarks`: an error or a note that travels in the id of an event.
-- `relations`: the conversation of a call, and the call that undoes it.
 
 Nothing here reads a log or a clock.
 """

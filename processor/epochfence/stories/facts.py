@@ -1,13 +1,16 @@
 """The facts about one call that a person asks for, from its decisions."""
 
-import json
 from dataclasses import dataclass, field, replace
 from typing import Self
 
+from epochfence.protocol.conventions import relations, remarks
+from epochfence.protocol.conventions.closings import closing_of
+from epochfence.protocol.conventions.failed_undos import UndoFailure, has_no_undo, is_of_a_fence, undo_failure_of
+from epochfence.protocol.conventions.no_effect import NoEffectKind, no_effect_reason
+from epochfence.protocol.conventions.remarks import Why
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Compensation, Event, Result, ToolCall
 from epochfence.protocol.vocabulary import Action, Cause, EventType, Outcome, Reason, Status, Verdict
-from epochfence.stories import relations, remarks
 from epochfence.stories.states import State, state_after, taken_back
 
 NOT_STARTED = "it did not start"
@@ -17,8 +20,6 @@ _CAUSES = {
     Cause.CANCELLED: "cancelled",
     Cause.OPERATOR: "operator",
 }
-_NO_UNDO = (remarks.NO_UNDO.encode(), b"no tool undoes it: a person must look")
-"""The payloads by which a fence and a proxy say that a tool has no undo."""
 
 
 @dataclass(slots=True)
@@ -52,6 +53,8 @@ class Facts:
     undo_failures: int = 0
     undo_error: str | None = None
     """The newest error of the undo."""
+    undo_failure: UndoFailure | None = None
+    """The kind of the newest failure of the undo."""
     has_undo: bool = True
     """False if the ToolCall or a compensator has said that the tool has no undo."""
     is_reported: bool = False
@@ -107,13 +110,14 @@ class Facts:
     @property
     def refusal(self) -> str | None:
         """The reason if the undo has said that another try cannot help now, or None."""
-        kind, _, reason = (self.undo_error or "").partition(": ")
-        return reason if kind == remarks.REFUSED else None
+        if self.undo_failure not in (UndoFailure.REFUSED, UndoFailure.INNER_NO_UNDO):
+            return None
+        return (self.undo_error or "").partition(": ")[2]
 
     @property
     def can_be_undone(self) -> bool:
         """False if the tool has no undo, or the only effect that is left is that of an inner call without one."""
-        return self.has_undo and not (self.refusal or "").endswith(f"was not undone: {remarks.NO_UNDO}")
+        return self.has_undo and self.undo_failure is not UndoFailure.INNER_NO_UNDO
 
     def is_about(self, decision: Decision) -> bool:
         """Whether a decision with this call_id belongs to this story, and not to a later call with the same id."""
@@ -149,10 +153,7 @@ class Facts:
         """Add the facts that only the ToolCall has. A fence gives two epochs to a tool without an undo."""
         self.labels, order = call.labels, relations.order_of(call.labels)
         self.holds_up_others = order is not None and bool(order.group)
-        is_of_a_fence = call.runner == call.source and not {relations.CONVERSATION, relations.KEY}.isdisjoint(
-            call.labels
-        )
-        self.has_undo = not (is_of_a_fence and call.max_epochs == 2)
+        self.has_undo = not (is_of_a_fence(call) and has_no_undo(call))
 
     def _take_dispatch(self, decision: Decision) -> None:
         dispatch = decision.dispatch
@@ -186,18 +187,19 @@ class Facts:
             self.tool_error = _refusal_in(payload) if decision.outcome is Outcome.FAILURE else None
 
     def _take_compensation(self, decision: Decision, event: Compensation | None) -> None:
-        why, detail = remarks.remark_of(decision.input.event_id)
         if decision.outcome is Outcome.OK:
             if decision.verdict is not Verdict.REJECT or decision.reason is Reason.DOUBLE_COMPENSATION:
-                is_a_persons = why == remarks.BY_HAND or (why == remarks.KEPT and decision.reason is Reason.NONE)
-                name, _, note = (detail if is_a_persons else "").partition(": ")
-                self.resolved_by, self.note = name or None, note or None
+                closing = closing_of(decision)
+                self.resolved_by = closing.name or None
+                self.note = closing.note or None
             return
         if decision.verdict is Verdict.REJECT and decision.reason is not Reason.STALE_EPOCH:
             return
         payload = None if event is None else event.payload
-        self.has_undo = why != remarks.NO_UNDO and payload not in _NO_UNDO
+        failure = undo_failure_of(remarks.remark_of(decision.input.event_id), payload)
+        self.has_undo = failure is not UndoFailure.NO_UNDO
         if self.has_undo:
+            self.undo_failure = failure
             self.undo_failures += 1
             self.undo_error = _error_in(decision) or _refusal_in(payload) or self.undo_error
 
@@ -213,6 +215,7 @@ class Facts:
             given_up_by="request",
             undo_failures=undo.undo_failures,
             undo_error=undo.undo_error,
+            undo_failure=undo.undo_failure,
             has_undo=undo.has_undo,
             resolved_by=undo.resolved_by,
             note=undo.note,
@@ -223,9 +226,11 @@ class Facts:
 
 def _error_in(decision: Decision) -> str | None:
     why, detail = remarks.remark_of(decision.input.event_id)
-    if why == "size":
+    if why == Why.SIZE:
         return "its answer is too large for the log"
-    kind = "" if why == remarks.NOT_UNDONE else why.removeprefix("error: ")
+    if why == Why.INNER_NO_UNDO:
+        why = Why.REFUSED
+    kind = "" if why == Why.NOT_UNDONE else why.removeprefix(remarks.ERROR)
     return ": ".join(filter(None, (remarks.bounded(kind), detail))) or None
 
 
@@ -233,13 +238,9 @@ def _refusal_in(payload: bytes | None) -> str | None:
     """The text of a payload that says why nothing was done. A fence writes the class and the message as JSON."""
     if not payload:
         return None
-    text = payload.decode(errors="replace")
-    try:
-        said = json.loads(text)
-    except (ValueError, RecursionError):
-        said = None
-    if isinstance(said, dict) and ("not_started" in said or "asks" in said):
-        text = NOT_STARTED if "not_started" in said else "it asked a question first"
-    elif isinstance(said, dict) and "error" in said and "message" in said:
-        text = ": ".join(filter(None, (str(said["error"]), str(said["message"]))))
-    return remarks.bounded(text)
+    reason = no_effect_reason(payload)
+    if reason.kind is NoEffectKind.NOT_STARTED:
+        return NOT_STARTED
+    if reason.kind is NoEffectKind.ASKED:
+        return "it asked a question first"
+    return remarks.bounded(reason.text)

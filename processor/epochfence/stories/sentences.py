@@ -7,9 +7,9 @@ import shlex
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
+from epochfence.protocol.conventions.relations import OWN_LABELS, ROLLBACK, TRACE_ID, TRANSACTION, block_of, is_undo
 from epochfence.protocol.vocabulary import Outcome
 from epochfence.stories.facts import NOT_STARTED, Facts
-from epochfence.stories.relations import OWN_LABELS, ROLLBACK, TRACE_ID, TRANSACTION, block_of, is_undo
 from epochfence.stories.states import State
 from epochfence.text.printable import printable
 

@@ -3,10 +3,10 @@
 from enum import StrEnum
 
 from epochfence.errors import UsageError
+from epochfence.protocol.conventions.closings import keeps_effect, prepares_keeping, was_kept
 from epochfence.protocol.decisions import Decision
-from epochfence.protocol.records import CallRecord, digest
+from epochfence.protocol.records import CallRecord
 from epochfence.protocol.vocabulary import CommittedBy, EventType, Outcome, Reason, Status, Verdict
-from epochfence.stories.remarks import KEEPING, KEPT, remark_of
 
 
 class State(StrEnum):
@@ -39,7 +39,6 @@ _OF_STATUS = {
     Status.CANCELLED: State.FAILED,
     Status.ESCALATED: State.NEEDS_A_PERSON,
 }
-_KEPT_DIGEST = digest(KEPT)
 
 
 def state_named(word: str) -> State:
@@ -60,7 +59,7 @@ def state_after(decision: Decision) -> State | None:
         return None
     if decision.verdict is Verdict.REJECT and not decision.orphaned_effect:
         return None
-    if decision.event is EventType.TIMEOUT and remark_of(decision.input.event_id).why == KEEPING:
+    if decision.event is EventType.TIMEOUT and prepares_keeping(decision):
         return None
     if decision.status is not Status.COMMITTED:
         return _OF_STATUS.get(decision.status, State.NEEDS_A_PERSON)
@@ -69,8 +68,7 @@ def state_after(decision: Decision) -> State | None:
     if decision.verdict is Verdict.ESCALATE or decision.unsettled or decision.orphaned_effect:
         return State.NEEDS_A_PERSON
     if decision.event is EventType.COMPENSATION:
-        # DOUBLE_COMPENSATION: an undo has answered OK before the person.
-        return State.KEPT if decision.execution_id == KEPT and decision.reason is Reason.NONE else State.UNDONE
+        return State.KEPT if keeps_effect(decision) else State.UNDONE
     return State.DONE if decision.committed_outcome is Outcome.SUCCESS else State.FAILED
 
 
@@ -90,7 +88,7 @@ def state_of_record(record: CallRecord) -> State:
         return State.NEEDS_A_PERSON
     if record.committed_by is CommittedBy.RESULT and record.settled_epoch is None:
         return State.FAILED
-    return State.KEPT if record.first_ok_execution == _KEPT_DIGEST else State.UNDONE
+    return State.KEPT if was_kept(record) else State.UNDONE
 
 
 def taken_back(of_undo: State) -> State:

@@ -3,11 +3,11 @@
 from collections.abc import Collection, Mapping, Sequence
 from html import escape
 
+from epochfence.protocol.conventions.closings import prepares_keeping
+from epochfence.protocol.conventions.relations import TRANSACTION
 from epochfence.protocol.decisions import Decision, Dispatch
-from epochfence.protocol.vocabulary import Cause, EventType, Reason, Status, Verdict
+from epochfence.protocol.vocabulary import Reason, Status, Verdict
 from epochfence.stories import State, state_after
-from epochfence.stories.relations import TRANSACTION
-from epochfence.stories.remarks import KEEPING, remark_of
 from epochfence.stories.sentences import Step, function_name, tool_option
 
 # ---- escaping ---------------------------------------------------------------------------------------------------
@@ -108,26 +108,16 @@ _QUESTIONS = {
 }
 
 
-def _is_question(decision: Decision) -> bool:
-    """Whether the decision answers a question of a client (`epochfence.clients.round_trip.question`).
-
-    A question is an operator's timeout of epoch 1 with an incarnation that no call has. A real one of an operator ends
-    an epoch of a call that is escalated or unsettled, where epoch 1 was fenced before.
-    """
-    by_operator = decision.event is EventType.TIMEOUT and decision.cause is Cause.OPERATOR
-    return by_operator and decision.epoch == 1 and decision.reason in _QUESTIONS
-
-
 def sentence(decision: Decision) -> str:
     """The decision and its reason in a sentence, without any text of a sender."""
     template = SENTENCES.get(
         (decision.verdict, decision.reason), "{verdict} {reason}: a newer version of epochfence explains it."
     )
-    if _is_question(decision):
+    if decision.is_question:
         template = _QUESTIONS[decision.reason]
     elif state_after(decision) is State.KEPT:
         template = "Kept: a person has decided that the effect stays. Epoch {live} closes the call."
-    elif decision.verdict is Verdict.FENCE and remark_of(decision.input.event_id).why == KEEPING:
+    elif decision.verdict is Verdict.FENCE and prepares_keeping(decision):
         return f"Fenced: epoch {decision.live_epoch} is live now, so that a person can keep the effect. No undo runs."
     sentences = [
         template.format(

@@ -15,10 +15,10 @@ from pydantic import TypeAdapter
 from epochfence.audit.stories import with_undos
 from epochfence.errors import StoreError, UsageError
 from epochfence.logger import Log
+from epochfence.protocol.conventions.relations import is_undo, undo_id
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Event
 from epochfence.stories import State, Story
-from epochfence.stories.relations import is_undo, undo_id
 
 log = Log()
 

@@ -1,0 +1,13 @@
+"""What the fields of an event mean by convention. The fold knows nothing of it: clients write it, readers read it.
+
+- `remarks`: a reason or an error in the id of an event.
+- `closings`: the OK by which a person or a fence says that an effect is gone, or stays.
+- `failed_undos`: a tool without an undo, and an undo that another try cannot help.
+- `no_effect`: the payload of a tool that had no effect.
+- `questions`: an event that changes nothing, and asks for the state of a call.
+- `right_to_start`: which planner starts a tool.
+- `relations`: the labels and ids that say how calls belong together.
+- `ledgers`: the names and entries of the ledgers of fenced calls.
+
+These are stored formats. A released value never changes, even if it reads like English.
+"""
