@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import AsyncIterator, Collection
 from typing import Any, NamedTuple
 
-from epochfence.calls.call_log import CallLog, Opened, as_label, inner_ledger, is_absent
+from epochfence.calls.call_log import CallLog, Opened, as_label, is_absent
 from epochfence.calls.labels import LINEAGE
 from epochfence.calls.resources import CHANGED_SINCE, Resources
 from epochfence.calls.rollbacks import Rollbacks, rollback_id
@@ -15,6 +15,8 @@ from epochfence.calls.unfinished import Unfinished
 from epochfence.clients.outcomes import Committed, Compensating, Escalated, Kept, Permit
 from epochfence.clients.round_trip import pauses_s
 from epochfence.errors import UsageError
+from epochfence.protocol.conventions import ledgers
+from epochfence.protocol.conventions.ledgers import CallRef
 from epochfence.protocol.events import ToolCall
 from epochfence.stories.relations import is_undo, order_of
 from epochfence.stories.remarks import NO_UNDO
@@ -102,7 +104,7 @@ class PersonsUndo:
         if found is not None and not isinstance(found, NotUndone):
             state, call = found
             lineage = call.labels.get(LINEAGE, f"{call.call_id}@{state.incarnation}")
-            for inner in reversed(await self._taking_back.listed(await self._calls.head(inner_ledger(lineage)))):
+            for inner in reversed(await self._taking_back.listed(await self._calls.head(ledgers.inner(lineage).name))):
                 within += [*await self._within(inner), inner._replace(outer=call.call_id)]
         return within
 
@@ -156,7 +158,7 @@ class PersonsUndo:
             return KEPT_BY_A_PERSON
         if call.max_epochs == EPOCHS_WITHOUT_UNDO:
             return f"{NO_UNDO}. It needs a person: {_CLOSE_IT}" if isinstance(state, Escalated) else NO_UNDO
-        is_changed = await self._resources.is_changed_since([call.call_id, state.incarnation], going)
+        is_changed = await self._resources.is_changed_since(CallRef(call.call_id, state.incarnation), going)
         return CHANGED_SINCE if is_changed else None
 
     async def apply(self, lines: list[Line], wait_s: float) -> AsyncIterator[Line]:
@@ -238,7 +240,7 @@ class PersonsUndo:
 
     async def _has_closed_inner_calls(self, call_id: str, state: object) -> bool:
         """This is the first step of each undo."""
-        return await self._calls.is_closed(inner_ledger(f"{call_id}@{getattr(state, 'incarnation', '')}"))
+        return await self._calls.is_closed(ledgers.inner(f"{call_id}@{getattr(state, 'incarnation', '')}").name)
 
 
 def _unfinished(line: Line, *, is_escalated: bool, is_tried: bool) -> Line:

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, NamedTuple
 
-from epochfence.calls.call_log import CallLog, Standing, as_label, inner_ledger, is_absent, is_over, known, read
+from epochfence.calls.call_log import CallLog, Standing, as_label, is_absent, is_over, known, read, ref_of
 from epochfence.calls.conversations import has_later_effect
 from epochfence.calls.identity import Identity, newest_run, raise_newest_run
 from epochfence.calls.labels import CLAIMS, KEY, KEY_RUN, LINEAGE
@@ -22,7 +22,7 @@ from epochfence.calls.runs import Happened, Lineage, Phase, Run, RunningCall
 from epochfence.calls.sharing import TakenBackInPartError, may_share
 from epochfence.calls.taking_back import TakingBack
 from epochfence.calls.tools import EPOCHS_WITHOUT_UNDO, Effect, Tool
-from epochfence.calls.unfinished import Unfinished, as_target, equal_calls_ledger, target_of
+from epochfence.calls.unfinished import Unfinished, as_target, target_of
 from epochfence.clients import spans
 from epochfence.clients.asyncio_compat import timeout_at
 from epochfence.clients.call_run import CallRun, RunningTools
@@ -33,6 +33,17 @@ from epochfence.clients.outcomes import Cancelled, Committed, Compensated, Compe
 from epochfence.clients.round_trip import CallConflictError, end_tasks, pauses_s
 from epochfence.errors import EpochfenceError, UsageError
 from epochfence.logger import Log
+from epochfence.protocol.conventions import ledgers
+from epochfence.protocol.conventions.ledgers import (
+    CallRef,
+    CallRequested,
+    CallWaits,
+    EqualCall,
+    Heartbeat,
+    InnerCall,
+    RollbackBegun,
+    Start,
+)
 from epochfence.protocol.events import ToolCall
 from epochfence.protocol.vocabulary import Orphans, Policy
 from epochfence.stories.relations import CONVERSATION, OUTER, undo_id
@@ -117,7 +128,8 @@ class Shared:
 
     def record_heartbeat(self, run: Run) -> None:
         """See Run."""
-        self.spawn(self.calls.append(f"heartbeats/{run.call_id}@{run.incarnation}", {}, keep_ms=run.tool.quiet_ms))
+        heartbeats = self.calls.ledger(ledgers.heartbeats(CallRef(run.call_id, run.incarnation)))
+        self.spawn(heartbeats.append(Heartbeat(), keep_ms=run.tool.quiet_ms))
 
 
 def _retrieve(ended: "asyncio.Task[Any]") -> None:
@@ -226,8 +238,9 @@ class Call:
     async def _tell_of_waiting(self) -> None:
         """A waiting call is not in the log yet. Its entry here lets it see a rollback that comes while it waits."""
         if self.request.conversation is not None and self._waits_since is None:
-            name, entry = f"conversation/{as_label(self.request.conversation)}", {"waits": self._tool.name}
-            head = await self._calls.append(name, entry | {"agent": self._shared.agent}, keep_ms=self._tool.quiet_ms)
+            conversation = self._calls.ledger(ledgers.conversation(self.request.conversation))
+            waits = CallWaits(self._tool.name, self._shared.agent)
+            head = await conversation.append(waits, keep_ms=self._tool.quiet_ms)
             self._waits_since = None if head is None else head.count
 
     async def _is_ours(self, state: Standing) -> bool:
@@ -359,30 +372,36 @@ class Call:
     async def _enter_ledgers(self, call_id: str) -> bool:
         """Enter the call into its conversation and its outer call. Returns whether its tool may start."""
         request, outer = self.request, self.request.outer
-        entry: dict[str, Any] = {"call": call_id, "tool": self._tool.name}
         asked: list[Awaitable[Any]] = []
         if outer is not None:
-            keep_ms = max(run.tool.quiet_ms for run in outer.chain)
-            entry["outer"] = outer.lineage.call_id
-            asked.append(self._enter_outer_call(inner_ledger(str(outer.lineage)), entry, keep_ms))
+            asked.append(self._enter_outer_call(call_id, outer))
         if request.conversation is not None:
-            more = {"agent": self._shared.agent, **request.note}
-            more |= {"step": self._identity.step} if self._identity.step else {}
-            more |= {"first": self._identity.first_id} if self._number else {}
-            name = f"conversation/{as_label(request.conversation)}"
-            asked.append(self._enter_conversation(name, entry | more))
+            asked.append(self._enter_conversation(call_id, request.conversation))
         if self._identity.is_key and not self._number:
             asked.append(self._is_newest_run())
         return False not in ([await asked[0]] if len(asked) == 1 else await asyncio.gather(*asked))
 
-    async def _enter_conversation(self, name: str, entry: dict[str, Any]) -> None:
-        head = await self._calls.append(name, entry, keep_ms=self._tool.quiet_ms)
-        since = [] if self._waits_since is None else await self._calls.entries(head, self._waits_since)
-        if any("rollback" in one.fields and one.fields["agent"] == self._shared.agent for one in since):
+    async def _enter_conversation(self, call_id: str, name: str) -> None:
+        outer, agent = self.request.outer, self._shared.agent
+        requested = CallRequested(
+            call_id,
+            self._tool.name,
+            agent,
+            outer=None if outer is None else outer.lineage.call_id,
+            step=self._identity.step or None,
+            first_run=self._identity.first_id if self._number else None,
+            note=self.request.note,
+        )
+        conversation = self._calls.ledger(ledgers.conversation(name))
+        head = await conversation.append(requested, keep_ms=self._tool.quiet_ms)
+        since = [] if self._waits_since is None else await conversation.entries(head, self._waits_since)
+        if any(isinstance(later.entry, RollbackBegun) and later.entry.agent == agent for later in since):
             raise OuterCallEndedError("its conversation was rolled back while it waited")
 
-    async def _enter_outer_call(self, name: str, entry: dict[str, Any], keep_ms: int) -> None:
-        entered = await self._calls.append(name, entry, keep_ms=keep_ms)
+    async def _enter_outer_call(self, call_id: str, outer: Run) -> None:
+        inner = self._calls.ledger(ledgers.inner(str(outer.lineage)))
+        keep_ms = max(run.tool.quiet_ms for run in outer.chain)
+        entered = await inner.append(InnerCall(call_id, self._tool.name, outer.lineage.call_id), keep_ms=keep_ms)
         if entered is not None and not entered.accepted:
             raise OuterCallEndedError
 
@@ -428,9 +447,9 @@ class Call:
         if claims is None:
             return False, None
         before = None if self.request.before is None else await self.request.before()
-        start = {"claims": claims} | ({} if before is None else {"before": before.decode()})
+        start = self._calls.ledger(ledgers.start(CallRef(run.call_id, run.incarnation)))
         keep_ms = max(one.tool.quiet_ms for one in run.chain)
-        entered = await self._calls.append(f"start/{run.call_id}@{run.incarnation}", start, keep_ms=keep_ms)
+        entered = await start.append(Start(claims, before), keep_ms=keep_ms)
         return entered is not None and entered.accepted, before
 
     async def _warn_later_undos(self, run: Run) -> None:
@@ -439,7 +458,8 @@ class Call:
         if self._follows_an_undo or self._shared.unfinished.awaits_late_answer(self._tool, arguments):
             target = target_of(self._tool, arguments)
             if target is not None:
-                await self._calls.append(equal_calls_ledger(target), {"call": run.call_id}, keep_ms=self._tool.quiet_ms)
+                equal_calls = self._calls.ledger(ledgers.equal(*target))
+                await equal_calls.append(EqualCall(run.call_id), keep_ms=self._tool.quiet_ms)
 
     async def _execute(self, run: Run, given: ToolRun, before: bytes | None) -> bytes:
         call = RunningCall(
@@ -550,14 +570,14 @@ class Call:
     async def _answer_for_another(self, permit: Permit) -> None:
         with suppress(EpochfenceError):
             call = await self._calls.tool_call(permit.call_id, permit.incarnation)
-            start = await self._calls.newest(await self._calls.head(f"start/{call.call_id}@{permit.incarnation}"))
-            before = None if start is None else start.fields.get("before")
+            start = await self._calls.ledger(ledgers.start(ref_of(permit))).read_newest()
+            before = None if start is None else start.before
             left_ms = call.occurred_at_ms + self._tool.timeout_ms - self._calls.now_ms()
             deadline_s = asyncio.get_running_loop().time() + left_ms / 1000
             key = permit.idempotency_key
             given = ToolRun(call.call_id, call.tool, call.arguments, permit.token, key, "", deadline_s, 1)
             try:
-                found = await self._look_up(given, before and before.encode(), deadline_s, lambda: left_ms <= 0)
+                found = await self._look_up(given, before, deadline_s, lambda: left_ms <= 0)
             except NoEffect as refused:
                 await self._calls.planner.fail(permit, refused.payload)
                 return

@@ -1,27 +1,15 @@
 """The log as the core asks it: the state of a call, its ToolCall, and ledgers with entries in JSON.
 
-| ledger | its entries |
-|---|---|
-| `conversation/<name>` | the calls of a conversation, and those that were taken back |
-| `inner/<call>` | the calls within a call. The undo closes it |
-| `start/<call>` | one entry with the call's claims and its `before`. The undo closes it |
-| `resource/<name>` | the calls and undos that have claimed a resource |
-| `key/<first call_id>` | the newest run of a key that was free again |
-| `equal/<target>` | the calls that came after the undo of an equal call |
-| `shared/<call>` | the conversations and outer calls that have got the answer of a keyed call |
-| `heartbeats/<call>` | the heartbeats of a call |
-| `undos/<call>` | the turns to run the undo of a call |
-
-`<call>` is `<call_id>@<incarnation>`. docs/protocol.md has the fields of each entry, and the ledgers of the MCP proxy.
+`epochfence.protocol.conventions.ledgers` has the names of the ledgers and the types of their entries.
 """
 
 import asyncio
-import hashlib
 import json
 import math
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Mapping
 from contextlib import aclosing, suppress
-from typing import Any, NamedTuple
+from dataclasses import dataclass, replace
+from typing import Any, Generic, NamedTuple
 
 from epochfence.clients.asyncio_compat import timeout
 from epochfence.clients.call_run import next_until
@@ -43,7 +31,10 @@ from epochfence.clients.planner import Planner
 from epochfence.clients.round_trip import NoSuchCallError, question
 from epochfence.errors import ClusterError
 from epochfence.protocol.admission import ARCHIVED_AFTER_MS, UNTIL_ARCHIVED_MS
-from epochfence.protocol.events import MAX_LABEL_BYTES, ToolCall
+from epochfence.protocol.conventions import ledgers
+from epochfence.protocol.conventions.ledgers import CallRef, EntryType, Ledger, UndoTurn
+from epochfence.protocol.conventions.ledgers import as_label as as_label
+from epochfence.protocol.events import ToolCall
 from epochfence.stories.relations import ROLLBACK as ROLLBACK
 from epochfence.stories.relations import TRANSACTION as TRANSACTION
 from epochfence.stories.relations import undo_id
@@ -55,16 +46,27 @@ Standing = Opened | Cancelled
 
 NOBODY = "nobody"
 """The runner of a call that is opened only to be undone: the undo of a succeeded call, and a rollback."""
+KEEP_WHILE_UNDONE_MS = 30 * 24 * 3600 * 1000
+"""A call's ledgers are kept for this long after each try of its undo, because a person may need days."""
 _ASK_FOR_LEDGERS_AGAIN_S = 10.0
 _as_json = json.JSONEncoder(separators=(",", ":")).encode
 
 
 class Said(NamedTuple):
-    """An entry of a ledger."""
+    """An entry of a ledger as a JSON object."""
 
     number: int
     at_ms: int
     fields: dict[str, Any]
+
+
+@dataclass(frozen=True, slots=True)
+class Numbered(Generic[EntryType]):
+    """An entry of a ledger, with its number from 1 and the log's time of its append."""
+
+    number: int
+    at_ms: int
+    entry: EntryType
 
 
 def read(payload: bytes | None) -> dict[str, Any]:
@@ -76,17 +78,9 @@ def read(payload: bytes | None) -> dict[str, Any]:
     return said if isinstance(said, dict) else {}
 
 
-def inner_ledger(lineage: str) -> str:
-    """The ledger of a call's inner calls. The call's undo closes it first."""
-    return f"inner/{as_label(lineage)}"
-
-
-def as_label(text: str) -> str:
-    """The text, or its beginning and its hash if it is too long for a label."""
-    encoded = text.encode()
-    if len(encoded) <= MAX_LABEL_BYTES:
-        return text
-    return f"{encoded[: MAX_LABEL_BYTES - 65].decode(errors='ignore')}#{hashlib.sha256(encoded).hexdigest()}"
+def ref_of(state: Opened) -> CallRef:
+    """The call_id and the incarnation of a state."""
+    return CallRef(state.call_id, state.incarnation)
 
 
 def kind_of(call_id: str) -> str:
@@ -183,8 +177,19 @@ class CallLog:
 
     async def refusal(self, state: Opened) -> str | None:
         """The reason if the call's undo was refused, and another try cannot help."""
-        newest = await self.newest(await self.head(f"undos/{state.call_id}@{state.incarnation}"))
-        return None if newest is None else newest.fields.get("refused")
+        turn = await self.ledger(ledgers.undos(ref_of(state))).read_newest()
+        return None if turn is None else turn.refused
+
+    async def record_refusal(self, compensated: CallRef, epoch: int, reason: str) -> None:
+        """Record that the compensation was refused in this epoch, and that another try cannot help."""
+        turns = self.ledger(ledgers.undos(compensated))
+        head = await turns.head()
+        if head is None:
+            return
+        newest = await turns.newest(head)
+        turn = UndoTurn() if newest is None else newest.entry
+        refused = replace(turn, refused=reason, refused_epoch=epoch)
+        await turns.append(refused, expect=head.count, keep_ms=KEEP_WHILE_UNDONE_MS)
 
     async def with_undo(self, state: Standing | None) -> tuple[Standing | None, Opened | None]:
         """The state of a call, and that of the call which takes back its success.
@@ -205,6 +210,10 @@ class CallLog:
         return None if state is None else not is_absent(state) and not is_absent(undo)
 
     # ---- ledgers ----------------------------------------------------------------------------------------------------
+
+    def ledger(self, ledger: Ledger[EntryType]) -> "TypedLedger[EntryType]":
+        """A ledger of this log, whose entries are read and written as their types."""
+        return TypedLedger(self, ledger)
 
     @property
     def has_ledgers(self) -> bool:
@@ -267,3 +276,58 @@ class CallLog:
         """The entries of a ledger after the number `after`, oldest first."""
         found = [] if head is None else await self._ledgers.entries(head, after)
         return [Said(entry.number, entry.at_ms, read(entry.body)) for entry in found]
+
+
+class TypedLedger(Generic[EntryType]):
+    """One ledger of a log. A request returns None under rules without ledgers, and such a head has no entries."""
+
+    __slots__ = ("_calls", "_ledger")
+
+    def __init__(self, calls: CallLog, ledger: Ledger[EntryType]) -> None:
+        self._calls = calls
+        self._ledger = ledger
+
+    async def append(self, entry: EntryType, *, expect: int | None = None, keep_ms: int = 0) -> Head | None:
+        """Add an entry. It is not accepted if the ledger is closed, or if its count is not `expect`."""
+        return await self._calls.append(self._ledger.name, entry.to_fields(), expect=expect, keep_ms=keep_ms)
+
+    async def head(self, *, keep_ms: int = 0) -> Head | None:
+        """The state of the ledger. With `keep_ms`, an existing ledger is remembered that much longer."""
+        return await self._calls.head(self._ledger.name, keep_ms=keep_ms)
+
+    async def require_head(self, option: str) -> Head:
+        """The state of a ledger that `option` cannot do without. Raises LedgersUnavailableError with this name."""
+        return await self._calls.require_head(self._ledger.name, option)
+
+    async def close(self, *, keep_ms: int = 0) -> Head | None:
+        """Refuse all later appends."""
+        return await self._calls.close(self._ledger.name, keep_ms=keep_ms)
+
+    async def is_closed(self) -> bool:
+        """Whether the ledger is known to be closed."""
+        return await self._calls.is_closed(self._ledger.name)
+
+    async def entries(self, head: Head | None, after: int = 0) -> list[Numbered[EntryType]]:
+        """The entries up to `head` and after the number `after`, oldest first."""
+        parsed = map(self._parsed, await self._calls.entries(head, after))
+        return [numbered for numbered in parsed if numbered is not None]
+
+    async def newest_first(self, head: Head | None) -> AsyncIterator[Numbered[EntryType]]:
+        """The entries from `head` back to the oldest. They are read when they are needed."""
+        async for said in self._calls.newest_first(head):
+            if (numbered := self._parsed(said)) is not None:
+                yield numbered
+
+    async def newest(self, head: Head | None) -> Numbered[EntryType] | None:
+        """The newest entry up to `head`."""
+        said = await self._calls.newest(head)
+        return None if said is None else self._parsed(said)
+
+    async def read_newest(self) -> EntryType | None:
+        """Ask for the head, and return the newest entry."""
+        newest = await self.newest(await self.head())
+        return None if newest is None else newest.entry
+
+    def _parsed(self, said: Said) -> Numbered[EntryType] | None:
+        entry = self._ledger.parse(said.fields)
+        return None if entry is None else Numbered(said.number, said.at_ms, entry)

@@ -26,6 +26,8 @@ from epochfence.clients.round_trip import ask, end_tasks, new_id
 from epochfence.errors import EpochfenceError
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.logger import Log
+from epochfence.protocol.conventions import ledgers
+from epochfence.protocol.conventions.ledgers import CallRef
 from epochfence.protocol.events import Timeout
 from epochfence.protocol.vocabulary import Cause, EventType, Verdict
 
@@ -130,8 +132,9 @@ class Caretaker(Compensator):
     async def _fence(self, call: UnfinishedCall) -> None:
         if not call.needs_epoch:
             # The answer also sets the clock, so a process with a wrong clock ends no call of another.
-            head = await self._calls.head(f"heartbeats/{call.call_id}@{call.token.incarnation}")
-            if (beat := await self._calls.newest(head)) is not None:
+            heartbeats = self._calls.ledger(ledgers.heartbeats(CallRef(call.call_id, call.token.incarnation)))
+            head = await heartbeats.head()
+            if (beat := await heartbeats.newest(head)) is not None:
                 call.look_again_ms = beat.at_ms + HEARTBEATS_APART_MS + call.timeouts_ms[0] + OVERDUE_AFTER_MS
             elif head is None:
                 call.look_again_ms = (call.opened_ms or 0) + call.timeouts_ms[1] + OVERDUE_AFTER_MS

@@ -8,11 +8,13 @@ from contextlib import aclosing
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-from epochfence.calls.call_log import CallLog, Opened, Said, as_label, is_absent, is_over
+from epochfence.calls.call_log import CallLog, Numbered, Opened, as_label, is_absent, is_over
 from epochfence.calls.identity import Identity
 from epochfence.calls.rollbacks import first_entries, of_conversation
 from epochfence.clients.ledgers import Head
 from epochfence.clients.outcomes import Cancelled, Committed, Compensated, Compensating, Escalated, Kept, Permit
+from epochfence.protocol.conventions import ledgers
+from epochfence.protocol.conventions.ledgers import CallRequested, CallTakenBack
 from epochfence.protocol.events import ToolCall
 from epochfence.stories.relations import CONVERSATION, OUTER
 
@@ -107,21 +109,22 @@ async def unseen(
 
     This waits for a lost call that is open, and for an open transaction around a lost call.
     """
-    head = await calls.head(f"conversation/{as_label(conversation)}")
+    ledger = calls.ledger(ledgers.conversation(conversation))
+    head = await ledger.head()
     if head is None or head.incarnation is None:
         return Unseen(bookmark)
     old, new, found = _Bookmark.of(bookmark, head), _Bookmark(head.count), Unseen(None)
     again = {*old.unended, *old.with_a_person}
-    entries = await calls.entries(head, max(0, min([old.seen, *(number - 1 for number in again)])))
+    entries = await ledger.entries(head, max(0, min([old.seen, *(number - 1 for number in again)])))
     entries = [entry for entry in entries if entry.number > old.seen or entry.number in again]
     undos_of_lost: dict[str, Opened | None] = {}
     until_s = asyncio.get_running_loop().time() + wait_timeout_ms / 1000
     for entry in first_entries(entries, agent):
-        if not is_lost(entry.fields):
+        if not is_lost(entry.entry.to_fields()):
             continue
-        undos_of_lost[entry.fields["call"]] = None
-        outer = await _unfinished_outer(calls, entry.fields.get("outer"), within, until_s)
-        state = outer if isinstance(outer, Permit) else await _ended(calls, entry.fields["call"], until_s)
+        undos_of_lost[entry.entry.call_id] = None
+        outer = await _unfinished_outer(calls, entry.entry.outer, within, until_s)
+        state = outer if isinstance(outer, Permit) else await _ended(calls, entry.entry.call_id, until_s)
         if isinstance(state, Compensating | Compensated | Escalated) and not is_absent(state):
             state = await calls.state(state.call_id, with_reason=True)
         if state is None or isinstance(state, Permit):
@@ -130,29 +133,30 @@ async def unseen(
         elif (lost := await _seen(calls, entry, conversation, state)) is not None:
             undos_of_lost[lost.call.call_id] = lost.undo
             found.add_lost(lost, outer)
-    ours = (one for one in entries if one.fields["agent"] == agent and "taken_back" in one.fields)
-    for call_id, entry in {one.fields["taken_back"]: one for one in ours}.items():
+    ours = (one for one in entries if one.entry.agent == agent)
+    for call_id, told in {one.entry.call_id: one for one in ours if isinstance(one.entry, CallTakenBack)}.items():
         if call_id in undos_of_lost:
             undo = undos_of_lost[call_id]
         else:
             state, undo = await calls.with_undo(await calls.state(call_id))
             if not isinstance(state, Committed) or undo is None:
-                if state is not None and head.now_ms - entry.at_ms < _OPENS_WITHIN_MS:
-                    new.unended.append(entry.number)
-            elif is_over(undo) or entry.number not in old.with_a_person:
+                if state is not None and head.now_ms - told.at_ms < _OPENS_WITHIN_MS:
+                    new.unended.append(told.number)
+            elif is_over(undo) or told.number not in old.with_a_person:
                 call = await calls.tool_call(call_id, state.incarnation)
-                found.taken_back.append(Seen(entry.fields, call, state, undo))
-        if not is_over(undo) and (isinstance(undo, Escalated) or entry.number in old.with_a_person):
-            new.with_a_person.append(entry.number)
+                found.taken_back.append(Seen(told.entry.to_fields(), call, state, undo))
+        if not is_over(undo) and (isinstance(undo, Escalated) or told.number in old.with_a_person):
+            new.with_a_person.append(told.number)
     found.bookmark = new.text(head)
     return found
 
 
 async def calls_of(calls: CallLog, agent: str, conversation: str) -> list[Seen]:
     """The calls of a conversation that the log remembers, oldest first."""
-    head = await calls.require_head(f"conversation/{as_label(conversation)}", "the list of a conversation's calls")
-    entries = first_entries(await calls.entries(head), agent)
-    found = [await _seen(calls, entry, conversation, await calls.state(entry.fields["call"])) for entry in entries]
+    ledger = calls.ledger(ledgers.conversation(conversation))
+    head = await ledger.require_head("the list of a conversation's calls")
+    entries = first_entries(await ledger.entries(head), agent)
+    found = [await _seen(calls, entry, conversation, await calls.state(entry.entry.call_id)) for entry in entries]
     return [seen for seen in found if seen is not None]
 
 
@@ -179,7 +183,9 @@ async def _unfinished_outer(
     return None
 
 
-async def _seen(calls: CallLog, entry: Said, conversation: str, state: Opened | Cancelled | None) -> Seen | None:
+async def _seen(
+    calls: CallLog, entry: Numbered[CallRequested], conversation: str, state: Opened | Cancelled | None
+) -> Seen | None:
     """The call of an entry, if this conversation has opened it."""
     state, undo = await calls.with_undo(state)
     if state is None or isinstance(state, Cancelled):
@@ -187,7 +193,7 @@ async def _seen(calls: CallLog, entry: Said, conversation: str, state: Opened | 
     call = await calls.tool_call(state.call_id, state.incarnation)
     if not of_conversation(entry, conversation).belongs(call):
         return None
-    return Seen(entry.fields, call, state, undo)
+    return Seen(entry.entry.to_fields(), call, state, undo)
 
 
 async def has_later_effect(calls: CallLog, failed: Opened, identity: Identity, conversation: str | None) -> bool:
@@ -195,16 +201,17 @@ async def has_later_effect(calls: CallLog, failed: Opened, identity: Identity, c
     if not identity.step or conversation is None:
         return False
     failure = await calls.tool_call(failed.call_id, failed.incarnation)
-    head = await calls.head(f"conversation/{as_label(conversation)}") if CONVERSATION in failure.labels else None
+    ledger = calls.ledger(ledgers.conversation(conversation))
+    head = await ledger.head() if CONVERSATION in failure.labels else None
     if head is None:  # no ledger has the step's calls, so only their slots tell
         return identity.next_in_step is not None and await calls.state(identity.next_in_step) is not None
-    of_step = []
-    async for entry in calls.newest_first(head):
+    of_step = list[str]()
+    async for entry in ledger.newest_first(head):
         if entry.at_ms < failure.occurred_at_ms - _CLOCKS_DIFFER_MS:
             break
-        if entry.fields.get("step") == identity.step:
-            of_step.append(entry)
-    in_order = list(dict.fromkeys(entry.fields["call"] for entry in reversed(of_step)))
+        if isinstance(entry.entry, CallRequested) and entry.entry.step == identity.step:
+            of_step.append(entry.entry.call_id)
+    in_order = list(dict.fromkeys(reversed(of_step)))
     for call_id in in_order[in_order.index(failed.call_id) + 1 :] if failed.call_id in in_order else ():
         state = await calls.state(call_id)
         if isinstance(state, Cancelled | None) or not await calls.has_effect(call_id):

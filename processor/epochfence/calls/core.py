@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 from epochfence.calls import conversations
 from epochfence.calls.call import TAKEN_BACK, Call, Ended, Request, Shared
-from epochfence.calls.call_log import ROLLBACK, TRANSACTION, CallLog, as_label, known
+from epochfence.calls.call_log import ROLLBACK, TRANSACTION, CallLog, known
 from epochfence.calls.caretaker import Caretaker
 from epochfence.calls.labels import require_fit
 from epochfence.calls.resources import Resources
@@ -36,6 +36,7 @@ from epochfence.clients.planner import DEFAULT_TIMEOUT_MS
 from epochfence.clients.round_trip import end_tasks
 from epochfence.errors import ClusterError, EpochfenceError, UsageError
 from epochfence.logger import Log
+from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.events import Result
 from epochfence.stories import State
 
@@ -319,7 +320,7 @@ class Calls:
         """
         seen = 0
         if bookmark is not None:
-            head = await self.log.require_head(f"conversation/{as_label(conversation)}", "a rollback")
+            head = await self.log.ledger(ledgers.conversation(conversation)).require_head("a rollback")
             seen = conversations.entries_before(bookmark, head)
         plan = await self._rollbacks.plan(conversation, after, seen)
         return await self._rollbacks.run(plan | {"asking": list(asking)})

@@ -13,6 +13,8 @@ from epochfence.clients import call_ids
 from epochfence.clients.outcomes import Cancelled
 from epochfence.clients.round_trip import CallConflictError
 from epochfence.logger import Log
+from epochfence.protocol.conventions import ledgers
+from epochfence.protocol.conventions.ledgers import NewestRun
 from epochfence.protocol.events import ToolCall
 from epochfence.stories.relations import CONVERSATION
 
@@ -128,17 +130,18 @@ async def standing_run(calls: CallLog, run_id: Callable[[int], str], number: int
 
 async def newest_run(calls: CallLog, first_id: str) -> int:
     """The number of a key's newest run. All runs before it are without an effect."""
-    newest = await calls.newest(await calls.head(f"key/{first_id}"))
-    return 0 if newest is None else int(newest.fields["run"])
+    newest = await calls.ledger(ledgers.key(first_id)).read_newest()
+    return 0 if newest is None else newest.number
 
 
 async def raise_newest_run(calls: CallLog, first_id: str, number: int) -> int:
     """Record that the runs of a key before `number` are without an effect. Returns the number of the newest run."""
-    while (head := await calls.head(f"key/{first_id}", keep_ms=KEEP_KEY_MS)) is not None:
-        newest = await calls.newest(head)
-        if newest is not None and newest.fields["run"] >= number:
-            return int(newest.fields["run"])
-        entered = await calls.append(head.name, {"run": number}, expect=head.count, keep_ms=KEEP_KEY_MS)
+    runs = calls.ledger(ledgers.key(first_id))
+    while (head := await runs.head(keep_ms=KEEP_KEY_MS)) is not None:
+        newest = await runs.newest(head)
+        if newest is not None and newest.entry.number >= number:
+            return newest.entry.number
+        entered = await runs.append(NewestRun(number), expect=head.count, keep_ms=KEEP_KEY_MS)
         if entered is None or entered.accepted:
             break
     return number

@@ -12,9 +12,9 @@ A claim names the claim `below` it: the newest one whose effect may stand. So st
 import asyncio
 import math
 from collections import Counter, OrderedDict
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import aclosing
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from epochfence.calls.call_log import CallLog, Standing, is_absent, is_over
 from epochfence.calls.runs import Run
@@ -22,12 +22,11 @@ from epochfence.calls.tools import PersonNeeded
 from epochfence.clients.asyncio_compat import timeout_at
 from epochfence.clients.outcomes import Committed, Escalated
 from epochfence.errors import EpochfenceError
+from epochfence.protocol.conventions import ledgers
+from epochfence.protocol.conventions.ledgers import CallRef, Claim, Position
 
 CHANGED_SINCE = "a later call has changed the resource"
 _REMEMBERED = 10_000
-
-Claimant = list[Any] | None
-"""[call_id, incarnation] of a claim, or None for the state before all claims."""
 
 
 class BusyError(EpochfenceError):
@@ -43,7 +42,7 @@ class Free(NamedTuple):
 
     name: str
     entries: int
-    top: Claimant
+    top: CallRef | None
 
 
 class Resources:
@@ -95,24 +94,27 @@ class Resources:
 
         If `until_s` is None, this does not wait, and returns None for a resource that is held.
         """
+        claims = self._calls.ledger(ledgers.resource(name))
         while True:
-            head = await self._calls.require_head(f"resource/{name}", "resource=")
-            newest = await self._calls.newest(head)
+            head = await claims.require_head("resource=")
+            newest = await claims.newest(head)
             if newest is None:
-                return Free(name, 0, None)
-            claim, has_waited, top = newest.fields, False, newest.fields["below"]
-            for holder in (claim["call"], *claim.get("under", ())):
+                return Free(name, head.count, None)
+            claim = newest.entry
+            has_waited = False
+            top = claim.position.below
+            free_at_ms = math.inf if claim.free_after_ms is None else newest.at_ms + claim.free_after_ms
+            for holder in (claim.call, *claim.position.under):
                 state = None
-                if holder[0] not in own and tuple(holder) not in self._succeeded:
-                    free_at_ms = newest.at_ms + claim.get("free_after_ms", math.inf)
-                    state = await self._calls.state(holder[0])
+                if holder.call_id not in own and holder not in self._succeeded:
+                    state = await self._calls.state(holder.call_id)
                     if not self._has_left(state, free_at_ms):
                         if until_s is None:
                             return None
-                        await self._until_left(holder[0], free_at_ms, until_s)
+                        await self._until_left(holder.call_id, free_at_ms, until_s)
                         has_waited = True
-                if holder is claim["call"] and not is_absent(state):
-                    top = claim.get("undoes", holder)
+                if holder is claim.call and not is_absent(state):
+                    top = claim.undoes or holder
             if not has_waited:
                 return Free(name, head.count, top)
 
@@ -131,73 +133,72 @@ class Resources:
         if look_until_s == until_s:
             raise BusyError(call_id)
 
-    async def claim(self, run: Run, free: Sequence[Free]) -> dict[str, Any] | None:
-        """Claim the resources for an open call. Returns the claims, or None if another call was first."""
-        claims = {}
-        for one in free:
-            around = [] if run.outer is None else run.outer.chain
-            under = [[outer.call_id, outer.incarnation] for outer in around if one.name in outer.resources]
-            claims[one.name] = {"below": one.top} | ({"under": under} if under else {})
-            claim: dict[str, Any] = {"call": [run.call_id, run.incarnation], **claims[one.name]}
-            if run.tool.undo is None:
-                claim["free_after_ms"] = run.tool.quiet_ms
-            if not await self._enter(one, claim, run.tool.quiet_ms):
+    async def claim(self, run: Run, free: Sequence[Free]) -> dict[str, Position] | None:
+        """Claim the resources for an open call. Returns its positions, or None if another call was first."""
+        around = [] if run.outer is None else run.outer.chain
+        free_after_ms = run.tool.quiet_ms if run.tool.undo is None else None
+        positions = {}
+        for resource in free:
+            under = (CallRef(outer.call_id, outer.incarnation) for outer in around if resource.name in outer.resources)
+            position = positions[resource.name] = Position(resource.top, tuple(under))
+            claim = Claim(CallRef(run.call_id, run.incarnation), position, free_after_ms=free_after_ms)
+            if not await self._enter(resource, claim, run.tool.quiet_ms):
                 return None
-        return claims
+        return positions
 
-    async def _enter(self, free: Free, claim: dict[str, Any], keep_ms: int) -> bool:
-        entered = await self._calls.append(f"resource/{free.name}", claim, expect=free.entries, keep_ms=keep_ms)
+    async def _enter(self, free: Free, claim: Claim, keep_ms: int) -> bool:
+        claims = self._calls.ledger(ledgers.resource(free.name))
+        entered = await claims.append(claim, expect=free.entries, keep_ms=keep_ms)
         return entered is not None and entered.accepted
 
     # ---- for an undo ------------------------------------------------------------------------------------------------
 
-    async def claim_again(self, undo: list[Any], call: list[Any], claims: dict[str, Any], keep_ms: int) -> None:
+    async def claim_again(self, undo: CallRef, call: CallRef, positions: Mapping[str, Position], keep_ms: int) -> None:
         """Take the resources of `call` for the open call `undo`. Raises PersonNeeded if one was changed since."""
         while True:
-            free = [await self._unchanged(name, undo, call, claim) for name, claim in sorted(claims.items())]
-            for one in free:
-                claim = {"call": undo, "undoes": call, **claims[one.name]}
-                if not await self._enter(one, claim, keep_ms):
+            free = [await self._unchanged(name, undo, call, positions[name]) for name in sorted(positions)]
+            for resource in free:
+                if not await self._enter(resource, Claim(undo, positions[resource.name], undoes=call), keep_ms):
                     break
             else:
                 return
 
-    async def _unchanged(self, name: str, undo: list[Any], call: list[Any], claim: dict[str, Any]) -> Free:
-        own = {undo[0], call[0], *(outer[0] for outer in claim.get("under", ()))}
+    async def _unchanged(self, name: str, undo: CallRef, call: CallRef, position: Position) -> Free:
+        own = {undo.call_id, call.call_id, *(outer.call_id for outer in position.under)}
         free = await self.free(name, own, math.inf)
         assert free is not None
         if not free.entries:
             raise PersonNeeded("the log has forgotten the later calls on the resource")
-        if await self._has_later_effect(name, free.top, call, claim["below"], ()):
+        if await self._has_later_effect(name, free.top, call, position.below, ()):
             raise PersonNeeded(CHANGED_SINCE)
         return free
 
-    async def is_changed_since(self, call: list[Any], going: Collection[str]) -> bool:
+    async def is_changed_since(self, call: CallRef, going: Collection[str]) -> bool:
         """Whether an undo of the call would be refused, after the calls `going` are undone. It waits for nothing."""
-        for name, claim in (await self._claims_of(call)).items():
-            newest = await self._calls.newest(await self._calls.head(f"resource/{name}"))
-            top = None if newest is None else newest.fields.get("undoes", newest.fields["call"])
-            is_within = newest is not None and call in newest.fields.get("under", ())
-            if not is_within and await self._has_later_effect(name, top, call, claim["below"], going):
+        for name, position in (await self._positions_of(call)).items():
+            claim = await self._calls.ledger(ledgers.resource(name)).read_newest()
+            top = None if claim is None else claim.undoes or claim.call
+            is_within = claim is not None and call in claim.position.under
+            if not is_within and await self._has_later_effect(name, top, call, position.below, going):
                 return True
         return False
 
     async def _has_later_effect(
-        self, name: str, top: Claimant, call: list[Any], below: Claimant, going: Collection[str]
+        self, name: str, top: CallRef | None, call: CallRef, below: CallRef | None, going: Collection[str]
     ) -> bool:
         """Go down from the claim `top` to that of the call, or to the one below it. A forgotten call counts."""
         while top not in (call, below):
-            if top is None or (top[0] not in going and await self._calls.has_effect(top[0]) is not False):
+            if top is None or (top.call_id not in going and await self._calls.has_effect(top.call_id) is not False):
                 return True
-            claim = (await self._claims_of(top)).get(name)
-            if claim is None:
+            position = (await self._positions_of(top)).get(name)
+            if position is None:
                 return True
-            top = claim["below"]
+            top = position.below
         return False
 
-    async def _claims_of(self, call: list[Any]) -> dict[str, Any]:
-        start = await self._calls.newest(await self._calls.head(f"start/{call[0]}@{call[1]}"))
-        return {} if start is None else dict(start.fields["claims"])
+    async def _positions_of(self, call: CallRef) -> Mapping[str, Position]:
+        start = await self._calls.ledger(ledgers.start(call)).read_newest()
+        return {} if start is None else start.claims
 
 
 class Turn:

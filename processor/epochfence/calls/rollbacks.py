@@ -8,7 +8,7 @@ import json
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from epochfence.calls.call_log import ROLLBACK, CallLog, Said, as_label, read
+from epochfence.calls.call_log import ROLLBACK, CallLog, Numbered, as_label, read
 from epochfence.calls.sharing import Sharing
 from epochfence.calls.taking_back import Entered, Group, TakenBack, TakingBack
 from epochfence.calls.unfinished import Unfinished
@@ -18,6 +18,14 @@ from epochfence.clients.outcomes import Compensating
 from epochfence.clients.round_trip import again_and_again
 from epochfence.errors import UsageError
 from epochfence.logger import Log
+from epochfence.protocol.conventions import ledgers
+from epochfence.protocol.conventions.ledgers import (
+    CallRequested,
+    CallTakenBack,
+    CallWaits,
+    ConversationEntry,
+    RollbackBegun,
+)
 from epochfence.protocol.events import ToolCall
 from epochfence.protocol.vocabulary import Orphans, Policy
 from epochfence.stories.relations import CONVERSATION
@@ -32,24 +40,25 @@ class UnknownConversationError(UsageError):
     """The log knows no call of the conversation. Its name may be wrong, or the log has forgotten it."""
 
 
-def first_entries(entries: Iterable[Said], agent: str) -> list[Said]:
+def first_entries(entries: Iterable[Numbered[ConversationEntry]], agent: str) -> list[Numbered[CallRequested]]:
     """The first entry of each call of an agent. A repeated call makes another entry."""
-    first: dict[str, Said] = {}
-    for entry in entries:
-        if "call" in entry.fields and entry.fields["agent"] == agent:
-            first.setdefault(entry.fields["call"], entry)
+    first: dict[str, Numbered[CallRequested]] = {}
+    for numbered in entries:
+        entry = numbered.entry
+        if isinstance(entry, CallRequested) and entry.agent == agent:
+            first.setdefault(entry.call_id, Numbered(numbered.number, numbered.at_ms, entry))
     return list(first.values())
 
 
-def of_conversation(entry: Said, conversation: str) -> Entered:
+def of_conversation(requested: Numbered[CallRequested], conversation: str) -> Entered:
     """The call of an entry in a conversation. A call of version 0.2.0 has no labels."""
-    label, fields = as_label(conversation), entry.fields
+    label, entry = as_label(conversation), requested.entry
 
     def belongs(call: ToolCall) -> bool:
         unlabelled = label if call.call_id.startswith("step") else _NO_CALL
-        return call.tool == fields["tool"] and call.labels.get(CONVERSATION, unlabelled) == label
+        return call.tool == entry.tool and call.labels.get(CONVERSATION, unlabelled) == label
 
-    return Entered(fields["call"], fields["tool"], entry.at_ms, belongs, entry.number, fields.get("outer"))
+    return Entered(entry.call_id, entry.tool, requested.at_ms, belongs, requested.number, entry.outer)
 
 
 class Rollbacks:
@@ -61,16 +70,19 @@ class Rollbacks:
 
     async def plan(self, conversation: str, after: str | None, after_entry: int = 0) -> dict[str, Any]:
         """The arguments of a rollback: the range of the conversation's entries. Raises UnknownConversationError."""
-        head = await self._calls.require_head(f"conversation/{as_label(conversation)}", "a rollback")
-        every = await self._calls.entries(head)
+        ledger = self._calls.ledger(ledgers.conversation(conversation))
+        head = await ledger.require_head("a rollback")
+        every = await ledger.entries(head)
         entries = first_entries(every, self._agent)
-        if not entries and not any("waits" in one.fields and one.fields["agent"] == self._agent for one in every):
+        if not entries and not any(
+            isinstance(one.entry, CallWaits) and one.entry.agent == self._agent for one in every
+        ):
             raise UnknownConversationError(
                 f"the log knows no call of the conversation {conversation!r:.300}: its name is wrong, another agent "
                 "has made its calls, or they are forgotten. Nothing was undone"
             )
         if after is not None:
-            after_entry = next((entry.number for entry in entries if entry.fields["call"] == after), 0)
+            after_entry = next((entry.number for entry in entries if entry.entry.call_id == after), 0)
             if not after_entry:
                 raise UsageError(f"{after!r:.300} is no call of the conversation {conversation!r:.300}")
         place = {"incarnation": head.incarnation, "after_entry": after_entry, "until_entry": head.count}
@@ -79,15 +91,16 @@ class Rollbacks:
     async def calls_in(self, plan: Mapping[str, Any]) -> list[Entered]:
         """The calls of a rollback, newest first. The call `after` keeps its later runs and its inner calls."""
         conversation = plan["conversation"]
-        head = await self._calls.require_head(f"conversation/{as_label(conversation)}", "a rollback")
+        ledger = self._calls.ledger(ledgers.conversation(conversation))
+        head = await ledger.require_head("a rollback")
         if head.incarnation != plan["incarnation"]:
             return [Entered(f"conversation {conversation}")]
         spared, asking, chosen = {plan["after"]}, plan.get("asking", ()), []
-        for entry in first_entries(await self._calls.entries(head), self._agent):
-            fields = entry.fields
-            if fields.get("outer", _NO_CALL) in spared or fields.get("first", _NO_CALL) in spared:
-                spared.add(fields["call"])
-            elif plan["after_entry"] < entry.number <= plan["until_entry"] and fields["call"] not in asking:
+        for entry in first_entries(await ledger.entries(head), self._agent):
+            requested = entry.entry
+            if (requested.outer or _NO_CALL) in spared or (requested.first_run or _NO_CALL) in spared:
+                spared.add(requested.call_id)
+            elif plan["after_entry"] < entry.number <= plan["until_entry"] and requested.call_id not in asking:
                 chosen.append(of_conversation(entry, conversation))
         return chosen[::-1]
 
@@ -95,8 +108,8 @@ class Rollbacks:
         """Make a rollback durable. Returns its arguments."""
         labels = {CONVERSATION: as_label(plan["conversation"])}
         # Calls that entered before this entry are taken back. A call that still waits sees it, and does not start.
-        mark = await self._calls.append(
-            f"conversation/{labels[CONVERSATION]}", {"rollback": call_id, "agent": self._agent}
+        mark = await self._calls.ledger(ledgers.conversation(plan["conversation"])).append(
+            RollbackBegun(call_id, self._agent)
         )
         arguments = json.dumps({**plan, "until_entry": plan["until_entry"] if mark is None else mark.count}).encode()
         terms = Policy.COMPENSATE, Orphans.COMPENSATE, 0
@@ -123,11 +136,11 @@ class Rollbacks:
 
     async def open_one_like(self, plan: Mapping[str, Any]) -> ToolCall | None:
         """An open rollback of the same calls. Callers ask again after a crash, and each rollback would read all."""
-        head = await self._calls.head(f"conversation/{as_label(plan['conversation'])}")
-        async for entry in self._calls.newest_first(head):
-            if "taken_back" in entry.fields or entry.fields["agent"] != self._agent:
+        ledger = self._calls.ledger(ledgers.conversation(plan["conversation"]))
+        async for entry in ledger.newest_first(await ledger.head()):
+            if isinstance(entry.entry, CallTakenBack) or entry.entry.agent != self._agent:
                 continue
-            state = await self._calls.state(entry.fields["rollback"]) if "rollback" in entry.fields else None
+            state = await self._calls.state(entry.entry.call_id) if isinstance(entry.entry, RollbackBegun) else None
             if not isinstance(state, Compensating):
                 return None
             call = await self._calls.tool_call(state.call_id, state.incarnation)

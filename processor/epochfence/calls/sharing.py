@@ -13,13 +13,14 @@ from collections.abc import Collection
 from itertools import takewhile
 from typing import Any, NamedTuple
 
-from epochfence.calls.call_log import TRANSACTION, CallLog, Opened, as_label, inner_ledger, kind_of, read
+from epochfence.calls.call_log import TRANSACTION, CallLog, Opened, as_label, kind_of, read
 from epochfence.calls.identity import again_id
 from epochfence.calls.labels import KEY, KEY_RUN, LINEAGE
 from epochfence.calls.resources import BusyError
 from epochfence.clients.ledgers import Head
 from epochfence.clients.outcomes import Cancelled, Committed, Failed, Permit
 from epochfence.errors import EpochfenceError, LogError
+from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.events import ToolCall
 from epochfence.stories.relations import OUTER
 
@@ -162,7 +163,7 @@ class Sharing:
 
     async def _is_being_undone(self, lineage: str) -> bool:
         """Whether the undo of an outer call has begun."""
-        return await self._calls.is_closed(inner_ledger(lineage))
+        return await self._calls.ledger(ledgers.inner(lineage)).is_closed()
 
     async def _outers(self, call_id: str | None, below: Collection[str] = ()) -> list[_Outer]:
         """An outer call and the calls around it, the innermost first, as far as the log remembers them."""

@@ -12,12 +12,12 @@ from functools import partial
 from typing import NamedTuple
 
 from epochfence.calls.call_log import (
+    KEEP_WHILE_UNDONE_MS,
     NOBODY,
     CallLog,
     Opened,
     Standing,
     as_label,
-    inner_ledger,
     is_absent,
     known,
 )
@@ -33,6 +33,8 @@ from epochfence.clients.outcomes import Cancelled, Committed, Compensating, Esca
 from epochfence.clients.planner import Terms
 from epochfence.clients.round_trip import CallConflictError, again_and_again, new_id
 from epochfence.errors import UsageError
+from epochfence.protocol.conventions import ledgers
+from epochfence.protocol.conventions.ledgers import CallTakenBack
 from epochfence.protocol.events import Timeout, ToolCall
 from epochfence.protocol.vocabulary import Cause
 from epochfence.stories.relations import CONVERSATION, ORDER, OUTER, UNDOES, Order, undo_id
@@ -41,8 +43,6 @@ from epochfence.stories.remarks import NO_UNDO
 FORGOTTEN = "the log has forgotten the call, or never knew it"
 KEPT_BY_A_PERSON = "a person has decided that its effect stays"
 OTHER_TOOL = "this fence does not have its tool"
-KEEP_WHILE_UNDONE_MS = 30 * 24 * 3600 * 1000
-"""A call's ledgers are kept for this long after each try of its undo, because a person may need days."""
 _AHEAD = 32
 """The number of calls of a list whose undos are prepared together."""
 _PREPARED_FOR_S = 10.0
@@ -244,8 +244,8 @@ class TakingBack:
         told = {one["conversation"] for one in await sharers(self._calls, call, incarnation)}
         told.add(call.labels.get(CONVERSATION))
         for conversation in sorted(filter(None, told)):
-            entry = {"taken_back": call.call_id, "tool": call.tool, "agent": agent}
-            await self._calls.append(f"conversation/{conversation}", entry)
+            entry = CallTakenBack(call.call_id, call.tool, agent)
+            await self._calls.ledger(ledgers.conversation(conversation)).append(entry)
 
     async def open_to_undo(self, call: ToolCall, history: CallHistory) -> Opened | Cancelled:
         """Open a call that no process runs, and cancel it."""
@@ -308,7 +308,7 @@ class TakingBack:
                 return None
             lineage = call.labels.get(LINEAGE, f"{call.call_id}@{state.incarnation}")
             await self._tell_conversations(call, state.incarnation)
-            head = await self._calls.close(inner_ledger(lineage), keep_ms=KEEP_WHILE_UNDONE_MS)
+            head = await self._calls.ledger(ledgers.inner(lineage)).close(keep_ms=KEEP_WHILE_UNDONE_MS)
             return Success(state, call, head is None or head.count > 0)
 
         found = await asyncio.gather(*map(self.find, some), return_exceptions=True)
@@ -323,7 +323,7 @@ class TakingBack:
         self, lineage: str, known_here: list[str], *, keep_ms: int, asks_again: bool = True
     ) -> TakenBack | None:
         """Refuse further inner calls of a call, and take back those that it has. None if its ledger is empty."""
-        head = await self._calls.close(inner_ledger(lineage), keep_ms=keep_ms)
+        head = await self._calls.ledger(ledgers.inner(lineage)).close(keep_ms=keep_ms)
         inner = [Entered(call_id) for call_id in dict.fromkeys(known_here)] if head is None else await self.listed(head)
         if not inner:
             return None

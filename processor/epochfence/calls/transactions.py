@@ -9,7 +9,7 @@ from dataclasses import replace
 from typing import Any
 
 from epochfence.calls.call import Ended, Request, Shared
-from epochfence.calls.call_log import TRANSACTION, as_label
+from epochfence.calls.call_log import TRANSACTION
 from epochfence.calls.identity import Key
 from epochfence.calls.runs import Run, RunningCall
 from epochfence.calls.taking_back import Entered, NotUndone
@@ -17,6 +17,7 @@ from epochfence.calls.tools import Tool
 from epochfence.clients import call_ids
 from epochfence.clients.asyncio_compat import timeout
 from epochfence.clients.outcomes import Committed, Compensated, Compensating, Escalated
+from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.events import MAX_CALL_ID_BYTES
 
 
@@ -46,7 +47,7 @@ class Transaction:
 
         Its name counts within its conversation, its outer call and its `step`.
         """
-        await self._shared.calls.require_head(f"conversation/{as_label(conversation or self.name)}", "a transaction")
+        await self._shared.calls.ledger(ledgers.conversation(conversation or self.name)).require_head("a transaction")
         loop = asyncio.get_running_loop()
         self._begun: asyncio.Future[Run] = loop.create_future()
         self._block: asyncio.Future[BaseException | None] = loop.create_future()

@@ -10,23 +10,22 @@ One process at a time runs the tool's undo. Otherwise a slow one could remove th
 
 import asyncio
 import math
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from enum import IntEnum
 from functools import partial
-from typing import Any
 
-from epochfence.calls.call_log import ROLLBACK, TRANSACTION, CallLog, kind_of
+from epochfence.calls.call_log import KEEP_WHILE_UNDONE_MS, ROLLBACK, TRANSACTION, CallLog, kind_of
 from epochfence.calls.caretaker import Caretaker
 from epochfence.calls.identity import raise_newest_run
 from epochfence.calls.labels import CLAIMS, KEY, KEY_RUN, LINEAGE, of_user
 from epochfence.calls.resources import Resources
 from epochfence.calls.rollbacks import Rollbacks
 from epochfence.calls.runs import Happened, Phase
-from epochfence.calls.taking_back import FORGOTTEN, KEEP_WHILE_UNDONE_MS, TakingBack
+from epochfence.calls.taking_back import FORGOTTEN, TakingBack
 from epochfence.calls.tools import CannotUndoNow, Effect, PersonNeeded, Tool
-from epochfence.calls.unfinished import Unfinished, UnfinishedCall, equal_calls_ledger, target_of
+from epochfence.calls.unfinished import Unfinished, UnfinishedCall, target_of
 from epochfence.clients import spans
 from epochfence.clients.asyncio_compat import timeout
 from epochfence.clients.call_state import HOLD_MAX_MS
@@ -37,6 +36,8 @@ from epochfence.clients.round_trip import again_and_again, pauses_s
 from epochfence.clients.token import FenceToken
 from epochfence.errors import LogError
 from epochfence.logger import Log
+from epochfence.protocol.conventions import ledgers
+from epochfence.protocol.conventions.ledgers import CallRef, Position, UndoTurn
 from epochfence.stories.relations import is_undo, undone_by
 from epochfence.stories.remarks import NO_UNDO
 
@@ -71,7 +72,7 @@ class _Case:
     labels: dict[str, str]
     occurred_ms: int
     may_have_inner_calls: bool = True
-    claims: dict[str, Any] | None = None
+    claims: Mapping[str, Position] | None = None
     has_tried_turn: bool = False
     has_run_last: bool = False
     doubt_until_ms: int = 0
@@ -79,12 +80,12 @@ class _Case:
     """Writes the end of the last turn. The OK does not wait for this, because the OK also ends the undo."""
 
     @property
-    def name(self) -> str:
-        return f"{self.effect.call_id}@{self.incarnation}"
+    def undone(self) -> CallRef:
+        return CallRef(self.effect.call_id, self.incarnation)
 
     @property
-    def turns(self) -> str:
-        return f"undos/{self.run.call_id}@{self.run.token.incarnation}"
+    def compensated(self) -> CallRef:
+        return CallRef(self.run.call_id, self.run.token.incarnation)
 
 
 class _UndoFailedError(Exception):
@@ -117,17 +118,10 @@ class Undoing:
         except PersonNeeded as error:
             call = self._caretaker.live(run)
             if not call.is_refused and error.reason != NO_UNDO:
-                name = f"undos/{run.call_id}@{run.token.incarnation}"
-                await again_and_again(partial(self._record_refusal, name, error.reason))
+                compensated = CallRef(run.call_id, run.token.incarnation)
+                await again_and_again(partial(self._calls.record_refusal, compensated, run.token.epoch, error.reason))
             call.is_refused = True
             raise
-
-    async def _record_refusal(self, name: str, reason: str) -> None:
-        head = await self._calls.head(name)
-        newest = await self._calls.newest(head)
-        if head is not None:
-            fields = ({} if newest is None else newest.fields) | {"refused": reason}
-            await self._calls.append(name, fields, expect=head.count, keep_ms=KEEP_WHILE_UNDONE_MS)
 
     async def _undo(self, run: CompensationRun) -> None:
         if (
@@ -193,19 +187,19 @@ class Undoing:
         """Whether the tool may have started."""
         if CLAIMS not in case.labels:
             return True
-        start = await self._calls.newest(await self._calls.close(f"start/{case.name}", keep_ms=KEEP_WHILE_UNDONE_MS))
+        starts = self._calls.ledger(ledgers.start(case.undone))
+        start = await starts.newest(await starts.close(keep_ms=KEEP_WHILE_UNDONE_MS))
         if start is None:
             if case.effect.answer is not None or self._may_be_forgotten(case):
                 raise PersonNeeded("the log has forgotten the state before the call")
             return False
-        before = start.fields.get("before")
-        case.claims = start.fields["claims"]
-        case.effect = replace(case.effect, before=None if before is None else before.encode())
+        case.claims = start.entry.claims
+        case.effect = replace(case.effect, before=start.entry.before)
         return True
 
     async def _take_back_inner_calls(self, case: _Case, known_here: list[str]) -> str | None:
         """Returns the reason if an inner call still has its effect."""
-        lineage, call = case.labels.get(LINEAGE, case.name), self._unfinished.calls.get(case.run.call_id)
+        lineage, call = case.labels.get(LINEAGE, str(case.undone)), self._unfinished.calls.get(case.run.call_id)
         # The first try may have removed the reason of a refusal. More tries would only repeat the alarms.
         asks_again = call is None or not call.is_refused or call.failures <= 1
         report = await self._taking_back.inner_calls(
@@ -265,10 +259,11 @@ class Undoing:
         since = []
         if target is not None and not run.idempotency_key.endswith(":compensate"):
             since = self._unfinished.equal_calls_since(run.call_id, target, case.occurred_ms)
-            async for entry in self._calls.newest_first(await self._calls.head(equal_calls_ledger(target))):
-                if entry.at_ms < case.occurred_ms or entry.fields["call"] == run.call_id:
+            equal_calls = self._calls.ledger(ledgers.equal(*target))
+            async for equal in equal_calls.newest_first(await equal_calls.head()):
+                if equal.at_ms < case.occurred_ms or equal.entry.call_id == run.call_id:
                     break
-                since.append(entry.fields["call"])
+                since.append(equal.entry.call_id)
             self._caretaker.live(run)
         return since
 
@@ -306,29 +301,29 @@ class Undoing:
         if case.has_run_last:
             return
         key, pauses, lease_ms = case.run.idempotency_key, pauses_s(), case.tool.timeout_ms + case.tool.settle_ms
+        turns = self._calls.ledger(ledgers.undos(case.compensated))
         while True:
             # Most undos have one turn. So the first try expects an empty ledger, and does not read it.
             call = self._caretaker.live(case.run)
             is_first = not case.has_tried_turn and case.run.attempt == 1 and not case.claims
-            head, case.has_tried_turn = None if is_first else await self._calls.head(case.turns), True
-            newest = await self._calls.newest(head)
-            last = call.turn if newest is None else newest.fields
-            case.doubt_until_ms = last.get("doubt_until_ms", 0)
-            turn: dict[str, Any] = {"key": key, "done": last["done"] if last.get("key") == key else 0}
-            if turn["done"] >= stage:
+            head = None if is_first else await turns.head()
+            case.has_tried_turn = True
+            newest = await turns.newest(head)
+            last = call.turn if newest is None else newest.entry
+            case.doubt_until_ms = last.doubt_until_ms
+            turn = UndoTurn(key, last.done if last.key == key else 0, last.doubt_until_ms)
+            if turn.done >= stage:
                 return
-            if self._calls.now_ms() < last.get("runs_until_ms", 0):
-                await self._caretaker.pause(case.run, self._calls.now_ms() + next(pauses) * 1000, last["runs_until_ms"])
+            if self._calls.now_ms() < last.runs_until_ms:
+                await self._caretaker.pause(case.run, self._calls.now_ms() + next(pauses) * 1000, last.runs_until_ms)
                 continue
             if work is not None and case.claims:
-                undo, undone = [case.run.call_id, case.run.token.incarnation], [case.effect.call_id, case.incarnation]
-                await self._resources.claim_again(undo, undone, case.claims, case.tool.quiet_ms)
+                await self._resources.claim_again(case.compensated, case.undone, case.claims, case.tool.quiet_ms)
             async with self._functions:
                 until_ms, count = self._calls.now_ms() + lease_ms, 0 if head is None else head.count
-                turn["doubt_until_ms"] = case.doubt_until_ms
-                first = {"done": stage} if work is None else {"runs_until_ms": until_ms}
+                taken = replace(turn, done=stage) if work is None else replace(turn, runs_until_ms=until_ms)
                 until_s = asyncio.get_running_loop().time() + lease_ms / 1000
-                if await self._write_turn(case, call, turn | first, count):
+                if await self._write_turn(case, call, taken, count):
                     if work is not None:
                         if await self._has_lost_turn(case, until_s, count + 1):
                             continue
@@ -340,7 +335,7 @@ class Undoing:
         """Whether this process stood still for its whole turn, and another one has taken the next."""
         if asyncio.get_running_loop().time() < until_s:
             return False
-        head = await self._calls.head(case.turns)
+        head = await self._calls.ledger(ledgers.undos(case.compensated)).head()
         return head is not None and head.count != count
 
     async def _work(
@@ -348,7 +343,7 @@ class Undoing:
         case: _Case,
         call: UnfinishedCall,
         work: Callable[[], Awaitable[None]],
-        turn: dict[str, Any],
+        turn: UndoTurn,
         stage: Stage,
         count: int,
     ) -> None:
@@ -361,18 +356,18 @@ class Undoing:
                     await work()
         except Exception as error:
             if not isinstance(error, NotCompensated | NoAnswer):
-                turn = turn | {"doubt_until_ms": began_ms + case.tool.timeout_ms + case.tool.settle_ms}
+                turn = replace(turn, doubt_until_ms=began_ms + case.tool.timeout_ms + case.tool.settle_ms)
             await again_and_again(lambda: self._write_turn(case, call, turn, count))
             if isinstance(error, PersonNeeded | NoAnswer):
                 raise
             raise _UndoFailedError(error) from None
-        ending = self._end_turn(case, call, turn | {"done": stage}, count)
+        ending = self._end_turn(case, call, replace(turn, done=stage), count)
         if stage is Stage.LAST:
             case.last_turn = self._caretaker.beside_the_undos(ending)
         else:
             await ending
 
-    async def _end_turn(self, case: _Case, call: UnfinishedCall, turn: dict[str, Any], count: int) -> None:
+    async def _end_turn(self, case: _Case, call: UnfinishedCall, turn: UndoTurn, count: int) -> None:
         if not await again_and_again(lambda: self._write_turn(case, call, turn, count)):
             log.error(
                 "an undo took longer than timeout + settle, so it may have removed the effect of a later call",
@@ -381,8 +376,9 @@ class Undoing:
                 what_to_do="check the later calls on the same thing",
             )
 
-    async def _write_turn(self, case: _Case, call: UnfinishedCall, turn: dict[str, Any], count: int) -> bool:
-        entered = await self._calls.append(case.turns, turn, expect=count, keep_ms=case.tool.quiet_ms)
+    async def _write_turn(self, case: _Case, call: UnfinishedCall, turn: UndoTurn, count: int) -> bool:
+        turns = self._calls.ledger(ledgers.undos(case.compensated))
+        entered = await turns.append(turn, expect=count, keep_ms=case.tool.quiet_ms)
         if entered is None:
             call.turn = turn
         return entered is None or entered.accepted

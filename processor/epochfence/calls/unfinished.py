@@ -5,12 +5,12 @@ from collections import Counter, OrderedDict
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from hashlib import sha256
-from typing import Any
 
 from epochfence.calls.runs import Run
 from epochfence.calls.tools import Tool
 from epochfence.clients.token import FenceToken
 from epochfence.log.committed_decision import CommittedDecision
+from epochfence.protocol.conventions.ledgers import UndoTurn
 from epochfence.protocol.decisions import Decision, Dispatch
 from epochfence.protocol.vocabulary import Action, Cause, EventType, Outcome, Reason, Status, Verdict
 from epochfence.stories.relations import is_undo
@@ -31,11 +31,6 @@ def target_of(tool: Tool, arguments: bytes | None) -> Target | None:
 def as_target(tool: Tool, named: bytes) -> Target:
     """The target for a value of `Tool.target`."""
     return tool.target_scope or tool.name, sha256(named).digest()
-
-
-def equal_calls_ledger(target: Target) -> str:
-    """The ledger of the calls with this target that came after the undo of an equal call."""
-    return f"equal/{target[1].hex()}/{target[0]}"
 
 
 @dataclass(slots=True, eq=False)
@@ -65,7 +60,7 @@ class UnfinishedCall:
     needs_epoch: bool = False
     """A late answer came when no epoch was left."""
     look_again_ms: int = 0
-    turn: dict[str, Any] = field(default_factory=dict)
+    turn: UndoTurn = field(default_factory=UndoTurn)
     """The newest entry of its ledger of undos, while the log has no ledgers."""
     changed: asyncio.Event = field(default_factory=asyncio.Event)
 

@@ -5,6 +5,7 @@ from contextlib import suppress
 from itertools import count
 
 from epochfence.log.interface import History, TopicFacts
+from epochfence.protocol.conventions.ledgers import KEY_PREFIX, RESOURCE_PREFIX
 from epochfence.protocol.conventions.questions import question_event
 from epochfence.protocol.decisions import Checkpoint, Decision
 from epochfence.protocol.events import Event, Input, Timeout
@@ -16,8 +17,8 @@ from epochfence.wire.routing import partition_of
 from epochfence.wire.schemas import INPUT_TOPICS
 
 TIMEOUTS = INPUT_TOPICS.index("timeouts")
-KEY_LEDGERS = f"{PREFIX}key/"
-_ONLY_NEWEST = (f"{PREFIX}resource/", KEY_LEDGERS)
+KEY_LEDGERS = PREFIX + KEY_PREFIX
+_ONLY_NEWEST = (PREFIX + RESOURCE_PREFIX, KEY_LEDGERS)
 _CALL_ID, _CUT = "~archive/", "archive after:"
 
 

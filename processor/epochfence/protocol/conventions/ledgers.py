@@ -1,0 +1,363 @@
+"""The ledgers of fenced calls: the name of each, and the types of its entries. docs/protocol.md has their fields.
+
+An entry is a JSON object. `to_fields` gives its fields, and `Ledger.parse` reads them. A reader ignores other fields,
+and it skips an entry that has none of the ledger's types.
+
+| ledger | its entries |
+|---|---|
+| `conversation` | the calls of a conversation, those that were taken back, and its rollbacks |
+| `inner` | the calls within a call. The undo closes the ledger |
+| `start` | the claims of a call and its `before`. The undo closes the ledger |
+| `resource` | the calls and undos that have claimed a resource |
+| `key` | the newest run of a key that was free again |
+| `equal` | the calls that came after the undo of an equal call |
+| `heartbeats` | the heartbeats of a call |
+| `undos` | the turns to run the undo of a call |
+"""
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from hashlib import sha256
+from typing import Any, Generic, NamedTuple, Protocol, Self, TypeVar
+
+from epochfence.protocol.events import MAX_LABEL_BYTES
+
+Fields = Mapping[str, Any]
+
+RESOURCE_PREFIX = "resource/"
+KEY_PREFIX = "key/"
+
+
+class Writable(Protocol):
+    """An entry of any ledger."""
+
+    def to_fields(self) -> dict[str, Any]:
+        """The JSON object that is stored."""
+
+
+EntryType = TypeVar("EntryType", bound=Writable)
+
+
+@dataclass(frozen=True, slots=True)
+class Ledger(Generic[EntryType]):
+    """The name of a ledger, and the function that reads its entries."""
+
+    name: str
+    _from_fields: Callable[[Fields], EntryType]
+
+    def parse(self, fields: Fields) -> EntryType | None:
+        """The entry with these fields. None if another program has written something else."""
+        try:
+            return self._from_fields(fields)
+        except (KeyError, TypeError, ValueError, AttributeError):
+            return None
+
+
+class CallRef(NamedTuple):
+    """One opening of a call_id. It is `<call_id>@<incarnation>` in a name, and a list of two in an entry."""
+
+    call_id: str
+    incarnation: int
+
+    def __str__(self) -> str:
+        return f"{self.call_id}@{self.incarnation}"
+
+
+def as_label(text: str) -> str:
+    """The text, or its beginning and its hash if it is too long for a label."""
+    encoded = text.encode()
+    if len(encoded) <= MAX_LABEL_BYTES:
+        return text
+    return f"{encoded[: MAX_LABEL_BYTES - 65].decode(errors='ignore')}#{sha256(encoded).hexdigest()}"
+
+
+def _present(**fields: Any) -> dict[str, Any]:
+    return {name: value for name, value in fields.items() if value is not None}
+
+
+def _optional_ref(stored: Any) -> CallRef | None:
+    return None if stored is None else CallRef(*stored)
+
+
+# ---- conversation ---------------------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True)
+class CallRequested:
+    """A request for a call. A repetition makes another entry, so the call may belong to another conversation."""
+
+    call_id: str
+    tool: str
+    agent: str
+    outer: str | None = None
+    step: str | None = None
+    first_run: str | None = None
+    """The call_id of the call's first run, if this is a later run."""
+    note: Fields = field(default_factory=dict)
+    """The fields that a door has added."""
+
+    def to_fields(self) -> dict[str, Any]:
+        """The JSON object that is stored."""
+        named = _present(call=self.call_id, tool=self.tool, outer=self.outer, agent=self.agent)
+        return {**named, **self.note, **_present(step=self.step, first=self.first_run)}
+
+
+@dataclass(frozen=True, slots=True)
+class CallTakenBack:
+    """A success that is taken back. The entry comes before the undo, so that a model is always told."""
+
+    call_id: str
+    tool: str
+    agent: str
+
+    def to_fields(self) -> dict[str, Any]:
+        """The JSON object that is stored."""
+        return {"taken_back": self.call_id, "tool": self.tool, "agent": self.agent}
+
+
+@dataclass(frozen=True, slots=True)
+class CallWaits:
+    """A call that waits, and has no ToolCall yet. It does not start after a later rollback."""
+
+    tool: str
+    agent: str
+
+    def to_fields(self) -> dict[str, Any]:
+        """The JSON object that is stored."""
+        return {"waits": self.tool, "agent": self.agent}
+
+
+@dataclass(frozen=True, slots=True)
+class RollbackBegun:
+    """The start of a rollback. It takes back calls that have entered before."""
+
+    call_id: str
+    agent: str
+
+    def to_fields(self) -> dict[str, Any]:
+        """The JSON object that is stored."""
+        return {"rollback": self.call_id, "agent": self.agent}
+
+
+ConversationEntry = CallRequested | CallTakenBack | CallWaits | RollbackBegun
+
+_FIELDS_OF_A_REQUEST = frozenset({"call", "tool", "agent", "outer", "step", "first"})
+
+
+def _conversation_entry(fields: Fields) -> ConversationEntry:
+    agent = fields["agent"]
+    if "call" in fields:
+        note = {name: value for name, value in fields.items() if name not in _FIELDS_OF_A_REQUEST}
+        return CallRequested(
+            fields["call"], fields["tool"], agent, fields.get("outer"), fields.get("step"), fields.get("first"), note
+        )
+    if "taken_back" in fields:
+        return CallTakenBack(fields["taken_back"], fields["tool"], agent)
+    if "waits" in fields:
+        return CallWaits(fields["waits"], agent)
+    return RollbackBegun(fields["rollback"], agent)
+
+
+def conversation(name: str) -> Ledger[ConversationEntry]:
+    """The ledger of a conversation. `name` may be its name or its label."""
+    return Ledger(f"conversation/{as_label(name)}", _conversation_entry)
+
+
+# ---- inner ----------------------------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True)
+class InnerCall:
+    """A request for a call within the call `outer`."""
+
+    call_id: str
+    tool: str
+    outer: str
+
+    def to_fields(self) -> dict[str, Any]:
+        """The JSON object that is stored."""
+        return {"call": self.call_id, "tool": self.tool, "outer": self.outer}
+
+    @classmethod
+    def from_fields(cls, fields: Fields) -> Self:
+        """Read a stored entry."""
+        return cls(fields["call"], fields["tool"], fields["outer"])
+
+
+def inner(lineage: str) -> Ledger[InnerCall]:
+    """The ledger of a call's inner calls. `lineage` is the call's label `~lineage`, or else its CallRef."""
+    return Ledger(f"inner/{as_label(lineage)}", InnerCall.from_fields)
+
+
+# ---- resource and start ---------------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True)
+class Position:
+    """The place of a call among the claims of one resource."""
+
+    below: CallRef | None
+    """The newest earlier claim whose effect may stand."""
+    under: tuple[CallRef, ...] = ()
+    """The outer calls that have claimed the resource too."""
+
+    def to_fields(self) -> dict[str, Any]:
+        """The JSON object that is stored."""
+        return {"below": self.below, **_present(under=self.under or None)}
+
+    @classmethod
+    def from_fields(cls, fields: Fields) -> Self:
+        """Read a stored position."""
+        return cls(_optional_ref(fields["below"]), tuple(CallRef(*outer) for outer in fields.get("under", ())))
+
+
+@dataclass(frozen=True, slots=True)
+class Claim:
+    """The claim of a call on a resource. If the claimant is an undo, it `undoes` the call whose position it has."""
+
+    call: CallRef
+    position: Position
+    undoes: CallRef | None = None
+    free_after_ms: int | None = None
+    """A call without an undo holds the resource at most this long after it has been left to a person."""
+
+    def to_fields(self) -> dict[str, Any]:
+        """The JSON object that is stored."""
+        claimants = _present(call=self.call, undoes=self.undoes)
+        return {**claimants, **self.position.to_fields(), **_present(free_after_ms=self.free_after_ms)}
+
+    @classmethod
+    def from_fields(cls, fields: Fields) -> Self:
+        """Read a stored entry."""
+        undoes = _optional_ref(fields.get("undoes"))
+        return cls(CallRef(*fields["call"]), Position.from_fields(fields), undoes, fields.get("free_after_ms"))
+
+
+def resource(name: str) -> Ledger[Claim]:
+    """The ledger of a resource. Each claim is appended with an expected count."""
+    return Ledger(RESOURCE_PREFIX + name, Claim.from_fields)
+
+
+@dataclass(frozen=True, slots=True)
+class Start:
+    """The start of a tool with resources: its position on each resource, and the old state."""
+
+    claims: Mapping[str, Position]
+    before: bytes | None = None
+
+    def to_fields(self) -> dict[str, Any]:
+        """The JSON object that is stored."""
+        fields: dict[str, Any] = {"claims": {name: position.to_fields() for name, position in self.claims.items()}}
+        if self.before is not None:
+            fields["before"] = self.before.decode()
+        return fields
+
+    @classmethod
+    def from_fields(cls, fields: Fields) -> Self:
+        """Read a stored entry."""
+        claims = {name: Position.from_fields(position) for name, position in fields["claims"].items()}
+        before = fields.get("before")
+        return cls(claims, None if before is None else before.encode())
+
+
+def start(call: CallRef) -> Ledger[Start]:
+    """The ledger with the start of a call. The tool does not start after the undo has closed it."""
+    return Ledger(f"start/{call}", Start.from_fields)
+
+
+# ---- undos ----------------------------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True)
+class UndoTurn:
+    """The state of a compensation after a process has taken or ended a turn to run it. Times are the log's."""
+
+    key: str = ""
+    """The idempotency key of the compensation. A late answer gives it a new key, and `done` begins again."""
+    done: int = 0
+    """The newest stage that is done."""
+    doubt_until_ms: int = 0
+    """A failed try may land until this time."""
+    runs_until_ms: int = 0
+    """The end of the lease, or 0 if no process runs the undo."""
+    refused: str | None = None
+    """The reason if another try cannot help."""
+    refused_epoch: int | None = None
+    """The epoch of the compensation that was refused. Version 0.3.0 wrote none."""
+
+    def to_fields(self) -> dict[str, Any]:
+        """The JSON object that is stored."""
+        return _present(
+            key=self.key,
+            done=self.done,
+            doubt_until_ms=self.doubt_until_ms,
+            runs_until_ms=self.runs_until_ms or None,
+            refused=self.refused,
+            refused_epoch=self.refused_epoch,
+        )
+
+    @classmethod
+    def from_fields(cls, fields: Fields) -> Self:
+        """Read a stored entry."""
+        return cls(
+            key=fields.get("key", ""),
+            done=fields.get("done", 0),
+            doubt_until_ms=fields.get("doubt_until_ms", 0),
+            runs_until_ms=fields.get("runs_until_ms", 0),
+            refused=fields.get("refused"),
+            refused_epoch=fields.get("refused_epoch"),
+        )
+
+
+def undos(compensated: CallRef) -> Ledger[UndoTurn]:
+    """The ledger of a compensation's turns. Each entry is appended with an expected count."""
+    return Ledger(f"undos/{compensated}", UndoTurn.from_fields)
+
+
+# ---- key, equal and heartbeats --------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True)
+class NewestRun:
+    """All runs of a key before the run `number` are without an effect."""
+
+    number: int
+
+    def to_fields(self) -> dict[str, Any]:
+        """The JSON object that is stored."""
+        return {"run": self.number}
+
+
+def key(first_id: str) -> Ledger[NewestRun]:
+    """The ledger of a key, by the call_id of its first run."""
+    return Ledger(KEY_PREFIX + first_id, lambda fields: NewestRun(int(fields["run"])))
+
+
+@dataclass(frozen=True, slots=True)
+class EqualCall:
+    """A call without resources that follows the undo of an equal call."""
+
+    call_id: str
+
+    def to_fields(self) -> dict[str, Any]:
+        """The JSON object that is stored."""
+        return {"call": self.call_id}
+
+
+def equal(scope: str, digest: bytes) -> Ledger[EqualCall]:
+    """The ledger of the calls with one target: a tool or a server, and the digest of the arguments."""
+    return Ledger(f"equal/{digest.hex()}/{scope}", lambda fields: EqualCall(fields["call"]))
+
+
+@dataclass(frozen=True, slots=True)
+class Heartbeat:
+    """A sign of life of a running tool. Its time is that of its entry."""
+
+    def to_fields(self) -> dict[str, Any]:
+        """The JSON object that is stored."""
+        return {}
+
+
+def heartbeats(call: CallRef) -> Ledger[Heartbeat]:
+    """The ledger of a call's heartbeats."""
+    return Ledger(f"heartbeats/{call}", lambda _: Heartbeat())
