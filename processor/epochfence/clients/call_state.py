@@ -31,6 +31,7 @@ from epochfence.errors import ClusterError, EpochfenceError, LogError
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.logger import Log
 from epochfence.protocol.admission import Parameters, fault
+from epochfence.protocol.conventions.finishing import FINISH_DETAIL
 from epochfence.protocol.conventions.remarks import Why, plain_why
 from epochfence.protocol.conventions.right_to_start import ASKING_WHY, opening_why
 from epochfence.protocol.conventions.right_to_start import HOLD_MAX_MS as HOLD_MAX_MS
@@ -305,9 +306,10 @@ def _incarnation(decision: Decision) -> int:
 _LEFT_MAX = 100_000
 
 
-def opening_id(answer_timeout_ms: int) -> str:
+def opening_id(answer_timeout_ms: int, *, finishes: bool = False) -> str:
     """The event_id of a ToolCall whose sender runs the tool. It says how long the sender waits for the decision."""
-    return new_id(opening_why(answer_timeout_ms))
+    why = opening_why(answer_timeout_ms)
+    return new_id(f"{why}\n{FINISH_DETAIL}" if finishes else why)
 
 
 def asking_id() -> str:

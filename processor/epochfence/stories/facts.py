@@ -243,4 +243,6 @@ def _refusal_in(payload: bytes | None) -> str | None:
         return NOT_STARTED
     if reason.kind is NoEffectKind.ASKED:
         return "it asked a question first"
+    if reason.kind is NoEffectKind.SAME_AS:
+        return remarks.bounded(f"it got the answer of {reason.text}")
     return remarks.bounded(reason.text)

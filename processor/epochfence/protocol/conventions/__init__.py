@@ -3,6 +3,7 @@
 - `remarks`: a reason or an error in the id of an event.
 - `closings`: the OK by which a person or a fence says that an effect is gone, or stays.
 - `failed_undos`: a tool without an undo, and an undo that another try cannot help.
+- `finishing`: a call that a fence finishes when it is in doubt.
 - `no_effect`: the payload of a tool that had no effect.
 - `questions`: an event that changes nothing, and asks for the state of a call.
 - `right_to_start`: which planner starts a tool.

@@ -1,11 +1,13 @@
 """How the log shows that a tool has no undo, and whether another try of a failed undo can help.
 
-A fence says "no undo" twice: in the ToolCall, by its `max_epochs`, and in the remark of the failed compensation.
+A fence says "no undo" twice: in the ToolCall, by its `max_epochs` or its label `~finish`, and in the remark of the
+failed compensation.
 """
 
 from enum import Enum, auto
 
-from epochfence.protocol.conventions.relations import CONVERSATION, KEY
+from epochfence.protocol.conventions.finishing import FinishLabel
+from epochfence.protocol.conventions.relations import CONVERSATION, FINISH, KEY
 from epochfence.protocol.conventions.remarks import Remark, Why
 from epochfence.protocol.events import ToolCall
 
@@ -32,7 +34,7 @@ class UndoFailure(Enum):
 
 def has_no_undo(fenced_call: ToolCall) -> bool:
     """Whether the tool of a call that a fence has opened has no undo."""
-    return fenced_call.max_epochs == EPOCHS_WITHOUT_UNDO
+    return fenced_call.max_epochs == EPOCHS_WITHOUT_UNDO or fenced_call.labels.get(FINISH) == FinishLabel.NO_UNDO
 
 
 def is_of_a_fence(call: ToolCall) -> bool:

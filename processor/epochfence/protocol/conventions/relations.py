@@ -13,8 +13,10 @@ CLAIMS, KEY, KEY_RUN, LINEAGE = "~claims", "~key", "~key run", "~lineage"
 """Labels for the undo of a call: see docs/protocol.md."""
 ORDER = "~order"
 """The label of an undo call by which `audit verify` checks it. Its text is an `Order`."""
+FINISH = "~finish"
+"""The label of a call that a fence finishes when it is in doubt. Its text is a `finishing.FinishLabel`."""
 TRACE_ID, SPAN_ID = "trace_id", "span_id"
-OWN_LABELS = frozenset({ORDER, CONVERSATION, OUTER, UNDOES, CLAIMS, KEY, KEY_RUN, LINEAGE, TRACE_ID, SPAN_ID})
+OWN_LABELS = frozenset({ORDER, CONVERSATION, OUTER, UNDOES, CLAIMS, KEY, KEY_RUN, LINEAGE, FINISH, TRACE_ID, SPAN_ID})
 """The labels that epochfence sets. All others are the user's."""
 TRANSACTION, ROLLBACK = "transaction", "rollback"
 """The tools of epochfence itself. The call_ids of their calls begin with the same word."""
