@@ -122,6 +122,8 @@ MOVED = {
     "agents.mcp_proxy.undo_tool_calls": "mcp_proxy.undo_tool_calls",
     "agents.mcp_proxy.url_server": "mcp_proxy.url_server",
     "asyncio_compat": "clients.asyncio_compat",
+    "calls.keys": "agents.keys",
+    "calls.values": "agents.values",
     "clients.connection": "clients.connections.interface",
     "clients.file_connection": "clients.connections.file",
     "clients.file_sender": "clients.connections.file_sender",

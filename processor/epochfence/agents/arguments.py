@@ -18,9 +18,9 @@ from uuid import UUID
 
 from epochfence.agents.context_parameters import is_context
 from epochfence.agents.declared import NOT_SAID, SHAPES, FencedTool
+from epochfence.agents.keys import slow_digest
+from epochfence.agents.values import is_secret, secrets_in
 from epochfence.calls.call_log import read
-from epochfence.calls.keys import slow_digest
-from epochfence.calls.values import is_secret, secrets_in
 from epochfence.clients.bodies import NoBodyError, as_bytes
 from epochfence.errors import UsageError
 from epochfence.protocol.events import ToolCall

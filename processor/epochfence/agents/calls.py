@@ -4,15 +4,15 @@ import asyncio
 import inspect
 import sys
 import warnings
-from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping
-from concurrent.futures import CancelledError
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, suppress
-from dataclasses import dataclass
 from typing import Any, TypeVar
 
 from epochfence.agents import places
 from epochfence.agents.arguments import Given, texts_of
+from epochfence.agents.core_access import Core, running_loop
 from epochfence.agents.declared import NOT_SAID, Door, FencedTool
+from epochfence.agents.keys import SECRET, key_text
 from epochfence.agents.model_messages import (
     FenceAwayError,
     NotDone,
@@ -21,21 +21,19 @@ from epochfence.agents.model_messages import (
     given_up,
     no_effect,
 )
-from epochfence.calls import BusyError, Calls, Ended, Identity, Key, OuterCallEndedError, Request, RunningCall, Tool
+from epochfence.agents.values import declared_error, described, json_form, lacks_parts
+from epochfence.calls import BusyError, Ended, Identity, Key, OuterCallEndedError, Request, RunningCall, Tool
 from epochfence.calls.call_log import read
 from epochfence.calls.core import Started
 from epochfence.calls.identity import InStep
-from epochfence.calls.keys import SECRET, key_text
 from epochfence.calls.runs import Phase
-from epochfence.calls.values import declared_error, described, json_form, lacks_parts
 from epochfence.clients import call_ids
 from epochfence.clients.bodies import as_bytes
-from epochfence.clients.connections.interface import ConnectionClosedError, Home
 from epochfence.clients.handlers import NoEffect, OfLoop, end_of, hide_in_message
 from epochfence.clients.ledgers import EntryTooLargeError
 from epochfence.clients.outcomes import Committed, Failed
 from epochfence.clients.round_trip import CallRefusedError
-from epochfence.errors import ClusterError, MisplacedError, UsageError
+from epochfence.errors import MisplacedError, UsageError
 from epochfence.log.interface import TooLargeError
 from epochfence.logger import Log
 from epochfence.protocol.vocabulary import Reason
@@ -57,71 +55,6 @@ class NoKeyError(UsageError):
 
 class _BeforeFailedError(Exception):
     """The function `before` has raised its cause."""
-
-
-@dataclass(frozen=True)
-class Core:
-    """The core of a fence, for callers in any thread and event loop of its process."""
-
-    calls: Calls
-    home: Home
-
-    def require_this_process(self) -> None:
-        """Raise MisplacedError in a forked child."""
-        if not self.home.is_this_process:
-            raise MisplacedError(
-                "this fence was opened before the process was forked, and its event loop is not here: open a fence in "
-                "each process, after the fork"
-            )
-
-    async def do(self, work: Callable[[], Coroutine[Any, Any, Value]], name: str) -> Value:
-        """Await work in the fence's event loop. Raises FenceAwayError with this name if the log does not answer."""
-        self.require_this_process()
-        with _away(name):
-            return await self.home.do(work())
-
-    def wait_for(self, work: Callable[[], Coroutine[Any, Any, Value]], name: str) -> Value:
-        """See `do`. Raises MisplacedError in the fence's own event loop, where it would wait for itself."""
-        self.require_this_process()
-        if running_loop() is self.home.loop:
-            raise MisplacedError(
-                f"{name} is a plain function, and was called in the event loop of its fence, which would wait for "
-                "itself: make it `async def`, or call it in a thread"
-            )
-        coroutine = work()
-        with _away(name):
-            try:
-                future = asyncio.run_coroutine_threadsafe(coroutine, self.home.loop)
-            except RuntimeError:  # the loop is closed
-                coroutine.close()
-                raise ConnectionClosedError from None
-            try:
-                return future.result()
-            except CancelledError:
-                raise ConnectionClosedError from None
-            except BaseException:
-                future.cancel()
-                raise
-
-
-@contextmanager
-def _away(name: str) -> Iterator[None]:
-    """Raise FenceAwayError, and note it for the model's calls around, because a sub-agent may hide it."""
-    try:
-        yield
-    except (ClusterError, ConnectionClosedError) as error:
-        away = FenceAwayError(f"{name}: {'the fence is closed' if isinstance(error, ConnectionClosedError) else error}")
-        for asked in () if (place := places.CURRENT.get()) is None else place.asked:
-            asked.away = asked.away or away
-        raise away from error
-
-
-def running_loop() -> asyncio.AbstractEventLoop | None:
-    """The event loop of this thread, if one runs."""
-    try:
-        return asyncio.get_running_loop()
-    except RuntimeError:
-        return None
 
 
 def stored_answer(tool: FencedTool, returned: Any) -> dict[str, Any]:

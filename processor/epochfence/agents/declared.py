@@ -7,9 +7,9 @@ from functools import cached_property
 from typing import Any, Protocol
 
 from epochfence.agents.context_parameters import declares_context, is_context
+from epochfence.agents.values import Form, json_form
 from epochfence.calls.call_log import read
 from epochfence.calls.tools import SETTLE_MS, Effect
-from epochfence.calls.values import Form, json_form
 from epochfence.clients.compensator import CompensationRun
 from epochfence.errors import UsageError
 

@@ -7,7 +7,6 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Itera
 from concurrent.futures import Future
 from contextlib import (
     AbstractAsyncContextManager,
-    AbstractContextManager,
     AsyncExitStack,
     ExitStack,
     asynccontextmanager,
@@ -19,22 +18,23 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, TypeAlias, TypedDict, Unpack, cast
 
 from epochfence.agents import missed_calls, places
-from epochfence.agents.arguments import target_of
-from epochfence.agents.calls import Core, FencedCall, NoKeyError, stored_answer
+from epochfence.agents.calls import FencedCall
+from epochfence.agents.core_access import Core
+from epochfence.agents.core_tools import tool_in_core
 from epochfence.agents.declared import NOT_SAID, OPEN_FENCES, FencedTool, tool_of
 from epochfence.agents.missed_calls import IsKnown, ListedCall, Missed
+from epochfence.agents.model_calls import answer_or_raise, undelivered
 from epochfence.agents.model_messages import NotDone
-from epochfence.agents.places import Asked, CallIdentity, CallInside, ErrorAnswer, ModelCall
+from epochfence.agents.places import CallIdentity, ModelCall
 from epochfence.agents.transactions import TransactionBlock
-from epochfence.agents.whole_runs import Execution
-from epochfence.calls import Calls, Effect, TakenBack, Tool
+from epochfence.agents.whole_runs import WholeRuns
+from epochfence.calls import Calls, TakenBack
 from epochfence.calls.core import WAIT_TIMEOUT_MS
 from epochfence.clients.attention import AttentionFunction
 from epochfence.clients.blocking import event_loop
-from epochfence.clients.bodies import as_bytes, must_be_functions
+from epochfence.clients.bodies import must_be_functions
 from epochfence.clients.connections.interface import Connection, Home
 from epochfence.clients.connections.opening import connect
-from epochfence.clients.handlers import NoEffect, call_function
 from epochfence.clients.journal.file import FileJournal
 from epochfence.clients.journal.interfaces import Journal
 from epochfence.errors import UsageError, must_be
@@ -58,7 +58,7 @@ class Options(TypedDict, total=False):
     on_attention: AttentionFunction | None
 
 
-class Fence:
+class Fence(WholeRuns):
     """The fence of one process. Threads and event loops may share it.
 
     Make one with `open`, or with `start` in a program without an event loop.
@@ -85,7 +85,7 @@ class Fence:
         self.tools = tools
         """Name -> tool."""
         self._core, self._agent, self._owners = core, agent, owners
-        self._in_core = {name: _in_core(tool, agent) for name, tool in tools.items()}
+        self._in_core = {name: tool_in_core(tool, agent) for name, tool in tools.items()}
         self._close: Callable[[], None] | None = None
 
     # ---- open and close -----------------------------------------------------------------------------------------
@@ -118,7 +118,7 @@ class Fence:
         """
         declared, owners = _declared(tools)
         agent = "" if name is None else f"{name}/"
-        in_core = [_in_core(tool, agent) for tool in declared.values()]
+        in_core = [tool_in_core(tool, agent) for tool in declared.values()]
         async with AsyncExitStack() as stack:
             opened = await _connected(connection, stack)
             if isinstance(journal, str | os.PathLike):
@@ -268,10 +268,10 @@ class Fence:
         try:
             with places.at(place):
                 answer = await handler()
-        except Exception as raised:  # noqa: BLE001 - raised again by _answer_or_raise
+        except Exception as raised:  # noqa: BLE001 - raised again by answer_or_raise
             error = raised
-        told = [await inside.take_back() for inside in _undelivered(place.asked[-1], answer, error)]
-        return _answer_or_raise(place.asked[-1], answer, error, told)
+        told = [await inside.take_back() for inside in undelivered(place.asked[-1], answer, error)]
+        return answer_or_raise(place.asked[-1], answer, error, told)
 
     def around_blocking(self, call: ModelCall, handler: Callable[[], Any]) -> Any:
         """`around` for a thread."""
@@ -280,10 +280,10 @@ class Fence:
         try:
             with places.at(place):
                 answer = handler()
-        except Exception as raised:  # noqa: BLE001 - raised again by _answer_or_raise
+        except Exception as raised:  # noqa: BLE001 - raised again by answer_or_raise
             error = raised
-        told = [inside.take_back_blocking() for inside in _undelivered(place.asked[-1], answer, error)]
-        return _answer_or_raise(place.asked[-1], answer, error, told)
+        told = [inside.take_back_blocking() for inside in undelivered(place.asked[-1], answer, error)]
+        return answer_or_raise(place.asked[-1], answer, error, told)
 
     async def missed(self, conversation: str, *, bookmark: str | None = None, is_known: IsKnown) -> Missed:
         """What the model must be told before it is asked again: lost calls, and calls that were taken back.
@@ -319,7 +319,7 @@ class Fence:
         if known is None or known is tool or not known.is_defined_again_by(tool):
             return known is tool
         tool.require_undo()
-        self.tools[tool.name], self._in_core[tool.name] = tool, _in_core(tool, self._agent)
+        self.tools[tool.name], self._in_core[tool.name] = tool, tool_in_core(tool, self._agent)
         self._core.home.loop.call_soon_threadsafe(self._core.calls.register, self._in_core[tool.name])
         return True
 
@@ -349,150 +349,6 @@ class Fence:
         except NotDone as error:
             not_done = error
         raise call.for_caller(not_done, is_in_transaction=is_in_transaction)
-
-    # ---- programs written for version 0.2.0 may use these: see `whole_runs` ---------------------------------------
-
-    def unfenced_tool(self, identity: Callable[[], CallIdentity]) -> AbstractContextManager[None]:
-        """A block around a framework's tool that is not fenced. Each fenced function in it is a call of its own."""
-        return places.at(places.of_model_call(self, ModelCall(identity, "")))
-
-    async def run(
-        self,
-        tool: FencedTool,
-        arguments: dict[str, Any],
-        execute: Callable[[], Any],
-        *,
-        identity: Callable[[], CallIdentity],
-        asks: tuple[type, ...] = (),
-        undo_if_cancelled: bool = False,
-    ) -> Any:
-        """Run `execute` at most once for the call, and return its answer as JSON. The rest is as in `around`."""
-        with self._whole(tool, arguments, identity, asks, undo_if_cancelled):
-            return await self._run_whole(tool, arguments, execute, asks)
-
-    def run_blocking(
-        self,
-        tool: FencedTool,
-        arguments: dict[str, Any],
-        execute: Callable[[], Any],
-        *,
-        identity: Callable[[], CallIdentity],
-        asks: tuple[type, ...] = (),
-        undo_if_cancelled: bool = False,
-    ) -> Any:
-        """`run` for a thread."""
-        with self._whole(tool, arguments, identity, asks, undo_if_cancelled):
-            return self._run_whole_blocking(tool, arguments, execute, asks)
-
-    async def call(self, tool: FencedTool, arguments: dict[str, Any], execute: Callable[[], Any]) -> Any:
-        """`run` for a call in the present step. Raises the errors that the tool declares."""
-        with _declared_errors(tool):
-            return await self._run_whole(tool, arguments, execute, ())
-
-    def call_blocking(self, tool: FencedTool, arguments: dict[str, Any], execute: Callable[[], Any]) -> Any:
-        """`call` for a thread."""
-        with _declared_errors(tool):
-            return self._run_whole_blocking(tool, arguments, execute, ())
-
-    def cancellation_of(self, call_id: str) -> "Future[None] | None":
-        """A future that is done when the call's cancellation is in the log, or None if none is on its way."""
-        run = self._core.calls.unfinished.runs.get(call_id)
-        if run is None or (cancelling := run.cancelling) is None or cancelling.done():
-            return None
-
-        async def written() -> None:
-            await asyncio.shield(cancelling)
-
-        return asyncio.run_coroutine_threadsafe(written(), self._core.home.loop)
-
-    def _whole(
-        self,
-        tool: FencedTool,
-        arguments: dict[str, Any],
-        identity: Any,
-        asks: tuple[type, ...],
-        undo_if_cancelled: bool,
-    ) -> AbstractContextManager[None]:
-        return places.at(
-            places.of_model_call(self, ModelCall(identity, tool.name, "", arguments, tool, asks, undo_if_cancelled))
-        )
-
-    async def _run_whole(
-        self, tool: FencedTool, arguments: dict[str, Any], execute: Any, asks: tuple[type, ...]
-    ) -> Any:
-        try:
-            call = self._call(tool, dict(arguments))
-        except NoKeyError:
-            with Execution(tool, None, asks).refused():
-                return _said(await answer if inspect.isawaitable(answer := execute()) else answer)
-        execution = Execution(tool, call, asks)
-        return execution.answer(await call.run(execution.body(execute)))
-
-    def _run_whole_blocking(
-        self, tool: FencedTool, arguments: dict[str, Any], execute: Any, asks: tuple[type, ...]
-    ) -> Any:
-        try:
-            call = self._call(tool, dict(arguments))
-        except NoKeyError:
-            with Execution(tool, None, asks).refused():
-                return _said(execute())
-        execution = Execution(tool, call, asks)
-        return execution.answer(call.run_blocking(execution.body(execute)))
-
-
-@contextmanager
-def _declared_errors(tool: FencedTool) -> Iterator[None]:
-    try:
-        yield
-    except NotDone as error:
-        if error.is_without_effect and isinstance(error.__cause__, tool.no_effect):
-            raise error.__cause__ from None
-        raise
-
-
-# ---- the end of a model's call --------------------------------------------------------------------------------------
-
-
-def _said(answer: Any) -> Any:
-    return answer.answer if isinstance(answer, ErrorAnswer) else answer
-
-
-def _undelivered(asked: Asked, answer: Any, error: Exception | None) -> list[CallInside]:
-    """The calls whose answers the model will not get: the framework has stopped waiting, or has failed afterwards."""
-    if asked.away is not None or isinstance(error, asked.call.asks):
-        return []
-    asked.has_failed = error is not None or isinstance(answer, ErrorAnswer)
-    direct = [call for call in asked.inside if call.is_direct][-1:]
-    if not asked.has_failed:
-        return [call for call in direct if call.is_abandoned]
-    others = [call for call in asked.inside if not call.is_direct and not call.has_ended]
-    return [call for call in (*direct, *others) if call.not_done is None]
-
-
-def _answer_or_raise(asked: Asked, answer: Any, error: Exception | None, told: list[NotDone | None]) -> Any:
-    if asked.away is not None:
-        raise asked.away
-    for not_done in filter(None, told):
-        raise not_done from not_done.__cause__ or error
-    newest = next(reversed([call for call in asked.inside if call.is_direct] or asked.inside), None)
-    asked.inside = []  # they refer to `asked`, and a cycle is costly to free
-    if newest is not None and newest.not_done is not None:
-        is_hidden = newest.is_direct and not newest.not_done.is_without_effect
-        is_its_error = newest.is_direct or _comes_from(error, newest.not_done) or error is None
-        if is_hidden or (asked.has_failed and is_its_error):
-            raise newest.not_done from newest.not_done.__cause__
-    if error is not None:
-        raise error
-    return _said(answer)
-
-
-def _comes_from(error: BaseException | None, not_done: NotDone) -> bool:
-    """Whether an error is that of a call, also if a framework has wrapped it."""
-    for _ in range(100):
-        if error is None or error in (not_done, not_done.__cause__):
-            break
-        error = error.__cause__ or error.__context__
-    return error is not None
 
 
 # ---- opening --------------------------------------------------------------------------------------------------------
@@ -533,30 +389,3 @@ def _declared(tools: Iterable[Callable[..., Any]]) -> tuple[dict[str, FencedTool
             owners.setdefault(tool.name, []).append(given.__self__)
     must_be_functions({name: tool.function for name, tool in found.items()})
     return found, {name: some[0] for name, some in owners.items() if len(some) == 1}
-
-
-def _in_core(tool: FencedTool, agent: str) -> Tool:
-    async def undo(effect: Effect) -> None:
-        assert tool.undo is not None
-        places.IS_IN_UNDO.set(True)  # each try has a task of its own
-        answer = await call_function(tool.undo, tool.undo_of(effect))
-        if inspect.isgenerator(answer) or inspect.isasyncgen(answer):
-            raise UsageError("the undo has returned a generator, so nothing has run")
-
-    async def lookup(effect: Effect) -> bytes | None:
-        assert tool.lookup is not None
-        found = await call_function(tool.lookup, tool.undo_of(effect))
-        if found is not None and tool.refused is not None and tool.refused(found):
-            raise NoEffect(stored_answer(tool, found) | {"refused": True})
-        return None if found is None else as_bytes(stored_answer(tool, found))
-
-    return Tool(
-        agent + tool.name,
-        None if tool.undo is None else undo,
-        tool.timeout_ms,
-        tool.settle_ms,
-        tool.max_timeout_ms,
-        None if tool.lookup is None else lookup,
-        tool.idempotent,
-        target=partial(target_of, tool),
-    )

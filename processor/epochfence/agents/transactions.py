@@ -5,7 +5,7 @@ from functools import partial
 from types import TracebackType
 
 from epochfence.agents import places
-from epochfence.agents.calls import Core
+from epochfence.agents.core_access import Core
 from epochfence.agents.declared import Door
 from epochfence.agents.model_messages import FenceAwayError, given_up, no_effect
 from epochfence.calls import BusyError, Ended, NotUndone, OuterCallEndedError

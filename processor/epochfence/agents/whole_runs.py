@@ -5,20 +5,24 @@ Adapters that were written for version 0.2.0 use it. `Fence.around` fences the f
 
 import asyncio
 import inspect
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
 from concurrent import futures
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
 from threading import Lock
-from typing import Any
+from typing import Any, cast
 
-from epochfence.agents.calls import FencedCall, stored_answer
-from epochfence.agents.declared import NOT_SAID, FencedTool
-from epochfence.agents.model_messages import no_effect
-from epochfence.agents.places import ErrorAnswer
+from epochfence.agents import places
+from epochfence.agents.calls import FencedCall, NoKeyError, stored_answer
+from epochfence.agents.core_access import Core
+from epochfence.agents.declared import NOT_SAID, Door, FencedTool
+from epochfence.agents.model_calls import plain_answer
+from epochfence.agents.model_messages import NotDone, no_effect
+from epochfence.agents.places import CallIdentity, ErrorAnswer, ModelCall
+from epochfence.agents.values import declared_error, described, json_form
 from epochfence.calls import Ended, RunningCall
 from epochfence.calls.call_log import read
-from epochfence.calls.values import declared_error, described, json_form
 from epochfence.clients.handlers import NoEffect
 from epochfence.clients.outcomes import Committed, Failed
 from epochfence.errors import EpochfenceError, UsageError
@@ -201,3 +205,112 @@ class Execution:
 
 ON_ITS_WAY: ContextVar[Execution | None] = ContextVar("epochfence_on_its_way", default=None)
 """The run whose framework is about to call the tool's function."""
+
+
+class WholeRuns(ABC):
+    """The methods of `Fence` that only adapters of version 0.2.0 call."""
+
+    _core: Core
+
+    @abstractmethod
+    def _call(self, tool: FencedTool, arguments: dict[str, Any]) -> FencedCall:
+        """A call of a tool at the present place."""
+
+    def unfenced_tool(self, identity: Callable[[], CallIdentity]) -> AbstractContextManager[None]:
+        """A block around a framework's tool that is not fenced. Each fenced function in it is a call of its own."""
+        return places.at(places.of_model_call(cast(Door, self), ModelCall(identity, "")))
+
+    async def run(
+        self,
+        tool: FencedTool,
+        arguments: dict[str, Any],
+        execute: Callable[[], Any],
+        *,
+        identity: Callable[[], CallIdentity],
+        asks: tuple[type, ...] = (),
+        undo_if_cancelled: bool = False,
+    ) -> Any:
+        """Run `execute` at most once for the call, and return its answer as JSON. The rest is as in `around`."""
+        with self._whole(tool, arguments, identity, asks, undo_if_cancelled):
+            return await self._run_whole(tool, arguments, execute, asks)
+
+    def run_blocking(
+        self,
+        tool: FencedTool,
+        arguments: dict[str, Any],
+        execute: Callable[[], Any],
+        *,
+        identity: Callable[[], CallIdentity],
+        asks: tuple[type, ...] = (),
+        undo_if_cancelled: bool = False,
+    ) -> Any:
+        """`run` for a thread."""
+        with self._whole(tool, arguments, identity, asks, undo_if_cancelled):
+            return self._run_whole_blocking(tool, arguments, execute, asks)
+
+    async def call(self, tool: FencedTool, arguments: dict[str, Any], execute: Callable[[], Any]) -> Any:
+        """`run` for a call in the present step. Raises the errors that the tool declares."""
+        with _declared_errors(tool):
+            return await self._run_whole(tool, arguments, execute, ())
+
+    def call_blocking(self, tool: FencedTool, arguments: dict[str, Any], execute: Callable[[], Any]) -> Any:
+        """`call` for a thread."""
+        with _declared_errors(tool):
+            return self._run_whole_blocking(tool, arguments, execute, ())
+
+    def cancellation_of(self, call_id: str) -> "futures.Future[None] | None":
+        """A future that is done when the call's cancellation is in the log, or None if none is on its way."""
+        run = self._core.calls.unfinished.runs.get(call_id)
+        if run is None or (cancelling := run.cancelling) is None or cancelling.done():
+            return None
+
+        async def written() -> None:
+            await asyncio.shield(cancelling)
+
+        return asyncio.run_coroutine_threadsafe(written(), self._core.home.loop)
+
+    def _whole(
+        self,
+        tool: FencedTool,
+        arguments: dict[str, Any],
+        identity: Any,
+        asks: tuple[type, ...],
+        undo_if_cancelled: bool,
+    ) -> AbstractContextManager[None]:
+        return places.at(
+            places.of_model_call(
+                cast(Door, self), ModelCall(identity, tool.name, "", arguments, tool, asks, undo_if_cancelled)
+            )
+        )
+
+    async def _run_whole(
+        self, tool: FencedTool, arguments: dict[str, Any], execute: Any, asks: tuple[type, ...]
+    ) -> Any:
+        try:
+            call = self._call(tool, dict(arguments))
+        except NoKeyError:
+            with Execution(tool, None, asks).refused():
+                return plain_answer(await answer if inspect.isawaitable(answer := execute()) else answer)
+        execution = Execution(tool, call, asks)
+        return execution.answer(await call.run(execution.body(execute)))
+
+    def _run_whole_blocking(
+        self, tool: FencedTool, arguments: dict[str, Any], execute: Any, asks: tuple[type, ...]
+    ) -> Any:
+        try:
+            call = self._call(tool, dict(arguments))
+        except NoKeyError:
+            with Execution(tool, None, asks).refused():
+                return plain_answer(execute())
+        execution = Execution(tool, call, asks)
+        return execution.answer(call.run_blocking(execution.body(execute)))
+
+
+@contextmanager
+def _declared_errors(tool: FencedTool) -> Iterator[None]:
+    try:
+        yield
+    except NotDone as error:
+        if error.is_without_effect and isinstance(error.__cause__, tool.no_effect):
+            raise error.__cause__ from None
+        raise

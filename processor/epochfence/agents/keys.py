@@ -8,7 +8,7 @@ from enum import Enum
 from fractions import Fraction
 from typing import Any
 
-from epochfence.calls.values import is_secret, parts_of
+from epochfence.agents.values import is_secret, parts_of
 from epochfence.errors import UsageError
 
 SECRET = "secret-"

@@ -1,0 +1,81 @@
+"""The way from a caller's thread or event loop to the core, which runs in the event loop of its fence."""
+
+import asyncio
+from collections.abc import Callable, Coroutine, Iterator
+from concurrent.futures import CancelledError
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Any, TypeVar
+
+from epochfence.agents import places
+from epochfence.agents.model_messages import FenceAwayError
+from epochfence.calls import Calls
+from epochfence.clients.connections.interface import ConnectionClosedError, Home
+from epochfence.errors import ClusterError, MisplacedError
+
+Value = TypeVar("Value")
+
+
+@dataclass(frozen=True)
+class Core:
+    """The core of a fence, for callers in any thread and event loop of its process."""
+
+    calls: Calls
+    home: Home
+
+    def require_this_process(self) -> None:
+        """Raise MisplacedError in a forked child."""
+        if not self.home.is_this_process:
+            raise MisplacedError(
+                "this fence was opened before the process was forked, and its event loop is not here: open a fence in "
+                "each process, after the fork"
+            )
+
+    async def do(self, work: Callable[[], Coroutine[Any, Any, Value]], name: str) -> Value:
+        """Await work in the fence's event loop. Raises FenceAwayError with this name if the log does not answer."""
+        self.require_this_process()
+        with _away(name):
+            return await self.home.do(work())
+
+    def wait_for(self, work: Callable[[], Coroutine[Any, Any, Value]], name: str) -> Value:
+        """Block until work in the fence's event loop has ended. Raises MisplacedError in that loop itself."""
+        self.require_this_process()
+        if running_loop() is self.home.loop:
+            raise MisplacedError(
+                f"{name} is a plain function, and was called in the event loop of its fence, which would wait for "
+                "itself: make it `async def`, or call it in a thread"
+            )
+        coroutine = work()
+        with _away(name):
+            try:
+                future = asyncio.run_coroutine_threadsafe(coroutine, self.home.loop)
+            except RuntimeError:  # the loop is closed
+                coroutine.close()
+                raise ConnectionClosedError from None
+            try:
+                return future.result()
+            except CancelledError:
+                raise ConnectionClosedError from None
+            except BaseException:
+                future.cancel()
+                raise
+
+
+@contextmanager
+def _away(name: str) -> Iterator[None]:
+    """Raise FenceAwayError, and note it for the model's calls around, because a sub-agent may hide it."""
+    try:
+        yield
+    except (ClusterError, ConnectionClosedError) as error:
+        away = FenceAwayError(f"{name}: {'the fence is closed' if isinstance(error, ConnectionClosedError) else error}")
+        for asked in () if (place := places.CURRENT.get()) is None else place.asked:
+            asked.away = asked.away or away
+        raise away from error
+
+
+def running_loop() -> asyncio.AbstractEventLoop | None:
+    """The event loop of this thread, if one runs."""
+    try:
+        return asyncio.get_running_loop()
+    except RuntimeError:
+        return None

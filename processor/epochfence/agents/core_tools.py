@@ -1,0 +1,42 @@
+"""A fenced function as the core knows it. Its undo and its lookup get Python values, and the core has bytes."""
+
+import inspect
+from functools import partial
+
+from epochfence.agents import places
+from epochfence.agents.arguments import target_of
+from epochfence.agents.calls import stored_answer
+from epochfence.agents.declared import FencedTool
+from epochfence.calls import Effect, Tool
+from epochfence.clients.bodies import as_bytes
+from epochfence.clients.handlers import NoEffect, call_function
+from epochfence.errors import UsageError
+
+
+def tool_in_core(tool: FencedTool, agent: str) -> Tool:
+    """The core's tool. `agent` begins its name in the log."""
+
+    async def undo(effect: Effect) -> None:
+        assert tool.undo is not None
+        places.IS_IN_UNDO.set(True)  # each try has a task of its own
+        answer = await call_function(tool.undo, tool.undo_of(effect))
+        if inspect.isgenerator(answer) or inspect.isasyncgen(answer):
+            raise UsageError("the undo has returned a generator, so nothing has run")
+
+    async def lookup(effect: Effect) -> bytes | None:
+        assert tool.lookup is not None
+        found = await call_function(tool.lookup, tool.undo_of(effect))
+        if found is not None and tool.refused is not None and tool.refused(found):
+            raise NoEffect(stored_answer(tool, found) | {"refused": True})
+        return None if found is None else as_bytes(stored_answer(tool, found))
+
+    return Tool(
+        agent + tool.name,
+        None if tool.undo is None else undo,
+        tool.timeout_ms,
+        tool.settle_ms,
+        tool.max_timeout_ms,
+        None if tool.lookup is None else lookup,
+        tool.idempotent,
+        target=partial(target_of, tool),
+    )
