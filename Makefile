@@ -76,10 +76,10 @@ $(DOCS)/.installed: pyproject.toml
 
 # The quick rings need no machine code. A ring that RINGS names may need it.
 test: check $(if $(RINGS),compiled) ## Run lint, types, the quick tests, and one run on a file and on a broker: under five minutes
-	@$(BIN)/python -m tests.runner.rings $(or $(RINGS),quick)
+	@$(BIN)/python -m tests.support.runner.rings $(or $(RINGS),quick)
 
 test-all: compiled google-adk ## Run the tests that `make test` leaves out: a quarter of an hour
-	@$(BIN)/python -m tests.runner.rings $(or $(RINGS),rest)
+	@$(BIN)/python -m tests.support.runner.rings $(or $(RINGS),rest)
 
 bench: compiled ## Measure throughput, latency and scale, and write docs/performance.md: an hour (SECTIONS='file mcp': only these)
 	@PYTHONPATH=$(COMPILED) $(BIN)/python -m bench --write $(SECTIONS)
@@ -100,29 +100,29 @@ explore: setup ## Explore more orders of events than `make test-all`: ten minute
 	done
 	@$(BIN)/epochfence explore --two-calls --epochs 2 --deliveries 1 --duplicates 0 --states 3000000
 	@$(BIN)/epochfence explore --seal
-	@$(BIN)/python -m tests.replicas
+	@$(BIN)/python -m tests.support.replicas
 
 seeds: setup ## Simulate whole runs with random faults: 5,000 runs in some minutes (SEEDS=100)
-	@$(BIN)/python -m tests.seeded --seeds $(or $(SEEDS),5000)
+	@$(BIN)/python -m tests.support.seeded --seeds $(or $(SEEDS),5000)
 
 coverage: setup ## Name the branches of protocol/ that no quick test reaches: a minute
-	@$(BIN)/python -m tests.runner.branches
+	@$(BIN)/python -m tests.support.runner.branches
 
 mutation: setup ## Change protocol/ in many small ways and see that a test fails each time: ten minutes or more
-	@$(BIN)/python -m tests.runner.mutation
+	@$(BIN)/python -m tests.support.runner.mutation
 
 chaos: compiled ## Test every fault on real brokers, and write the table in docs/faults.md: three hours (FAULTS='leader cut' or FAULTS=--stale: only these)
-	@EPOCHFENCE_TEST_PACKAGE=$(abspath $(COMPILED)) $(BIN)/python -m tests.chaos --write $(FAULTS)
+	@EPOCHFENCE_TEST_PACKAGE=$(abspath $(COMPILED)) $(BIN)/python -m tests.support.chaos --write $(FAULTS)
 	@$(if $(FAULTS),,$(MAKE) --no-print-directory chaos-conversations)
 
 chaos-conversations: setup ## Hold 7,000 conversations of agent frameworks under faults, and compare the shop with what the models read: an hour
-	@$(BIN)/python -m tests.chaos.conversations --write
+	@$(BIN)/python -m tests.support.chaos.conversations --write
 
 chaos-mutants: setup ## Show that the judge of `make chaos` finds faults: some minutes
-	@$(BIN)/python -m tests.chaos.mutants --write
+	@$(BIN)/python -m tests.support.chaos.mutants --write
 
 chaos-backlog: compiled ## Work off a long backlog and measure the memory (EVENTS=10000000)
-	@EPOCHFENCE_TEST_PACKAGE=$(abspath $(COMPILED)) $(BIN)/python -m tests.chaos.backlog --write --events $(or $(EVENTS),10000000)
+	@EPOCHFENCE_TEST_PACKAGE=$(abspath $(COMPILED)) $(BIN)/python -m tests.support.chaos.backlog --write --events $(or $(EVENTS),10000000)
 
 check: setup ## Run lint and types
 	@$(BIN)/ruff check .

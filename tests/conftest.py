@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from hypothesis import HealthCheck, settings
 
-from tests.runner import warm_start
+from tests.support.runner import warm_start
 
 gc.disable()
 
@@ -39,6 +39,6 @@ def logs_as_in_a_new_process() -> None:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup(item: pytest.Item) -> None:
-    """Choose how the test and its fixtures start processes. See tests/runner/warm_start.py."""
+    """Choose how the test and its fixtures start processes. See tests/support/runner/warm_start.py."""
     is_warm = warm_start.IS_WANTED and not item.get_closest_marker("cold_start")
     subprocess.Popen = warm_start.WarmPopen if is_warm else warm_start.ColdPopen

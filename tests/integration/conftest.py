@@ -6,10 +6,10 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.servers import postgres as postgres_server
-from tests.servers.cluster import Cluster, forget, provide, unique_prefix
-from tests.servers.fenced import Fenced, fence
-from tests.servers.postgres import Postgres
+from tests.support.servers import postgres as postgres_server
+from tests.support.servers.cluster import Cluster, forget, provide, unique_prefix
+from tests.support.servers.fenced import Fenced, fence
+from tests.support.servers.postgres import Postgres
 
 # A shell that runs the tests in the background has them ignore Ctrl-C, and so would every process that they start.
 signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -23,7 +23,7 @@ def no_forgotten_clients() -> None:
 
 @pytest.fixture(scope="session")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    """A real broker for the whole session; see tests/servers/cluster.py for the faces it has."""
+    """A real broker for the whole session; see tests/support/servers/cluster.py for the faces it has."""
     with provide(tmp_path_factory.mktemp("broker")) as cluster:
         yield cluster
 

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.frameworks import python_with_google_adk
-from tests.logs import file_log
-from tests.runner.rings import ROOT
+from tests.support.frameworks import python_with_google_adk
+from tests.support.logs import file_log
+from tests.support.runner.rings import ROOT
 
 EXAMPLES = sorted((ROOT / "examples" / "agents").glob("*.py"))
 

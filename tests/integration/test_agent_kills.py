@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.frameworks import FRAMEWORKS
-from tests.logs import file_log
-from tests.runner.rings import ROOT
-from tests.servers.fenced import Fenced
+from tests.support.frameworks import FRAMEWORKS
+from tests.support.logs import file_log
+from tests.support.runner.rings import ROOT
+from tests.support.servers.fenced import Fenced
 
 each_kill = pytest.mark.parametrize("kill", ["before", "inside", "after"])
 each_framework = pytest.mark.parametrize("framework", FRAMEWORKS)
@@ -20,7 +20,7 @@ each_framework = pytest.mark.parametrize("framework", FRAMEWORKS)
 
 def live(framework: str, folder: Path, log: str, kill: str) -> subprocess.CompletedProcess[str]:
     """One process of an agent."""
-    command = [sys.executable, "-m", "tests.frameworks.process", framework, str(folder), log, kill]
+    command = [sys.executable, "-m", "tests.support.frameworks.process", framework, str(folder), log, kill]
     return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=120, check=False)
 
 

@@ -2,8 +2,8 @@
 
 from pathlib import Path
 
-from tests.processes import living_programs
-from tests.servers.fenced import Fenced
+from tests.support.processes import living_programs
+from tests.support.servers.fenced import Fenced
 
 
 def test_an_effect_that_lands_while_the_program_ends_is_undone(fenced: Fenced, tmp_path: Path) -> None:

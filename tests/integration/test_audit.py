@@ -21,12 +21,12 @@ from epochfence.protocol.decisions import Decision
 from epochfence.protocol.vocabulary import Reason
 from epochfence.settings import load_settings
 from epochfence.wire.codec import DecisionEncoder, NoLookup, OutputDecoder
-from tests.independent.murmur2 import partition_of
-from tests.logs.written_log import decision_value, make_topics, opened, where, write
-from tests.processes.processor_process import RunningProcessor
-from tests.processes.sending import send_and_wait
-from tests.processes.verbs import run_verb
-from tests.servers.cluster import Cluster, unique_prefix
+from tests.support.independent.murmur2 import partition_of
+from tests.support.logs.written_log import decision_value, make_topics, opened, where, write
+from tests.support.processes.processor_process import RunningProcessor
+from tests.support.processes.sending import send_and_wait
+from tests.support.processes.verbs import run_verb
+from tests.support.servers.cluster import Cluster, unique_prefix
 
 pytestmark = pytest.mark.integration
 

@@ -17,11 +17,11 @@ from epochfence.log.kafka.options import admin_config, reader_config
 from epochfence.log.kafka.reader import KafkaHistory
 from epochfence.protocol.decisions import Decision
 from epochfence.settings import Settings, load_settings
-from tests.logs.written_log import make_topics, where
-from tests.processes.processor_process import RunningProcessor
-from tests.processes.verbs import run_verb
-from tests.servers.cluster import Cluster, unique_prefix
-from tests.servers.corner import Corner
+from tests.support.logs.written_log import make_topics, where
+from tests.support.processes.processor_process import RunningProcessor
+from tests.support.processes.verbs import run_verb
+from tests.support.servers.cluster import Cluster, unique_prefix
+from tests.support.servers.corner import Corner
 
 pytestmark = pytest.mark.integration
 

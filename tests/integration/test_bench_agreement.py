@@ -11,7 +11,7 @@ from bench.workload import SMALL
 from epochfence.broker.java import find_java, find_maven
 from epochfence.errors import UsageError
 from epochfence.settings import load_settings
-from tests.servers.cluster import Cluster, cannot
+from tests.support.servers.cluster import Cluster, cannot
 
 pytestmark = pytest.mark.integration
 

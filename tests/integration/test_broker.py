@@ -37,8 +37,8 @@ from epochfence.log.file.database import LogFile
 from epochfence.log.file.paths import path_of
 from epochfence.log.kafka.requests import list_offsets
 from epochfence.settings import load_settings
-from tests.servers.cluster import cannot
-from tests.servers.topic_changes import create_topic
+from tests.support.servers.cluster import cannot
+from tests.support.servers.topic_changes import create_topic
 
 pytestmark = pytest.mark.integration
 

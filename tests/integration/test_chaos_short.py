@@ -4,11 +4,11 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.chaos.brokers import Brokers
-from tests.chaos.catalogue import SCENARIOS
-from tests.chaos.proxy import Proxy
-from tests.chaos.stage import Outcome
-from tests.chaos.theatre import act, theatre
+from tests.support.chaos.brokers import Brokers
+from tests.support.chaos.catalogue import SCENARIOS
+from tests.support.chaos.proxy import Proxy
+from tests.support.chaos.stage import Outcome
+from tests.support.chaos.theatre import act, theatre
 
 pytestmark = pytest.mark.integration
 

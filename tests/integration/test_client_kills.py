@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.processes.client_kills import kill_clients
-from tests.servers.fenced import Fenced
+from tests.support.processes.client_kills import kill_clients
+from tests.support.servers.fenced import Fenced
 
 pytestmark = pytest.mark.integration
 

@@ -14,10 +14,10 @@ from epochfence.clients.connections.interface import ConnectionClosedError
 from epochfence.errors import AccessError, UsageError
 from epochfence.log.kafka.committed_log import CommittedLog
 from epochfence.log.topics import DECISIONS
-from tests.logs import builders
-from tests.processes.verbs import environment
-from tests.servers.cluster import kafka_clients
-from tests.servers.corner import until
+from tests.support.logs import builders
+from tests.support.processes.verbs import environment
+from tests.support.servers.cluster import kafka_clients
+from tests.support.servers.corner import until
 
 pytestmark = [pytest.mark.integration, pytest.mark.skipif(sys.platform != "linux", reason="it reads /proc")]
 
@@ -141,8 +141,8 @@ def test_a_forked_process_leaves_the_clients_of_its_parent_alone(fenced):
 ABANDONED = """
 import sys
 from epochfence.log.kafka.reconnect import lasting_admin
-from tests.servers.cluster import kafka_clients
-from tests.servers.corner import until
+from tests.support.servers.cluster import kafka_clients
+from tests.support.servers.corner import until
 
 lasting_admin({"bootstrap.servers": sys.argv[1]}).describe_cluster(request_timeout=0.3)
 until(lambda: not kafka_clients(), "the client has ended")

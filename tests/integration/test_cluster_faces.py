@@ -4,8 +4,8 @@ import pytest
 from confluent_kafka import Consumer, KafkaException, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient
 
-from tests.servers.cluster import Cluster
-from tests.servers.topic_changes import create_topic
+from tests.support.servers.cluster import Cluster
+from tests.support.servers.topic_changes import create_topic
 
 pytestmark = pytest.mark.integration
 

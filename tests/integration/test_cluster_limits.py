@@ -5,12 +5,12 @@ import random
 
 import pytest
 
-from tests.chaos.company_faults import aborts, calls
-from tests.logs import builders
-from tests.processes.status import ANY_PORT, ports, samples
-from tests.processes.verbs import run_verb
-from tests.servers.corner import Corner, until
-from tests.servers.quotas import quota
+from tests.support.chaos.company_faults import aborts, calls
+from tests.support.logs import builders
+from tests.support.processes.status import ANY_PORT, ports, samples
+from tests.support.processes.verbs import run_verb
+from tests.support.servers.corner import Corner, until
+from tests.support.servers.quotas import quota
 
 pytestmark = pytest.mark.integration
 

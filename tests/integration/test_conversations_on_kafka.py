@@ -2,8 +2,8 @@
 
 from pathlib import Path
 
-from tests.chaos.conversations.director import Plan, act
-from tests.servers.fenced import Fenced
+from tests.support.chaos.conversations.director import Plan, act
+from tests.support.servers.fenced import Fenced
 
 
 def test_the_shop_holds_what_the_model_has_read(fenced: Fenced, tmp_path: Path) -> None:

@@ -17,10 +17,10 @@ from epochfence.clients.reading.view import View
 from epochfence.errors import LogError
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.settings import Settings, load_settings
-from tests.logs.builders import call
-from tests.programs.view_process import ViewProcess
-from tests.servers.cluster import Cluster, unique_prefix
-from tests.servers.corner import Corner, until
+from tests.support.logs.builders import call
+from tests.support.programs.view_process import ViewProcess
+from tests.support.servers.cluster import Cluster, unique_prefix
+from tests.support.servers.corner import Corner, until
 
 pytestmark = pytest.mark.integration
 

@@ -20,7 +20,7 @@ from epochfence.clients.reading.decision_reader import Decisions
 from epochfence.errors import UsageError
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.testing import MemoryCluster
-from tests.servers.postgres import DRIVERS, Postgres, engine_of, losing_answers
+from tests.support.servers.postgres import DRIVERS, Postgres, engine_of, losing_answers
 
 pytestmark = pytest.mark.integration
 

@@ -21,9 +21,9 @@ from epochfence.audit.findings import FindingKind
 from epochfence.audit.verify import prove
 from epochfence.log.kafka.options import admin_config
 from epochfence.settings import Settings, load_settings
-from tests.logs.written_log import decision_value, opened, write
-from tests.processes.verbs import run_verb, start_verb
-from tests.servers.cluster import Cluster
+from tests.support.logs.written_log import decision_value, opened, write
+from tests.support.processes.verbs import run_verb, start_verb
+from tests.support.servers.cluster import Cluster
 
 pytestmark = pytest.mark.integration
 

@@ -4,8 +4,8 @@ import pytest
 
 from epochfence.settings import load_settings
 from epochfence.testing.real_cluster import real_cluster
-from tests.logs.file_log import address, end_processors
-from tests.processes.docstring_examples import run_example
+from tests.support.logs.file_log import address, end_processors
+from tests.support.processes.docstring_examples import run_example
 
 pytestmark = pytest.mark.integration
 

@@ -18,14 +18,14 @@ from epochfence.operations.findings import Finding, FindingKind
 from epochfence.operations.waiting_calls import examine_waiting_calls
 from epochfence.settings import load_settings
 from epochfence.wire.codec import encode_event
-from tests.logs import builders
-from tests.logs.written_log import where
-from tests.processes.processor_process import RunningProcessor
-from tests.processes.status import ANY_PORT, ports
-from tests.processes.verbs import command_line, environment, run_verb
-from tests.servers.cluster import Cluster
-from tests.servers.corner import Corner, until
-from tests.servers.hanging_transaction import PRODUCER_ID, leave_hanging
+from tests.support.logs import builders
+from tests.support.logs.written_log import where
+from tests.support.processes.processor_process import RunningProcessor
+from tests.support.processes.status import ANY_PORT, ports
+from tests.support.processes.verbs import command_line, environment, run_verb
+from tests.support.servers.cluster import Cluster
+from tests.support.servers.corner import Corner, until
+from tests.support.servers.hanging_transaction import PRODUCER_ID, leave_hanging
 
 pytestmark = pytest.mark.integration
 

@@ -14,11 +14,11 @@ from sqlalchemy import create_engine, text
 from epochfence.clients import Committed, Compensated, Failed, Permit, Planner, Terms, call_ids, connect
 from epochfence.clients.outcomes import CallOutcome
 from epochfence.protocol.vocabulary import Orphans
-from tests.processes import tutorial
-from tests.processes.verbs import environment
-from tests.servers.corner import until
-from tests.servers.fenced import Fenced
-from tests.servers.postgres import Postgres
+from tests.support.processes import tutorial
+from tests.support.processes.verbs import environment
+from tests.support.servers.corner import until
+from tests.support.servers.fenced import Fenced
+from tests.support.servers.postgres import Postgres
 
 pytestmark = pytest.mark.integration
 

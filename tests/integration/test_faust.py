@@ -14,12 +14,12 @@ from epochfence.protocol.vocabulary import Outcome, Reason, Verdict
 from epochfence.wire.codec import FRAME_BYTES, SINGLE_OBJECT_MAGIC, DecisionEncoder, NoLookup, OutputDecoder
 from epochfence.wire.fingerprint import fingerprint, fingerprint_key
 from epochfence.wire.schemas import INPUT_TOPICS, load_schema
-from tests.logs.builders import Log, call, result
-from tests.processes.faust_worker import FaustWorker
-from tests.servers.cluster import Cluster
-from tests.servers.corner import Corner, until
-from tests.servers.fenced import Fenced
-from tests.servers.topic_changes import create_topic
+from tests.support.logs.builders import Log, call, result
+from tests.support.processes.faust_worker import FaustWorker
+from tests.support.servers.cluster import Cluster
+from tests.support.servers.corner import Corner, until
+from tests.support.servers.fenced import Fenced
+from tests.support.servers.topic_changes import create_topic
 
 pytestmark = pytest.mark.integration
 

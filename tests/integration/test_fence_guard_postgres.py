@@ -15,9 +15,9 @@ from sqlalchemy.ext.asyncio import create_async_engine
 from epochfence.clients.fence_guard import FencedOffError, FenceGuard
 from epochfence.clients.token import FenceToken
 from epochfence.errors import UsageError
-from tests.contract import fence_guard as contract
-from tests.contract.fence_guard import Scenario, fail_and_go_on, guarded, interleaved, seats, write
-from tests.servers.postgres import DRIVERS, engine_of
+from tests.support.contract import fence_guard as contract
+from tests.support.contract.fence_guard import Scenario, fail_and_go_on, guarded, interleaved, seats, write
+from tests.support.servers.postgres import DRIVERS, engine_of
 
 pytestmark = pytest.mark.integration
 

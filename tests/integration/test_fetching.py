@@ -21,8 +21,8 @@ from epochfence.protocol.partition import Partition
 from epochfence.settings import load_settings
 from epochfence.wire.codec import NoLookup, event_decoders
 from epochfence.wire.schemas import INPUT_TOPICS
-from tests.servers.cluster import Cluster
-from tests.servers.corner import Corner
+from tests.support.servers.cluster import Cluster
+from tests.support.servers.corner import Corner
 
 STALL_S = 2.0
 RESULTS, TIMEOUTS = INPUT_TOPICS.index("results"), INPUT_TOPICS.index("timeouts")

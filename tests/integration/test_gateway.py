@@ -5,9 +5,9 @@ import asyncio
 import pytest
 
 from epochfence.clients.connections.opening import connect
-from tests.contract import compensator, gateway, ledgers
-from tests.contract.planner import Scenario
-from tests.servers.fenced import Fenced
+from tests.support.contract import compensator, gateway, ledgers
+from tests.support.contract.planner import Scenario
+from tests.support.servers.fenced import Fenced
 
 pytestmark = pytest.mark.integration
 

@@ -16,13 +16,13 @@ from epochfence.clients import MemoryJournal, blocking
 from epochfence.errors import UsageError
 from epochfence.log.kafka.broker_needs import VERIFICATION, broker_settings
 from epochfence.settings import load_settings
-from tests.chaos.brokers import Brokers
-from tests.chaos.proxy import Proxy
-from tests.processes.java_program import BUILT, FOLDER
-from tests.processes.processor_process import RunningProcessor
-from tests.processes.verbs import ROOT, run_verb
-from tests.servers.cluster import Cluster, cannot
-from tests.servers.corner import Corner, until
+from tests.support.chaos.brokers import Brokers
+from tests.support.chaos.proxy import Proxy
+from tests.support.processes.java_program import BUILT, FOLDER
+from tests.support.processes.processor_process import RunningProcessor
+from tests.support.processes.verbs import ROOT, run_verb
+from tests.support.servers.cluster import Cluster, cannot
+from tests.support.servers.corner import Corner, until
 
 pytestmark = pytest.mark.integration
 
@@ -37,7 +37,7 @@ PROPERTIES = {
     "listener.name.proxied.oauthbearer.sasl.jaas.config": f'{OAUTH} required unsecuredLoginStringClaim_sub="broker";',
 }
 SETTINGS = """
-token_provider = "tests.programs.tokens:token"
+token_provider = "tests.support.programs.tokens:token"
 skip_topic_settings = ["segment.bytes"]
 
 [kafka]

@@ -10,10 +10,10 @@ from epochfence.operations.import_source import ImportSource
 from epochfence.operations.import_to_cluster import ClusterImport
 from epochfence.operations.import_to_file import import_to_file
 from epochfence.settings import load_settings
-from tests.logs.file_clock import FastLog
-from tests.logs.file_log import proof_of
-from tests.processes.verbs import run_verb
-from tests.servers.corner import Corner
+from tests.support.logs.file_clock import FastLog
+from tests.support.logs.file_log import proof_of
+from tests.support.processes.verbs import run_verb
+from tests.support.servers.corner import Corner
 from tests.system.test_import import go_on, used_log
 
 

@@ -6,8 +6,8 @@ import json
 
 import pytest
 
-from tests.processes.java_program import SCHEMAS, run
-from tests.servers.fenced import Fenced
+from tests.support.processes.java_program import SCHEMAS, run
+from tests.support.servers.fenced import Fenced
 
 pytestmark = pytest.mark.integration
 

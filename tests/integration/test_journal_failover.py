@@ -14,8 +14,8 @@ from epochfence.clients import Committed, Compensating, Planner, ToolGateway, To
 from epochfence.clients.journal.sql import SqlJournal
 from epochfence.errors import UsageError
 from epochfence.testing import MemoryCluster
-from tests.servers import postgres as postgres_server
-from tests.servers.postgres import Postgres, Standby
+from tests.support.servers import postgres as postgres_server
+from tests.support.servers.postgres import Postgres, Standby
 
 pytestmark = pytest.mark.integration
 

@@ -20,9 +20,9 @@ from epochfence.clients.journal.interfaces import Entry
 from epochfence.clients.journal.sql import SqlJournal
 from epochfence.errors import UsageError
 from epochfence.testing import MemoryCluster
-from tests.contract import journal as contract
-from tests.contract.journal import TOPIC, Scenario, answer, start
-from tests.servers.postgres import DRIVERS, Postgres, engine_of, losing_answers, pooled
+from tests.support.contract import journal as contract
+from tests.support.contract.journal import TOPIC, Scenario, answer, start
+from tests.support.servers.postgres import DRIVERS, Postgres, engine_of, losing_answers, pooled
 
 pytestmark = pytest.mark.integration
 
@@ -153,7 +153,7 @@ KILLED = """
 import os, signal, sys
 from sqlalchemy import create_engine
 from epochfence.clients.journal.sql import SqlJournal
-from tests.contract.journal import TOPIC, start
+from tests.support.contract.journal import TOPIC, start
 
 journal = SqlJournal(create_engine(sys.argv[1]))
 one = journal.starts(TOPIC, "gateway", "one")

@@ -22,9 +22,9 @@ from epochfence.log.kafka.producer import EventProducer
 from epochfence.log.kafka.reconnect import LastingConsumer, lasting_admin
 from epochfence.settings import Settings, load_settings
 from epochfence.wire.codec import NoLookup, OutputDecoder
-from tests.logs import builders
-from tests.servers.cluster import Cluster
-from tests.servers.corner import Corner
+from tests.support.logs import builders
+from tests.support.servers.cluster import Cluster
+from tests.support.servers.corner import Corner
 
 pytestmark = pytest.mark.integration
 

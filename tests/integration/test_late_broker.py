@@ -12,13 +12,13 @@ from epochfence.log.kafka import propagation, topic_setup
 from epochfence.log.kafka.rights_by_role import TOPIC, Right
 from epochfence.log.kafka.topic_setup import load_topic_specs
 from epochfence.operations.acls import apply_grants, grants_of, principals_of
-from tests.chaos.brokers import Brokers
-from tests.chaos.proxy import FETCH, Fault, Proxy, Trap
 from tests.integration.test_topics import Topics
-from tests.processes.verbs import run_verb
-from tests.servers.cluster import Cluster
-from tests.servers.corner import until
-from tests.servers.topic_changes import set_topic, settings_at
+from tests.support.chaos.brokers import Brokers
+from tests.support.chaos.proxy import FETCH, Fault, Proxy, Trap
+from tests.support.processes.verbs import run_verb
+from tests.support.servers.cluster import Cluster
+from tests.support.servers.corner import until
+from tests.support.servers.topic_changes import set_topic, settings_at
 
 pytestmark = pytest.mark.integration
 

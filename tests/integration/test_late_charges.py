@@ -20,8 +20,8 @@ from epochfence.clients import (
 )
 from epochfence.clients.outcomes import Compensated
 from epochfence.protocol.vocabulary import Orphans
-from tests.processes.verbs import run_verb
-from tests.servers.fenced import Fenced
+from tests.support.processes.verbs import run_verb
+from tests.support.servers.fenced import Fenced
 
 pytestmark = pytest.mark.integration
 

@@ -10,11 +10,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.logs.written_log import where
-from tests.processes.status import ANY_PORT, ports, samples
-from tests.processes.verbs import ROOT, environment, run_verb
-from tests.servers.cluster import cannot
-from tests.servers.corner import Corner
+from tests.support.logs.written_log import where
+from tests.support.processes.status import ANY_PORT, ports, samples
+from tests.support.processes.verbs import ROOT, environment, run_verb
+from tests.support.servers.cluster import cannot
+from tests.support.servers.corner import Corner
 
 pytestmark = pytest.mark.integration
 

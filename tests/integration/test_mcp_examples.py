@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from epochfence.mcp_proxy.config import read_config
-from tests.mcp_peers import node_packages
-from tests.processes.verbs import ROOT, command_line, environment
+from tests.support.mcp_peers import node_packages
+from tests.support.processes.verbs import ROOT, command_line, environment
 
 pytestmark = pytest.mark.integration
 

@@ -16,8 +16,8 @@ from epochfence.clients import connect
 from epochfence.protocol.records import CallRecord
 from epochfence.protocol.vocabulary import Outcome
 from epochfence.settings import load_settings
-from tests.mcp_peers.mcp_client import Client, Fence, log_in_file, words
-from tests.servers.corner import until
+from tests.support.mcp_peers.mcp_client import Client, Fence, log_in_file, words
+from tests.support.servers.corner import until
 
 pytestmark = pytest.mark.integration
 

@@ -1,13 +1,13 @@
-"""`epochfence mcp probe` on the server of `tests.mcp_peers.mcp_server`, with no cluster."""
+"""`epochfence mcp probe` on the server of `tests.support.mcp_peers.mcp_server`, with no cluster."""
 
 import re
 from pathlib import Path
 
 import pytest
 
-from tests.mcp_peers import mcp_server
-from tests.mcp_peers.mcp_client import Fence
-from tests.processes.verbs import run_verb
+from tests.support.mcp_peers import mcp_server
+from tests.support.mcp_peers.mcp_client import Fence
+from tests.support.processes.verbs import run_verb
 
 pytestmark = pytest.mark.integration
 

@@ -13,11 +13,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.mcp_peers import node_packages
-from tests.mcp_peers.mcp_client import Client, Fence, log_in_file, variables_of, words
-from tests.processes.verbs import command_line, environment
-from tests.servers.corner import until
-from tests.servers.fenced import Fenced
+from tests.support.mcp_peers import node_packages
+from tests.support.mcp_peers.mcp_client import Client, Fence, log_in_file, variables_of, words
+from tests.support.processes.verbs import command_line, environment
+from tests.support.servers.corner import until
+from tests.support.servers.fenced import Fenced
 
 pytestmark = pytest.mark.integration
 

@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from epochfence.mcp_proxy.config import read_config
-from tests.mcp_peers.mcp_client import Client, Fence, log_in_file, words
-from tests.processes.verbs import command_line, environment
-from tests.servers.corner import until
+from tests.support.mcp_peers.mcp_client import Client, Fence, log_in_file, words
+from tests.support.processes.verbs import command_line, environment
+from tests.support.servers.corner import until
 
 pytestmark = pytest.mark.integration
 

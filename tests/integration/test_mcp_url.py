@@ -13,10 +13,10 @@ import httpx
 import pytest
 from mcp import Client
 
-from tests.mcp_peers.listening import GREETING, Listening, door_to, standing_alone
-from tests.mcp_peers.mcp_client import Fence, log_in_file, words
-from tests.processes.verbs import run_verb
-from tests.servers.corner import until
+from tests.support.mcp_peers.listening import GREETING, Listening, door_to, standing_alone
+from tests.support.mcp_peers.mcp_client import Fence, log_in_file, words
+from tests.support.processes.verbs import run_verb
+from tests.support.servers.corner import until
 
 pytestmark = pytest.mark.integration
 
@@ -33,8 +33,8 @@ undo_arguments = { reference = "$.result.json.reference" }
 
 @pytest.fixture
 def server(tmp_path: Path) -> Iterator[Listening]:
-    """The server of `tests.mcp_peers.mcp_url_server`."""
-    command = [sys.executable, "-m", "tests.mcp_peers.mcp_url_server", str(tmp_path / "data")]
+    """The server of `tests.support.mcp_peers.mcp_url_server`."""
+    command = [sys.executable, "-m", "tests.support.mcp_peers.mcp_url_server", str(tmp_path / "data")]
     server = Listening(tmp_path / "url-server.log", lambda port: [*command, str(port)])
     yield server
     server.kill()

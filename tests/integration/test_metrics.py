@@ -9,14 +9,14 @@ import pytest
 
 from epochfence import __version__
 from epochfence.protocol.vocabulary import RULES_VERSION
-from tests.independent.codec import Codec
-from tests.independent.table import CHECKPOINT_KEY
-from tests.logs import builders
-from tests.logs.load import Load
-from tests.processes.processor_process import RunningProcessor
-from tests.processes.status import ANY_PORT, asked, get, ports, samples
-from tests.servers.cluster import Cluster, free_port_pair
-from tests.servers.corner import Corner, stays, until
+from tests.support.independent.codec import Codec
+from tests.support.independent.table import CHECKPOINT_KEY
+from tests.support.logs import builders
+from tests.support.logs.load import Load
+from tests.support.processes.processor_process import RunningProcessor
+from tests.support.processes.status import ANY_PORT, asked, get, ports, samples
+from tests.support.servers.cluster import Cluster, free_port_pair
+from tests.support.servers.corner import Corner, stays, until
 
 pytestmark = pytest.mark.integration
 

@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from epochfence.broker.local import free_port
-from tests.processes.verbs import run_verb
+from tests.support.processes.verbs import run_verb
 
 pytestmark = pytest.mark.integration
 

@@ -10,8 +10,8 @@ from epochfence.audit.stories import read_conversation
 from epochfence.audit.times import ALL_TIME
 from epochfence.audit.waiting import Waiting
 from epochfence.clients import connect
-from tests.logs import staged_incident as shop
-from tests.servers.corner import until
+from tests.support.logs import staged_incident as shop
+from tests.support.servers.corner import until
 
 pytestmark = pytest.mark.integration
 

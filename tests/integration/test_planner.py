@@ -13,9 +13,9 @@ from epochfence.clients.outcomes import Permit
 from epochfence.clients.planner import Planner
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.log.kafka import point_lookup
-from tests.contract import operator, planner
-from tests.contract.planner import Scenario
-from tests.servers.fenced import Fenced
+from tests.support.contract import operator, planner
+from tests.support.contract.planner import Scenario
+from tests.support.servers.fenced import Fenced
 
 pytestmark = pytest.mark.integration
 

@@ -9,13 +9,13 @@ from pathlib import Path
 import pytest
 
 from epochfence.wire.routing import partition_of
-from tests.logs import builders
-from tests.logs.load import pouring
-from tests.processes.processor_process import RunningProcessor
-from tests.processes.verbs import run_verb
-from tests.programs.leaving_processor import EARLY
-from tests.servers.cluster import Cluster
-from tests.servers.corner import NOTHING, Corner, stays, until
+from tests.support.logs import builders
+from tests.support.logs.load import pouring
+from tests.support.processes.processor_process import RunningProcessor
+from tests.support.processes.verbs import run_verb
+from tests.support.programs.leaving_processor import EARLY
+from tests.support.servers.cluster import Cluster
+from tests.support.servers.corner import NOTHING, Corner, stays, until
 
 pytestmark = pytest.mark.integration
 

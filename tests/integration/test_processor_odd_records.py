@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 
 from epochfence.wire.codec import encode_event
-from tests.independent.codec import MARKER, Codec
-from tests.logs import builders
-from tests.servers.cluster import Cluster
-from tests.servers.corner import Corner
+from tests.support.independent.codec import MARKER, Codec
+from tests.support.logs import builders
+from tests.support.servers.cluster import Cluster
+from tests.support.servers.corner import Corner
 
 pytestmark = pytest.mark.integration
 

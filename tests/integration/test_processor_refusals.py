@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.processes.processor_process import RunningProcessor
-from tests.servers.cluster import Cluster
-from tests.servers.corner import Corner
+from tests.support.processes.processor_process import RunningProcessor
+from tests.support.servers.cluster import Cluster
+from tests.support.servers.corner import Corner
 
 pytestmark = pytest.mark.integration
 

@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.independent.codec import Codec
-from tests.logs import builders
-from tests.servers.cluster import Cluster
-from tests.servers.corner import NOTHING, Corner
+from tests.support.independent.codec import Codec
+from tests.support.logs import builders
+from tests.support.servers.cluster import Cluster
+from tests.support.servers.corner import NOTHING, Corner
 
 pytestmark = pytest.mark.integration
 

@@ -9,11 +9,11 @@ from confluent_kafka import Producer
 from epochfence.protocol.events import Event
 from epochfence.wire.codec import CHECKPOINT_KEY, encode_event
 from epochfence.wire.schemas import TOPIC_OF_EVENT
-from tests.logs import builders
-from tests.logs.load import Load
-from tests.processes.processor_process import RunningProcessor
-from tests.servers.cluster import Cluster
-from tests.servers.corner import Corner, stays, until
+from tests.support.logs import builders
+from tests.support.logs.load import Load
+from tests.support.processes.processor_process import RunningProcessor
+from tests.support.servers.cluster import Cluster
+from tests.support.servers.corner import Corner, stays, until
 
 pytestmark = pytest.mark.integration
 

@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.logs.load import pouring
-from tests.servers.cluster import Cluster
-from tests.servers.corner import Corner, until
+from tests.support.logs.load import pouring
+from tests.support.servers.cluster import Cluster
+from tests.support.servers.corner import Corner, until
 
 pytestmark = pytest.mark.integration
 

@@ -4,10 +4,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.logs import builders
-from tests.processes.processor_process import RunningProcessor
-from tests.servers.cluster import Cluster
-from tests.servers.corner import Corner, until
+from tests.support.logs import builders
+from tests.support.processes.processor_process import RunningProcessor
+from tests.support.servers.cluster import Cluster
+from tests.support.servers.corner import Corner, until
 
 pytestmark = pytest.mark.integration
 

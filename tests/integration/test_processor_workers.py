@@ -7,12 +7,12 @@ from pathlib import Path
 
 import pytest
 
-from tests.logs import builders
-from tests.logs.load import Load, pouring
-from tests.processes.status import ANY_PORT, ports, samples
-from tests.processes.verbs import start_verb
-from tests.servers.cluster import Cluster, free_port_pair
-from tests.servers.corner import Corner, stays, until
+from tests.support.logs import builders
+from tests.support.logs.load import Load, pouring
+from tests.support.processes.status import ANY_PORT, ports, samples
+from tests.support.processes.verbs import start_verb
+from tests.support.servers.cluster import Cluster, free_port_pair
+from tests.support.servers.corner import Corner, stays, until
 
 pytestmark = pytest.mark.integration
 

@@ -10,10 +10,10 @@ from confluent_kafka import Producer
 from epochfence.log.clock import wall_clock_ms
 from epochfence.protocol.vocabulary import Orphans, Outcome
 from epochfence.wire.codec import NoLookup, OutputDecoder, encode_body, frame
-from tests.logs import builders
-from tests.logs.written_log import where
-from tests.processes.verbs import command_line, environment, run_verb
-from tests.servers.corner import Corner, until
+from tests.support.logs import builders
+from tests.support.logs.written_log import where
+from tests.support.processes.verbs import command_line, environment, run_verb
+from tests.support.servers.corner import Corner, until
 
 pytestmark = pytest.mark.integration
 

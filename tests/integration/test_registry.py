@@ -14,12 +14,12 @@ from confluent_kafka.serialization import MessageField, SerializationContext
 from epochfence.broker.local import free_port
 from epochfence.errors import ClusterError
 from epochfence.wire.registry import Registry
-from tests.logs import builders
-from tests.logs.written_log import where
-from tests.processes.verbs import run_verb
-from tests.servers import registry_server
-from tests.servers.corner import Corner
-from tests.servers.registry_server import RegistryServer
+from tests.support.logs import builders
+from tests.support.logs.written_log import where
+from tests.support.processes.verbs import run_verb
+from tests.support.servers import registry_server
+from tests.support.servers.corner import Corner
+from tests.support.servers.registry_server import RegistryServer
 
 pytestmark = pytest.mark.integration
 SCHEMA_DIRECTORY = Path(__file__).parents[2] / "schemas"

@@ -13,12 +13,12 @@ from confluent_kafka.admin import ConsumerGroupDescription
 from epochfence.errors import FencedError
 from epochfence.operations import repair as repair_module
 from epochfence.settings import load_settings
-from tests.independent.codec import Codec
-from tests.logs import builders
-from tests.processes.processor_process import RunningProcessor
-from tests.processes.verbs import command_line, environment, run_verb
-from tests.servers.cluster import Cluster
-from tests.servers.corner import Corner, until
+from tests.support.independent.codec import Codec
+from tests.support.logs import builders
+from tests.support.processes.processor_process import RunningProcessor
+from tests.support.processes.verbs import command_line, environment, run_verb
+from tests.support.servers.cluster import Cluster
+from tests.support.servers.corner import Corner, until
 
 pytestmark = pytest.mark.integration
 

@@ -8,11 +8,11 @@ import pytest
 from epochfence.clients.call_ids import mint
 from epochfence.clients.connections.opening import connect
 from epochfence.clients.outcomes import CallOutcome, Compensated, Compensating, Escalated, Permit
-from tests.contract.operator import escalated
-from tests.contract.planner import LONG_MS, planning
-from tests.processes.verbs import run_verb
-from tests.servers.corner import until
-from tests.servers.fenced import Fenced
+from tests.support.contract.operator import escalated
+from tests.support.contract.planner import LONG_MS, planning
+from tests.support.processes.verbs import run_verb
+from tests.support.servers.corner import until
+from tests.support.servers.fenced import Fenced
 
 pytestmark = pytest.mark.integration
 

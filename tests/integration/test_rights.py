@@ -53,12 +53,12 @@ from epochfence.operations.publishing.publisher import Options, publish
 from epochfence.protocol.events import Compensation, Result
 from epochfence.protocol.vocabulary import Outcome
 from epochfence.settings import Settings
-from tests.processes.processor_process import RunningProcessor
-from tests.processes.status import asked, ports
-from tests.servers import secure
-from tests.servers.cluster import Cluster, kafka_clients
-from tests.servers.corner import stays, until
-from tests.servers.secure import PREFIX, SecureBroker
+from tests.support.processes.processor_process import RunningProcessor
+from tests.support.processes.status import asked, ports
+from tests.support.servers import secure
+from tests.support.servers.cluster import Cluster, kafka_clients
+from tests.support.servers.corner import stays, until
+from tests.support.servers.secure import PREFIX, SecureBroker
 
 pytestmark = pytest.mark.integration
 

@@ -1,4 +1,4 @@
-"""The scenes of a rollback on a log in a file and on a broker, in real time. tests/unit/test_rollback.py has more."""
+"""The scenes of a rollback on a log in a file and on a broker, in real time. The unit ring has more."""
 
 import asyncio
 from collections import Counter, defaultdict
@@ -10,8 +10,8 @@ from epochfence import Fence, connect, fenced
 from epochfence.agents import NotDone
 from epochfence.calls import UnknownConversationError
 from epochfence.settings import load_settings
-from tests.logs import file_log
-from tests.servers.fenced import fence as fence_on
+from tests.support.logs import file_log
+from tests.support.servers.fenced import fence as fence_on
 
 
 class Shop:

@@ -9,9 +9,9 @@ import pytest
 from epochfence.log.kafka.schemas import TopicSchemaLookup
 from epochfence.settings import load_settings
 from epochfence.wire.fingerprint import schema_key
-from tests.servers.cluster import Cluster
-from tests.servers.corner import Corner
-from tests.servers.topic_changes import create_topic
+from tests.support.servers.cluster import Cluster
+from tests.support.servers.corner import Corner
+from tests.support.servers.topic_changes import create_topic
 
 pytestmark = pytest.mark.integration
 

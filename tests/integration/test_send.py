@@ -13,13 +13,13 @@ import pytest
 from confluent_kafka import Message
 from confluent_kafka.admin import AdminClient
 
-from tests.independent.codec import Codec
-from tests.independent.murmur2 import partition_of
-from tests.logs.written_log import make_topics, where
-from tests.processes.verbs import command_line, environment, run_verb, start_verb
-from tests.servers.cluster import Cluster
-from tests.servers.topic_changes import create_topic
-from tests.servers.topic_reading import read_topic
+from tests.support.independent.codec import Codec
+from tests.support.independent.murmur2 import partition_of
+from tests.support.logs.written_log import make_topics, where
+from tests.support.processes.verbs import command_line, environment, run_verb, start_verb
+from tests.support.servers.cluster import Cluster
+from tests.support.servers.topic_changes import create_topic
+from tests.support.servers.topic_reading import read_topic
 
 pytestmark = pytest.mark.integration
 

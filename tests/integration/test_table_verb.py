@@ -9,14 +9,14 @@ import pytest
 
 from epochfence.protocol.vocabulary import CommittedBy, Outcome, Status
 from epochfence.wire.codec import CHECKPOINT_KEY
-from tests.independent.codec import Codec
-from tests.independent.murmur2 import partition_of
-from tests.logs.written_log import make_topics, open_record, open_transaction, record_value, where, write
-from tests.processes.processor_process import RunningProcessor
-from tests.processes.sending import send_and_wait
-from tests.processes.verbs import run_verb
-from tests.servers.cluster import Cluster
-from tests.servers.topic_reading import read_topic
+from tests.support.independent.codec import Codec
+from tests.support.independent.murmur2 import partition_of
+from tests.support.logs.written_log import make_topics, open_record, open_transaction, record_value, where, write
+from tests.support.processes.processor_process import RunningProcessor
+from tests.support.processes.sending import send_and_wait
+from tests.support.processes.verbs import run_verb
+from tests.support.servers.cluster import Cluster
+from tests.support.servers.topic_reading import read_topic
 
 pytestmark = pytest.mark.integration
 

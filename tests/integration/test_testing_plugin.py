@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 from confluent_kafka.admin import AdminClient
 
-from tests.processes.verbs import environment
-from tests.servers.cluster import Cluster
+from tests.support.processes.verbs import environment
+from tests.support.servers.cluster import Cluster
 
 pytestmark = pytest.mark.integration
 
@@ -24,7 +24,7 @@ import asyncio
 import pytest
 
 from epochfence.testing import MemoryCluster, RealCluster, run
-from tests.contract import planner
+from tests.support.contract import planner
 
 SCENARIOS = [
     planner.a_call_is_opened_and_completed,

@@ -27,8 +27,8 @@ from epochfence.log.kafka.topic_setup import (
 )
 from epochfence.settings import Settings, load_settings
 from epochfence.wire.data_files import schema_text
-from tests.servers.cluster import Cluster
-from tests.servers.topic_changes import create_topic, delete_topic
+from tests.support.servers.cluster import Cluster
+from tests.support.servers.topic_changes import create_topic, delete_topic
 
 pytestmark = pytest.mark.integration
 

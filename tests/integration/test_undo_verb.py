@@ -8,8 +8,8 @@ from contextlib import contextmanager
 
 import pytest
 
-from tests.logs import file_log
-from tests.processes.verbs import ROOT, command_line, environment
+from tests.support.logs import file_log
+from tests.support.processes.verbs import ROOT, command_line, environment
 
 
 class Trip:
@@ -18,7 +18,7 @@ class Trip:
         self._options = {"env": environment() | variables, "cwd": ROOT, "text": True}
 
     def _agent(self, *steps):
-        return [sys.executable, "-m", "tests.programs.trip_agent", str(self.folder), *steps]
+        return [sys.executable, "-m", "tests.support.programs.trip_agent", str(self.folder), *steps]
 
     def run(self, command):
         return subprocess.run(command, capture_output=True, timeout=120, check=False, **self._options)

@@ -9,8 +9,8 @@ import pytest
 from epochfence.errors import UsageError
 from epochfence.log.kafka.reader import Stopped
 from epochfence.log.kafka.topic_facts import topic_facts
-from tests.servers.cluster import Cluster
-from tests.servers.corner import Corner
+from tests.support.servers.cluster import Cluster
+from tests.support.servers.corner import Corner
 
 pytestmark = pytest.mark.integration
 

@@ -14,11 +14,11 @@ import pytest
 
 from epochfence.clients.reading.listing import list_decisions
 from epochfence.settings import load_settings
-from tests.processes.verbs import ROOT, environment, run_verb
-from tests.releases import earlier_version
-from tests.releases.earlier_version import EarlierProcessor, environment_of
-from tests.servers.cluster import Cluster
-from tests.servers.corner import Corner, until
+from tests.support.processes.verbs import ROOT, environment, run_verb
+from tests.support.releases import earlier_version
+from tests.support.releases.earlier_version import EarlierProcessor, environment_of
+from tests.support.servers.cluster import Cluster
+from tests.support.servers.corner import Corner, until
 
 SLOTS = ("red", "green", "blue")
 PARTITIONS = 3
@@ -27,7 +27,7 @@ _PATIENCE_S = 90.0
 
 
 class Agent:
-    """tests/releases/upgrade_client.py under one of the versions."""
+    """tests/support/releases/upgrade_client.py under one of the versions."""
 
     def __init__(self, name: str, directory: Path, log: str, prefix: str, variables: dict[str, str]) -> None:
         self.name = name
@@ -36,7 +36,7 @@ class Agent:
             self.process = subprocess.Popen(
                 [
                     sys.executable,
-                    str(ROOT / "tests" / "releases" / "upgrade_client.py"),
+                    str(ROOT / "tests" / "support" / "releases" / "upgrade_client.py"),
                     name,
                     log,
                     prefix,

@@ -12,10 +12,10 @@ from epochfence.clients import blocking, connect
 from epochfence.clients.ledgers import Ledgers, LedgersUnavailableError
 from epochfence.settings import load_settings
 from tests.integration.test_upgrade import SOME_CALLS, agent, restart, rules_of, slot
-from tests.logs.file_log import address, end_processors, proof_of
-from tests.processes.verbs import run_verb
-from tests.releases.earlier_version import VERSION_0_2_0, environment_of, unpack_commit
-from tests.servers.corner import Corner
+from tests.support.logs.file_log import address, end_processors, proof_of
+from tests.support.processes.verbs import run_verb
+from tests.support.releases.earlier_version import VERSION_0_2_0, environment_of, unpack_commit
+from tests.support.servers.corner import Corner
 
 NAMES = [f"ledger-{number}" for number in range(8)]
 OLD_VIEW = """

@@ -17,9 +17,9 @@ from epochfence.operations.import_to_cluster import ClusterImport
 from epochfence.operations.import_to_file import import_to_file
 from epochfence.protocol.vocabulary import Reason, Verdict
 from epochfence.settings import load_settings
-from tests.logs.file_clock import DAY_MS, FastLog
-from tests.releases.earlier_version import VERSION_0_2_0, environment_of, unpack_commit
-from tests.servers.corner import Corner
+from tests.support.logs.file_clock import DAY_MS, FastLog
+from tests.support.releases.earlier_version import VERSION_0_2_0, environment_of, unpack_commit
+from tests.support.servers.corner import Corner
 
 EACH_DAY, REMEMBERED_DAYS, UPGRADE, RESTORE, MOVE = 4, 90, 10, 60, 365
 RELEASED_DAYS = """

@@ -8,13 +8,13 @@ from dataclasses import replace
 
 import pytest
 
-from tests.independent.build import LogBuilder
-from tests.independent.checker import Report, check_log
-from tests.independent.codec import Codec
-from tests.independent.generate import Generator
-from tests.independent.jsonform import UndecodableError, parse_line
-from tests.independent.log import Record
-from tests.independent.murmur2 import murmur2, partition_of
+from tests.support.independent.build import LogBuilder
+from tests.support.independent.checker import Report, check_log
+from tests.support.independent.codec import Codec
+from tests.support.independent.generate import Generator
+from tests.support.independent.jsonform import UndecodableError, parse_line
+from tests.support.independent.log import Record
+from tests.support.independent.murmur2 import murmur2, partition_of
 
 CALL = {"type": "tool_call", "call_id": "7"}
 TIMEOUT = {"type": "timeout", "call_id": "7", "epoch": 1}

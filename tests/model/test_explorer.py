@@ -27,7 +27,7 @@ from epochfence.simulation.jsonl_fold import LineFold
 from epochfence.simulation.simulate import simulate
 from epochfence.simulation.traces import from_file
 from epochfence.simulation.world import Promise, Settings
-from tests.processes.verbs import run_verb
+from tests.support.processes.verbs import run_verb
 
 COMPENSATE, REPLAY = Policy.COMPENSATE, Policy.REPLAY
 REPORT, CLEAN_UP = Orphans.REPORT, Orphans.COMPENSATE

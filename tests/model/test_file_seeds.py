@@ -1,10 +1,10 @@
-"""Whole runs from a seed on a log in a file (tests/seeded/file_cluster.py)."""
+"""Whole runs from a seed on a log in a file (tests/support/seeded/file_cluster.py)."""
 
 import pytest
 
 from epochfence.engine.file.partition import FilePartition
-from tests.seeded.file_cluster import SeededFileCluster
-from tests.seeded.run import run_seed
+from tests.support.seeded.file_cluster import SeededFileCluster
+from tests.support.seeded.run import run_seed
 
 SEEDS = 300
 BLOCK = 50

@@ -17,9 +17,9 @@ from epochfence.protocol.admission import Parameters
 from epochfence.protocol.ledgers import Said, is_about_ledger
 from epochfence.simulation.jsonl_fold import LineFold
 from epochfence.wire.jsonl import write_decision
-from tests.independent.generate import RETENTION_MS, Generator
-from tests.independent.reference import ReferencePartition
-from tests.processes.verbs import environment
+from tests.support.independent.generate import RETENTION_MS, Generator
+from tests.support.independent.reference import ReferencePartition
+from tests.support.processes.verbs import environment
 
 pytestmark = pytest.mark.once
 

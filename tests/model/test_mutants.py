@@ -1,6 +1,6 @@
 """The production code with one thing wrong, again and again: somebody notices each time, and who is to is written down.
 
-`python -m tests.mutants` prints who else does.
+`python -m tests.support.mutants` prints who else does.
 """
 
 from __future__ import annotations
@@ -18,10 +18,10 @@ from epochfence.simulation.explorer import Explorer
 from epochfence.simulation.simulate import simulate
 from epochfence.simulation.traces import Trace, from_file
 from epochfence.simulation.world import Settings
-from tests.chaos.mutants import BROKEN
-from tests.mutants.catalogue import ALL, ENGINE, FOLD
-from tests.mutants.detectors import DETECTORS, noticed
-from tests.mutants.swap import Mutant, in_place
+from tests.support.chaos.mutants import BROKEN
+from tests.support.mutants.catalogue import ALL, ENGINE, FOLD
+from tests.support.mutants.detectors import DETECTORS, noticed
+from tests.support.mutants.swap import Mutant, in_place
 
 
 @pytest.mark.parametrize("name", DETECTORS)

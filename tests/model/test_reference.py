@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from tests.independent.jsonform import FIELDS
-from tests.independent.reference import ReferencePartition
+from tests.support.independent.jsonform import FIELDS
+from tests.support.independent.reference import ReferencePartition
 
 ROOT = Path(__file__).parents[2]
 CASES = [json.loads(line) for line in (ROOT / "tests/vectors/fold_cases.jsonl").read_text("utf-8").splitlines()]

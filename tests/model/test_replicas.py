@@ -1,6 +1,6 @@
-"""Two real fences on the log in memory (tests/replicas). One of them crashes or pauses before a request.
+"""Two real fences on the log in memory (tests/support/replicas). One of them crashes or pauses before a request.
 
-These tests try a part of the requests. `python -m tests.replicas` tries all, and prints how to see a failure.
+These tests try a part of the requests. `python -m tests.support.replicas` tries all, and prints how to see a failure.
 """
 
 from unittest import mock
@@ -8,10 +8,10 @@ from unittest import mock
 import pytest
 
 from epochfence.calls.taking_back import TakingBack
-from tests.mutants.catalogue import LEDGER
-from tests.mutants.swap import in_place
-from tests.replicas.explore import explore, play
-from tests.replicas.scenes import SCENES
+from tests.support.mutants.catalogue import LEDGER
+from tests.support.mutants.swap import in_place
+from tests.support.replicas.explore import explore, play
+from tests.support.replicas.scenes import SCENES
 
 EVERY = 7
 

@@ -31,7 +31,7 @@ from epochfence.simulation.seal_model import (
     WrongError,
 )
 from epochfence.simulation.seal_orders import Order, Race, Story, every_order, failures
-from tests.independent.seal import Head, Seal
+from tests.support.independent.seal import Head, Seal
 
 PART = 29
 """Each so many-th order is tried: a prime, so that every kind of order is among them."""

@@ -1,6 +1,6 @@
-"""Whole runs from a seed (tests/seeded): safety all the time, then the faults stop, and every call comes to its end.
+"""Whole runs from a seed (tests/support/seeded): safety all the time, then the faults stop, and every call ends.
 
-One that fails is seen with `python -m tests.seeded --seed N`.
+One that fails is seen with `python -m tests.support.seeded --seed N`.
 """
 
 import os
@@ -11,12 +11,12 @@ from pathlib import Path
 
 import pytest
 
-from tests.mutants.catalogue import ENGINE
-from tests.mutants.swap import in_place
-from tests.seeded.mutants import ROOM, noticing
-from tests.seeded.run import run_seed
+from tests.support.mutants.catalogue import ENGINE
+from tests.support.mutants.swap import in_place
+from tests.support.seeded.mutants import ROOM, noticing
+from tests.support.seeded.run import run_seed
 
-REGRESSIONS = Path(__file__).parents[1] / "seeded" / "regressions.txt"
+REGRESSIONS = Path(__file__).parents[1] / "support" / "seeded" / "regressions.txt"
 BLOCK = 100
 SEEDS = 2_000
 COUNTED = range(200)
@@ -66,7 +66,7 @@ def test_the_same_seed_is_the_same_run() -> None:
     """In another process too, where the same texts have other hashes."""
     told = [
         subprocess.run(
-            [sys.executable, "-m", "tests.seeded", "--seed", "201"],
+            [sys.executable, "-m", "tests.support.seeded", "--seed", "201"],
             cwd=Path(__file__).parents[2],
             env=os.environ | {"PYTHONHASHSEED": hash_seed},
             capture_output=True,

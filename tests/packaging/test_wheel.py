@@ -14,8 +14,8 @@ from pathlib import Path
 import pytest
 
 import epochfence
-from tests.logs.file_log import end_processors
-from tests.processes.tutorial import README_EXAMPLE, assert_output_of_the_readme
+from tests.support.logs.file_log import end_processors
+from tests.support.processes.tutorial import README_EXAMPLE, assert_output_of_the_readme
 
 pytestmark = [pytest.mark.packaging, pytest.mark.timeout(600)]
 

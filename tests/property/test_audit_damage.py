@@ -15,8 +15,8 @@ from epochfence.protocol.admission import Parameters
 from epochfence.protocol.vocabulary import Orphans
 from epochfence.wire.codec import OutputDecoder
 from epochfence.wire.errors import DecodeError
-from tests.logs.builders import call, compensation, result, timeout
-from tests.logs.memory_archive import DECISIONS, NAMES, TABLE, MemoryArchive
+from tests.support.logs.builders import call, compensation, result, timeout
+from tests.support.logs.memory_archive import DECISIONS, NAMES, TABLE, MemoryArchive
 
 Damage = Callable[[list[LogRecord], int, random.Random], None]
 

@@ -15,8 +15,8 @@ from epochfence.log.interface import LogRecord
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.vocabulary import Reason, Verdict
 from epochfence.wire.codec import DecisionEncoder, NoLookup, OutputDecoder, encode_checkpoint
-from tests.logs.generated_log import GeneratedArchive
-from tests.logs.memory_log import FACTS
+from tests.support.logs.generated_log import GeneratedArchive
+from tests.support.logs.memory_log import FACTS
 
 DECISIONS, TABLE = FACTS.decisions_topic, FACTS.table_topic
 SEEDS = range(5)

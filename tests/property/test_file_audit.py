@@ -15,8 +15,8 @@ from epochfence.log.file.database import LogFile
 from epochfence.log.interface import Bounds, LogRecord
 from epochfence.wire.codec import OutputDecoder
 from epochfence.wire.schemas import INPUT_TOPICS
-from tests.logs.memory_archive import DECISIONS, NAMES, PREFIX, TABLE, MemoryArchive, asked_about
 from tests.property import test_audit_damage as damages
+from tests.support.logs.memory_archive import DECISIONS, NAMES, PREFIX, TABLE, MemoryArchive, asked_about
 
 
 def as_file(archive: MemoryArchive, path: Path) -> FileArchive:

@@ -23,7 +23,7 @@ from epochfence.protocol.partition import Partition
 from epochfence.protocol.records import REMEMBERED_ORPHANS, CallRecord
 from epochfence.protocol.vocabulary import Cause, Kind, Orphans, Outcome, Policy, Reason, Status, Verdict
 from epochfence.simulation.properties import check
-from tests.logs.builders import call, compensation, result, timeout
+from tests.support.logs.builders import call, compensation, result, timeout
 
 pytestmark = pytest.mark.once
 

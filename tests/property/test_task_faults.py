@@ -26,12 +26,12 @@ from epochfence.wire.codec import (
     event_decoders,
     is_ledger_row,
 )
-from tests.independent.checker import check_log
-from tests.logs.builders import call
-from tests.logs.generated_log import PARAMETERS, fill
-from tests.logs.memory_log import FACTS, MemoryLog
-from tests.logs.memory_store import MemoryStore
-from tests.unit.test_repair import Seen
+from tests.support.independent.checker import check_log
+from tests.support.logs.builders import call
+from tests.support.logs.generated_log import PARAMETERS, fill
+from tests.support.logs.memory_log import FACTS, MemoryLog
+from tests.support.logs.memory_store import MemoryStore
+from tests.unit.operations.test_repair import Seen
 
 pytestmark = pytest.mark.once
 

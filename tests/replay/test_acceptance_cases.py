@@ -12,7 +12,7 @@ import pytest
 
 from epochfence.simulation.simulate import as_json, simulate
 from epochfence.simulation.traces import ALL, named
-from tests.processes.verbs import environment
+from tests.support.processes.verbs import environment
 
 ROOT = Path(__file__).parents[2]
 CASES = [json.loads(line) for line in (ROOT / "tests/vectors/fold_cases.jsonl").read_text("utf-8").splitlines()]

@@ -15,11 +15,11 @@ from epochfence.protocol.admission import Parameters
 from epochfence.protocol.vocabulary import Cause
 from epochfence.wire.codec import frame
 from epochfence.wire.data_files import schema_names, schema_text
-from tests.independent.checker import check_log
-from tests.logs.builders import call, compensation, result, timeout
-from tests.logs.memory_archive import DECISIONS, TABLE, MemoryArchive
-from tests.processes.verbs import ROOT
-from tests.releases.earlier_version import environment_of, unpack
+from tests.support.independent.checker import check_log
+from tests.support.logs.builders import call, compensation, result, timeout
+from tests.support.logs.memory_archive import DECISIONS, TABLE, MemoryArchive
+from tests.support.processes.verbs import ROOT
+from tests.support.releases.earlier_version import environment_of, unpack
 
 
 @pytest.fixture(scope="module")
@@ -41,7 +41,13 @@ def taken_over_by(
     topics = {name: [tuple(record) for record in records] for name, records in archive.topics.items()}
     told = {"topics": topics, "facts": tuple(archive.facts), "now_ms": archive.now_ms, "schemas": schemas or {}}
     path.write_bytes(pickle.dumps(told))
-    command = [sys.executable, str(ROOT / "tests" / "releases" / "first_version.py"), str(path), call_id, str(epoch)]
+    command = [
+        sys.executable,
+        str(ROOT / "tests" / "support" / "releases" / "first_version.py"),
+        str(path),
+        call_id,
+        str(epoch),
+    ]
     run = subprocess.run(command, capture_output=True, text=True, env=environment_of(version), check=False)
     written = pickle.loads(path.read_bytes())["topics"]  # by the script, which wrote what it was given
     archive.topics = {name: [LogRecord(*record) for record in records] for name, records in written.items()}

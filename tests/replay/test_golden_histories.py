@@ -21,11 +21,11 @@ from epochfence.protocol.partition import Partition
 from epochfence.protocol.vocabulary import Cause, Reason, Verdict
 from epochfence.wire.codec import NoLookup, OutputDecoder, encode_record, event_decoders
 from epochfence.wire.routing import lies_in
-from tests.independent.checker import check_log
-from tests.logs.builders import call, compensation, result, timeout
-from tests.logs.export_damage import change_manifest, decision_in, rewrite, with_decision
-from tests.logs.memory_archive import MemoryArchive
 from tests.replay.golden.record import HISTORIES as HISTORY_MAKERS
+from tests.support.independent.checker import check_log
+from tests.support.logs.builders import call, compensation, result, timeout
+from tests.support.logs.export_damage import change_manifest, decision_in, rewrite, with_decision
+from tests.support.logs.memory_archive import MemoryArchive
 
 GOLDEN = Path(__file__).parent / "golden"
 HISTORIES = sorted(path.parent for path in GOLDEN.glob("*/manifest.json"))

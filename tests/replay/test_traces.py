@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from epochfence.simulation.traces import ALL, EIGHT, THREE_QUESTIONS, named
-from tests.processes.verbs import environment
+from tests.support.processes.verbs import environment
 
 
 def simulate(*options: str) -> subprocess.CompletedProcess[str]:

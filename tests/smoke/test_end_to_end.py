@@ -5,10 +5,10 @@ import sys
 
 import pytest
 
-from tests.logs.file_log import address, end_processors
-from tests.processes.verbs import command_line, environment
-from tests.servers.cluster import provide
-from tests.servers.fenced import fence
+from tests.support.logs.file_log import address, end_processors
+from tests.support.processes.verbs import command_line, environment
+from tests.support.servers.cluster import provide
+from tests.support.servers.fenced import fence
 
 PROGRAM = """
 import asyncio

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.logs.file_log import end_processors
+from tests.support.logs.file_log import end_processors
 
 
 @pytest.fixture

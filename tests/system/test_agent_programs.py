@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.processes import living_programs
-from tests.processes.living_programs import ENDINGS, REPLICA, run
+from tests.support.processes import living_programs
+from tests.support.processes.living_programs import ENDINGS, REPLICA, run
 
 LOG = {"EPOCHFENCE_LOG": "file:agent.epochfence"}
 

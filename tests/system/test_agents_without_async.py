@@ -27,7 +27,7 @@ from pydantic_ai import Agent, Tool  # noqa: E402
 from epochfence.agents.langchain import FenceMiddleware  # noqa: E402
 from epochfence.agents.openai_agents import fenced_tool  # noqa: E402
 from epochfence.agents.pydantic_ai import FenceCapability  # noqa: E402
-from tests.frameworks import on_langchain, on_openai_agents, on_pydantic_ai  # noqa: E402
+from tests.support.frameworks import on_langchain, on_openai_agents, on_pydantic_ai  # noqa: E402
 
 ASKS = [[("call_0", {"seat": 12})], [("call_1", {"seat": 13})], "done"]
 THREAD: Any = {"configurable": {"thread_id": "trip-7"}}

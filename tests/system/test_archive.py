@@ -23,10 +23,10 @@ from epochfence.protocol.admission import Parameters
 from epochfence.protocol.events import Compensation, Timeout
 from epochfence.protocol.vocabulary import Cause, Orphans, Outcome, Verdict
 from epochfence.settings import load_settings
-from tests.logs.file_clock import DAY_MS, FastLog, records_of
-from tests.logs.file_log import PATIENCE_S, end_processors
-from tests.logs.personal_data import give_up, personal_calls
-from tests.processes.verbs import run_verb
+from tests.support.logs.file_clock import DAY_MS, FastLog, records_of
+from tests.support.logs.file_log import PATIENCE_S, end_processors
+from tests.support.logs.personal_data import give_up, personal_calls
+from tests.support.processes.verbs import run_verb
 
 OLD = [f"old-{number}" for number in range(24)]
 

@@ -22,10 +22,10 @@ from epochfence.log.file import records
 from epochfence.operations import archive_file, archive_folder
 from epochfence.operations.import_source import ImportSource
 from epochfence.operations.import_to_file import import_to_file
-from tests.logs.file_clock import DAY_MS, PREFIX, FastLog, records_of
-from tests.logs.file_log import PATIENCE_S, end_processors
-from tests.logs.personal_data import SECRET, give_up, personal_calls
-from tests.processes.verbs import run_verb
+from tests.support.logs.file_clock import DAY_MS, PREFIX, FastLog, records_of
+from tests.support.logs.file_log import PATIENCE_S, end_processors
+from tests.support.logs.personal_data import SECRET, give_up, personal_calls
+from tests.support.processes.verbs import run_verb
 from tests.system.test_archive import assert_verified, whole
 
 

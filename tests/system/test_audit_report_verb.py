@@ -17,12 +17,12 @@ from epochfence.audit.render.report import SHOWN, file_name, report_page, write_
 from epochfence.audit.report import make_report
 from epochfence.protocol.vocabulary import Orphans, Outcome
 from epochfence.stories.sentences import shell_word
-from tests.logs.builders import call, compensation, result, timeout
-from tests.logs.incident import acted_out
-from tests.logs.memory_archive import MemoryArchive
-from tests.processes.audit_verb import Said, run_audit
-from tests.processes.browser import needs_browser, runs_a_foreign_script, show, tab, without_policy
-from tests.processes.pages import EVIL, Parsed
+from tests.support.logs.builders import call, compensation, result, timeout
+from tests.support.logs.incident import acted_out
+from tests.support.logs.memory_archive import MemoryArchive
+from tests.support.processes.audit_verb import Said, run_audit
+from tests.support.processes.browser import needs_browser, runs_a_foreign_script, show, tab, without_policy
+from tests.support.processes.pages import EVIL, Parsed
 
 Tell = Callable[..., Said]
 EVIL_ID = EVIL[:80]

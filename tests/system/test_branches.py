@@ -8,7 +8,7 @@ ROOT = Path(__file__).parents[2]
 
 
 def branches(*tests: str) -> subprocess.CompletedProcess[str]:
-    command = [sys.executable, "-m", "tests.runner.branches", *tests]
+    command = [sys.executable, "-m", "tests.support.runner.branches", *tests]
     return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
 
 
@@ -18,6 +18,6 @@ def test_every_branch_of_the_protocol_is_run() -> None:
 
 
 def test_a_branch_that_nobody_runs_is_named() -> None:
-    ran = branches("tests/unit/test_admission.py")
+    ran = branches("tests/unit/protocol/test_admission.py")
     assert ran.returncode == 2
     assert "protocol/fold.py" in ran.stdout

@@ -6,8 +6,8 @@ import sys
 
 import pytest
 
-from tests.logs.file_log import address, end_processors
-from tests.processes.verbs import ROOT, environment
+from tests.support.logs.file_log import address, end_processors
+from tests.support.processes.verbs import ROOT, environment
 
 
 @pytest.mark.parametrize("page", ["late-effects.md", "rollback.md", "clients/calls.md"])

@@ -14,7 +14,7 @@ import typer
 
 from epochfence.cli import resolve
 from epochfence.cli.main import VERBS, app
-from tests.processes.verbs import command_line, environment
+from tests.support.processes.verbs import command_line, environment
 
 pytestmark = pytest.mark.cold_start
 

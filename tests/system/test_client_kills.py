@@ -16,9 +16,9 @@ import pytest
 
 from epochfence.protocol.vocabulary import CommittedBy, Reason, Status
 from epochfence.testing import run
-from tests.logs.kept_cluster import KeptCluster
-from tests.processes.lives import Lives
-from tests.programs.doomed_clients import MODULES
+from tests.support.logs.kept_cluster import KeptCluster
+from tests.support.processes.lives import Lives
+from tests.support.programs.doomed_clients import MODULES
 
 GENERATION = 25
 EVERY = int(os.environ.get("EPOCHFENCE_KILL_EVERY", "30"))

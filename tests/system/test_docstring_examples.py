@@ -5,8 +5,8 @@ import os
 import pytest
 
 from epochfence.public import PUBLIC_API
-from tests.logs.file_log import address, end_processors
-from tests.processes.docstring_examples import example_of, run_example
+from tests.support.logs.file_log import address, end_processors
+from tests.support.processes.docstring_examples import example_of, run_example
 
 ENTRY_POINTS = {
     "epochfence": "Fence audit fenced",
@@ -26,7 +26,7 @@ REQUIRED = [f"{module}.{name}" for module, names in ENTRY_POINTS.items() for nam
 NEED_A_SERVER = ["epochfence.clients.SqlJournal", "epochfence.testing.RealCluster"]
 """tests/integration/test_docstring_examples.py runs these."""
 IN_ANOTHER_ENVIRONMENT = "epochfence.agents.google_adk"
-"""Google's ADK has an environment of its own. tests/frameworks/google_adk_scenes.py runs its example."""
+"""Google's ADK has an environment of its own. tests/support/frameworks/google_adk_scenes.py runs its example."""
 
 
 @pytest.fixture

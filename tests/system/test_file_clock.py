@@ -22,8 +22,8 @@ from epochfence.protocol.vocabulary import Reason, Verdict
 from epochfence.wire.codec import NoLookup, OutputDecoder
 from epochfence.wire.routing import partition_of
 from epochfence.wire.schemas import INPUT_TOPICS, TOPIC_OF_EVENT
-from tests.logs.builders import call, result
-from tests.logs.file_log import proof_of
+from tests.support.logs.builders import call, result
+from tests.support.logs.file_log import proof_of
 
 PREFIX = "epochfence."
 MINUTE_MS = 60_000

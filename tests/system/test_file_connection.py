@@ -22,8 +22,8 @@ from epochfence.log.file.options import ProcessorOptions
 from epochfence.log.file.paths import open_socket, reach
 from epochfence.log.file.starting import connect_to_processor
 from epochfence.settings import Settings
-from tests.logs.builders import call
-from tests.logs.file_log import address, processors_of, run
+from tests.support.logs.builders import call
+from tests.support.logs.file_log import address, processors_of, run
 
 OPTIONS = ProcessorOptions.of(Settings())
 

@@ -6,9 +6,9 @@ from pathlib import Path
 import pytest
 
 from epochfence.clients import connect
-from tests.contract import compensator, gateway, ledgers, operator, planner
-from tests.contract.planner import Scenario
-from tests.logs.file_log import address, end_processors, proof_of, run
+from tests.support.contract import compensator, gateway, ledgers, operator, planner
+from tests.support.contract.planner import Scenario
+from tests.support.logs.file_log import address, end_processors, proof_of, run
 
 SCENARIOS = [*planner.SCENARIOS, *operator.SCENARIOS, *gateway.SCENARIOS, *compensator.SCENARIOS, *ledgers.SCENARIOS]
 

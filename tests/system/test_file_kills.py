@@ -17,10 +17,10 @@ import pytest
 from epochfence.audit.archive import FileArchive, read_inputs
 from epochfence.clients import Committed, Planner, connect
 from epochfence.clients.handlers import ToolRun
-from tests.logs.file_log import address, end_processors, proof_of, run, until
-from tests.processes.client_kills import kill_clients
-from tests.processes.lives import Lives
-from tests.programs.doomed_processor import MODULES
+from tests.support.logs.file_log import address, end_processors, proof_of, run, until
+from tests.support.processes.client_kills import kill_clients
+from tests.support.processes.lives import Lives
+from tests.support.programs.doomed_processor import MODULES
 
 EVERY = int(os.environ.get("EPOCHFENCE_KILL_EVERY", "30"))
 """Of so many lines one is tried; 1 tries each of them, which takes minutes."""
@@ -29,7 +29,7 @@ AT_ONCE = 3
 
 @pytest.fixture
 def lives(tmp_path: Path) -> Iterator[Lives]:
-    with Lives(tmp_path, "tests.programs.doomed_processor") as lives:
+    with Lives(tmp_path, "tests.support.programs.doomed_processor") as lives:
         yield lives
 
 

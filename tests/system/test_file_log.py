@@ -27,7 +27,7 @@ from epochfence.log.file.paths import open_socket, path_of, reach, socket_path
 from epochfence.log.file.starting import READY, processor_at, start_processor
 from epochfence.log.topics import load_topic_specs
 from epochfence.settings import Settings, load_settings
-from tests.logs.file_log import address, end_processors, processors_of, proof_of, run, until
+from tests.support.logs.file_log import address, end_processors, processors_of, proof_of, run, until
 
 
 async def nothing(run: ToolRun) -> bytes:

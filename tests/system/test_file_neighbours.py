@@ -14,8 +14,8 @@ from epochfence.clients import Committed, FileJournal, blocking
 from epochfence.clients.journal.file import JournalError
 from epochfence.errors import LogError
 from epochfence.log.file.starting import processor_at
-from tests.logs.file_log import end_processors, proof_of, until
-from tests.processes.verbs import environment, start_verb
+from tests.support.logs.file_log import end_processors, proof_of, until
+from tests.support.processes.verbs import environment, start_verb
 
 SIDE_FILES = [("-wal",), ("-shm",), ("-wal", "-shm")]
 

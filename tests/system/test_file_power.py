@@ -27,9 +27,9 @@ from epochfence.log.file.database import LogFile
 from epochfence.log.file.messages import Decided, Messages, Taken
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.events import Event
-from tests.chaos.preloaded import compiled
-from tests.logs.file_log import address, end_processors, proof_of, run
-from tests.processes.verbs import environment
+from tests.support.chaos.preloaded import compiled
+from tests.support.logs.file_log import address, end_processors, proof_of, run
+from tests.support.processes.verbs import environment
 
 pytestmark = pytest.mark.skipif(
     not sys.platform.startswith("linux") or shutil.which("cc") is None, reason="needs Linux and a C compiler"
@@ -56,7 +56,7 @@ main()
 
 
 class Note(NamedTuple):
-    """What the processor did: see tests/chaos/traced_disk.c."""
+    """What the processor did: see tests/support/chaos/traced_disk.c."""
 
     what: str
     file: str

@@ -23,9 +23,9 @@ from epochfence.log.file.paths import open_socket, reach
 from epochfence.log.file.starting import processor_at
 from epochfence.protocol.vocabulary import Verdict
 from epochfence.settings import Settings
-from tests.chaos.preloaded import compiled
-from tests.logs.file_log import address, end_processors, proof_of, run
-from tests.processes.verbs import command_line, environment
+from tests.support.chaos.preloaded import compiled
+from tests.support.logs.file_log import address, end_processors, proof_of, run
+from tests.support.processes.verbs import command_line, environment
 
 
 async def nothing(run: ToolRun) -> bytes:

@@ -4,8 +4,8 @@ import pytest
 
 from epochfence.clients import connect
 from epochfence.errors import ClusterError
-from tests.logs.builders import call
-from tests.logs.file_log import end_processors, run
+from tests.support.logs.builders import call
+from tests.support.logs.file_log import end_processors, run
 
 
 def test_a_full_watch_ends_with_an_error_and_skips_no_decision(tmp_path, monkeypatch):

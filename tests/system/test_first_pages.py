@@ -4,9 +4,9 @@ import subprocess
 import sys
 
 from epochfence.testing import MemoryCluster, run
-from tests.logs.file_log import end_processors
-from tests.processes import tutorial
-from tests.processes.verbs import environment
+from tests.support.logs.file_log import end_processors
+from tests.support.processes import tutorial
+from tests.support.processes.verbs import environment
 
 
 def test_the_example_of_the_readme_prints_its_output_in_this_order(capsys):

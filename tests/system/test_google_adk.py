@@ -3,13 +3,13 @@
 import os
 import subprocess
 
-from tests.frameworks import python_with_google_adk
-from tests.runner.rings import ONE_PLUGIN, ROOT
+from tests.support.frameworks import python_with_google_adk
+from tests.support.runner.rings import ONE_PLUGIN, ROOT
 
 
 def test_the_adapter_passes_its_tests() -> None:
     options = ["-q", "--noconftest", "-p", "no:cacheprovider"]
-    command = [python_with_google_adk(), "-m", "pytest", *options, "tests/frameworks/google_adk_scenes.py"]
+    command = [python_with_google_adk(), "-m", "pytest", *options, "tests/support/frameworks/google_adk_scenes.py"]
     ran = subprocess.run(command, cwd=ROOT, env=os.environ | ONE_PLUGIN, capture_output=True, text=True, check=False)
     assert ran.returncode == 0, ran.stdout + ran.stderr
     assert "skipped" not in ran.stdout.splitlines()[-1]

@@ -15,9 +15,9 @@ from epochfence.operations.import_source import ImportSource
 from epochfence.operations.import_to_file import import_to_file
 from epochfence.protocol.events import Timeout
 from epochfence.protocol.vocabulary import Cause
-from tests.logs.file_clock import PREFIX, FastLog
-from tests.logs.file_log import PATIENCE_S, end_processors, proof_of
-from tests.processes.verbs import run_verb
+from tests.support.logs.file_clock import PREFIX, FastLog
+from tests.support.logs.file_log import PATIENCE_S, end_processors, proof_of
+from tests.support.processes.verbs import run_verb
 
 
 def used_log(path, prefix=PREFIX):

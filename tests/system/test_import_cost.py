@@ -3,8 +3,8 @@
 import subprocess
 import sys
 
-from tests.logs.file_log import address, end_processors
-from tests.processes.verbs import environment
+from tests.support.logs.file_log import address, end_processors
+from tests.support.processes.verbs import environment
 
 OF_KAFKA = {"confluent_kafka", "kafka", "epochfence.broker", "epochfence.log.kafka"}
 ONE_CALL = """

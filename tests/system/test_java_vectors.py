@@ -6,7 +6,7 @@ import json
 import shutil
 from pathlib import Path
 
-from tests.processes.java_program import SCHEMAS, VECTORS, run
+from tests.support.processes.java_program import SCHEMAS, VECTORS, run
 
 
 def test_java_reads_and_writes_the_bytes_of_the_vectors() -> None:

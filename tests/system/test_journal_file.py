@@ -16,8 +16,8 @@ import pytest
 from epochfence.clients.journal.file import FileJournal, JournalError, MemoryJournal
 from epochfence.clients.journal.interfaces import Done, Entry
 from epochfence.errors import UsageError
-from tests.contract import journal as contract
-from tests.contract.journal import TOPIC, Scenario, answer, start
+from tests.support.contract import journal as contract
+from tests.support.contract.journal import TOPIC, Scenario, answer, start
 
 every_scenario = pytest.mark.parametrize("scenario", contract.SCENARIOS, ids=lambda scenario: scenario.__name__)
 
@@ -55,7 +55,7 @@ def test_records_are_there_after_a_restart(tmp_path: Path) -> None:
 KILLED = """
 import os, signal, sys
 from epochfence.clients.journal.file import FileJournal
-from tests.contract.journal import TOPIC, answer, start
+from tests.support.contract.journal import TOPIC, answer, start
 
 one = FileJournal(sys.argv[1]).starts(TOPIC, "gateway", "one")
 one.begin([start()])
@@ -84,7 +84,7 @@ def test_a_process_that_is_killed_leaves_what_it_had_recorded(where: str, stands
 BEGINS = """
 import sys
 from epochfence.clients.journal.file import FileJournal
-from tests.contract.journal import TOPIC, start
+from tests.support.contract.journal import TOPIC, start
 
 own = FileJournal(sys.argv[1]).starts(TOPIC, "gateway", sys.argv[2])
 sys.stdin.readline()

@@ -12,11 +12,11 @@ from epochfence.mcp_proxy.accounts import account_of
 from epochfence.mcp_proxy.config import Server
 from epochfence.mcp_proxy.servers import Greeting
 from epochfence.mcp_proxy.session import Account
-from tests.mcp_peers import mcp_server
-from tests.mcp_peers.mcp_client import Fence, log_in_file, words
-from tests.mcp_peers.oauth_provider import Provider
-from tests.processes.verbs import command_line, environment
-from tests.servers.corner import until
+from tests.support.mcp_peers import mcp_server
+from tests.support.mcp_peers.mcp_client import Fence, log_in_file, words
+from tests.support.mcp_peers.oauth_provider import Provider
+from tests.support.processes.verbs import command_line, environment
+from tests.support.servers.corner import until
 
 TOOLS = """
 env = { SEATS = "~/${SHOP_TOKEN}" }

@@ -1,4 +1,4 @@
-"""`epochfence mcp check` and `mcp status` on the server of `tests.mcp_peers.mcp_server`. No log is needed."""
+"""`epochfence mcp check` and `mcp status` on the server of `tests.support.mcp_peers.mcp_server`. No log is needed."""
 
 import json
 import subprocess
@@ -6,8 +6,8 @@ import sys
 from pathlib import Path
 
 from epochfence.mcp_proxy.config import read_config
-from tests.mcp_peers import mcp_server
-from tests.processes.verbs import command_line, environment
+from tests.support.mcp_peers import mcp_server
+from tests.support.processes.verbs import command_line, environment
 
 
 def mcp(folder: Path, *arguments: str) -> "subprocess.CompletedProcess[str]":

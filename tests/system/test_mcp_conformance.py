@@ -11,10 +11,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.mcp_peers import node_packages
-from tests.mcp_peers.listening import HttpClient, Listening, door_to, standing_alone
-from tests.mcp_peers.mcp_client import Fence, log_in_file
-from tests.processes.verbs import environment
+from tests.support.mcp_peers import node_packages
+from tests.support.mcp_peers.listening import HttpClient, Listening, door_to, standing_alone
+from tests.support.mcp_peers.mcp_client import Fence, log_in_file
+from tests.support.processes.verbs import environment
 
 AT_LEAST = {"2025-11-25": 60, "2026-07-28": 120}
 """So many checks of each revision the server must pass directly. Otherwise the comparison would show nothing."""

@@ -14,8 +14,8 @@ from epochfence.mcp_proxy import check, probe
 from epochfence.mcp_proxy.config import ToolConfig, read_config
 from epochfence.mcp_proxy.drafts import first_lines
 from epochfence.mcp_proxy.undo_plan import NeedsPersonError, undo_request
-from tests.mcp_peers import store_server
-from tests.mcp_peers.mcp_client import Fence, log_in_file, words
+from tests.support.mcp_peers import store_server
+from tests.support.mcp_peers.mcp_client import Fence, log_in_file, words
 
 STORE = {"old": "years of work", "rows": ["a", "b", "c"]}
 OLD_WRITE_BACK = """

@@ -19,8 +19,8 @@ from epochfence.mcp_proxy.servers import Greeting, server_of
 from epochfence.mcp_proxy.session import NoFence, ServerGoneError, Session
 from epochfence.mcp_proxy.state_directory import Place
 from epochfence.testing import run
-from tests.mcp_peers import mcp_server
-from tests.processes.verbs import environment
+from tests.support.mcp_peers import mcp_server
+from tests.support.processes.verbs import environment
 
 CONFIG = '[server]\nname = "seats"\ncommand = ["seats"]\n'
 

@@ -17,11 +17,11 @@ from starlette.responses import Response
 from epochfence.mcp_proxy import http_requests, http_sessions
 from epochfence.mcp_proxy.http_clients import HttpClients
 from epochfence.mcp_proxy.transport import MESSAGE_MAX_BYTES
-from tests.mcp_peers.listening import GREETING, HttpClient, door_to, messages_in, standing_alone
-from tests.mcp_peers.mcp_client import Fence, log_in_file, words
-from tests.mcp_peers.oauth_provider import served
-from tests.processes.verbs import environment
-from tests.servers.corner import until
+from tests.support.mcp_peers.listening import GREETING, HttpClient, door_to, messages_in, standing_alone
+from tests.support.mcp_peers.mcp_client import Fence, log_in_file, words
+from tests.support.mcp_peers.oauth_provider import served
+from tests.support.processes.verbs import environment
+from tests.support.servers.corner import until
 
 TOOLS = '[tools.book]\nundo = "free_seat"\nundo_arguments = { seat = "$.arguments.seat" }\n'
 

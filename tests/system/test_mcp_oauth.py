@@ -15,10 +15,10 @@ from mcp.client.oauth import BrowserAuth
 from starlette.responses import JSONResponse
 
 from epochfence.mcp_proxy.http_users import Users
-from tests.mcp_peers.listening import GREETING, HttpClient, door_to
-from tests.mcp_peers.mcp_client import Fence, log_in_file, words
-from tests.mcp_peers.oauth_provider import Provider, Seats, protected_seats, served
-from tests.servers.corner import until
+from tests.support.mcp_peers.listening import GREETING, HttpClient, door_to
+from tests.support.mcp_peers.mcp_client import Fence, log_in_file, words
+from tests.support.mcp_peers.oauth_provider import Provider, Seats, protected_seats, served
+from tests.support.servers.corner import until
 
 TOOLS = """
 [tools.book]

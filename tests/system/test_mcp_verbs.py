@@ -3,8 +3,8 @@
 import socket
 from pathlib import Path
 
-from tests.mcp_peers.mcp_client import Fence
-from tests.processes.verbs import run_verb
+from tests.support.mcp_peers.mcp_client import Fence
+from tests.support.processes.verbs import run_verb
 
 
 def test_check_does_not_report_a_draft_that_it_could_not_write(tmp_path: Path) -> None:

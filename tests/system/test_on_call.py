@@ -20,11 +20,11 @@ from epochfence.clients import connect
 from epochfence.clients.call_ids import for_step
 from epochfence.console.access import TOKEN_VARIABLE, Access
 from epochfence.errors import UsageError
-from tests.logs import staged_incident as shop
-from tests.logs.file_log import address, end_processors, run, until
-from tests.processes.browser import needs_browser, show, tab, without_policy
-from tests.processes.pages import Parsed
-from tests.processes.verbs import ROOT, command_line, environment, run_verb, start_verb
+from tests.support.logs import staged_incident as shop
+from tests.support.logs.file_log import address, end_processors, run, until
+from tests.support.processes.browser import needs_browser, show, tab, without_policy
+from tests.support.processes.pages import Parsed
+from tests.support.processes.verbs import ROOT, command_line, environment, run_verb, start_verb
 
 
 def over(folder, scene, *arguments):

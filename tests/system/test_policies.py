@@ -18,7 +18,7 @@ from epochfence.simulation.policies import (
     side_by_side,
     workload,
 )
-from tests.processes.verbs import run_verb
+from tests.support.processes.verbs import run_verb
 
 SHAPE = Shape()
 PINNED = [

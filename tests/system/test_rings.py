@@ -8,7 +8,16 @@ from pathlib import Path
 
 import pytest
 
-from tests.runner.rings import ONE_PLUGIN, RINGS, ROOT, TESTS_OF_COMPILED, Outcome, rings_named, run_ring, verdict
+from tests.support.runner.rings import (
+    ONE_PLUGIN,
+    RINGS,
+    ROOT,
+    TESTS_OF_COMPILED,
+    Outcome,
+    rings_named,
+    run_ring,
+    verdict,
+)
 
 PASSES = "def test_it(): pass\n"
 FAILS = "def test_it(): assert False\n"
@@ -57,10 +66,10 @@ def test_where_all_rings_are_required_one_that_ran_nothing_fails_the_run(idle: O
 
 
 def test_the_compiled_ring_has_every_test_that_the_others_leave_to_it() -> None:
-    marked = [path for path in ROOT.glob("tests/*/test_*.py") if re.search(r"mark\.once\b", path.read_text("utf-8"))]
+    marked = [path for path in ROOT.glob("tests/**/test_*.py") if re.search(r"mark\.once\b", path.read_text("utf-8"))]
     assert marked
     for path in marked:
-        assert path.parent.name not in rings_named(["quick"]), "`make test` would run it a second time"
+        assert path.relative_to(ROOT).parts[1] not in rings_named(["quick"]), "`make test` would run it a second time"
         assert str(path.relative_to(ROOT)) in TESTS_OF_COMPILED
         assert "mark.interpreted" not in path.read_text("utf-8")
 
@@ -69,7 +78,7 @@ def test_the_commands_of_ci_run_each_ring_once() -> None:
     def rings_of(target: str) -> list[str]:
         own = {name: value for name, value in os.environ.items() if name not in ("MAKEFLAGS", "RINGS")}
         planned = subprocess.check_output(["make", "--dry-run", target], cwd=ROOT, env=own, text=True)
-        runs = re.findall(r"-m tests\.runner\.rings (.*)", planned)
+        runs = re.findall(r"-m tests\.support\.runner\.rings (.*)", planned)
         return [ring for names in runs for ring in rings_named(names.split())]
 
     if not (ROOT / ".ci" / "run").exists() or not shutil.which("make"):

@@ -12,7 +12,7 @@ import pytest
 
 from epochfence.simulation.simulate import simulate
 from epochfence.simulation.traces import TEMPLATE, from_file
-from tests.processes.verbs import environment, run_verb
+from tests.support.processes.verbs import environment, run_verb
 
 ROOT = Path(__file__).resolve().parents[2]
 

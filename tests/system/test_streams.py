@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from epochfence.simulation.traces import named
-from tests.processes.verbs import command_line, environment, start_verb
+from tests.support.processes.verbs import command_line, environment, start_verb
 
 CALL = named("happy_success").lines[0] + b"\n"
 MANY = 3_000

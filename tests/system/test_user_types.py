@@ -8,9 +8,9 @@ import sys
 import pytest
 
 from epochfence.testing.brokers import cannot
-from tests.processes.verbs import ROOT
+from tests.support.processes.verbs import ROOT
 
-PROGRAM = "tests/programs/typed_user.py"
+PROGRAM = "tests/support/programs/typed_user.py"
 
 
 def check(*command, **variables):

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.processes.verbs import command_line, environment
-from tests.runner.warm_start import ColdPopen, WarmPopen
+from tests.support.processes.verbs import command_line, environment
+from tests.support.runner.warm_start import ColdPopen, WarmPopen
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux has templates")
 

@@ -3,7 +3,7 @@
 import subprocess
 import sys
 
-from tests.processes.verbs import environment
+from tests.support.processes.verbs import environment
 
 AS_ON_WINDOWS = """
 import asyncio, concurrent.futures.thread, importlib, os, random, sys

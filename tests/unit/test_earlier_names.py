@@ -15,7 +15,7 @@ import pytest
 import epochfence
 from epochfence.earlier_names import ELSEWHERE, MOVED, RENAMED
 
-RELEASES = Path(__file__).parents[1] / "releases"
+RELEASES = Path(__file__).parents[1] / "support" / "releases"
 
 
 def lines_of(pattern: str) -> list[str]:

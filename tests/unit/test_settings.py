@@ -10,7 +10,7 @@ import pytest
 from epochfence import settings
 from epochfence.errors import UsageError
 from epochfence.settings import Settings, load_settings
-from tests.processes.verbs import command_line, environment
+from tests.support.processes.verbs import command_line, environment
 
 ROOT = Path(__file__).parents[2]
 

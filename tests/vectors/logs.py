@@ -11,8 +11,8 @@ from epochfence.simulation.traces import ALL, EIGHT, Trace, named
 from epochfence.wire.codec import encode_event, frame
 from epochfence.wire.jsonl import LineError, read_event
 from epochfence.wire.routing import partition_of
-from tests.logs import builders
-from tests.logs.builders import CALL_ID
+from tests.support.logs import builders
+from tests.support.logs.builders import CALL_ID
 from tests.vectors.recorder import START_MS, Recorder, Said, said
 
 DAY_MS = 86_400_000

@@ -7,7 +7,7 @@ from epochfence.protocol.admission import Parameters
 from epochfence.protocol.events import Event
 from epochfence.protocol.seal import Head, Seal
 from epochfence.wire.codec import NoLookup, OutputDecoder
-from tests.logs import builders
+from tests.support.logs import builders
 from tests.vectors.recorder import Recorder, said
 
 _OPENED: list[Event] = [builders.call(call_id="7")]

@@ -18,9 +18,9 @@ from epochfence.audit.verify import prove
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.ledgers import request
 from epochfence.protocol.vocabulary import Cause, Orphans, Outcome, Policy
-from tests.logs.builders import call, compensation, result, timeout
-from tests.logs.generated_log import GeneratedArchive
-from tests.logs.memory_archive import NAMES, MemoryArchive
+from tests.support.logs.builders import call, compensation, result, timeout
+from tests.support.logs.generated_log import GeneratedArchive
+from tests.support.logs.memory_archive import NAMES, MemoryArchive
 
 HERE = Path(__file__).parent
 EXPECTED = "expected.json"

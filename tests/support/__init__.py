@@ -1,0 +1,1 @@
+"""The tools of the tests. No ring collects a test from here."""

@@ -1,0 +1,82 @@
+"""The agent's tools, written as the manual shows. Each ingredient of the promise can be left out."""
+
+import time
+from collections.abc import Callable
+from uuid import uuid4
+
+from epochfence.agents import Fence, NotDone, Undo, fenced, this_call
+from epochfence.calls import undoing
+from tests.support.chaos.conversations import shop
+
+_MARGIN_S = 0.1
+"""The log's clock and a process's estimate of it differ a little."""
+
+
+class DeclinedError(Exception):
+    """The payment for a bundle has failed."""
+
+
+def _item_of(args: dict) -> dict[str, str]:
+    return {"item": args["item"]}
+
+
+def tools_of(
+    port: int, timeout_s: float, without: str | None, fence: Callable[[], Fence]
+) -> tuple[list[Callable], Callable]:
+    """The fenced tools, and a tool with a transaction. `port` is the shop's."""
+    settle_s, outer_timeout_s = timeout_s * 2 / 3, timeout_s * 7 / 3
+    remembered: dict[str, list] = {}
+
+    async def read_row(args: dict) -> list | None:
+        items = await shop.ask(port, do="read", row=args["row"])
+        if without != "durable before":
+            return items
+        remembered[args["item"]] = items
+        return None
+
+    async def put_back(undo: Undo) -> None:
+        items = remembered.get(undo.args["item"], undo.before)
+        if items is not None:
+            by_s = time.monotonic() + timeout_s
+            await shop.ask(port, do="put", row=undo.args["row"], items=items, by_s=by_s, item=undo.args["item"])
+
+    def row_of(args: dict) -> str:
+        return uuid4().hex if without == "resource" else args["row"]
+
+    @fenced(undo=put_back, timeout=timeout_s, settle=settle_s, resource=row_of, before=read_row, labels=_item_of)
+    async def add(row: str, item: str, remark: str) -> str:
+        """Add an item to a row."""
+        by_s = this_call().deadline_s + settle_s - _MARGIN_S
+        return f"added {item} with ticket {await shop.ask(port, do='add', row=row, item=item, by_s=by_s)}."
+
+    @fenced(undo=lambda undo: None, timeout=outer_timeout_s, settle=0, resource=row_of)
+    async def add_kit(row: str, item: str, remark: str) -> str:
+        """Add both parts of an item."""
+        return f"{await add(row, f'{item}-a', remark)} {await add(row, f'{item}-b', remark)}"
+
+    async def add_bundle(row: str, item: str, remark: str) -> str:
+        """Add both parts of an item and pay, or do nothing."""
+        try:
+            async with fence().transaction(f"bundle {item}", timeout=outer_timeout_s):
+                said = f"{await add(row, f'{item}-a', '')} {await add(row, f'{item}-b', '')}"
+                if "old card" in remark:
+                    raise DeclinedError
+        except (NotDone, DeclinedError) as error:
+            return f"{item} was not bought: {type(error).__name__}"
+        return said
+
+    return [add, add_kit], add_bundle
+
+
+def patch_the_core(without: str | None) -> None:
+    """Remove an ingredient that no option removes."""
+
+    async def unrecorded(*_: object) -> bool:
+        return True
+
+    if without == "last undo":
+        assert callable(undoing._due_times)
+        undoing._due_times = lambda *_: {undoing.Stage.LAST: 0}
+    if without == "exclusive undo":
+        assert callable(undoing.Undoing._write_turn)
+        undoing.Undoing._write_turn = unrecorded

@@ -1,0 +1,102 @@
+"""Senders that say things twice, too late, or too long, on a cluster that is disturbed."""
+
+import time
+
+from confluent_kafka import KafkaError, KafkaException, Producer
+
+from epochfence.protocol.events import Event
+from epochfence.wire.codec import encode_event
+from epochfence.wire.schemas import TOPIC_OF_EVENT
+from tests.support.chaos.newer_sender import NEW_SYMBOL, NewerToolCall
+from tests.support.chaos.stage import Stage
+from tests.support.logs import builders
+
+HUGE_BYTES = 5 << 20
+RETENTION_MS = 3_000
+TURN = 24
+
+
+def said_twice_through_a_leader_change(stage: Stage) -> str:
+    """Calls and results are sent, their leader is killed, and all of them are sent again by one who does not know."""
+    keeper = stage.keep(stage.processor())
+    with stage.pouring():
+        calls = [builders.call(call_id=f"twice-{number}", occurred_at_ms=2**50) for number in range(TURN)]
+        offsets = stage.send(calls)
+        told: list[Event] = [
+            builders.result(1, call_id=call.call_id, incarnation=offset)
+            for call, offset in zip(calls, offsets, strict=True)
+        ]
+        stage.send(told)
+        leader = stage.brokers.leader_of(stage.topic("tool-calls"), 0)
+        stage.strike()
+        stage.brokers.kill(leader)
+        stage.send(calls)
+        stage.send(told)
+        stage.recovered()
+        stage.brokers.start(leader)
+    stage.all_decided()
+    verdicts = stage.verdicts()
+    assert verdicts["twice", "OPEN"] == verdicts["twice", "COMMIT"] == TURN, verdicts
+    return f"{TURN} calls were opened once and committed once; {keeper.told()}"
+
+
+def a_turn_that_is_sent_again_when_it_was_forgotten(stage: Stage) -> str:
+    """A planner sends its whole turn again when its calls are forgotten: none is opened anew."""
+    stage.corner.set(retention_ms=RETENTION_MS)
+    keeper = stage.keep(stage.processor())
+    with stage.pouring():
+        now_ms = time.time_ns() // 1_000_000  # of a ToolCall that is older than the retention nothing is opened
+        calls = [builders.call(call_id=f"turn-{number}", occurred_at_ms=now_ms) for number in range(TURN)]
+        offsets = stage.send(calls)
+        stage.send(
+            builders.result(1, call_id=call.call_id, incarnation=offset)
+            for call, offset in zip(calls, offsets, strict=True)
+        )
+        time.sleep(RETENTION_MS / 1000)
+        stage.until(lambda: _forgotten(stage) == TURN, "the calls are taken out of the table")
+        stage.send(calls)
+        stage.decided_more(100)
+    stage.all_decided()
+    verdicts = stage.verdicts()
+    assert verdicts["turn", "OPEN"] == verdicts["turn", "REJECT"] == TURN, verdicts
+    return f"{TURN} calls were forgotten, sent again, and rejected as EXPIRED; {keeper.told()}"
+
+
+def _forgotten(stage: Stage) -> int:
+    records = [record for part in stage.corner.read("epoch-table") for record in part]
+    return sum((record.key or b"").startswith(b"turn-") and record.value is None for record in records)
+
+
+def a_newer_schema(stage: Stage) -> str:
+    """A planner of a later version writes by its own schema: what is known of it is read, a new symbol not guessed."""
+    keeper, newer = stage.keep(stage.processor()), NewerToolCall()
+    with stage.pouring():
+        stage.corner.send_raw("schemas", [newer.entry])
+        stage.send_values("tool-calls", newer.calls("known", TURN, policy="COMPENSATE"))
+        stage.send_values("tool-calls", newer.calls("new", TURN, policy=NEW_SYMBOL))
+        stage.decided_more(100)
+    stage.all_decided()
+    verdicts, reasons = stage.verdicts(), stage.reasons()
+    assert verdicts["known", "OPEN"] == reasons["new", "UNDECODABLE"] == TURN, (verdicts, reasons)
+    return f"{TURN} calls were opened; {TURN} events with the new symbol are UNDECODABLE; {keeper.told()}"
+
+
+def a_body_of_5_mb(stage: Stage) -> str:
+    """The topic refuses it, and nothing of it is in the log."""
+    stage.keep(stage.processor())
+    with stage.pouring():
+        huge = builders.call(call_id="huge", arguments=bytes(HUGE_BYTES), occurred_at_ms=2**50)
+        refused: list[KafkaError | None] = []
+        sender = Producer({"bootstrap.servers": stage.corner.bootstrap, "message.max.bytes": 64 << 20, "acks": "all"})
+        try:
+            sender.produce(
+                stage.topic(TOPIC_OF_EVENT[type(huge)]),
+                encode_event(huge),
+                b"huge",
+                on_delivery=lambda error, _: refused.append(error),
+            )
+            sender.flush(30)
+        except KafkaException as error:
+            refused.append(error.args[0])
+        assert [error.code() for error in refused if error] == [KafkaError.MSG_SIZE_TOO_LARGE], refused
+    return "refused with MSG_SIZE_TOO_LARGE"

@@ -1,0 +1,137 @@
+"""A conversation in OpenAI Agents."""
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from agents import (
+    Agent,
+    FunctionTool,
+    Runner,
+    RunState,
+    SessionSettings,
+    SQLiteSession,
+    function_tool,
+    set_tracing_disabled,
+)
+from agents.testing import ModelStep, ScriptedModel
+from agents.testing.model import assistant_message, function_call
+from pydantic import BaseModel
+
+from epochfence.agents import Fence, fenced
+from epochfence.agents.openai_agents import fenced_run, fenced_tool, rollback_to
+from epochfence.testing.adapter_scenes import Ask, Driver, Script
+from tests.support.frameworks.conversation import Conversation, Reply, Retries
+
+set_tracing_disabled(True)
+
+
+def scripted(replies: Sequence[Reply]) -> ScriptedModel:
+    """Says what it is given."""
+    return ScriptedModel(
+        [
+            [assistant_message(reply)]
+            if isinstance(reply, str)
+            else [function_call("book", args, call_id=call_id) for call_id, args in reply]
+            for reply in replies
+        ]
+    )
+
+
+class OnOpenAIAgents(Conversation):
+    """A session keeps it. A run that waits for an approval is kept as JSON."""
+
+    resumes_runs = False
+    retries = False
+    one_id_for_two = ()
+    refusal = "Invalid JSON input"
+
+    def __init__(self, *args: Any, **named: Any) -> None:
+        super().__init__(*args, **named)
+        self.session = SQLiteSession(self.name, self.folder / "session.sqlite" if self.folder else ":memory:")
+        self.waits: dict[str, Any] = {}
+
+    def tool(self) -> Any:
+        @fenced(**self.options)
+        async def book(seat: int, wait: float = 0, fails: bool = False, ask: bool = False) -> str:
+            """Book a seat."""
+            return await self.seats.take(seat, wait, fails)
+
+        return book
+
+    async def turn(self, fence: Fence, *replies: Reply, retries: Retries | None = None) -> list[str]:
+        return await self._run(fence, self._agent(fence, replies), "a seat, please")
+
+    async def resume(self, fence: Fence, *replies: Reply) -> list[str]:
+        agent = self._agent(fence, replies)
+        state = await RunState.from_json(agent, self.waits)
+        for item in state.get_interruptions():
+            state.approve(item)
+        return await self._run(fence, agent, state)
+
+    async def _run(self, fence: Fence, agent: Agent[Any], said: Any) -> list[str]:
+        ended = await Runner.run(
+            agent, said, session=self.session, run_config=fenced_run(fence, self.name, session=self.session)
+        )
+        self.waits = ended.to_state().to_json() if ended.interruptions else {}
+        return [str(item.output) for item in ended.new_items if item.type == "tool_call_output_item"]
+
+    def _agent(self, fence: Fence, replies: Sequence[Reply]) -> Agent[Any]:
+        asks = any("ask" in args for reply in replies if not isinstance(reply, str) for _, args in reply)
+        tool = fenced_tool(self.book, fence, needs_approval=asks or bool(self.waits), strict_mode=False)
+        return Agent("clerk", model=scripted(replies), tools=[tool])
+
+
+def follows(script: Script) -> ScriptedModel:
+    """Replies as its script says."""
+
+    def say(call: Any) -> Any:
+        answers = [str(item["output"]) for item in call.input if item.get("type") == "function_call_output"]
+        reply = script.reply(answers, [str(item["content"]) for item in call.input if item.get("role") == "user"])
+        if isinstance(reply, Ask):
+            return [function_call(reply.tool, reply.arguments, call_id=reply.tool_call_id)]
+        return [assistant_message(reply)]
+
+    return ScriptedModel([ModelStep.respond(say) for _ in range(20)])
+
+
+def agent_with(fence: Fence, tools: Mapping[str, Any], script: Script, name: str = "clerk") -> Agent[Any]:
+    def made(name: str, function: Any) -> FunctionTool:
+        if isinstance(function, FunctionTool):
+            return function
+        if fence.tool_of(function) is None:
+            return fenced_tool(function_tool(function), fence)
+        return fenced_tool(function, fence, name_override=name)
+
+    return Agent(name, model=follows(script), tools=[made(*named) for named in tools.items()])
+
+
+class Request(BaseModel):
+    request: str
+
+
+class Drives(Driver):
+    def __init__(self, conversation: str) -> None:
+        super().__init__(conversation)
+        self.session = SQLiteSession(conversation)
+        self.settings = SessionSettings()
+
+    async def turn(self, fence: Fence, tools: Mapping[str, Any], script: Script) -> None:
+        config = fenced_run(fence, self.conversation, session=self.session, session_settings=self.settings)
+        await Runner.run(agent_with(fence, tools, script), "please", session=self.session, run_config=config)
+
+    def sub_agent(self, fence: Fence, tools: Mapping[str, Any], script: Script) -> Any:
+        return agent_with(fence, tools, script, "helper").as_tool("helper", "Another agent.", parameters=Request)
+
+    async def save(self) -> Any:
+        return await self.session.get_items()
+
+    async def load(self, saved: Any) -> None:
+        await self.session.clear_session()
+        await self.session.add_items(saved)
+
+    async def trim(self) -> None:
+        self.settings = SessionSettings(limit=1)
+
+    async def rewind(self, fence: Fence, saved: Any) -> None:
+        await rollback_to(fence, self.conversation, saved)
+        await self.load(saved)

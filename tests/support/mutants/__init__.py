@@ -1,0 +1,1 @@
+"""The production code with one thing wrong, and the tests that notice it."""

@@ -1,0 +1,48 @@
+"""Follows the README and the tutorial as a reader does: saves programs, types commands, and compares the output."""
+
+import re
+import shlex
+import subprocess
+import sys
+
+from tests.support.processes.verbs import ROOT, command_line
+
+README = (ROOT / "README.md").read_text("utf-8")
+PAGE = (ROOT / "docs" / "tutorial.md").read_text("utf-8")
+ON_A_FILE, _, ON_KAFKA = PAGE.partition("\n## 6. ")
+
+
+def blocks(text, language):
+    return re.findall(rf"^```{language}\n(.*?)^```$", text, re.MULTILINE | re.DOTALL)
+
+
+(README_EXAMPLE,) = blocks(README, "python")
+(README_OUTPUT,) = blocks(README, "text")
+
+
+def assert_output_of_the_readme(printed):
+    """Only the last two lines have a fixed order, because a busy machine can delay the first undo."""
+    assert set(printed.splitlines()) == set(README_OUTPUT.splitlines())
+    assert printed.splitlines()[-2:] == README_OUTPUT.splitlines()[-2:]
+
+
+def save_programs(folder):
+    for program in blocks(PAGE, "python"):
+        (folder / program.splitlines()[0].removeprefix("# ")).write_text(program, "utf-8")
+
+
+def type_commands(text, folder, variables):
+    """Run each line after `$ `. In its output, `…` stands for any text. Returns the number of programs that ran."""
+    ran = 0
+    for line, shown in re.findall(r"^\$ (.*)\n((?:(?!\$ ).*\n)*)", "".join(blocks(text, "console")), re.MULTILINE):
+        program, *arguments = shlex.split(line)
+        if program == "export":
+            variables.update([arguments[0].split("=")])
+            continue
+        command = {"python": [sys.executable, *arguments], "epochfence": command_line(*arguments)}[program]
+        done = subprocess.run(command, cwd=folder, env=variables, capture_output=True, text=True, timeout=120)
+        assert done.returncode == ("crash" in arguments), f"{line}\n{done.stderr}"
+        pattern = ".*".join(map(re.escape, shown.split("…")))
+        assert re.fullmatch(pattern, done.stdout, re.DOTALL), f"{line}\n{done.stdout}"
+        ran += 1
+    return ran

@@ -1,0 +1,54 @@
+"""Released versions, out of the repository's own history, to run beside this one."""
+
+import io
+import subprocess
+import zipfile
+from pathlib import Path
+
+import pytest
+
+from tests.support.processes.processor_process import RunningProcessor
+from tests.support.processes.verbs import ROOT, environment
+
+VERSION_0_2_0 = "587c0d2"
+
+
+def _git(*command: str) -> bytes:
+    return subprocess.run(["git", *command], cwd=ROOT, capture_output=True, check=True).stdout
+
+
+def unpack(directory: Path) -> Path:
+    """Unpack version 0.1.0: the source that stood here before its schemas were set aside. See `unpack_commit`."""
+    try:
+        set_aside = _git("log", "--diff-filter=A", "--format=%H", "--", "schemas/earlier/1/decision.avsc").split()[-1]
+    except (subprocess.CalledProcessError, IndexError, OSError):
+        pytest.skip("the history is not here")
+    return unpack_commit(f"{set_aside.decode()}^", directory)
+
+
+def unpack_commit(commit: str, directory: Path) -> Path:
+    """Put the source of a commit into a directory. Returns the package's folder.
+
+    Skips the test where there is no history.
+    """
+    try:
+        packed = _git("archive", "--format=zip", commit, "processor", "schemas", "topics")
+    except (subprocess.CalledProcessError, OSError):
+        pytest.skip("the history is not here")
+    zipfile.ZipFile(io.BytesIO(packed)).extractall(directory)
+    return directory / "processor"
+
+
+def environment_of(package: Path) -> dict[str, str]:
+    """The environment in which `python -m epochfence` is the version that was unpacked there."""
+    return {**environment(), "PYTHONPATH": str(package)}
+
+
+class EarlierProcessor(RunningProcessor):
+    """`epochfence run` of the version at `package`, or of this one where it is None."""
+
+    package: Path | None = None
+
+    def environment(self) -> dict[str, str]:
+        """The variables that it is started with."""
+        return super().environment() if self.package is None else environment_of(self.package)

@@ -1,0 +1,143 @@
+"""The scenes. `first` runs on the replica that fails, and again on the other one. `beside` runs on the other one.
+
+A caller adds each effect that it learns of to `told`.
+"""
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass, field
+
+from epochfence.agents import NotDone
+from epochfence.calls import UnknownConversationError
+from tests.support.replicas.shop import SoldOutError
+
+HOUR_S = 3_600
+
+
+@dataclass
+class Told:
+    """What the callers know."""
+
+    effects: set = field(default_factory=set)
+    taken_back: set = field(default_factory=set)
+    """Items that a rollback has reported as undone."""
+
+
+@dataclass(frozen=True)
+class Scene:
+    first: Callable
+    moods: dict = field(default_factory=dict)
+    beside: Callable | None = None
+    retention_ms: int = 24 * HOUR_S * 1000
+    once: tuple = ()
+    """Items with a key, which may have one effect."""
+
+
+def insisting(tool, row, item, conversation="ada", after_s=0):
+    """A model that asks again with the same arguments, until it hears of a success."""
+
+    async def caller(agent, told):
+        await asyncio.sleep(after_s)
+        for step in range(4):
+            with suppress(NotDone, SoldOutError):
+                told.effects.update(await agent.call(conversation, step, tool, row, item))
+                return
+
+    return caller
+
+
+def in_transaction(fails):
+    async def caller(agent, told):
+        with suppress(NotDone, LookupError):
+            async with agent.fence.transaction("trip", timeout=20):
+                made = await agent.call("trip", 0, "change", "order", "flight")
+                made += await agent.call("trip", 1, "change", "order", "hotel")
+                if fails:
+                    raise LookupError
+            told.effects.update(made)
+
+    return caller
+
+
+_TRIP = (("change", "order", "flight"), ("book", "room", "hotel"), ("change", "order", "car"))
+
+
+async def _three_calls(agent, told):
+    for step, call in enumerate(_TRIP):
+        with suppress(NotDone, SoldOutError):
+            told.effects.update(await agent.call("trip", step, *call))
+
+
+async def _roll_back(agent, told):
+    report = await agent.fence.rollback("trip")
+    assert not report.not_undone, str(report)
+    told.taken_back.update(item for _, _, item in _TRIP)
+
+
+async def rolled_back(agent, told):
+    await _three_calls(agent, told)
+    await _roll_back(agent, told)
+
+
+async def rollback_in_flight(agent, told):
+    """The user cancels while the last call is on its way, and a second click cancels again."""
+    for step, call in enumerate(_TRIP[:2]):
+        with suppress(NotDone, SoldOutError):
+            told.effects.update(await agent.call("trip", step, *call))
+    flying = asyncio.ensure_future(agent.call("trip", 2, *_TRIP[2]))
+    flying.add_done_callback(lambda done: done.cancelled() or done.exception())
+    await asyncio.sleep(1)
+    await _roll_back(agent, told)
+
+
+async def second_rollback(agent, told):
+    await asyncio.sleep(1.5)
+    with suppress(UnknownConversationError):
+        await agent.fence.rollback("trip")
+
+
+async def over_two_days(agent, told):
+    """A key is declined at hour 0 and paid at hour 20. At hour 25 the log has forgotten the first try."""
+    for hour in (0, 20, 25):
+        await asyncio.sleep(hour * HOUR_S - asyncio.get_running_loop().time())
+        with suppress(NotDone, SoldOutError):
+            told.effects.update(await agent.call(f"hour {hour}", 0, "pay", "invoice", "payment"))
+
+
+async def after_forgetting(agent, told):
+    """The resource's ledger and its first call are forgotten before the second call."""
+    await insisting("change", "order", "address")(agent, told)
+    await asyncio.sleep(2 * HOUR_S - asyncio.get_running_loop().time())
+    await insisting("change", "order", "gift", "later")(agent, told)
+
+
+_BOOK, _CHANGE = insisting("book", "seat", "seat"), insisting("change", "order", "address")
+_RIVAL = insisting("change", "order", "gift", "bob", after_s=0.5)
+_RACER = insisting("change", "order", "gift", "bob")
+_BUNDLE = insisting("bundle", "box", "box")
+_PAY = insisting("pay", "invoice", "payment")
+
+SCENES = {
+    "plain": Scene(_BOOK),
+    "plain-slow": Scene(_BOOK, {"seat": ["slow"]}),
+    "plain-lost": Scene(_BOOK, {"seat": ["lost"]}),
+    "resource-race": Scene(_CHANGE, {}, _RACER),
+    "resource-slow": Scene(_CHANGE, {"address": ["slow"]}, _RIVAL),
+    "resource-lost": Scene(_CHANGE, {"address": ["lost"]}, _RIVAL),
+    "nested": Scene(_BUNDLE),
+    "nested-slow": Scene(_BUNDLE, {"box": ["slow"]}),
+    "nested-inner-lost": Scene(_BUNDLE, {"part 2": ["lost"]}),
+    "nested-refused": Scene(_BUNDLE, {"box": ["refused"]}),
+    "key-race": Scene(_PAY, {}, insisting("pay", "invoice", "payment", "bob"), once=("payment",)),
+    "key-lost": Scene(
+        _PAY, {"payment": ["refused", "lost"]}, insisting("pay", "invoice", "payment", "bob", 0.5), once=("payment",)
+    ),
+    "transaction": Scene(in_transaction(fails=False)),
+    "transaction-fails": Scene(in_transaction(fails=True)),
+    "transaction-slow": Scene(in_transaction(fails=False), {"hotel": ["slow"]}),
+    "rollback": Scene(rolled_back),
+    "rollback-in-flight": Scene(rollback_in_flight, {"car": ["slow"]}, second_rollback),
+    "forgotten-key": Scene(over_two_days, {"payment": ["closed"]}, once=("payment",)),
+    "forgotten-resource": Scene(after_forgetting, {"gift": ["lost"]}, retention_ms=HOUR_S * 1000),
+}

@@ -1,0 +1,65 @@
+"""A backend that knows nothing of keys and fences, and an agent's tools for it."""
+
+import asyncio
+from itertools import count
+
+from tests.support.replicas.machines import outside
+
+TIMEOUT_S, SETTLE_S = 3, 5
+_LATE_S = TIMEOUT_S + 2
+
+
+class SoldOutError(Exception):
+    pass
+
+
+class Shop:
+    """Each effect has a number. `moods` says how the first writes of an item go, and later ones are quick.
+
+    - `slow`: the write lands and is answered after the deadline
+    - `lost`: the request fails at once, and lands after the deadline
+    - `refused`: nothing is written
+    - `closed`: every write of the first hour is refused
+    """
+
+    def __init__(self, moods):
+        self._moods = {item: list(some) for item, some in moods.items()}
+        self._numbers = count(1)
+        self.rows = {}
+        """The name of a row -> its (item, number) pairs."""
+        self.story = []
+
+    @property
+    def effects(self):
+        return {effect for row in self.rows.values() for effect in row}
+
+    def _note(self, what):
+        self.story.append(f"{asyncio.get_running_loop().time():.3f} shop: {what}")
+
+    async def add(self, row, item):
+        mood = (self._moods.get(item) or ["quick"]).pop(0)
+        if mood == "closed":
+            if asyncio.get_running_loop().time() < 3_600:
+                self._moods[item].insert(0, mood)
+                raise SoldOutError
+            mood = "quick"
+        if mood == "refused":
+            raise SoldOutError
+        landing = outside(self._land(row, item, 0 if mood == "quick" else _LATE_S))
+        if mood == "lost":
+            raise ConnectionError
+        return await landing
+
+    async def _land(self, row, item, after_s):
+        await asyncio.sleep(after_s)
+        number = next(self._numbers)
+        self.rows[row] = [*self.rows.get(row, []), (item, number)]
+        self._note(f"{row} = {self.rows[row]}")
+        return number
+
+    async def read(self, row):
+        return self.rows.get(row, [])
+
+    async def write(self, row, pairs):
+        self.rows[row] = [tuple(pair) for pair in pairs]
+        self._note(f"{row} = {self.rows[row]}, by an undo")

@@ -1,0 +1,135 @@
+"""One partition of the topics, as a processor sees it of Kafka: transactions that are open, and what is committed."""
+
+from bisect import bisect_left
+from collections.abc import Iterator
+from dataclasses import dataclass
+from operator import attrgetter
+from typing import NamedTuple
+
+from epochfence.log.committed_decision import CommittedDecision, decision_of
+from epochfence.log.interface import Bounds, CommittedRecord, LogRecord, TopicFacts
+from epochfence.log.sealed_records import SealedRecords
+from epochfence.wire.codec import CHECKPOINT_KEY, NoLookup, OutputDecoder
+from tests.support.independent.log import Record
+
+_OFFSET = attrgetter("offset")
+
+
+class Place(NamedTuple):
+    """A partition of a topic."""
+
+    topic: str
+    partition: int
+
+
+@dataclass(slots=True)
+class _Written:
+    """A record of a transaction. `committed` is None until the marker of its partition comes."""
+
+    record: LogRecord
+    producer: str
+    committed: bool | None = None
+
+
+class SeededLog:
+    """A History. Aborted records and control records take offsets and are never read.
+
+    `broker_of`: of each topic the broker that leads this partition of it; the broker's clock is what it stamps.
+    """
+
+    def __init__(self, number: int, facts: TopicFacts, broker_of: dict[str, int]) -> None:
+        self.number = number
+        self.broker_of = broker_of
+        self.decisions: list[CommittedDecision] = []
+        """Those that count."""
+        self.void = 0
+        """Decisions that are visible and do not count."""
+        self._facts = facts
+        self._records: dict[str, list[LogRecord]] = {name: [] for name in broker_of}
+        """Up to the last stable offset."""
+        self._ends = dict.fromkeys(broker_of, 0)
+        self._unstable: dict[str, list[_Written]] = {name: [] for name in broker_of}
+        """From the first record on that is in an open transaction."""
+        self._decoder = OutputDecoder(NoLookup())
+        self._sealed = SealedRecords(facts.decisions_topic, self._decoder)
+
+    # ---- History --------------------------------------------------------------------------------------------------
+
+    def bounds(self, topic: str) -> Bounds:
+        """See History."""
+        return Bounds(0, self._ends[topic])
+
+    def read(self, topic: str, start: int, end: int) -> Iterator[LogRecord]:
+        """See History. Who reads to an end waits before that until `has_open` is not so any more."""
+        records = self._records[topic]
+        first = bisect_left(records, start, key=_OFFSET)
+        return iter(records[first : bisect_left(records, end, key=_OFFSET)])
+
+    @property
+    def has_open(self) -> bool:
+        """Whether a last stable offset is below the high watermark."""
+        return any(self._unstable.values())
+
+    # ---- writing --------------------------------------------------------------------------------------------------
+
+    def append(self, topic: str, key: bytes, value: bytes | None, timestamp_ms: int) -> int:
+        """An input record. Returns its offset."""
+        record = self._next(topic, key, value, timestamp_ms)
+        self._records[topic].append(record)
+        return record.offset
+
+    def _next(self, topic: str, key: bytes, value: bytes | None, timestamp_ms: int) -> LogRecord:
+        offset = self._ends[topic]
+        self._ends[topic] = offset + 1
+        return LogRecord(offset, timestamp_ms, key, value)
+
+    def is_open(self, topic: str, producer: str) -> bool:
+        """Whether this producer has a transaction open there."""
+        return any(one.producer == producer and one.committed is None for one in self._unstable[topic])
+
+    def write(self, topic: str, producer: str, key: bytes, value: bytes | None, timestamp_ms: int) -> None:
+        """A record of a transaction. Nobody reads it before the marker comes."""
+        self._unstable[topic].append(_Written(self._next(topic, key, value, timestamp_ms), producer))
+
+    def mark(self, topic: str, producer: str, commit: bool) -> list[CommittedDecision]:
+        """The coordinator's word of how the transaction ended comes. Returns the decisions that count from now on."""
+        unstable = self._unstable[topic]
+        for one in unstable:
+            if one.producer == producer and one.committed is None:
+                one.committed = commit
+        self._ends[topic] += 1  # the control record
+        stable = next((at for at, one in enumerate(unstable) if one.committed is None), len(unstable))
+        visible = [one.record for one in unstable[:stable] if one.committed]
+        del unstable[:stable]
+        self._records[topic] += visible
+        return self._seal(visible) if topic == self._facts.decisions_topic else []
+
+    def _seal(self, visible: list[LogRecord]) -> list[CommittedDecision]:
+        found = []
+        for record in visible:
+            for one in self._sealed.take(CommittedRecord(self.number, *record)):
+                found.append(decision_of(self._facts.decisions_topic, one, self._decoder))
+        self.decisions += found
+        self.void += len(visible) - len(found)
+        return found
+
+    # ---- for those who check ----------------------------------------------------------------------------------------
+
+    def age_table(self, kept: int) -> None:
+        """Of the epoch table nothing is left but its first `kept` transactions: a cache may be as old as it likes."""
+        table = self._records[self._facts.table_topic]
+        ends = [place + 1 for place, record in enumerate(table) if _ends_a_write(record)]
+        del table[ends[kept - 1] if kept else 0 :]
+
+    @property
+    def table_transactions(self) -> int:
+        """How many transactions the epoch table holds."""
+        return sum(map(_ends_a_write, self._records[self._facts.table_topic]))
+
+    def as_checked(self) -> dict[str, list[Record]]:
+        """The committed records by full name of topic, as the independent checker takes them."""
+        return {name: [Record(*record) for record in records] for name, records in self._records.items()}
+
+
+def _ends_a_write(record: LogRecord) -> bool:
+    return record.key == CHECKPOINT_KEY and record.value is not None

@@ -1,0 +1,61 @@
+"""The cluster of our own tests: as users have it in theirs, but local where nobody says otherwise."""
+
+import os
+import random
+import socket
+from collections.abc import Iterator
+from concurrent.futures import wait
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+from confluent_kafka.admin import AdminClient
+
+from epochfence.testing import brokers
+from epochfence.testing.brokers import FACE_VARIABLE, START_TIMEOUT_S, Cluster, cannot, unique_prefix
+
+__all__ = ["SHARED_VARIABLE", "START_TIMEOUT_S", "Cluster", "cannot", "forget", "provide", "unique_prefix"]
+
+
+SHARED_VARIABLE = "EPOCHFENCE_RING_CLUSTER"
+"""The bootstrap servers of a cluster that all processes of a ring share (tests/support/runner/rings.py)."""
+
+
+@contextmanager
+def provide(directory: Path) -> Iterator[Cluster]:
+    """The one that the ring shares, or as `epochfence.testing.brokers.provide`."""
+    shared = os.environ.get(SHARED_VARIABLE)
+    if shared:
+        yield Cluster(shared, os.environ.get(FACE_VARIABLE) or "local")
+        return
+    with brokers.provide(directory, default="local") as cluster:
+        yield cluster
+
+
+def forget(cluster: Cluster, prefix: str) -> None:
+    """Ask the cluster to delete the prefix's topics: a broker that serves a whole ring would run out of open files."""
+    admin = AdminClient({"bootstrap.servers": cluster.bootstrap_servers})
+    topics = [name for name in admin.list_topics(timeout=START_TIMEOUT_S).topics if name.startswith(prefix)]
+    if topics:
+        wait(admin.delete_topics(topics).values(), timeout=START_TIMEOUT_S)  # whatever becomes of it
+
+
+def kafka_clients(pid: int | str = "self") -> set[str]:
+    """The Kafka clients of a process, as the ids of their main threads."""
+    found = set()
+    for thread in Path(f"/proc/{pid}/task").glob("*"):
+        with suppress(OSError):  # it has ended
+            if (thread / "comm").read_text() == "rdk:main\n":
+                found.add(thread.name)
+    return found
+
+
+def free_port_pair() -> int:
+    """The first of two free ports in a row. They are below the ports that the system gives to connections."""
+    while True:
+        port = random.SystemRandom().randrange(20_000, 32_000)
+        with (
+            suppress(OSError),
+            socket.create_server(("127.0.0.1", port)),
+            socket.create_server(("127.0.0.1", port + 1)),
+        ):
+            return port

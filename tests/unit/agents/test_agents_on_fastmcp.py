@@ -1,0 +1,143 @@
+"""What the manual of FastMCP shows, with the fence and with its defaults."""
+
+import asyncio
+from typing import Any
+
+import pytest
+
+from epochfence.agents import Fence, fenced
+from epochfence.testing import MemoryCluster
+from tests.support.frameworks.conversation import Seats, in_a_fence
+
+pytest.importorskip("fastmcp", reason="`make setup` brings it")
+from fastmcp import Client, Context, FastMCP
+from fastmcp.dependencies import Depends
+from fastmcp.server.middleware.error_handling import RetryMiddleware
+from mcp.server.auth.middleware.auth_context import auth_context_var
+from mcp.server.auth.middleware.bearer_auth import AuthenticatedUser
+from mcp.server.auth.provider import AccessToken
+
+from epochfence.agents.fastmcp import FenceMiddleware
+from epochfence.agents.mcp import conversation_of
+from epochfence.agents.take_back import take_back_tool
+
+KEY = {"dev.epochfence/idempotency-key": "trip-7/1"}
+
+
+async def told(client: Any, name: str, arguments: dict[str, Any], meta: dict[str, str] | None = None) -> str:
+    result = await client.call_tool(name, arguments, meta=meta, raise_on_error=False)
+    return " ".join(part.text for part in result.content)
+
+
+@pytest.mark.parametrize("namespace", [None, "air"])
+@pytest.mark.parametrize("fenced_in", [["outer"], ["inner"], ["outer", "inner"]])
+def test_a_mounted_tool_is_fenced_once(namespace: str | None, fenced_in: list[str]) -> None:
+    seats = Seats()
+    book, name = seats.booking(), "air_book" if namespace else "book"
+
+    @in_a_fence(book)
+    async def _(fence: Fence) -> None:
+        servers = {"outer": FastMCP("outer", mask_error_details=True), "inner": FastMCP("inner", tools=[book])}
+        servers["outer"].mount(servers["inner"], namespace=namespace)
+        for one in fenced_in:
+            servers[one].add_middleware(FenceMiddleware(fence))
+        async with Client(servers["outer"]) as client:
+            for meta in (KEY, KEY, None):
+                assert await told(client, name, {"seat": 1}, meta) == "seat 1 is yours"
+            assert "Do not call it again" in await told(client, name, {"seat": 2, "wait": 8})
+
+    assert (seats.starts, seats.taken) == ([1, 1, 2], [1, 1])
+
+
+def test_calls_through_the_server_are_calls_of_their_own_and_are_found_in_any_order() -> None:
+    seats, orders = Seats(), iter([[1, 2, 1], [2, 1, 1]])
+    book = seats.booking()
+
+    async def batch(context: Context) -> str:
+        answers = [await context.fastmcp.call_tool("book", {"seat": seat}) for seat in next(orders)]
+        return "".join(answer.content[0].text[5] for answer in answers)
+
+    @in_a_fence(book)
+    async def _(fence: Fence) -> None:
+        async with Client(FastMCP("seats", tools=[book, batch], middleware=[FenceMiddleware(fence)])) as client:
+            assert [await told(client, "batch", {}, KEY) for _ in range(2)] == ["121", "211"]
+        assert seats.starts == [1, 2, 1]
+
+
+def test_a_tool_whose_name_looks_like_a_mounted_one_makes_two_calls() -> None:
+    seats = Seats()
+    book = seats.booking()
+
+    async def double_book(seat: int, context: Context) -> None:
+        for _ in range(2):
+            await context.fastmcp.call_tool("book", {"seat": seat})
+
+    @in_a_fence(book)
+    async def _(fence: Fence) -> None:
+        async with Client(FastMCP("seats", tools=[book, double_book], middleware=[FenceMiddleware(fence)])) as client:
+            for _ in range(2):
+                await told(client, "double_book", {"seat": 1}, KEY)
+        assert seats.taken == [1, 1]
+
+
+def test_middleware_retries_a_failure_without_an_effect() -> None:
+    tries = []
+
+    def connection() -> object:
+        return object()
+
+    @fenced(undo=None, no_effect=ConnectionRefusedError)
+    async def book(seat: int, database: object = Depends(connection)) -> str:
+        tries.append(seat)
+        if len(tries) < 3:
+            raise ConnectionRefusedError("the service restarts")
+        return "booked"
+
+    @in_a_fence(book)
+    async def _(fence: Fence) -> None:
+        server = FastMCP("seats", tools=[book], middleware=[RetryMiddleware(), FenceMiddleware(fence)])
+        async with Client(server) as client:
+            assert (await told(client, "book", {"seat": 1}), tries) == ("booked", [1, 1, 1])
+
+
+def test_a_signed_in_user_takes_back_nothing_of_another_user_with_the_same_conversation_id() -> None:
+    seats = Seats()
+    book, trip = seats.booking(), {"dev.epochfence/conversation": "trip-7"}
+
+    @in_a_fence(book)
+    async def _(fence: Fence) -> None:
+        server = FastMCP("seats", tools=[book, take_back_tool(fence)], middleware=[FenceMiddleware(fence)])
+
+        async def as_user(user: str, name: str, arguments: dict[str, Any], meta: Any = trip) -> str:
+            auth_context_var.set(AuthenticatedUser(AccessToken(token="t", client_id="app", scopes=[], subject=user)))
+            async with Client(server) as client:
+                return await told(client, name, arguments, meta)
+
+        await as_user("ada", "book", {"seat": 1})
+        assert "Nothing was taken back" in await as_user("bob", "take_back", {"number": 1})
+        assert "no conversation" in await as_user("ada", "take_back", {"number": 1}, None)
+        assert seats.taken == [1]
+        await fence.rollback(conversation_of("trip-7", client_id="app", subject="ada"))
+        assert seats.taken == []
+
+
+@pytest.mark.parametrize(
+    ("has_key", "meta", "wanted"),
+    [(True, KEY, [1]), (True, None, [1]), (False, None, [1, 1]), (False, KEY, [])],
+)
+def test_a_background_task_is_fenced_or_refused_by_name(has_key: bool, meta: Any, wanted: list[int]) -> None:
+    tasks = pytest.importorskip("fastmcp_tasks", reason="`make setup` brings it")
+    seats = Seats()
+    book = seats.booking(key=(lambda args: args["seat"]) if has_key else None, timeout=60)
+
+    async def scene() -> list[str]:
+        async with Fence.open([book], connection=MemoryCluster().connect()) as fence:
+            server = FastMCP("seats", middleware=[FenceMiddleware(fence)])
+            server.add_extension(tasks.TasksExtension())
+            server.tool(book, task=True)
+            async with Client(server) as client:
+                return [await told(client, "book", {"seat": 1}, meta) for _ in range(2)]
+
+    for answer in asyncio.run(scene()):  # the queue of tasks has a clock of its own
+        assert answer == "seat 1 is yours" if wanted else "book is a background task" in answer
+    assert seats.starts == wanted

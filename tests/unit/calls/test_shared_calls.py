@@ -1,0 +1,357 @@
+"""A keyed call whose answer several outer calls have got. Its effect stays as long as one of them stands."""
+
+import asyncio
+import random
+from contextlib import suppress
+from contextvars import Context
+
+import pytest
+
+from epochfence.agents import NotDone, fenced
+from epochfence.calls.by_a_person import PersonsUndo
+from epochfence.calls.call_log import CallLog
+from epochfence.calls.sharing import RELIED_ON, Sharing
+from epochfence.calls.taking_back import TakingBack
+from epochfence.clients import NoEffect, Planner
+from tests.support.logs.shop import scene
+
+
+def by_row(args):
+    return args["row"]
+
+
+async def previewed(shop, call_id=None):
+    connection = await shop.stack.enter_async_context(shop.cluster.connect())
+    asked = PersonsUndo(CallLog(connection, "operator", 30_000))
+    await (asked.choose_conversation("trip", None, None) if call_id is None else asked.choose_call(call_id))
+    return asked, await asked.lines()
+
+
+async def book(fence, add, block, name="trip", then=lambda: None):
+    """A block is a list of rows and of nested blocks."""
+    async with fence.transaction(name):
+        for number, part in enumerate(block):
+            await (add(part) if isinstance(part, str) else book(fence, add, part, f"part {number}"))
+        then()
+
+
+def some_block(chance, depth=3):
+    nested = (depth and chance.random() < 0.5 for _ in range(chance.randint(1, 3)))
+    return [some_block(chance, depth - 1) if is_nested else chance.choice("ab") for is_nested in nested]
+
+
+def give_up():
+    raise LookupError
+
+
+BLOCKS = [[["a"], "a"], [[["a"], "a"], "a"], [[["a"]], "b", "a"], *(some_block(random.Random(n)) for n in range(12))]
+
+
+@pytest.mark.parametrize("block", BLOCKS, ids=str)
+@pytest.mark.parametrize("way", ["exception", "rollback", "undo", "person"])
+@scene
+async def test_calls_that_are_shared_within_a_transaction_go_with_it(shop, block, way):
+    fence, add = await shop.replica(key=by_row)
+    with suppress(LookupError):
+        await book(fence, add, block, then=give_up if way == "exception" else lambda: None)
+    if way == "rollback":
+        assert (await fence.rollback("trip")).not_undone == []
+    elif way == "undo":
+        assert (await fence.undo((await fence.calls_of("trip"))[0].call_id)).not_undone == []
+    elif way == "person":
+        asked, lines = await previewed(shop)
+        assert {(line.state, line.reason) for line in lines} == {("to undo", "")}
+        assert {line.state async for line in asked.apply(lines, 300)} == {"undone"}
+    await asyncio.sleep(60)
+    assert (shop.changed, shop.for_a_person()) == ({}, [])
+    assert sorted(shop.undone) == sorted(shop.started) == sorted(set(shop.started))
+
+
+@scene
+async def test_a_call_stays_while_the_transaction_around_it_stands(shop):
+    fence, add = await shop.replica(key=by_row)
+    await book(fence, add, [["a"], "a"])
+    outer, nested, *_ = await fence.calls_of("trip")
+    (left,) = (await fence.undo(nested.call_id)).not_undone
+    assert (RELIED_ON in left.reason, shop.changed) == (True, {"a": 1})
+    assert (await fence.undo(outer.call_id)).not_undone == []
+    assert (shop.changed, shop.for_a_person()) == ({}, [])
+
+
+@scene
+async def test_a_call_stays_for_another_transaction_although_those_around_it_go(shop):
+    fence, add = await shop.replica(key=by_row)
+    await book(fence, add, [["a", "b"], "a"])
+    await book(fence, add, ["a"], "other")
+    await fence.rollback("trip")
+    assert shop.changed == {"a": 1}
+
+
+def tool_around(add, *, asks, **options):
+    """With `asks`, its first run ends with a question, and the next one continues it."""
+    questions = ["may I?"] if asks else []
+
+    @fenced(undo=lambda undo: None, timeout=3, **options)
+    async def around(row: str) -> int:
+        booked = await add(row)
+        if questions and questions.pop():
+            raise NoEffect({"asks": True})
+        return booked
+
+    return around
+
+
+async def answered(shop, fence, tool, conversation):
+    while True:
+        with suppress(NoEffect):
+            return await shop.ask(fence, tool, "a", conversation=conversation, step=1)
+
+
+@pytest.mark.parametrize("asks", [False, True])
+@scene
+async def test_a_keyed_tool_that_stays_for_another_transaction_keeps_its_inner_calls(shop, asks):
+    around = tool_around(add := shop.tool(), asks=asks, key=by_row)
+    fence = await shop.open(add, around)
+    await answered(shop, fence, around, "trip")
+    await book(fence, around, ["a"], "other")
+    assert {line.state for line in (await previewed(shop))[1]} == {"cannot be undone"}
+    report = await fence.rollback("trip")
+    assert ({left.tool for left in report.not_undone}, shop.changed) == ({"add", "around"}, {"a": 1})
+    log = CallLog(await shop.stack.enter_async_context(shop.cluster.connect()), "reader", 30_000)
+    assert not [one for one in await log.entries(await log.head("conversation/trip")) if "taken_back" in one.fields]
+    await fence.rollback("other")
+    assert ((await fence.rollback("trip")).not_undone, shop.changed, shop.undone) == ([], {}, ["a"])
+
+
+@pytest.mark.parametrize("asks", [False, True])
+@scene
+async def test_a_call_stays_for_a_tool_of_another_conversation_until_that_is_undone(shop, asks):
+    around = tool_around(add := shop.tool(key=by_row), asks=asks)
+    fence = await shop.open(add, around)
+    await shop.ask(fence, add, "a")
+    await answered(shop, fence, around, "other")
+    (left,) = (await fence.rollback("trip")).not_undone
+    assert (left.reason, shop.changed) == (RELIED_ON, {"a": 1})
+    await fence.rollback("other")
+    assert ((await fence.rollback("trip")).not_undone, shop.changed) == ([], {})
+
+
+@pytest.mark.parametrize(("is_shared", "state"), [(True, "cannot be undone"), (False, "to undo")])
+@scene
+async def test_the_preview_of_one_transaction_looks_at_its_inner_calls(shop, is_shared, state):
+    fence, add = await shop.replica(key=by_row)
+    await book(fence, add, [["a"], "b", "a"])
+    await book(fence, add, ["a" if is_shared else "c"], "other")
+    asked, (shown,) = await previewed(shop, (await fence.calls_of("trip"))[0].call_id)
+    assert (shown.state, shop.ids[0] in shown.reason) == (state, is_shared)
+    ends = [line.state async for line in asked.apply([shown], 300)]
+    assert (ends, shop.changed) == (([state], {"a": 1}) if is_shared else (["undone"], {"c": 1}))
+
+
+async def with_a_keyed_trip(shop, **options):
+    """The tool `trip` has booked rows a and b. Its key is its name."""
+    add = shop.tool()
+
+    @fenced(**{"undo": lambda undo: None} | options, timeout=3, key=lambda args: args["name"])
+    async def trip(name: str) -> int:
+        return await add("a") + await add("b")
+
+    fence = await shop.open(add, trip)
+    await shop.ask(fence, trip, "Rome")
+    return fence, trip
+
+
+@pytest.mark.parametrize("is_in_a_transaction", [False, True])
+@scene
+async def test_a_key_gives_no_old_answer_while_a_rollback_undoes_the_inner_calls(shop, is_in_a_transaction):
+    fence, trip = await with_a_keyed_trip(shop)
+    shop.undo_fails = lambda undo: undo.args["row"] == "a"
+    rollback = asyncio.create_task(fence.rollback("trip"))
+    while not shop.undone:
+        await asyncio.sleep(0.01)
+    again = asyncio.create_task(book(fence, trip, ["Rome"], "other") if is_in_a_transaction else trip("Rome"))
+    await asyncio.sleep(0.5)
+    shop.undo_fails = lambda undo: False
+    await again
+    assert ((await rollback).not_undone, shop.changed, shop.started) == ([], {"a": 1, "b": 1}, list("abab"))
+
+
+@pytest.mark.parametrize("way", ["rollback", "undo"])
+@scene
+async def test_a_key_gives_no_old_answer_after_an_inner_call_was_undone(shop, way):
+    fence, trip = await with_a_keyed_trip(shop)
+    await (fence.rollback("trip", after=shop.ids[0]) if way == "rollback" else fence.undo(shop.ids[1]))
+    with pytest.raises(NotDone, match="key is free after the undo of the whole call"):
+        await trip("Rome")
+    assert shop.changed == {"a": 1}
+    await fence.undo((await fence.calls_of("trip"))[0].call_id)
+    assert (await trip("Rome"), shop.changed) == (2, {"a": 1, "b": 1})
+
+
+@scene
+async def test_a_keyed_tool_that_undoes_its_own_inner_call_keeps_its_answer(shop):
+    add = shop.tool()
+
+    @fenced(undo=lambda undo: None, timeout=30, key=lambda args: args["name"])
+    async def trip(name: str) -> int:
+        with suppress(LookupError):
+            await book(fence, add, ["a"], then=give_up)
+        await add("b")
+        await fence.undo(shop.ids[-1])
+        return await add("c")
+
+    fence = await shop.open(add, trip)
+    assert (await shop.ask(fence, trip, "Rome"), await trip("Rome"), shop.changed) == (1, 1, {"c": 1})
+    await book(fence, trip, ["Rome"], "other")
+    await fence.rollback("trip")
+    assert (await trip("Rome"), shop.changed) == (1, {"c": 1}), "a rollback that keeps the call leaves its key"
+
+
+@pytest.mark.parametrize("moment", ["before", "after"])
+@scene
+async def test_a_transaction_that_asks_just_as_the_undo_begins_has_the_effect(shop, monkeypatch, moment):
+    """It asks when the rollback has found no sharer, or at the last step before the undo opens."""
+    fence, add = await shop.replica(key=by_row)
+    await shop.ask(fence, add, "a")
+    owner, name = (Sharing, "why_it_stays") if moment == "before" else (TakingBack, "_tell_conversations")
+    step, asked = getattr(owner, name), []
+
+    async def then_ask(*arguments):
+        found = await step(*arguments)
+        if not asked:
+            asked.append(asyncio.create_task(book(fence, add, ["a"], "other"), context=Context()))
+            await asyncio.sleep(1)
+        return found
+
+    monkeypatch.setattr(owner, name, then_ask)
+    await fence.rollback("trip")
+    await asked[0]
+    assert (await add("a"), shop.changed) == (1, {"a": 1})
+
+
+@scene
+async def test_a_shared_call_that_is_being_undone_by_its_id_is_not_said_to_stay(shop):
+    fence, add = await shop.replica(key=by_row)
+    await shop.ask(fence, add, "a")
+    await book(fence, add, ["a"], "other")
+    shop.undo_fails = lambda undo: True
+    undo = asyncio.create_task(fence.undo(shop.ids[0]))
+    await asyncio.sleep(1)
+    rollback = asyncio.create_task(fence.rollback("trip"))
+    await asyncio.sleep(1)
+    shop.undo_fails = lambda undo: False
+    assert ((await rollback).not_undone, (await undo).not_undone, shop.changed) == ([], [], {})
+
+
+@scene
+async def test_a_repeated_transaction_learns_of_an_undo_from_the_inner_call_itself(shop):
+    fence, add = await shop.replica()
+    await book(fence, add, ["a", "b"])
+    await fence.undo(shop.ids[1])
+    answers = []
+    with pytest.raises(NotDone, match="taken back"):  # noqa: PT012 - the first call must still answer
+        async with fence.transaction("trip"):
+            answers += [await add("a")]
+            answers += [await add("b")]
+    assert (answers, shop.changed) == ([1], {"a": 1})
+
+
+@scene
+async def test_a_key_gives_no_old_answer_if_an_inner_call_was_undone_from_outside_while_its_tool_ran(shop):
+    add = shop.tool()
+
+    @fenced(undo=lambda undo: None, timeout=30, key=lambda args: args["name"])
+    async def trip(name: str) -> int:
+        return await asyncio.sleep(5, await add("a"))
+
+    fence = await shop.open(add, trip)
+    running = asyncio.create_task(trip("Rome"))
+    await asyncio.sleep(1)
+    await fence.undo(shop.ids[0])
+    await running
+    with pytest.raises(NotDone, match="an inner call"):
+        await trip("Rome")
+
+
+@scene
+async def test_a_keyed_tool_without_an_undo_refuses_at_once_when_its_inner_calls_are_gone(shop):
+    fence, trip = await with_a_keyed_trip(shop, undo=None)
+    await fence.rollback("trip")
+    async with asyncio.timeout(1):
+        with pytest.raises(NotDone, match="no undo, so the key stays taken"):
+            await trip("Rome")
+    assert shop.changed == {}
+
+
+@scene
+async def test_a_call_that_succeeds_just_before_its_cancellation_is_checked_for_sharers(shop, monkeypatch):
+    fence, add = await shop.replica(key=by_row)
+    first = asyncio.create_task(shop.ask(fence, add, "a", takes=1))
+    await asyncio.sleep(0.1)
+    other = asyncio.create_task(book(fence, add, ["a"], "other"))
+    cancel = Planner.cancel
+
+    async def too_late(*arguments):
+        await other
+        return await cancel(*arguments)
+
+    monkeypatch.setattr(Planner, "cancel", too_late)
+    (left,) = (await fence.rollback("trip")).not_undone
+    assert (left.reason, await first, shop.changed) == (RELIED_ON, 1, {"a": 1})
+
+
+@scene
+async def test_the_tries_of_a_refused_transaction_do_not_multiply_the_alarms(shop):
+    alarms, add = [], shop.tool(key=by_row)
+    fence = await shop.open(add, on_attention=alarms.append)
+    await book(fence, add, [[["a"]]])
+    await book(fence, add, ["a"], "other")
+    await fence.undo((await fence.calls_of("trip"))[0].call_id)
+    await asyncio.sleep(600)
+    assert (shop.changed, len(shop.for_a_person())) == ({"a": 1}, 3)
+    assert 3 <= len(alarms) <= 1 + 2 + 4, "each transaction asks twice for its inner one"
+
+
+@scene
+async def test_a_transaction_ends_whose_older_part_has_repeated_a_call_of_its_newer_part(shop):
+    fence, add = await shop.replica(key=by_row)
+
+    async def part(name, begins_s, books_s):
+        await asyncio.sleep(begins_s)
+        async with fence.transaction(name):
+            await asyncio.sleep(books_s)
+            await add("a")
+
+    with suppress(LookupError):
+        async with fence.transaction("trip"):
+            await asyncio.gather(part("older", 0, 2), part("newer", 1, 0))
+            give_up()
+    await asyncio.sleep(60)
+    assert (shop.changed, shop.for_a_person()) == ({}, [])
+
+
+@pytest.mark.parametrize("asks_again", [False, True])
+@scene
+async def test_a_sharer_goes_just_after_the_rollback_has_kept_a_continued_tool(shop, monkeypatch, asks_again):
+    """The run that continues a question is newer than its inner calls, so the rollback meets it first."""
+    around = tool_around(add := shop.tool(), asks=True, key=by_row)
+    fence = await shop.open(add, around)
+    await answered(shop, fence, around, "trip")
+    await book(fence, around, ["a"], "other")
+    release, has_kept = Sharing.release, asyncio.Event()
+
+    async def slowly(*arguments):
+        if (reason := await release(*arguments)) == RELIED_ON and not has_kept.is_set():
+            has_kept.set()
+            await asyncio.sleep(5)
+        return reason
+
+    monkeypatch.setattr(Sharing, "release", slowly)
+    first = asyncio.create_task(fence.rollback("trip"))
+    await has_kept.wait()
+    await fence.rollback("other")
+    if asks_again:
+        assert ((await fence.rollback("trip")).not_undone, shop.changed) == ([], {})
+    else:
+        assert (len((await first).not_undone), shop.changed) == (2, {"a": 1})
+    await first

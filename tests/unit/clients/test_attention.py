@@ -1,0 +1,185 @@
+"""A person is told about a call, learns why its undo failed, and may keep its effect."""
+
+import asyncio
+import logging
+from contextlib import asynccontextmanager
+
+import pytest
+
+from epochfence.clients import Compensated, Escalated, Kept, MemoryJournal, NotCompensated, Planner, Terms
+from epochfence.clients.attention import story_up_to
+from epochfence.clients.operator import NothingToResolveError, Operator
+from epochfence.errors import UsageError
+from epochfence.protocol.vocabulary import Orphans
+from epochfence.stories import State, state_of_record
+from epochfence.testing import MemoryCluster, run
+from tests.support.contract.attendants import until
+from tests.support.contract.compensator import compensator
+from tests.support.contract.planner import LONG_MS
+
+
+@asynccontextmanager
+async def shop():
+    cluster = MemoryCluster()
+    async with cluster.connect() as connection, Planner(connection, compensated_elsewhere=True) as planner:
+        yield cluster, connection, planner
+    assert cluster.prove().holds
+
+
+async def refused(undo):
+    raise PermissionError("503 from https://ada:pw@pay.test/refunds")
+
+
+async def give_up(planner, call_id="7", tool="charge", **terms):
+    terms = Terms(**{"max_epochs": 4, **terms})
+    labels = {"conversation": "c1"}
+    permit = await planner.open(tool, b"9 EUR", call_id=call_id, timeout_ms=LONG_MS, terms=terms, labels=labels)
+    await planner.timeout(permit)
+    return permit
+
+
+def test_the_function_gets_tool_conversation_cause_and_command_once(caplog):
+    told = []
+
+    async def tell(story):
+        told.append(story)
+
+    async def scene():
+        async with shop() as (_, connection, planner), compensator(connection, "charge", refused, on_attention=tell):
+            permit = await give_up(planner)
+            await give_up(planner, "8", "of another agent")
+            await until(lambda: told)
+            await planner.complete(permit, b"late")
+            await asyncio.sleep(600)
+
+    run(scene())
+    (story,) = told
+    assert (story.tool, story.conversation, story.command) == ("charge", "c1", "epochfence resolve 7")
+    assert "failed 3 times: PermissionError: 503 from https://***@pay.test/refunds" in story.cause
+    errors = [record.getMessage() for record in caplog.records if record.levelno == logging.ERROR]
+    assert ["keeps failing" in errors[0], "needs a person" in errors[1], len(errors)] == [True, True, 2]
+    assert "pay.test" not in caplog.text
+
+
+def test_an_undo_that_keeps_failing_is_logged_once_although_a_late_answer_has_replaced_its_third_try(caplog):
+    async def scene():
+        async with (
+            shop() as (cluster, connection, planner),
+            compensator(connection, "charge", refused, retry_first_ms=500),
+        ):
+            permit = await give_up(planner, max_epochs=8, orphans=Orphans.COMPENSATE)
+            await until(lambda: cluster.records()[0].live_epoch == 4)
+            await planner.complete(permit, b"late")
+            await asyncio.sleep(600)
+
+    run(scene())
+    assert caplog.text.count("an undo keeps failing") == 1
+
+
+def test_a_call_is_told_after_a_restart_until_the_function_has_returned():
+    tries, told, journal = [], [], MemoryJournal()
+
+    async def away(story):
+        tries.append(story.call_id)
+        raise ConnectionError
+
+    async def tell(story):
+        told.append(story.call_id)
+
+    async def scene():
+        async with shop() as (_, connection, planner):
+            async with compensator(connection, "charge", refused, journal=journal, on_attention=away):
+                await give_up(planner, "7")
+                await give_up(planner, "8")
+                await until(lambda: tries.count("7") >= 3 and tries.count("8") >= 3)
+            async for _ in Operator(connection, "ada").done("8"):
+                pass
+            for _ in range(2):
+                async with compensator(connection, "charge", refused, journal=journal, on_attention=tell):
+                    await asyncio.sleep(5)
+
+    run(scene())
+    assert told == ["7"]
+
+
+def test_a_call_that_escalates_while_the_compensator_closes_is_told():
+    told = []
+
+    async def tell(story):
+        await asyncio.sleep(1)
+        told.append(story.call_id)
+
+    async def scene():
+        async with shop() as (_, connection, planner), compensator(connection, "charge", refused, on_attention=tell):
+            await give_up(planner)
+
+    run(scene())
+    assert told == ["7"]
+
+
+@pytest.mark.parametrize(("messages", "errors"), [(True, ("OSError: a/b reset", "locked")), (False, ("OSError", None))])
+def test_the_errors_of_a_tool_and_of_its_undo_are_on_record_unless_switched_off(messages, errors):
+    evidence = []
+
+    async def tool(_):
+        raise OSError("a/b\nreset")
+
+    async def undo(given):
+        evidence.append(given.evidence)
+        raise NotCompensated("locked")
+
+    async def scene():
+        async with shop() as (cluster, connection, planner), compensator(connection, "tool", undo):
+            connection.error_messages = messages
+            outcome = await planner.run(tool, call_id="7", terms=Terms(max_epochs=2))
+            assert outcome.reason == "error: OSError"  # a model may read this
+            await planner.settled("7", LONG_MS)
+            story = await story_up_to(connection, cluster.decisions("7")[-1])
+            assert (story.tool_error, story.undo_error) == errors
+
+    run(scene())
+    assert evidence == [None]
+
+
+@pytest.mark.parametrize("late", ["never", "after the last try", "after the undo"])
+def test_a_kept_effect_is_not_undone_and_no_reader_takes_it_for_undone(late):
+    runs = []
+
+    async def undo(given):
+        runs.append(given)
+        if late != "after the undo":
+            raise NotCompensated
+
+    async def scene():
+        async with shop() as (cluster, connection, planner), compensator(connection, "charge", undo, retry_first_ms=0):
+            permit = await give_up(
+                planner, max_epochs=2, orphans=Orphans.REPORT if "undo" in late else Orphans.COMPENSATE
+            )
+            await planner.settled("7", LONG_MS)
+            if late != "never":
+                await planner.complete(permit, b"late")
+            async for _ in Operator(connection, "ada").keep("7", "it was delivered"):
+                await asyncio.sleep(1)
+            outcome = await planner.resume("7")
+            assert isinstance(outcome, Kept)
+            assert isinstance(outcome, Escalated)
+            assert not isinstance(outcome, Compensated)
+            story = await story_up_to(connection, cluster.decisions("7")[-1])
+            assert (story.state, story.resolved_by, story.note) == (State.KEPT, "ada", "it was delivered")
+            assert [state_of_record(record) for record in cluster.records()] == [State.KEPT]
+            assert await Operator(connection, "ada").standing() == []
+
+    run(scene())
+    assert len(runs) == 1
+
+
+def test_only_a_call_that_needs_a_person_is_kept_and_a_note_is_never_cut():
+    async def scene():
+        async with shop() as (_, connection, planner):
+            await planner.complete(await planner.open("charge", call_id="7"), b"ok")
+            with pytest.raises(NothingToResolveError):
+                await anext(Operator(connection, "ada").keep("7"))
+            with pytest.raises(UsageError, match="too long"):
+                await anext(Operator(connection, "ada").keep("7", "x" * 500))
+
+    run(scene())

@@ -1,0 +1,56 @@
+"""A search for a call's first decisions is slow in a busy log. Only a text for a caller may need one."""
+
+import asyncio
+
+from epochfence.clients import Kept, Planner, Unknown
+from epochfence.clients.operator import Operator
+from epochfence.errors import ClusterError
+from epochfence.testing.memory import MemoryConnection
+from tests.support.contract.planner import answer_ok
+from tests.support.logs.shop import scene
+
+
+@scene
+async def test_waiting_for_a_given_up_call_and_rolling_it_back_searches_nothing(shop, monkeypatch):
+    (one, add), (other, add_too) = await shop.replica(), await shop.replica()
+    await shop.ask(one, add, "a", lands=1, step="lost")
+    searched, search = [], MemoryConnection.decisions_before
+    monkeypatch.setattr(MemoryConnection, "decisions_before", lambda *given: searched.append(given) or search(*given))
+    assert await shop.ask(other, add_too, "a") == 1
+    await other.calls_of("trip")
+    await other.rollback("trip")
+    assert (shop.changed, len(searched)) == ({}, 0)
+    assert "it failed (TimeoutError)" in str(await shop.ask(other, add_too, "a", lands=1, step="lost"))
+
+
+@scene
+async def test_an_effect_that_a_person_has_kept_is_not_called_undone_if_the_search_fails(shop, monkeypatch):
+    fence, add = await shop.replica(undo=None, resource=None, before=None)
+    await shop.ask(fence, add, "a", lands=1)
+    await asyncio.sleep(60)
+
+    async def too_slow(*_):
+        raise ClusterError("too slow")
+
+    async with shop.cluster.connect() as connection:
+        [_ async for _ in Operator(connection, "ada").keep(shop.ids[0])]
+        monkeypatch.setattr(MemoryConnection, "decisions_before", too_slow)
+        assert isinstance(await Planner(connection).resume(shop.ids[0]), Kept)
+
+
+@scene
+async def test_a_late_effect_that_a_person_has_kept_is_not_known_while_the_search_fails(shop, monkeypatch):
+    async def too_slow(*_):
+        raise ClusterError("too slow")
+
+    async with shop.cluster.connect() as connection:
+        planner = Planner(connection, compensated_elsewhere=True)
+        permit = await planner.open("charge", call_id="7", timeout_ms=60_000)
+        await planner.cancel("7")
+        await answer_ok(connection, shop.cluster.decisions()[-1].decision)
+        await planner.complete(permit, b"charged")
+        [_ async for _ in Operator(connection, "ada").keep("7")]
+        with monkeypatch.context() as broken:
+            broken.setattr(MemoryConnection, "decisions_before", too_slow)
+            assert isinstance(await Planner(connection).resume("7"), Unknown)
+        assert isinstance(await Planner(connection).resume("7"), Kept)

@@ -1,0 +1,91 @@
+"""The processor of a log in a file, one step at a time."""
+
+from collections.abc import Iterator
+from contextlib import ExitStack, closing
+from pathlib import Path
+from socket import SO_SNDBUF, SOL_SOCKET
+from typing import Any
+
+import pytest
+
+from epochfence.clients.connections.file import encoded
+from epochfence.engine.file import decider as decider_module
+from epochfence.engine.file import server as server_module
+from epochfence.engine.file.decider import Decider
+from epochfence.engine.file.server import Server
+from epochfence.log.file import messages
+from epochfence.log.file.messages import Said
+from epochfence.log.file.paths import open_socket, reach
+from epochfence.protocol.admission import Parameters
+from epochfence.wire.schemas import INPUT_TOPICS
+from tests.support.logs.builders import call
+
+PREFIX = "epochfence."
+HOUR_MS = 3_600_000
+
+
+def said(number: int, **fields: Any) -> Said:
+    event = call(occurred_at_ms=decider_module.wall_clock_ms(), **fields)
+    return Said(number, INPUT_TOPICS.index("tool-calls"), *encoded(event, PREFIX))
+
+
+@pytest.fixture
+def decider(tmp_path: Path) -> Iterator[Decider]:
+    with closing(Decider(tmp_path / "agent.epochfence", PREFIX, Parameters(), 0)) as decider:
+        yield decider
+
+
+@pytest.fixture
+def server(decider: Decider, tmp_path: Path) -> Iterator[Server]:
+    server = Server(decider, tmp_path / "agent.epochfence", None)
+    yield server
+    server.close()
+
+
+def test_after_a_night_without_a_processor_an_old_call_is_overdue(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The clock of the new processor has seen only a moment of the call."""
+    path = tmp_path / "agent.epochfence"
+    with closing(Decider(path, PREFIX, Parameters(), 0)) as decider:
+        decider.decide([said(1, timeout_ms=HOUR_MS)])
+    for name in ("wall_clock_ms", "since_boot_ms"):
+        clock = getattr(decider_module, name)
+        monkeypatch.setattr(decider_module, name, lambda clock=clock: clock() + 12 * HOUR_MS)
+    with closing(Decider(path, PREFIX, Parameters(), 0)) as decider:
+        server = Server(decider, path, None)
+        server._ask_for_overdue()
+        server.close()
+        assert [one.key for _, one in server._said] == [b"7"]
+
+
+def test_all_clients_that_wait_are_taken_at_once(server: Server, tmp_path: Path) -> None:
+    with ExitStack() as clients:
+        for _ in range(3):
+            reach(tmp_path / "agent.epochfence", clients.enter_context(open_socket()).connect)
+        server._accept()
+        assert len(server._clients) == 3
+
+
+def test_events_that_wait_are_dropped_when_their_client_is_hung_up_on(
+    decider: Decider, server: Server, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The client does not find them in the file, and sends them again."""
+    monkeypatch.setattr(server_module, "_MOST_EVENTS", 1)
+    monkeypatch.setattr(server_module, "_UNREAD_MOST_BYTES", 0)
+    with open_socket() as slow, open_socket() as other:
+        reach(tmp_path / "agent.epochfence", slow.connect)
+        server._accept()
+        (client,) = server._clients.values()
+        client.connection.setsockopt(SOL_SOCKET, SO_SNDBUF, 1)
+        slow.sendall(b"".join(messages.said(said(number, call_id=f"slow {number}")) for number in range(40)))
+        server._attend(client)
+        assert len(server._said) == 40
+        reach(tmp_path / "agent.epochfence", other.connect)
+        server._accept()
+        another = server._clients[next(one for one in server._clients if one is not client.connection)]
+        other.sendall(messages.said(said(1, call_id="other")))
+        server._attend(another)
+        while client.connection in server._clients:
+            server._decide()
+        assert [one.key for _, one in server._said] == [b"other"]

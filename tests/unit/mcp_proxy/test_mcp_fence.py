@@ -1,0 +1,582 @@
+"""The fence of one config, in virtual time: real sessions, a log in memory, and a server that takes its time."""
+
+import asyncio
+import functools
+import os
+import sqlite3
+from collections.abc import Awaitable, Callable
+from contextlib import AbstractAsyncContextManager
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from epochfence.clients import FileJournal, Permit, Planner
+from epochfence.mcp_proxy import fence as module
+from epochfence.mcp_proxy.fence import ProxyFence
+from epochfence.mcp_proxy.owed_calls import owed_in
+from epochfence.mcp_proxy.session import PERSON_S, Account, Message, to_line
+from epochfence.mcp_proxy.state_directory import Place
+from epochfence.mcp_proxy.transport import Fault, fault_error
+from epochfence.protocol.admission import Parameters
+from epochfence.protocol.vocabulary import Status
+from epochfence.testing import MemoryCluster, run
+from tests.support.mcp_peers.in_virtual_time import Client, StoreServer, held, text
+
+KEY = '{ key = "$.arguments.key" }'
+DELETE = f'[tools.put]\ntimeout_s = 5\nundo = "delete"\nundo_arguments = {KEY}\n'
+WRITE_BACK = f"""[tools.put]
+timeout_s = 5
+before = "get"
+before_arguments = {KEY}
+before_absent = "not found"
+undo = "put"
+undo_arguments = {{ key = "$.arguments.key", value = "$.before.text" }}
+undo_new = "delete"
+undo_new_arguments = {KEY}
+"""
+LOOKUP = f'lookup = "get"\nlookup_arguments = {KEY}\n'
+LOST = {"error": fault_error(None, Fault.LOST, "the connection was lost")["error"]}
+LATE = {"key": "k", "value": "v", "after_s": 8}
+OLD_TOKEN, NEW_TOKEN, BOB = Account("old", "old", "ada"), Account("new", "new", "ada"), Account("bob", "bob", "bob")
+
+
+class World:
+    """A store, and a log for its fence."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder, self.store, self.cluster = folder, dict[str, str](), MemoryCluster()
+
+    def held(self, tools: str) -> AbstractAsyncContextManager[ProxyFence]:
+        return held(self.folder, tools, self.cluster, self.server)
+
+    def server(self, **instead: Any) -> StoreServer:
+        return StoreServer(self.store, **instead)
+
+    @property
+    def open_calls(self) -> list[Status]:
+        return [record.status for record in self.cluster.records() if not record.closed]
+
+
+@pytest.fixture
+def world(tmp_path: Path) -> World:
+    return World(tmp_path)
+
+
+def scene(play: Callable[..., Any]) -> Callable[..., None]:
+    """A test in virtual time."""
+    return functools.wraps(play)(lambda **given: run(play(**given)))
+
+
+def now_s() -> float:
+    return asyncio.get_running_loop().time()
+
+
+def lands_after(seconds: float) -> Callable[[StoreServer, Message], Awaitable[Message]]:
+    """A gateway answers for the tool, which runs on."""
+
+    async def put(server: StoreServer, params: Message) -> Message:
+        asyncio.get_running_loop().call_later(seconds, server.store.__setitem__, params["arguments"]["key"], "landed")
+        return LOST
+
+    return put
+
+
+# ---- late calls ---------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("old", [{}, {"k": "old"}])
+@pytest.mark.parametrize("has_ledgers", [True, False])
+@scene
+async def test_a_late_write_is_written_back_or_deleted_before_the_next_one_starts(world, old, has_ledgers):
+    world.cluster = MemoryCluster() if has_ledgers else MemoryCluster(parameters=Parameters(rules_version=2))
+    world.store |= old
+    async with world.held(WRITE_BACK) as fence:
+        client = Client(fence, world.server())
+        assert "is being undone" in await client.call("put", key="k", value="late", after_s=8)
+        assert "is being undone" in await client.call("put", key="k", value="later", after_s=6)
+        await asyncio.sleep(10)
+        assert (world.store, world.open_calls) == (old, [])
+
+
+@pytest.mark.parametrize("is_marked", [True, False])
+@scene
+async def test_a_late_refusal_is_not_undone(world, is_marked):
+    async def refuse(server, params):
+        await asyncio.sleep(8)
+        return text("Error: it exists", isError=is_marked)
+
+    world.store["k"] = "years of work"
+    async with world.held(DELETE) as fence:
+        await Client(fence, world.server(put=refuse)).call("put", key="k")
+        await asyncio.sleep(60)
+        assert (world.store, world.open_calls) == ({"k": "years of work"}, [] if is_marked else [Status.ESCALATED])
+
+
+@scene
+async def test_a_timeout_that_the_server_passes_on_is_undone_if_the_config_doubts_it(world):
+    async def put(server, params):
+        await lands_after(3)(server, params)
+        return text("Error executing tool put: timed out", isError=True)
+
+    async with world.held('doubtful = "timed out"\n' + DELETE) as fence:
+        assert "is being undone" in await Client(fence, world.server(put=put)).call("put", key="k")
+        await asyncio.sleep(60)
+        assert (world.store, world.open_calls) == ({}, [])
+
+
+@scene
+async def test_a_client_that_cancels_and_calls_again_keeps_the_second_effect(world):
+    async with world.held(DELETE) as fence:
+        client = Client(fence, world.server())
+        first = asyncio.create_task(client.call("put", key="k", value="first", after_s=3))
+        await asyncio.sleep(1)
+        await client.session.from_client(to_line({"method": "notifications/cancelled", "params": {"requestId": 0}}))
+        assert await client.call("put", key="k", value="second") == "done"
+        await asyncio.sleep(60)
+        assert (world.store, first.cancel()) == ({"k": "second"}, True)
+
+
+@scene
+async def test_an_effect_that_comes_after_a_lost_connection_is_undone(world):
+    async with world.held(DELETE) as fence:
+        assert "is being undone" in await Client(fence, world.server(put=lands_after(4))).call("put", key="k")
+        await asyncio.sleep(4.5)
+        assert world.store == {"k": "landed"}
+        await asyncio.sleep(10)
+        assert (world.store, world.open_calls) == ({}, [])
+
+
+@scene
+async def test_an_error_that_harmless_does_not_name_is_undone_once(world):
+    async def fail(server, params):
+        return text("half done", isError=True)
+
+    async with world.held(DELETE + 'harmless = "sold out"') as fence:
+        assert "it failed: half done" in await Client(fence, server := world.server(put=fail)).call("put", key="k")
+        await asyncio.sleep(60)
+        assert (server.calls, world.open_calls) == (["put", "delete"], [])
+
+
+@scene
+async def test_a_write_back_that_is_refused_because_the_old_content_is_there_is_done(world):
+    async def refuses_the_old_content(server, params):
+        if params["arguments"]["value"] == "old":
+            return {"result": text("already exists")["result"] | {"isError": True}}
+        return LOST
+
+    world.store["k"] = "old"
+    async with world.held(WRITE_BACK) as fence:
+        await Client(fence, world.server(put=refuses_the_old_content)).call("put", key="k", value="new")
+        await asyncio.sleep(20)
+        assert (world.store, world.open_calls) == ({"k": "old"}, [])
+
+
+@scene
+async def test_an_undo_that_says_done_and_leaves_the_effect_is_tried_again(world):
+    async def pretend(server, params):
+        return text("done")
+
+    async with world.held(WRITE_BACK) as fence:
+        await Client(fence, server := world.server(delete=pretend)).call("put", key="k", value="late", after_s=8)
+        await asyncio.sleep(20)
+        assert (len(world.open_calls), fence.is_idle) == (1, False)
+        server.instead.clear()
+        await asyncio.sleep(60)
+        assert (world.store, world.open_calls) == ({}, [])
+
+
+@scene
+async def test_the_command_of_the_config_is_told_a_call_that_needs_a_person(world):
+    told = world.folder / "told"
+    async with world.held(f"on_attention = 'echo $CALL_TOOL >> {told}'\n[tools.put]\ntimeout_s = 1\n") as fence:
+        await Client(fence, world.server()).call("put", key="k", value="v", after_s=8)
+        await asyncio.sleep(60)
+    assert told.read_text() == "store/put\n"
+
+
+@scene
+async def test_a_model_is_not_promised_an_undo_that_has_nothing_to_write_back(world):
+    async with world.held(WRITE_BACK.partition("undo_new")[0]) as fence:
+        assert "a person must look" in await Client(fence, world.server()).call("put", key="k", value="v", after_s=8)
+        await asyncio.sleep(60)
+        assert (world.store, world.open_calls) == ({"k": "v"}, [Status.ESCALATED])
+
+
+@pytest.mark.parametrize("notice", ["Unter {} steht nichts", "404", "The store lacks '{}'."])
+@pytest.mark.parametrize("old", [{}, {"k": "old k"}])
+@scene
+async def test_a_notice_in_any_words_is_not_written_back_as_a_value(world, notice, old):
+    async def get(server, params):
+        return text(world.store.get(key := params["arguments"]["key"], notice.format(key)))
+
+    world.store |= old
+    async with world.held(WRITE_BACK.partition("undo_new")[0].replace('before_absent = "not found"', "")) as fence:
+        await Client(fence, world.server(get=get)).call("put", key="k", value="late", after_s=8)
+        await asyncio.sleep(60)
+        assert (world.store, world.open_calls) == ((old, []) if old else ({"k": "late"}, [Status.ESCALATED]))
+
+
+@scene
+async def test_a_call_waits_for_another_tool_on_its_resource(world):
+    resource = 'resource = "$.arguments.key"\n'
+    world.store |= {"k": "old", "other": ""}
+    async with world.held(f"{WRITE_BACK}{resource}[tools.append]\n{resource}") as fence:
+        client = Client(fence, world.server())
+        await client.call("put", key="k", value="late", after_s=15)
+        began_s = now_s()
+        assert await client.call("append", key="other", value="!") == "done"
+        assert now_s() - began_s < 1
+        assert await client.call("append", key="k", value="!") == "done"
+        await asyncio.sleep(60)
+        assert world.store == {"k": "old!", "other": "!"}
+
+
+@pytest.mark.parametrize(("takes_s", "is_kept"), [(3, True), (7, False)])
+@scene
+async def test_a_call_waits_for_another_tool_with_the_same_undo(world, takes_s, is_kept):
+    async def note(server, params):
+        seen.append(dict(world.store))
+        return await server.run(params | {"name": "put"})
+
+    seen = []
+    async with world.held(DELETE + DELETE.replace("put]\ntimeout_s = 5", "note]")) as fence:
+        first = asyncio.create_task(Client(fence, world.server()).call("put", key="k", value="first", after_s=takes_s))
+        await asyncio.sleep(1)
+        assert await Client(fence, world.server(note=note)).call("note", key="k", value="second") == "done"
+        await asyncio.sleep(60)
+        assert (await first == "done", seen) == (is_kept, [{"k": "first"} if is_kept else {}])
+        assert (world.store, world.open_calls) == ({"k": "second"}, [])
+
+
+@scene
+async def test_a_target_is_free_again_when_the_fence_was_lost_over_an_undo(world, monkeypatch):
+    disk = {"full": False}
+
+    class Journal(FileJournal):
+        """On a disk that is full once."""
+
+        def run(self, work):
+            if disk["full"]:
+                disk["full"] = False
+                raise sqlite3.OperationalError("database or disk is full")
+            return super().run(work)
+
+    monkeypatch.setattr(module, "FileJournal", Journal)
+    async with world.held(DELETE) as fence:
+        putting = asyncio.create_task(Client(fence, world.server()).call("put", key="k", value="late", after_s=8))
+        await asyncio.sleep(1)
+        disk["full"] = True
+        assert "is being undone" in await putting
+        await asyncio.sleep(120)
+        assert (disk["full"], world.store, world.open_calls) == (False, {}, [])
+        assert await Client(fence, world.server()).call("put", key="k", value="v") == "done"
+
+
+# ---- the deadline -------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(("takes_s", "told_s"), [(18, 18), (30, 20)])
+@scene
+async def test_progress_moves_the_deadline_up_to_its_maximum(world, takes_s, told_s):
+    async def put(server, params):
+        for done in range(0, takes_s, 3):
+            server.notify("progress", progressToken=params["_meta"]["progressToken"], progress=done)
+            await asyncio.sleep(3)
+        return await server.run(params)
+
+    async with world.held(DELETE + "max_timeout_s = 20") as fence:
+        client, began_s = Client(fence, world.server(put=put)), now_s()
+        assert (await client.call("put", key="k", value="v") == "done") is (takes_s == told_s)
+        assert now_s() - began_s == pytest.approx(told_s, abs=0.5)
+        await asyncio.sleep(60)
+        assert bool(world.store) is (takes_s == told_s)
+        assert len(client.told) == 1, "the client has asked for no progress"
+
+
+@pytest.mark.parametrize(("end", "told_s"), [("answered", 605), ("withdrawn", 605), ("never", PERSON_S + 5)])
+@scene
+async def test_the_deadline_stands_still_while_the_server_asks_the_client(world, end, told_s):
+    async def put(server, params):
+        await asyncio.sleep(2)
+        server.says(to_line({"id": "question", "method": "elicitation/create"}))
+        await asyncio.sleep(600)
+        if end == "answered":
+            await client.session.from_client(to_line({"id": "question", "result": {}}))
+        elif end == "withdrawn":
+            server.notify("cancelled", requestId="question")
+        await asyncio.sleep(PERSON_S)
+        return text("too late")
+
+    async with world.held(DELETE) as fence:
+        client, began_s = Client(fence, world.server(put=put)), now_s()
+        assert "did not answer in time" in await client.call("put", key="k")
+        assert now_s() - began_s == pytest.approx(told_s, abs=1.5)
+
+
+@pytest.mark.parametrize("undone", ["$.arguments.key", "$.result.text"])
+@scene
+async def test_a_second_call_with_a_key_is_not_told_that_nothing_was_done(world, undone):
+    """The first one's server asks a person, so that its deadline stands still."""
+    async with world.held(DELETE.replace("$.arguments.key", undone) + 'key = "$.arguments.key"') as fence:
+        putting = asyncio.create_task(
+            Client(fence, server := world.server()).call("put", key="k", value="v", after_s=20)
+        )
+        await asyncio.sleep(1)
+        server.says(to_line({"id": "question", "method": "elicitation/create"}))
+        said = await Client(fence, world.server()).call("put", key="k", value="again")
+        assert "An earlier call with the same key may still be running." in said
+        assert (await putting, world.store) == ("done", {"k": "v"})
+
+
+@pytest.mark.parametrize("key", ["\ud800", float("inf")], ids=["half a pair", "infinite"])
+@scene
+async def test_a_key_that_is_not_valid_json_is_refused_by_name(world, key):
+    async with world.held(DELETE + 'key = "$.arguments.key"') as fence:
+        said = await Client(fence, world.server()).call("put", key=key, value="v")
+        assert (said, world.store) == (
+            "put was not started: its $.arguments.key is not valid JSON. Nothing was done.",
+            {},
+        )
+
+
+# ---- lookup -------------------------------------------------------------------------------------------------------
+
+
+@scene
+async def test_a_lookup_before_the_deadline_gives_the_lost_answer(world):
+    async with world.held(DELETE + LOOKUP) as fence:
+        assert await Client(fence, world.server(put=lands_after(1))).call("put", key="k") == "landed"
+        await asyncio.sleep(60)
+        assert (world.store, world.open_calls) == ({"k": "landed"}, [])
+
+
+@pytest.mark.parametrize(("lands_s", "open_calls"), [(6, [Status.ESCALATED]), (1e6, [])])
+@scene
+async def test_a_call_without_an_undo_needs_a_person_only_if_its_lookup_finds_it(world, lands_s, open_calls):
+    async with world.held("[tools.put]\ntimeout_s = 5\n" + LOOKUP) as fence:
+        await Client(fence, world.server(put=lands_after(lands_s))).call("put", key="k")
+        await asyncio.sleep(60)
+        assert world.open_calls == open_calls
+
+
+# ---- tasks --------------------------------------------------------------------------------------------------------
+
+
+def with_tasks(world: World, tasks: "list[asyncio.Task[Message]] | None" = None) -> StoreServer:
+    """Runs each call as a task. Servers with the same `tasks` know each other's tasks."""
+    tasks = [] if tasks is None else tasks
+
+    def state(number: int) -> Message:
+        end = {"status": "completed", **tasks[number].result()} if tasks[number].done() else {"status": "working"}
+        return {"taskId": str(number), "ttlMs": 60_000, **end}
+
+    async def start(server, params):
+        number = len(tasks)
+        tasks.append(asyncio.create_task(server.run(params)))
+        tasks[number].add_done_callback(lambda _: server.notify("tasks", **state(number)))
+        return {"result": {"resultType": "task", **state(number)}}
+
+    async def get(server, params):
+        return {"result": {"resultType": "complete", **state(int(params["taskId"]))}}
+
+    return world.server(put=start, delete=start, append=start, tasks_get=get)
+
+
+@pytest.mark.parametrize("takes_s", [3, 8])
+@scene
+async def test_a_task_is_fenced_to_its_end(world, takes_s):
+    is_late = takes_s > 5
+    async with world.held(DELETE) as fence:
+        client = Client(fence, with_tasks(world))
+        handle = await client.ask("tools/call", name="put", arguments={"key": "k", "value": "v", "after_s": takes_s})
+        assert handle["result"]["resultType"] == "task"
+        assert (await client.ask("tasks/get", taskId="0"))["result"]["status"] == "working"
+        assert world.open_calls == [Status.INFLIGHT]
+        await asyncio.sleep(30)
+        end = (await client.ask("tasks/get", taskId="0"))["result"]
+        assert (end["status"], end["result"].get("isError", False)) == ("completed", is_late)
+        announced = [one["params"] for one in client.told if "method" in one and one["params"]["taskId"] == "0"]
+        assert [one["result"] for one in announced] == [end["result"]]
+        assert (bool(world.store), world.open_calls) == (not is_late, [])
+
+
+@scene
+async def test_a_cancelled_task_is_undone(world):
+    async with world.held(DELETE) as fence:
+        client = Client(fence, server := with_tasks(world))
+        await client.ask("tools/call", name="put", arguments={"key": "k", "value": "v", "after_s": 3})
+        await client.ask("tasks/cancel", taskId="0")
+        await asyncio.sleep(30)
+        assert (await client.ask("tasks/get", taskId="0"))["result"]["status"] == "cancelled"
+        assert (world.store, world.open_calls, server.calls.count("delete")) == ({}, [], 1)
+
+
+@pytest.mark.parametrize("account", [OLD_TOKEN, NEW_TOKEN], ids=["same token", "new token"])
+@pytest.mark.parametrize(("takes_s", "told"), [(3, "done"), (8, "has been undone")])
+@scene
+async def test_the_next_keeper_tells_the_decided_end_of_a_task(world, account, takes_s, told):
+    tasks = []
+    async with world.held(DELETE) as fence:
+        client = Client(fence, with_tasks(world, tasks), OLD_TOKEN)
+        await client.ask("tools/call", name="put", arguments={"key": "k", "value": "v", "after_s": takes_s})
+        await asyncio.sleep(30)
+    async with world.held(DELETE) as fence:
+        client = Client(fence, server := with_tasks(world, tasks), account)
+        end = (await client.ask("tasks/get", taskId="0"))["result"]
+        assert (end["status"], end["result"].get("isError", False)) == ("completed", told != "done")
+        assert (told in end["result"]["content"][0]["text"], bool(world.store)) == (True, told == "done")
+        server.notify("tasks", taskId="0", status="completed", **tasks[0].result())
+        await asyncio.sleep(1)
+        assert client.told[-1]["params"]["result"] == end["result"]
+
+
+@scene
+async def test_an_earlier_task_is_not_shown_to_another_account_or_for_a_new_task_with_its_id(world):
+    async def unknown(server, params):
+        return {"error": {"code": -32602, "message": "no such task"}}
+
+    async with world.held(DELETE) as fence:
+        await Client(fence, with_tasks(world), OLD_TOKEN).ask("tools/call", name="put", arguments=LATE)
+        await asyncio.sleep(30)
+    async with world.held(DELETE) as fence:
+        for account in (NEW_TOKEN, BOB):
+            assert "error" in await Client(fence, world.server(tasks_get=unknown), account).ask("tasks/get", taskId="0")
+        world.store["other"], client = "", Client(fence, with_tasks(world), OLD_TOKEN)
+        await client.ask("tools/call", name="append", arguments={"key": "other", "value": "not fenced"})
+        await asyncio.sleep(1)
+        assert (await client.ask("tasks/get", taskId="0"))["result"]["result"] == text("done")["result"]
+
+
+@scene
+async def test_a_client_gets_the_end_in_place_of_a_handle_that_the_log_has_not_recorded(world, monkeypatch):
+    async def fail(*_):
+        return False
+
+    monkeypatch.setattr(module, "enter_task", fail)
+    async with world.held(DELETE) as fence:
+        assert await Client(fence, with_tasks(world)).call("put", key="k", value="v", after_s=2) == "done"
+
+
+# ---- a new token --------------------------------------------------------------------------------------------------
+
+APPEND_ONCE = '[tools.append]\nkey = "$.arguments.key"\n'
+
+
+@pytest.mark.parametrize(
+    ("account", "value", "has_left", "store", "is_warned"),
+    [
+        (NEW_TOKEN, "a", True, "a", False),
+        (NEW_TOKEN, "a", False, "aa", True),
+        (NEW_TOKEN, "b", True, "ab", True),
+        (BOB, "a", True, "aa", True),
+        (BOB, "b", True, "ab", False),
+    ],
+)
+@scene
+async def test_a_key_does_not_run_again_in_silence_for_a_new_token(world, account, value, has_left, store, is_warned):
+    world.store["k"] = ""
+    async with world.held(APPEND_ONCE) as fence:
+        first, second = Client(fence, world.server(), OLD_TOKEN), Client(fence, world.server(), account)
+        await first.call("append", key="k", value="a")
+        if has_left:
+            first.session.forget_client()
+        for _ in range(2):
+            said = await second.call("append", key="k", value=value)
+            assert said == "done" if len(store) == 2 else "another token has made the same call" in said
+        assert (world.store["k"], len(second.warnings)) == (store, is_warned)
+
+
+@scene
+async def test_a_key_is_free_for_a_new_token_after_its_undo(world):
+    async with world.held(DELETE + 'key = "$.arguments.key"') as fence:
+        await Client(fence, world.server(put=lands_after(1)), OLD_TOKEN).call("put", key="k", value="v")
+        await asyncio.sleep(60)
+    async with world.held(DELETE + 'key = "$.arguments.key"') as fence:
+        client = Client(fence, world.server(), NEW_TOKEN)
+        assert (await client.call("put", key="k", value="v"), client.warnings) == ("done", [])
+
+
+@scene
+async def test_a_key_does_not_run_again_after_the_config_has_named_the_account(world):
+    world.store["k"] = ""
+    for head, account in [("", OLD_TOKEN), ("account = []\n", Account())]:
+        async with world.held(head + APPEND_ONCE) as fence:
+            await Client(fence, world.server(), account).call("append", key="k", value="a")
+    assert world.store == {"k": "a"}
+
+
+# ---- other processes ----------------------------------------------------------------------------------------------
+
+
+@scene
+async def test_an_undo_with_an_expired_token_waits_and_says_so(world):
+    async def refuse(server, params):
+        return {"error": fault_error(None, Fault.SIGN_IN, "Ada must sign in")["error"]}
+
+    refusing = {"delete": refuse, "tools_list": refuse}
+    async with held(world.folder, DELETE, world.cluster, lambda: world.server(**refusing)) as fence:
+        await Client(fence, world.server(**refusing)).call("put", key="k", value="v", after_s=8)
+        await asyncio.sleep(600)
+        assert [one.waits for one in owed_in(Place(world.folder / "place"))] == ["Ada must sign in"]
+        assert (world.open_calls, fence.is_idle) == ([Status.COMPENSATING], False)
+        await asyncio.sleep(600)
+        assert world.open_calls == [Status.ESCALATED], "a person is told of a long wait"
+        refusing.clear()
+        await asyncio.sleep(300)
+        assert (world.store, world.open_calls, fence.is_idle) == ({}, [], True)
+
+
+@scene
+async def test_a_call_of_a_lost_machine_is_undone_by_another_after_half_an_hour(world):
+    world.store["k"] = "v"
+    async with world.held(DELETE), world.cluster.connect() as connection, Planner(connection) as planner:
+        body = b'{"arguments":{"key":"k"},"by":"lost"}'
+        permit = await planner.open("store/put", body, timeout_ms=(5 + PERSON_S) * 1000)
+        assert isinstance(permit, Permit)
+        await planner.timeout(permit)
+        await asyncio.sleep(PERSON_S)
+        assert world.store == {"k": "v"}
+        await asyncio.sleep(60)
+        assert (world.store, world.open_calls) == ({}, [])
+
+
+@scene
+async def test_a_succeeded_call_is_taken_back_unless_a_later_call_has_changed_its_resource(world):
+    async with world.held(WRITE_BACK) as fence:
+        client, ids = Client(fence, world.server()), []
+        for value in ("first", "second"):
+            await client.call("put", key="k", value=value)
+            ids += [record.call_id for record in world.cluster.records() if record.call_id not in ids]
+        first, second = ids
+        assert "a later call has changed the resource" in str(await fence._calls.undo(first))
+        assert (await fence._calls.undo(second)).undone
+        assert world.store == {"k": "first"}
+        assert (await fence._calls.undo(first)).undone
+        assert world.store == {}
+
+
+@scene
+async def test_the_files_of_a_large_call_end_with_the_call_and_not_before(world, tmp_path):
+    async def answers_much(server, params):
+        return text("answer " * 2_000)
+
+    def files():
+        return [one for one in tmp_path.rglob("bodies/*") if not one.suffix]
+
+    world.cluster = MemoryCluster(1, parameters=Parameters(retention_ms=9_000_000, max_body_bytes=5_000))
+    world.store["k"] = "old " * 3_000
+    async with world.held(WRITE_BACK) as fence:
+        client = Client(fence, world.server(put=answers_much))
+        assert await client.call("put", key="k", value="new " * 3_000) == "answer " * 2_000
+        for file in files():
+            os.utime(file, (0, 0))
+    for _ in range(2):
+        async with world.held(WRITE_BACK):
+            await asyncio.sleep(1)
+        assert len(files()) == 3  # the arguments, the old state and the answer
+        await asyncio.sleep(8_000)
+    for _ in range(2):  # the first question lets the log forget
+        async with world.held(WRITE_BACK):
+            await asyncio.sleep(1)
+    assert list(tmp_path.rglob("bodies/*")) == []

@@ -1,0 +1,415 @@
+"""Repairs on a log in memory: what is refused becomes a log that starts, and says for ever what was done to it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+
+import pytest
+
+from epochfence.audit.archive import all_partitions
+from epochfence.audit.findings import CLAIMS, FindingKind
+from epochfence.audit.verify import prove
+from epochfence.engine.process.assignment import table_transactions
+from epochfence.engine.recovery_at_start import Recovered, Recovery
+from epochfence.engine.task import PartitionTask
+from epochfence.errors import LogError
+from epochfence.log.interface import Bounds, TopicFacts
+from epochfence.operations.repair import Gap, Plan, RepairPlanner
+from epochfence.protocol.admission import Parameters
+from epochfence.protocol.decisions import Decision
+from epochfence.protocol.vocabulary import EventType, Reason, Verdict
+from epochfence.wire.codec import (
+    CHECKPOINT_KEY,
+    DecisionEncoder,
+    NoLookup,
+    OutputDecoder,
+    SchemaLookup,
+    encode_checkpoint,
+    encode_event,
+    encode_record,
+    event_decoders,
+)
+from epochfence.wire.schemas import INPUT_TOPICS
+from tests.support.independent.checker import check_log
+from tests.support.logs.builders import Log as OneCall
+from tests.support.logs.builders import call, result, timeout
+from tests.support.logs.memory_log import FACTS, PREFIX, MemoryLog
+
+NOW_MS = 5_000
+CALLS, TIMEOUTS, RESULTS, _ = FACTS.input_topics
+NO_GROUP = (0, 0, 0, 0)
+OUTPUTS = OutputDecoder(NoLookup())
+
+
+class GappedLog(MemoryLog):
+    """A log of which records can be deleted. Those that were decided stay readable, so that all can be checked."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.earliest: dict[str, int] = {}
+
+    def bounds(self, topic: str) -> Bounds:
+        return Bounds(self.earliest.get(topic, 0), self.ends[topic])
+
+    def delete(self, topic: str, first: int, last: int) -> None:
+        """These are gone, and the broker says that the topic begins after them."""
+        self.topics[topic] = [record for record in self.topics[topic] if not first <= record.offset <= last]
+        self.earliest[topic] = last + 1
+
+    def decisions(self) -> list[Decision]:
+        return [OUTPUTS.decision(record.value) for record in self.topics[FACTS.decisions_topic]]
+
+
+def start(log: GappedLog) -> Recovered:
+    return Recovery(0, log, FACTS, Parameters(), event_decoders(NoLookup()), OUTPUTS, NO_GROUP, named_seq=0).run()
+
+
+def decide(log: GappedLog) -> None:
+    """What a processor does from here on: it decides all that it has not decided."""
+    recovered = start(log)
+    task = PartitionTask(0, FACTS, Parameters(), event_decoders(NoLookup()), recovered.state)
+    for number, topic in enumerate(FACTS.input_topics):
+        for record in log.read(topic, task.next_offsets[number], log.ends[topic]):
+            task.merge.offer(number, record.timestamp_ms, record.offset, record.key, record.value)
+        task.merge.reached_end(number)
+    task.decide(1_000, NOW_MS, log)
+    task.seal(NOW_MS, log)
+    log.commit()
+
+
+def a_log() -> GappedLog:
+    """Three calls, two of them timed out, decided; then two more and a result, not decided."""
+    log = GappedLog()
+    for number in range(3):
+        log.append(CALLS, number, number, b"%d" % number, encode_event(call(call_id=str(number))))
+    for number in range(2):
+        log.append(TIMEOUTS, number, 10 + number, b"%d" % number, encode_event(timeout(1, call_id=str(number))))
+    decide(log)
+    for number in range(3, 5):
+        log.append(CALLS, number, 20 + number, b"%d" % number, encode_event(call(call_id=str(number))))
+    log.append(RESULTS, 0, 30, b"2", encode_event(result(1, call_id="2", incarnation=2)))
+    return log
+
+
+def plan_for(
+    log: GappedLog, facts: TopicFacts = FACTS, group: tuple[int, ...] = NO_GROUP, named_seq: int | None = None
+) -> Plan:
+    return RepairPlanner(facts, Parameters(), event_decoders(NoLookup()), OUTPUTS).plan(0, log, group, named_seq)
+
+
+def do(log: GappedLog, plan: Plan, crash_after: int | None = None) -> list[list[int]]:
+    planner = RepairPlanner(FACTS, Parameters(), event_decoders(NoLookup()), OUTPUTS)
+    offsets = []
+    for count, next_offsets in enumerate(planner.transactions(plan, log, NOW_MS, log), 1):
+        log.commit()
+        offsets.append(next_offsets)
+        if count == crash_after:
+            break
+    return offsets
+
+
+def sound(log: GappedLog) -> dict[str, int]:
+    report = check_log(log.as_checked())
+    assert report.ok, str(report)
+    return dict(report.counts)
+
+
+# ---- nothing to repair --------------------------------------------------------------------------------------------
+
+
+def test_where_nothing_is_refused_nothing_is_done() -> None:
+    log = a_log()
+    plan = plan_for(log, group=(3, 2, 0, 0))
+    assert (plan.needed, plan.refusal) == (False, None)
+    assert plan.sentences() == ["nothing to repair"]
+    log.topics[FACTS.table_topic].clear()  # a start makes it anew by itself
+    assert not plan_for(log).needed
+
+
+# ---- a gap --------------------------------------------------------------------------------------------------------
+
+
+def test_a_gap_is_refused_then_accepted_and_named_and_what_lies_behind_it_is_decided() -> None:
+    log = a_log()
+    log.delete(CALLS, 3, 3)
+    with pytest.raises(LogError, match=r"tool-calls\[0\]: the records from offset 3 to 3 are gone.*epochfence repair"):
+        start(log)
+    plan = plan_for(log)
+    assert plan.gaps == [Gap(CALLS, 3, 3)]
+    assert "tool-calls from offset 3 to 3 are lost" in plan.sentences()[0]
+    before = len(log.decisions())
+    assert do(log, plan) == [[4, 2, 0, 0]]
+    (said,) = log.decisions()[before:]
+    assert (said.verdict, said.reason, said.event, said.call_id) == (
+        Verdict.REJECT,
+        Reason.REPAIRED,
+        EventType.NONE,
+        "",
+    )
+    assert (said.seq, said.input.topic, said.input.offset) == (before + 1, CALLS, 3)
+    assert said.checkpoint is not None
+    assert [position.next_offset for position in said.checkpoint.inputs] == [4, 2, 0, 0]
+    assert not plan_for(log).needed
+    decide(log)
+    counts = sound(log)
+    assert counts["repairs"] == 1
+    assert counts["verdict COMMIT"] == 1
+    assert counts["calls in the table"] == 4
+
+
+def test_gaps_of_several_inputs_are_one_transaction() -> None:
+    log = a_log()
+    log.append(TIMEOUTS, 2, 40, b"2", encode_event(timeout(1, call_id="2")))
+    log.append(TIMEOUTS, 3, 41, b"2", encode_event(timeout(2, call_id="2")))
+    log.delete(CALLS, 3, 4)
+    log.delete(TIMEOUTS, 2, 2)
+    before = len(log.decisions())
+    assert do(log, plan_for(log)) == [[5, 3, 0, 0]]
+    said = log.decisions()[before:]
+    assert [(one.input.topic, one.input.offset) for one in said] == [(CALLS, 3), (TIMEOUTS, 2)]
+    assert [one.checkpoint is None for one in said] == [True, False]
+    decide(log)
+    assert sound(log)["repairs"] == 2
+
+
+def test_a_gap_before_the_first_decision() -> None:
+    log = GappedLog()
+    for number in range(3):
+        log.append(CALLS, number, number, b"%d" % number, encode_event(call(call_id=str(number))))
+    log.delete(CALLS, 0, 1)
+    plan = plan_for(log)
+    assert plan.gaps == [Gap(CALLS, 0, 1)]
+    do(log, plan)
+    decide(log)
+    assert sound(log)["repairs"] == 1
+    assert log.decisions()[0].reason is Reason.REPAIRED
+
+
+def test_a_table_made_anew_is_folded_past_a_repair() -> None:
+    log = a_log()
+    log.delete(CALLS, 3, 3)
+    do(log, plan_for(log))
+    decide(log)
+    log.topics[FACTS.table_topic].clear()
+    log.earliest.clear()  # as if what was decided could still be read
+    rewrite = start(log).rewrite
+    assert rewrite is not None
+    assert set(rewrite.records) == {"0", "1", "2", "4"}
+
+
+def test_a_repair_that_was_edited_is_seen_by_a_fold_past_it() -> None:
+    log = a_log()
+    log.delete(CALLS, 3, 3)
+    do(log, plan_for(log))
+    log.topics[FACTS.table_topic].clear()
+    log.earliest.clear()
+    edit_the_repair(log, lambda said: replace(said, orphaned_effect=True))
+    with pytest.raises(LogError, match="orphaned_effect differs"):
+        start(log)
+
+
+# ---- what an audit says of it ------------------------------------------------------------------------------------
+
+
+class Seen:
+    """A log as an audit sees it."""
+
+    def __init__(self, log: GappedLog) -> None:
+        self._log = log
+        self.prefix, self.facts, self.partitions = PREFIX, FACTS, all_partitions(FACTS)
+        self.lookup: SchemaLookup = NoLookup()
+
+    def partition(self, number: int) -> GappedLog:
+        return self._log
+
+
+def repaired_log() -> GappedLog:
+    log = a_log()
+    log.delete(CALLS, 3, 3)
+    do(log, plan_for(log))
+    decide(log)
+    return log
+
+
+def edit_the_repair(log: GappedLog, change: Callable[[Decision], Decision]) -> None:
+    index = next(n for n, said in enumerate(log.decisions()) if said.reason is Reason.REPAIRED)
+    said, encoder = change(log.decisions()[index]), DecisionEncoder()
+    body = encoder.body(replace(said, decided_at_ms=0, checkpoint=None))
+    records = log.topics[FACTS.decisions_topic]
+    records[index] = records[index]._replace(value=encoder.value(body, encoder.tail(NOW_MS, said.checkpoint)))
+
+
+def test_an_audit_verifies_a_repaired_log_in_part_and_says_what_was_passed_over() -> None:
+    proof = prove(Seen(repaired_log()))
+    assert proof.holds, proof.findings
+    assert not proof.complete
+    said = f"0: a repair at seq 6 skipped {CALLS} from offset 3 to 3: these records were deleted before their decision"
+    assert any(sentence.startswith(said) for sentence in proof.unverified), proof.unverified
+    (claim,) = [claim for claim in CLAIMS if claim.text.startswith("each input record")]
+    assert proof.verdict_on(claim) == "part"
+    assert proof.departures == 0
+
+
+def test_an_audit_sees_a_repair_that_passes_over_what_is_there() -> None:
+    log = a_log()
+    kept = [record for record in log.topics[CALLS] if record.offset == 3]
+    log.delete(CALLS, 3, 3)
+    do(log, plan_for(log))
+    log.topics[CALLS] = sorted([*log.topics[CALLS], *kept])
+    log.earliest.clear()
+    kinds = prove(Seen(log), at_rest=False).findings_by_kind
+    assert kinds.keys() == {FindingKind.UNDECIDED_INPUT}
+
+
+@pytest.mark.parametrize(
+    ("change", "kind"),
+    [
+        (lambda said: replace(said, orphaned_effect=True), FindingKind.REFOLD),
+        (lambda said: replace(said, call_id="7"), FindingKind.NOT_A_DECISION),
+        (lambda said: replace(said, input=replace(said.input, offset=2)), FindingKind.DOUBLE_DECISION),
+        (lambda said: replace(said, input=replace(said.input, offset=4)), FindingKind.CHECKPOINT),
+        (lambda said: replace(said, input=replace(said.input, topic="elsewhere")), FindingKind.CHECKPOINT),
+    ],
+)
+def test_an_audit_sees_a_repair_that_was_edited(change: Callable[[Decision], Decision], kind: FindingKind) -> None:
+    log = repaired_log()
+    edit_the_repair(log, change)
+    proof = prove(Seen(log))
+    assert kind in proof.findings_by_kind
+    assert proof.contradiction is not None
+
+
+# ---- the table ----------------------------------------------------------------------------------------------------
+
+
+def no_call_record(log: GappedLog) -> None:
+    log.table(0, b"stranger", b"no call record")
+    log.table(0, b"\xff", b"nor this")
+    log.commit()
+
+
+def no_checkpoint_at_all(log: GappedLog) -> None:
+    log.table(0, CHECKPOINT_KEY, b"\0\0")
+    log.commit()
+
+
+@pytest.mark.parametrize("damage", [no_call_record, no_checkpoint_at_all])
+@pytest.mark.parametrize("crash_after", [None, 1])
+def test_a_table_that_is_wrong_is_made_anew(damage: Callable[[GappedLog], None], crash_after: int | None) -> None:
+    log = a_log()
+    damage(log)
+    with pytest.raises(LogError, match=r"epoch-table.*epochfence repair"):
+        start(log)
+    plan = plan_for(log)
+    assert plan.rebuilds_table
+    assert plan.gaps == []
+    before = log.ends[FACTS.decisions_topic]
+    offsets = do(log, plan, crash_after)
+    assert offsets[0] == [3, 2, 0, 0]
+    assert log.ends[FACTS.decisions_topic] == before, "the truth is not touched"
+    decide_after_completing(log)
+    sound(log)
+
+
+def decide_after_completing(log: GappedLog) -> None:
+    """As a processor does: it completes the table first, where a start says what it lacks."""
+    rewrite = start(log).rewrite
+    if rewrite is not None:
+        for transaction in table_transactions(rewrite):
+            for key, value in transaction:
+                log.table(0, key, value)
+            log.commit()
+    decide(log)
+
+
+@pytest.mark.parametrize("changes", [{"stream_time_ms": 7}, {"seq": 4}, {"seq": 6}])
+def test_a_start_makes_a_table_anew_whose_checkpoint_no_sealed_decision_carries(changes: dict[str, int]) -> None:
+    log = a_log()
+    value = log.topics[FACTS.table_topic][-1].value
+    log.table(0, b"stranger", encode_record(OneCall(call()).record))
+    log.table(0, CHECKPOINT_KEY, encode_checkpoint(replace(OUTPUTS.checkpoint(value), **changes)))
+    log.commit()
+    plan = plan_for(log, named_seq=0)
+    assert (plan.needed, plan.refusal) == (False, None)
+    assert plan.recovered is not None
+    assert plan.recovered.rewrite is not None
+    assert plan.recovered.rewrite.records["stranger"] is None
+    decide_after_completing(log)
+    sound(log)
+
+
+# ---- what cannot be repaired --------------------------------------------------------------------------------------
+
+
+def decisions_lost(log: GappedLog) -> None:
+    del log.topics[FACTS.decisions_topic][-1]
+
+
+def decisions_lost_at_a_transactions_end(log: GappedLog) -> None:
+    decide(log)
+    del log.topics[FACTS.decisions_topic][5:]
+
+
+def the_table_is_wrong_and_its_inputs_are_gone(log: GappedLog) -> None:
+    no_call_record(log)
+    log.delete(CALLS, 0, 2)
+
+
+@pytest.mark.parametrize(
+    "damage",
+    [
+        decisions_lost,
+        decisions_lost_at_a_transactions_end,
+        the_table_is_wrong_and_its_inputs_are_gone,
+    ],
+)
+@pytest.mark.parametrize("also", [None, no_call_record])
+def test_damage_that_cannot_be_repaired_is_refused_even_beside_other_damage(
+    damage: Callable[[GappedLog], None], also: Callable[[GappedLog], None] | None
+) -> None:
+    log = a_log()
+    damage(log)
+    if also is not None:
+        also(log)
+    plan = plan_for(log, named_seq=8)
+    assert plan.refusal is not None
+    assert plan.sentences() == [f"cannot be repaired: {plan.refusal}"]
+
+
+def test_lost_decisions_are_not_passed_over_with_a_table_that_cannot_be_read() -> None:
+    log = a_log()
+    decide(log)
+    del log.topics[FACTS.decisions_topic][5:]
+    no_checkpoint_at_all(log)
+    plan = plan_for(log, group=(5, 2, 1, 0))
+    assert plan.refusal is not None
+    assert "the group's offset is 5, but the decisions end at 3" in plan.refusal
+
+
+@pytest.mark.parametrize(
+    "facts",
+    [
+        FACTS._replace(partition_count=2),
+        FACTS._replace(decisions_topic_id="another"),
+        *(
+            FACTS._replace(
+                input_topic_ids=tuple("another" if n == m else i for m, i in enumerate(FACTS.input_topic_ids))
+            )
+            for n in range(len(INPUT_TOPICS))
+        ),
+    ],
+)
+def test_other_topics_than_those_that_were_decided_are_never_accepted(facts: TopicFacts) -> None:
+    plan = plan_for(a_log(), facts)
+    assert plan.refusal is not None
+    assert "another topic_prefix" in plan.refusal or "into new topics" in plan.refusal
+
+
+def test_the_judge_sees_a_repair_that_passes_over_what_is_there() -> None:
+    log = a_log()
+    kept = [record for record in log.topics[CALLS] if record.offset == 3]
+    log.delete(CALLS, 3, 3)
+    do(log, plan_for(log))
+    log.topics[CALLS] = sorted([*log.topics[CALLS], *kept])
+    assert "repair" in check_log(log.as_checked()).kinds()

@@ -1,0 +1,21 @@
+"""The engines with one thing wrong are edits of today's engine. What they do on a cluster is `make chaos-mutants`'s."""
+
+from importlib.util import find_spec
+from pathlib import Path
+
+import pytest
+
+from tests.support.chaos.mutants import BROKEN
+from tests.support.mutants.swap import Mutant
+
+EDITS = [(name, edit) for name, broken in BROKEN.items() for edit in broken.edits]
+
+
+@pytest.mark.parametrize(("name", "edit"), EDITS, ids=[f"{name}-{edit.module}" for name, edit in EDITS])
+def test_each_edit_fits_the_engine_as_it_stands(name: str, edit: Mutant) -> None:
+    module, old, new = edit.module, edit.old, edit.new
+    spec = find_spec(module)
+    assert spec is not None
+    source = Path(str(spec.origin)).read_text("utf-8")
+    assert source.count(old) == 1, f"{name}: its text is {source.count(old)} times in {module}"
+    compile(source.replace(old, new), module, "exec")
