@@ -23,13 +23,13 @@ from bench.report import positive
 from epochfence.clients import Compensator, MemoryJournal, connect
 from epochfence.clients.round_trip import new_id
 from epochfence.engine.file import decider
-from epochfence.log.clock import wall_clock_ms
 from epochfence.log.file.messages import Said
 from epochfence.log.file.starting import processor_at
 from epochfence.protocol.admission import UNTIL_ARCHIVED_MS, Parameters
 from epochfence.protocol.events import Event, Result, Timeout, ToolCall
 from epochfence.protocol.vocabulary import Cause, Orphans, Outcome, Policy
 from epochfence.settings import Settings
+from epochfence.system.clock import wall_clock_ms
 from epochfence.wire.codec import encode_event
 from epochfence.wire.schemas import INPUT_TOPICS, TOPIC_OF_EVENT
 

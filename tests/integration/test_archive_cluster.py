@@ -12,12 +12,12 @@ from epochfence.audit.export import export
 from epochfence.audit.verify import prove
 from epochfence.clients import Compensator, MemoryJournal, Planner, connect
 from epochfence.clients.ledgers import Ledgers
-from epochfence.log.clock import wall_clock_ms
 from epochfence.operations.archive_cluster import ClusterArchiver
 from epochfence.operations.import_source import ImportSource
 from epochfence.operations.import_to_cluster import ClusterImport
 from epochfence.protocol.admission import Parameters
 from epochfence.settings import load_settings
+from epochfence.system.clock import wall_clock_ms
 from tests.support.logs.file_clock import DAY_MS, FastLog, records_of
 from tests.support.logs.file_log import PATIENCE_S
 from tests.support.logs.personal_data import SECRET, give_up, personal_calls

@@ -10,13 +10,13 @@ import pytest
 from confluent_kafka import Consumer
 from confluent_kafka.admin import AdminClient
 
-from epochfence.log.clock import wall_clock_ms
 from epochfence.log.kafka.topic_needs import TopicNeeds
 from epochfence.log.kafka.topic_setup import create_topic
 from epochfence.log.topics import load_topic_specs
 from epochfence.operations.findings import Finding, FindingKind
 from epochfence.operations.waiting_calls import examine_waiting_calls
 from epochfence.settings import load_settings
+from epochfence.system.clock import wall_clock_ms
 from epochfence.wire.codec import encode_event
 from tests.support.logs import builders
 from tests.support.logs.written_log import where

@@ -7,8 +7,8 @@ from dataclasses import replace
 import pytest
 from confluent_kafka import Producer
 
-from epochfence.log.clock import wall_clock_ms
 from epochfence.protocol.vocabulary import Orphans, Outcome
+from epochfence.system.clock import wall_clock_ms
 from epochfence.wire.codec import NoLookup, OutputDecoder, encode_body, frame
 from tests.support.logs import builders
 from tests.support.logs.written_log import where

@@ -45,7 +45,6 @@ from epochfence.engine.process.health import Health
 from epochfence.engine.process.metrics import Metrics
 from epochfence.engine.process.rights import refuse_unfit_topics, work
 from epochfence.errors import AccessError
-from epochfence.log.clock import wall_clock_ms
 from epochfence.log.kafka.rights_by_role import ROLES, Right, rights_of
 from epochfence.log.topics import Role
 from epochfence.operations.archive_cluster import ClusterArchiver
@@ -53,6 +52,7 @@ from epochfence.operations.publishing.publisher import Options, publish
 from epochfence.protocol.events import Compensation, Result
 from epochfence.protocol.vocabulary import Outcome
 from epochfence.settings import Settings
+from epochfence.system.clock import wall_clock_ms
 from tests.support.processes.processor_process import RunningProcessor
 from tests.support.processes.status import asked, ports
 from tests.support.servers import secure

@@ -11,7 +11,7 @@ from epochfence.testing import MemoryCluster
 
 WITHOUT_THREADS = """
 import asyncio, threading
-from epochfence.clients.threads import in_thread
+from epochfence.system.threads import in_thread
 from epochfence.errors import ClusterError
 
 async def main():
@@ -84,7 +84,7 @@ def test_a_reader_without_a_thread_can_be_opened_again() -> None:
 
 AT_EXIT = """
 import atexit, sys, threading, time
-from epochfence.log import thread_pool
+from epochfence.system import thread_pool
 
 def refuse(thread):
     raise RuntimeError("can't create new thread at interpreter shutdown")

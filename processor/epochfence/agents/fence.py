@@ -38,7 +38,7 @@ from epochfence.clients.connections.opening import connect
 from epochfence.clients.journal.file import FileJournal
 from epochfence.clients.journal.interfaces import Journal
 from epochfence.errors import UsageError, must_be
-from epochfence.log.thread_pool import closed_at_the_end
+from epochfence.system.thread_pool import closed_at_the_end
 
 if TYPE_CHECKING:
     from epochfence.settings import Settings

@@ -67,9 +67,9 @@ from epochfence.protocol.ledgers import is_about_ledger, is_ledger_key, key_in_t
 from epochfence.protocol.partition import Partition
 from epochfence.protocol.seal import Head
 from epochfence.protocol.vocabulary import RULES_VERSION, Reason, Verdict
-from epochfence.replay.gc_tuning import spare_the_collector
 from epochfence.replay.sealed_runs import LoggedDecision
 from epochfence.replay.walk import InputRecord, Inputs, Place, Skipped, Walk, unknown_schema
+from epochfence.system.gc_tuning import spare_the_collector
 from epochfence.wire.codec import (
     EventDecoder,
     OutputDecoder,

@@ -24,7 +24,6 @@ from epochfence.calls.taking_back import TakingBack
 from epochfence.calls.tools import EPOCHS_WITHOUT_UNDO, Effect, Tool
 from epochfence.calls.unfinished import Unfinished, as_target, target_of
 from epochfence.clients import spans
-from epochfence.clients.asyncio_compat import timeout_at
 from epochfence.clients.call_run import CallRun, RunningTools
 from epochfence.clients.call_state import CallHistory, opening_id
 from epochfence.clients.compensator import CompensationRun
@@ -47,6 +46,7 @@ from epochfence.protocol.conventions.ledgers import (
 from epochfence.protocol.events import ToolCall
 from epochfence.protocol.vocabulary import Orphans, Policy
 from epochfence.stories.relations import CONVERSATION, OUTER, undo_id
+from epochfence.system.asyncio_compat import timeout_at
 
 log = Log()
 

@@ -11,7 +11,6 @@ from contextlib import aclosing, suppress
 from dataclasses import dataclass, replace
 from typing import Any, Generic, NamedTuple
 
-from epochfence.clients.asyncio_compat import timeout
 from epochfence.clients.call_run import next_until
 from epochfence.clients.call_state import CallHistory
 from epochfence.clients.connections.interface import Connection
@@ -38,6 +37,7 @@ from epochfence.protocol.events import ToolCall
 from epochfence.stories.relations import ROLLBACK as ROLLBACK
 from epochfence.stories.relations import TRANSACTION as TRANSACTION
 from epochfence.stories.relations import undo_id
+from epochfence.system.asyncio_compat import timeout
 from epochfence.wire.routing import partition_of
 
 Opened = Permit | Committed | Failed | Compensating | Compensated | Escalated

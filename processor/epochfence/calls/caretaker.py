@@ -16,7 +16,6 @@ from typing import Any, NoReturn
 from epochfence.calls.call_log import NOBODY, CallLog
 from epochfence.calls.runs import HEARTBEATS_APART_MS
 from epochfence.calls.unfinished import Unfinished, UnfinishedCall
-from epochfence.clients.asyncio_compat import timeout
 from epochfence.clients.attention import AttentionFunction
 from epochfence.clients.compensator import OTHERS_FIRST_MS, CompensationRun, Compensator, NoAnswer
 from epochfence.clients.connections.interface import Batch
@@ -30,6 +29,7 @@ from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import CallRef
 from epochfence.protocol.events import Timeout
 from epochfence.protocol.vocabulary import Cause, EventType, Verdict
+from epochfence.system.asyncio_compat import timeout
 
 log = Log()
 

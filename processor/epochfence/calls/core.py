@@ -19,7 +19,6 @@ from epochfence.calls.transactions import Transaction
 from epochfence.calls.undoing import Undoing
 from epochfence.calls.unfinished import Unfinished
 from epochfence.clients import spans
-from epochfence.clients.asyncio_compat import timeout
 from epochfence.clients.attention import AttentionFunction
 from epochfence.clients.call_run import RunningTools
 from epochfence.clients.connections.interface import (
@@ -39,6 +38,7 @@ from epochfence.logger import Log
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.events import Result
 from epochfence.stories import State
+from epochfence.system.asyncio_compat import timeout
 
 log = Log()
 

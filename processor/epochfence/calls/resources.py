@@ -19,11 +19,11 @@ from typing import NamedTuple
 from epochfence.calls.call_log import CallLog, Standing, is_absent, is_over
 from epochfence.calls.runs import Run
 from epochfence.calls.tools import PersonNeeded
-from epochfence.clients.asyncio_compat import timeout_at
 from epochfence.clients.outcomes import Committed, Escalated
 from epochfence.errors import EpochfenceError
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import CallRef, Claim, Position
+from epochfence.system.asyncio_compat import timeout_at
 
 CHANGED_SINCE = "a later call has changed the resource"
 _REMEMBERED = 10_000

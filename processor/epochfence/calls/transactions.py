@@ -15,10 +15,10 @@ from epochfence.calls.runs import Run, RunningCall
 from epochfence.calls.taking_back import Entered, NotUndone
 from epochfence.calls.tools import Tool
 from epochfence.clients import call_ids
-from epochfence.clients.asyncio_compat import timeout
 from epochfence.clients.outcomes import Committed, Compensated, Compensating, Escalated
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.events import MAX_CALL_ID_BYTES
+from epochfence.system.asyncio_compat import timeout
 
 
 class BlockEndedError(Exception):

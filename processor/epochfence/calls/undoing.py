@@ -27,7 +27,6 @@ from epochfence.calls.taking_back import FORGOTTEN, TakingBack
 from epochfence.calls.tools import CannotUndoNow, Effect, PersonNeeded, Tool
 from epochfence.calls.unfinished import Unfinished, UnfinishedCall, target_of
 from epochfence.clients import spans
-from epochfence.clients.asyncio_compat import timeout
 from epochfence.clients.call_state import HOLD_MAX_MS
 from epochfence.clients.compensator import CompensationRun, NoAnswer, NotCompensated
 from epochfence.clients.handlers import NoEffect
@@ -40,6 +39,7 @@ from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import CallRef, Position, UndoTurn
 from epochfence.stories.relations import is_undo, undone_by
 from epochfence.stories.remarks import NO_UNDO
+from epochfence.system.asyncio_compat import timeout
 
 log = Log()
 

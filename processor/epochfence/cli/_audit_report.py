@@ -34,10 +34,10 @@ from epochfence.cli._lines import LINE_CELLS, STATE_STYLES, Lines, cropped, mome
 from epochfence.cli._options import BootstrapServers, NoBodies, OnePartition, Prefix
 from epochfence.cli._streams import notify
 from epochfence.errors import UsageError
-from epochfence.log.clock import wall_clock_ms
 from epochfence.protocol.vocabulary import Verdict
 from epochfence.stories import State
 from epochfence.stories.sentences import command, shell_word
+from epochfence.system.clock import wall_clock_ms
 from epochfence.text.printable import printable
 
 

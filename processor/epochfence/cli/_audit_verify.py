@@ -17,7 +17,7 @@ from epochfence.cli._archive import FromDir
 from epochfence.cli._lines import Lines
 from epochfence.cli._options import BootstrapServers, OnePartition, Prefix
 from epochfence.errors import EpochfenceError, LogError, UsageError
-from epochfence.replay.gc_tuning import spare_the_collector
+from epochfence.system.gc_tuning import spare_the_collector
 from epochfence.text.printable import printable
 
 _SHOWN_FINDINGS = 20

@@ -13,13 +13,13 @@ from epochfence.cli._progress import progress_shown
 from epochfence.clients.journal.file import FileJournal
 from epochfence.errors import UsageError
 from epochfence.log.choice import find_log
-from epochfence.log.clock import wall_clock_ms
 from epochfence.log.file.paths import is_file, path_of
 from epochfence.logger import configure_logs
 from epochfence.operations.archive_cluster import ClusterArchiver
 from epochfence.operations.archive_file import FileArchiver, orders_to_processor
 from epochfence.operations.archive_folder import Archived
 from epochfence.settings import load_settings
+from epochfence.system.clock import wall_clock_ms
 from epochfence.text.printable import printable
 
 _NEARLY_MS = 3_600_000

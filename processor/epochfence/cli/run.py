@@ -14,8 +14,8 @@ from epochfence.engine.process.status_server import served
 from epochfence.engine.process.supervisor import StopFlag, supervise, tell_parent, worker_command
 from epochfence.log.file.paths import is_file, path_of
 from epochfence.logger import configure_logs
-from epochfence.replay.gc_tuning import spare_the_collector
 from epochfence.settings import load_settings
+from epochfence.system.gc_tuning import spare_the_collector
 
 
 def register(app: typer.Typer) -> None:

@@ -12,7 +12,6 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from itertools import islice
 
-from epochfence.clients.asyncio_compat import timeout
 from epochfence.clients.connections.interface import Connection, LooksBack
 from epochfence.clients.handlers import call_function
 from epochfence.clients.round_trip import end_tasks
@@ -21,6 +20,7 @@ from epochfence.log.committed_decision import CommittedDecision
 from epochfence.logger import Log
 from epochfence.stories import State, Story, state_after
 from epochfence.stories.sentences import command
+from epochfence.system.asyncio_compat import timeout
 
 log = Log()
 

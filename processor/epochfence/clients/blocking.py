@@ -39,7 +39,7 @@ from epochfence.clients.reading.decision_filter import EVERY_DECISION, DecisionF
 from epochfence.clients.round_trip import end_tasks
 from epochfence.errors import MisplacedError
 from epochfence.log.committed_decision import CommittedDecision
-from epochfence.log.thread_pool import ThreadPool, keep_spare_threads
+from epochfence.system.thread_pool import ThreadPool, keep_spare_threads
 
 if TYPE_CHECKING:
     from sqlalchemy import Engine

@@ -4,7 +4,6 @@ import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Any
 
-from epochfence.clients.asyncio_compat import timeout, timeout_at
 from epochfence.clients.call_state import ABANDONED, CallHistory, asking_id, holder
 from epochfence.clients.compensator import MissingCompensators
 from epochfence.clients.connections.interface import Connection, Watch
@@ -19,6 +18,7 @@ from epochfence.protocol.conventions.remarks import Why
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Result, Timeout, ToolCall
 from epochfence.protocol.vocabulary import Action, Cause, Outcome, Reason, Status
+from epochfence.system.asyncio_compat import timeout, timeout_at
 
 log = Log()
 

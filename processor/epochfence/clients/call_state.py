@@ -12,7 +12,6 @@ from itertools import count, takewhile
 from types import TracebackType
 from typing import NamedTuple
 
-from epochfence.clients.asyncio_compat import timeout
 from epochfence.clients.connections.interface import Connection, LooksBack
 from epochfence.clients.outcomes import (
     Answer,
@@ -40,6 +39,7 @@ from epochfence.protocol.decisions import Decision, Dispatch
 from epochfence.protocol.events import Event
 from epochfence.protocol.vocabulary import Action, Cause, CommittedBy, EventType, Outcome, Reason, Status
 from epochfence.stories import State, state_after
+from epochfence.system.asyncio_compat import timeout
 
 log = Log()
 

@@ -21,7 +21,6 @@ from epochfence.clients.handlers import Said, end_of, records_messages, warn_of_
 from epochfence.clients.journal.interfaces import Done, DoneJournal, ErasesAnswers, Journal
 from epochfence.clients.open_dispatches import OpenDispatch
 from epochfence.clients.round_trip import again_and_again, new_id
-from epochfence.clients.threads import in_thread
 from epochfence.clients.token import FenceToken
 from epochfence.errors import PortableError, UsageError, must_be, must_be_function
 from epochfence.log.committed_decision import CommittedDecision
@@ -32,6 +31,7 @@ from epochfence.protocol.decisions import Dispatch
 from epochfence.protocol.events import Compensation
 from epochfence.protocol.vocabulary import Action, EventType, Outcome, Reason, Verdict
 from epochfence.stories.sentences import command
+from epochfence.system.threads import in_thread
 
 log = Log()
 

@@ -16,7 +16,6 @@ from contextlib import suppress
 from heapq import heapify, heappop, heappush
 from typing import Any, ClassVar, Generic, NamedTuple, Self, TypeVar
 
-from epochfence.clients.asyncio_compat import timeout_at
 from epochfence.clients.connections.interface import (
     Batch,
     Connection,
@@ -28,13 +27,14 @@ from epochfence.clients.connections.interface import (
 from epochfence.clients.journal.file import JournalError
 from epochfence.clients.open_dispatches import OpenDispatch, OpenDispatches
 from epochfence.clients.round_trip import again_and_again, end_tasks, pauses_s
-from epochfence.clients.threads import in_thread
 from epochfence.clients.token import FenceToken
 from epochfence.errors import AccessError, ClusterError, LogError, UsageError
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.logger import Log
 from epochfence.protocol.decisions import Dispatch
 from epochfence.protocol.events import Event
+from epochfence.system.asyncio_compat import timeout_at
+from epochfence.system.threads import in_thread
 
 # ---- journal writes in groups -----------------------------------------------------------------------------------
 

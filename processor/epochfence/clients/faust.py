@@ -34,7 +34,6 @@ from typing import Any, TypeVar
 from confluent_kafka import KafkaError, TopicCollection
 from confluent_kafka.admin import AdminClient
 
-from epochfence.clients.threads import in_thread
 from epochfence.errors import ClusterError, UsageError, extra
 from epochfence.log.committed_decision import CommittedDecision, decision_of
 from epochfence.log.interface import CommittedRecord
@@ -47,6 +46,7 @@ from epochfence.logger import Log
 from epochfence.protocol.events import Compensation, Event, Result, Timeout, ToolCall
 from epochfence.protocol.seal import Seal
 from epochfence.settings import Settings, load_settings
+from epochfence.system.threads import in_thread
 from epochfence.wire.codec import FRAME_BYTES, Glance, NoLookup, OutputDecoder, encode_event, frame
 from epochfence.wire.errors import DecodeError
 from epochfence.wire.routing import key_of

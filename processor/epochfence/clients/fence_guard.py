@@ -33,7 +33,7 @@ from weakref import ref
 from epochfence.clients.sql_transaction import refuse_autocommit, refuse_swallowed, swallowed
 from epochfence.clients.token import FenceToken
 from epochfence.errors import EpochfenceError, UsageError, extra
-from epochfence.log.clock import wall_clock_ms
+from epochfence.system.clock import wall_clock_ms
 from epochfence.wire.routing import key_of
 
 with extra("sql"):

@@ -20,7 +20,6 @@ from epochfence.clients.handlers import NoEffect, ToolFunction, ToolRun, records
 from epochfence.clients.journal.interfaces import Entry, ErasesAnswers, Journal, RecordedAnswer, Start, StartJournal
 from epochfence.clients.open_dispatches import OpenDispatch
 from epochfence.clients.round_trip import again_and_again, new_id
-from epochfence.clients.threads import in_thread
 from epochfence.clients.token import FenceToken
 from epochfence.errors import FencedError, UsageError
 from epochfence.log.committed_decision import CommittedDecision
@@ -30,6 +29,7 @@ from epochfence.protocol.conventions.remarks import Why
 from epochfence.protocol.decisions import Dispatch
 from epochfence.protocol.events import Result
 from epochfence.protocol.vocabulary import Action, EventType, Outcome, Reason
+from epochfence.system.threads import in_thread
 
 log = Log()
 

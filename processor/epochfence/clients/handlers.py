@@ -16,12 +16,12 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from epochfence.clients.bodies import Body, NoBodyError, as_bytes, as_payload
-from epochfence.clients.threads import Threads, in_thread
 from epochfence.clients.token import FenceToken
 from epochfence.errors import MisplacedError, PortableError
 from epochfence.logger import Log
 from epochfence.protocol.conventions.remarks import ERROR, without_credentials
 from epochfence.protocol.vocabulary import Outcome
+from epochfence.system.threads import Threads, in_thread
 
 log = Log()
 

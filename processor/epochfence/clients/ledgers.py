@@ -9,7 +9,6 @@ from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from epochfence.clients.asyncio_compat import timeout
 from epochfence.clients.connections.interface import Connection, ReadsNearby, Watch
 from epochfence.clients.round_trip import UnansweredError, ask, new_id
 from epochfence.errors import LogError, UsageError, must_be
@@ -18,6 +17,7 @@ from epochfence.log.interface import TooLargeError
 from epochfence.protocol import ledgers
 from epochfence.protocol.ledgers import MAX_KEEP_MS, MAX_NAME_BYTES, LedgerAnswer, Said, ledger_answer
 from epochfence.protocol.vocabulary import Reason
+from epochfence.system.asyncio_compat import timeout
 
 _HASHED = "#sha256:"
 _HASHED_BYTES = len(_HASHED) + 64

@@ -5,7 +5,6 @@ from collections.abc import AsyncIterator, Iterable
 from itertools import islice
 from typing import NamedTuple
 
-from epochfence.clients.asyncio_compat import timeout
 from epochfence.clients.connections.interface import Connection, ListsCalls, Watch
 from epochfence.clients.round_trip import NoSuchCallError, ask, end_tasks, new_id, question
 from epochfence.errors import EpochfenceError, UsageError
@@ -18,6 +17,7 @@ from epochfence.protocol.records import CallRecord
 from epochfence.protocol.vocabulary import Cause, CommittedBy, Outcome, Reason, Status, Verdict
 from epochfence.stories import State, state_after
 from epochfence.stories.sentences import is_named
+from epochfence.system.asyncio_compat import timeout
 
 _OPEN: dict[Status | None, str] = {Status.INFLIGHT: State.RUNNING, Status.COMPENSATING: State.BEING_UNDONE}
 _AT_ONCE = 500

@@ -5,7 +5,6 @@ import os
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from typing import Any, TypeVar
 
-from epochfence.clients.asyncio_compat import timeout
 from epochfence.clients.connections.interface import Connection, Watch
 from epochfence.clients.outcomes import Answer
 from epochfence.errors import AccessError, ClusterError, EpochfenceError, UsageError
@@ -16,6 +15,7 @@ from epochfence.protocol.conventions.questions import question_event
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Event, Timeout
 from epochfence.protocol.vocabulary import Reason
+from epochfence.system.asyncio_compat import timeout
 
 log = Log()
 

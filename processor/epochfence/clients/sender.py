@@ -14,7 +14,6 @@ from confluent_kafka import KafkaError, KafkaException, Message
 
 from epochfence.clients.connections.interface import Acknowledged as Acknowledged
 from epochfence.errors import ClusterError, EpochfenceError, UsageError
-from epochfence.log.clock import wall_clock_ms
 from epochfence.log.file.paths import is_file, path_of
 from epochfence.log.kafka.input_topics import InputTopics, Outgoing
 from epochfence.log.kafka.options import sender_config
@@ -23,6 +22,7 @@ from epochfence.protocol.admission import Parameters, fault
 from epochfence.protocol.events import Event
 from epochfence.protocol.vocabulary import Reason
 from epochfence.settings import Settings
+from epochfence.system.clock import wall_clock_ms
 from epochfence.text.input import LINE_MAX_BYTES, LineInput, TextError
 from epochfence.text.printable import printable
 from epochfence.wire.errors import EncodeError

@@ -12,9 +12,9 @@ from epochfence.audit.report import MAX_BUCKETS, WIDTHS_MS
 from epochfence.audit.times import offset_at
 from epochfence.audit.waiting import NewDecisions, Waiting
 from epochfence.errors import EpochfenceError
-from epochfence.log.clock import wall_clock_ms
 from epochfence.logger import Log
 from epochfence.stories import State, Story
+from epochfence.system.clock import wall_clock_ms
 
 log = Log()
 

@@ -5,7 +5,6 @@ from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager
 from types import TracebackType
 
-from epochfence.clients.asyncio_compat import timeout
 from epochfence.clients.compensator import CompensationRun, Compensator
 from epochfence.clients.connections.interface import Appended, Batch, Connection, Watch
 from epochfence.clients.connections.opening import connect
@@ -22,6 +21,7 @@ from epochfence.log.committed_decision import CommittedDecision
 from epochfence.log.topics import DECISIONS
 from epochfence.protocol.events import Compensation, Event, Result, Timeout, ToolCall
 from epochfence.protocol.vocabulary import Orphans
+from epochfence.system.asyncio_compat import timeout
 
 _LOOK_S = 0.02
 _SCENE_TIMEOUT_S = 45.0

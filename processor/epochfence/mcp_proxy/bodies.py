@@ -13,7 +13,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from epochfence.clients.threads import in_thread
+from epochfence.system.threads import in_thread
 from epochfence.wire.jsonl import canonical_json
 
 REMEMBER_S = 40 * 24 * 3600

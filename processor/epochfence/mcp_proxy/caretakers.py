@@ -8,11 +8,11 @@ import asyncio
 from collections.abc import Coroutine
 from typing import Any, NamedTuple
 
-from epochfence.clients.asyncio_compat import timeout
 from epochfence.errors import EpochfenceError
 from epochfence.mcp_proxy.config import Server
 from epochfence.mcp_proxy.servers import Greeting, server_of
 from epochfence.mcp_proxy.session import NoFence, Session
+from epochfence.system.asyncio_compat import timeout
 
 _GREETING_S = 60.0
 """`npx` may have to install the server first."""

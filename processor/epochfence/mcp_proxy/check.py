@@ -9,7 +9,6 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from epochfence.clients.asyncio_compat import timeout
 from epochfence.errors import EpochfenceError, UsageError
 from epochfence.mcp_proxy import drafts, misfits
 from epochfence.mcp_proxy.config import Config, ToolConfig, config_of, read_config
@@ -29,6 +28,7 @@ from epochfence.mcp_proxy.undo_guessing import (
     undo_of,
     without_overwriting,
 )
+from epochfence.system.asyncio_compat import timeout
 from epochfence.text.input import read_file
 
 _ANSWER_S = 60.0

@@ -12,7 +12,6 @@ from epochfence.calls import Calls
 from epochfence.calls.call_log import CallLog, Standing, is_absent
 from epochfence.calls.runs import Run
 from epochfence.clients import Committed, Escalated, Failed, Permit
-from epochfence.clients.asyncio_compat import timeout
 from epochfence.errors import ClusterError
 from epochfence.mcp_proxy import replies
 from epochfence.mcp_proxy.config import Server
@@ -20,6 +19,7 @@ from epochfence.mcp_proxy.credentials import digest
 from epochfence.mcp_proxy.session import Message, Session, SignInNeededError
 from epochfence.mcp_proxy.tasks import RUNNING, Task
 from epochfence.mcp_proxy.undo_plan import Values
+from epochfence.system.asyncio_compat import timeout
 
 _ENTRIES = 16
 """A server may use an id again. This many of the newest entries are looked at."""

@@ -12,11 +12,9 @@ from weakref import WeakValueDictionary
 from epochfence.calls import BusyError, Calls, Ended, Identity, Request, RunningCall
 from epochfence.calls.unfinished import UnfinishedCall
 from epochfence.clients import Committed, Connection, FileJournal, Permit, connect
-from epochfence.clients.asyncio_compat import timeout
 from epochfence.clients.connections.interface import LooksBack
 from epochfence.clients.ledgers import LedgersUnavailableError
 from epochfence.clients.round_trip import again_and_again, end_tasks
-from epochfence.clients.threads import in_thread
 from epochfence.errors import EpochfenceError
 from epochfence.logger import Log
 from epochfence.mcp_proxy import core_terms, replies
@@ -36,6 +34,8 @@ from epochfence.operations.receivers import Command
 from epochfence.settings import Settings
 from epochfence.stories import Story
 from epochfence.stories.relations import undo_id
+from epochfence.system.asyncio_compat import timeout
+from epochfence.system.threads import in_thread
 from epochfence.wire.jsonl import canonical_json
 
 log = Log()

@@ -13,7 +13,6 @@ from typing import Any, Final, NamedTuple
 
 from pydantic import ValidationError
 
-from epochfence.clients.asyncio_compat import timeout
 from epochfence.errors import EpochfenceError, extra
 from epochfence.logger import Log
 from epochfence.mcp_proxy.http_link import (
@@ -30,6 +29,7 @@ from epochfence.mcp_proxy.http_link import (
 from epochfence.mcp_proxy.http_sessions import named_request
 from epochfence.mcp_proxy.session import INVALID_REQUEST, PARSE_ERROR, Message, protocol_error
 from epochfence.mcp_proxy.transport import TRANSPORT_ERROR, fault_of, name_parameter, object_in, sender_in
+from epochfence.system.asyncio_compat import timeout
 
 with extra("mcp"):
     from mcp.shared.inbound import (

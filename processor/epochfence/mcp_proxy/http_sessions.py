@@ -13,13 +13,13 @@ from typing import Any, Final, NamedTuple
 
 from pydantic import ValidationError
 
-from epochfence.clients.asyncio_compat import timeout
 from epochfence.errors import EpochfenceError, extra
 from epochfence.logger import Log
 from epochfence.mcp_proxy.credentials import NEW_TOKEN
 from epochfence.mcp_proxy.http_link import Challenge, Connect, Link, Send, User, refusal, servers_refusal
 from epochfence.mcp_proxy.session import INVALID_REQUEST, Message, protocol_error
 from epochfence.mcp_proxy.transport import REQUEST_KEY, TRANSPORT_ERROR, object_in
+from epochfence.system.asyncio_compat import timeout
 
 with extra("mcp"):
     from mcp.server.streamable_http import EventCallback, EventMessage, EventStore, StreamableHTTPServerTransport

@@ -18,7 +18,6 @@ from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, TextIO
 
-from epochfence.clients.asyncio_compat import timeout
 from epochfence.errors import EpochfenceError
 from epochfence.logger import Log, configure_logs
 from epochfence.mcp_proxy.accounts import account_of
@@ -37,6 +36,7 @@ from epochfence.mcp_proxy.servers import (
 from epochfence.mcp_proxy.session import FollowedTask, NoFence, Session
 from epochfence.mcp_proxy.state_directory import Place, place_of
 from epochfence.mcp_proxy.transport import MESSAGE_MAX_BYTES, LongLine, lines_of
+from epochfence.system.asyncio_compat import timeout
 
 if TYPE_CHECKING:
     from epochfence.mcp_proxy.fence import ProxyFence

@@ -15,7 +15,6 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from epochfence.clients import connect
-from epochfence.clients.asyncio_compat import timeout
 from epochfence.clients.connections.interface import ListsCalls
 from epochfence.errors import EpochfenceError, UsageError
 from epochfence.mcp_proxy.check import described, greeted
@@ -32,6 +31,7 @@ from epochfence.mcp_proxy.trial import Trial, WrongUndoError, not_restored
 from epochfence.mcp_proxy.undo_guessing import undo_of
 from epochfence.mcp_proxy.undo_plan import ToolRequest
 from epochfence.settings import load_settings
+from epochfence.system.asyncio_compat import timeout
 
 DEADLINE_S = 1.0
 _WAIT_S = 120.0

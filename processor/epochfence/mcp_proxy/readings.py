@@ -7,7 +7,6 @@ from collections.abc import Iterator, Mapping
 from pathlib import PurePosixPath
 from typing import Any
 
-from epochfence.clients.asyncio_compat import timeout
 from epochfence.errors import EpochfenceError
 from epochfence.mcp_proxy.paths import IN, MATCH, MISSING, fill, json_in, parts_of, step, text_of
 from epochfence.mcp_proxy.replies import error_of
@@ -16,6 +15,7 @@ from epochfence.mcp_proxy.tasks import call_to_the_end
 from epochfence.mcp_proxy.transport import object_in
 from epochfence.mcp_proxy.undo_guessing import BODIES, NAMES, Tool
 from epochfence.mcp_proxy.undo_plan import ToolRequest
+from epochfence.system.asyncio_compat import timeout
 
 State = dict[str, str]
 """A reading's tool and arguments -> its answer."""

@@ -12,13 +12,13 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, BinaryIO, NamedTuple
 
-from epochfence.clients.asyncio_compat import timeout
 from epochfence.errors import EpochfenceError
 from epochfence.logger import Log
 from epochfence.mcp_proxy.config import Server
 from epochfence.mcp_proxy.credentials import Passed, has_own_authorization, login_of
 from epochfence.mcp_proxy.transport import MESSAGE_MAX_BYTES, lines_of
 from epochfence.mcp_proxy.transport import RealServer as RealServer
+from epochfence.system.asyncio_compat import timeout
 
 log = Log()
 

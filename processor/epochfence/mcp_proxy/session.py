@@ -8,7 +8,6 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple, Protocol
 
-from epochfence.clients.asyncio_compat import timeout
 from epochfence.errors import EpochfenceError
 from epochfence.mcp_proxy.observed import Observed
 from epochfence.mcp_proxy.transport import (
@@ -22,6 +21,7 @@ from epochfence.mcp_proxy.transport import (
     object_in,
     sender_in,
 )
+from epochfence.system.asyncio_compat import timeout
 
 Message = dict[str, Any]
 

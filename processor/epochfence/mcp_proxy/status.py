@@ -7,7 +7,6 @@ from typing import NamedTuple
 
 from epochfence.calls.call_log import NOBODY
 from epochfence.clients import connect
-from epochfence.clients.asyncio_compat import timeout
 from epochfence.clients.connections.interface import ListsCalls
 from epochfence.errors import ClusterError, EpochfenceError, UsageError
 from epochfence.mcp_proxy.config import read_config
@@ -15,6 +14,7 @@ from epochfence.mcp_proxy.owed_calls import owed_in
 from epochfence.mcp_proxy.state_directory import Place, all_places, place_of
 from epochfence.protocol.records import CallRecord
 from epochfence.protocol.vocabulary import Status
+from epochfence.system.asyncio_compat import timeout
 
 _LOG_S = 15.0
 RUNS, UNDONE, LOOK = "is running", "is being undone", "a person must look"

@@ -12,9 +12,9 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
-from epochfence.clients.asyncio_compat import timeout
 from epochfence.mcp_proxy.session import Message, ServerAnswer, Session, SignInNeededError, to_line, with_state
 from epochfence.mcp_proxy.transport import Fault, fault_error, fault_of, object_in
+from epochfence.system.asyncio_compat import timeout
 
 RUNNING = ("working", "input_required")
 _POLL_S = 1.0

@@ -9,7 +9,6 @@ from typing import NamedTuple
 from epochfence.calls import Calls, Effect, PersonNeeded
 from epochfence.calls.tools import CannotUndoNow
 from epochfence.clients import NotCompensated
-from epochfence.clients.asyncio_compat import timeout
 from epochfence.errors import EpochfenceError
 from epochfence.mcp_proxy.bodies import Bodies
 from epochfence.mcp_proxy.caretakers import NoClientError
@@ -32,6 +31,7 @@ from epochfence.mcp_proxy.undo_plan import (
     reading_after_undo,
     undo_request,
 )
+from epochfence.system.asyncio_compat import timeout
 
 Caretaker = Callable[[str | None], Awaitable[Session]]
 """Returns a session without a client, for the `environment` of an account. See `Caretakers.session_for`."""

@@ -12,13 +12,13 @@ from functools import cache
 from ssl import SSLContext
 from typing import Any, Final
 
-from epochfence.clients.asyncio_compat import timeout
 from epochfence.errors import UsageError, extra
 from epochfence.mcp_proxy import transport
 from epochfence.mcp_proxy.config import Server
 from epochfence.mcp_proxy.credentials import Login, Passed, login_of
 from epochfence.mcp_proxy.session import OWN_ID, Message
 from epochfence.mcp_proxy.transport import Fault, fault_error, too_long
+from epochfence.system.asyncio_compat import timeout
 
 with extra("mcp"):
     import httpx2

@@ -5,7 +5,6 @@ from collections.abc import Iterator, Sequence
 from confluent_kafka import TopicPartition
 from confluent_kafka.admin import AdminClient, ClusterMetadata, OffsetSpec, PartitionMetadata, TopicMetadata
 
-from epochfence.log.clock import wall_clock_ms
 from epochfence.log.kafka.options import reader_config
 from epochfence.log.kafka.requests import ANSWER_TIMEOUT_S, ask, look_up, wait
 from epochfence.log.kafka.rights_by_role import GROUP, TOPIC, missing_rights, refuse_without, rights_of
@@ -14,6 +13,7 @@ from epochfence.log.kafka.topic_setup import Difference, compare_topics
 from epochfence.log.topics import CALL_TOPICS, INPUT_TOPICS, Role, load_topic_specs, topic_name
 from epochfence.operations.findings import Examination, Finding, FindingKind, Severity
 from epochfence.settings import Settings
+from epochfence.system.clock import wall_clock_ms
 
 _INTERNAL = ("__consumer_offsets", "__transaction_state")
 _SAFE_COPIES = 3

@@ -17,7 +17,6 @@ from confluent_kafka.admin import AdminClient
 
 from epochfence.engine.process.status_server import address
 from epochfence.errors import UsageError
-from epochfence.log.clock import wall_clock_ms
 from epochfence.log.file.database import TOPICS, LogFile
 from epochfence.log.file.file_system_checks import refuse_unfit
 from epochfence.log.file.paths import address_of, is_file, path_of
@@ -44,6 +43,7 @@ from epochfence.operations.processors_group import (
 )
 from epochfence.operations.waiting_calls import examine_waiting_calls
 from epochfence.settings import Settings
+from epochfence.system.clock import wall_clock_ms
 
 APART_S = 3.0
 """This is longer than a commit takes. A longer commit_interval_ms is added."""

@@ -6,7 +6,6 @@ from pathlib import Path
 
 from epochfence.engine.file.table import table_row
 from epochfence.errors import LogError, UsageError
-from epochfence.log.clock import wall_clock_ms
 from epochfence.log.file.database import LogFile, Row
 from epochfence.log.file.history import FileHistory, FileSchemaLookup
 from epochfence.log.file.lock import ProcessorLock
@@ -14,6 +13,7 @@ from epochfence.log.file.starting import processor_at
 from epochfence.operations.repair import Plan, RepairPlanner, numbers_of
 from epochfence.protocol.admission import Parameters
 from epochfence.settings import Settings
+from epochfence.system.clock import wall_clock_ms
 from epochfence.wire.codec import OutputDecoder, event_decoders
 from epochfence.wire.schemas import INPUT_TOPICS
 

@@ -10,13 +10,13 @@ from typing import cast
 from epochfence.audit.export_manifest import sync_directory
 from epochfence.engine.file.table import input_ends, table_row
 from epochfence.errors import UsageError
-from epochfence.log.clock import wall_clock_ms
 from epochfence.log.file.database import SCHEMAS, TOPICS, LogFile, Row, errors_named
 from epochfence.log.file.records import ALL, PACKED_TOPICS
 from epochfence.log.interface import LogRecord
 from epochfence.log.topics import DECISIONS, EPOCH_TABLE
 from epochfence.operations.compaction import alone_with
 from epochfence.operations.import_source import ImportSource
+from epochfence.system.clock import wall_clock_ms
 
 _BATCH_RECORDS, _BATCH_BYTES = 5_000, 8 << 20
 _SIDE_FILES = ("-wal", "-shm", "-journal")

@@ -17,11 +17,11 @@ from typing import Any, NamedTuple
 from confluent_kafka import TopicPartition
 
 from epochfence.errors import AccessError
-from epochfence.log.clock import wall_clock_ms
 from epochfence.log.kafka.tokens import token_provider
 from epochfence.operations.findings import Finding, FindingKind, Severity
 from epochfence.operations.processors_group import Offsets, Place
 from epochfence.settings import Settings
+from epochfence.system.clock import wall_clock_ms
 
 _LONG_OPEN_S = 10.0
 _PAST_TIMEOUT_S = 20.0

@@ -26,7 +26,6 @@ from epochfence.engine.process.assignment import GroupPlace, group_place, table_
 from epochfence.engine.recovery_at_start import GapError, Recovered, Recovery, TableRewrite
 from epochfence.engine.task import PartitionTask
 from epochfence.errors import ClusterError, FencedError, LogError, TableFaultError, UsageError
-from epochfence.log.clock import wall_clock_ms
 from epochfence.log.interface import History, Sink, TopicFacts
 from epochfence.log.kafka.first_connection import open_admin
 from epochfence.log.kafka.group_exit import close_member
@@ -44,6 +43,7 @@ from epochfence.operations.cluster_health import refuse_missing_rights
 from epochfence.operations.processors_group import describe_group, slot_of
 from epochfence.protocol.admission import Parameters
 from epochfence.settings import Settings
+from epochfence.system.clock import wall_clock_ms
 from epochfence.wire.codec import CHECKPOINT_KEY, EventDecoder, OutputDecoder, event_decoders
 
 

@@ -3,9 +3,9 @@
 import random
 import time
 
-from epochfence.log.clock import wall_clock_ms
 from epochfence.protocol.vocabulary import Outcome
 from epochfence.settings import Settings
+from epochfence.system.clock import wall_clock_ms
 from tests.support.chaos.stage import Stage, times
 from tests.support.logs import builders
 from tests.support.servers.quotas import quota

@@ -8,7 +8,6 @@ from unittest import mock
 from epochfence.audit.archive import FileArchive
 from epochfence.clients.connections.file import encoded
 from epochfence.engine.file import decider
-from epochfence.log.clock import wall_clock_ms
 from epochfence.log.file.database import TOPICS
 from epochfence.log.file.messages import Said
 from epochfence.operations.archive_file import FileArchiver
@@ -16,6 +15,7 @@ from epochfence.protocol import ledgers
 from epochfence.protocol.admission import UNTIL_ARCHIVED_MS, Parameters
 from epochfence.protocol.events import Result, ToolCall
 from epochfence.protocol.vocabulary import Orphans, Outcome, Policy
+from epochfence.system.clock import wall_clock_ms
 from epochfence.wire.codec import NoLookup, OutputDecoder
 from epochfence.wire.schemas import INPUT_TOPICS, TOPIC_OF_EVENT
 

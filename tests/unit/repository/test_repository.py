@@ -26,7 +26,7 @@ MODULES = sorted(PACKAGE.rglob("*.py"))
 SCHEMAS = sorted((REPOSITORY / "schemas").glob("*.avsc"))
 VERB_MODULES = sorted(path for path in (PACKAGE / "cli").glob("*.py") if path.stem != "main" and path.stem[0] != "_")
 
-FOUNDATION = {"errors", "logger", "public", "settings", "text"}
+FOUNDATION = {"errors", "logger", "public", "settings", "system", "text"}
 BELOW = {"stories", "wire", "protocol", *FOUNDATION}
 READERS = {"audit", "simulation", "replay", "log", *BELOW}
 # Who may import whom, the package itself aside. From the outside in, and no way back.
@@ -34,6 +34,7 @@ ARROWS = {
     "errors": set[str](),
     "public": set[str](),
     "text": {"errors"},
+    "system": {"errors"},
     "logger": {"text"},
     "settings": {"errors", "logger", "protocol", "text"},
     "protocol": {"text"},  # only its conventions

@@ -14,7 +14,6 @@ from typing import Any, NamedTuple, TypeVar
 from epochfence.clients.connections.file_searches import Searches
 from epochfence.clients.connections.interface import Appended, Batch, ConnectionClosedError, Home, LogConnection
 from epochfence.clients.round_trip import RETRY_FIRST_S, RETRY_MAX_S
-from epochfence.clients.threads import in_thread
 from epochfence.errors import ClusterError, EpochfenceError, LogError
 from epochfence.log.committed_decision import CommittedDecision, decision_of, newest_of_key
 from epochfence.log.file import messages
@@ -30,6 +29,7 @@ from epochfence.protocol.decisions import Checkpoint
 from epochfence.protocol.events import Event, ToolCall
 from epochfence.protocol.records import CallRecord
 from epochfence.settings import Settings
+from epochfence.system.threads import in_thread
 from epochfence.wire.codec import CHECKPOINT_KEY, EventDecoder, OutputDecoder, encode_event, is_ledger_row
 from epochfence.wire.routing import key_of, partition_of
 from epochfence.wire.schemas import INPUT_TOPICS, TOPIC_OF_EVENT

@@ -12,11 +12,11 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeVar, runtime_ch
 
 from epochfence.clients.reading.call_watches import CallWatch, Watches
 from epochfence.errors import EpochfenceError, MisplacedError
-from epochfence.log.clock import wall_clock_ms
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.log.interface import TopicFacts
 from epochfence.protocol.events import Event, ToolCall
 from epochfence.protocol.records import CallRecord
+from epochfence.system.clock import wall_clock_ms
 
 if TYPE_CHECKING:
     from epochfence.log.topics import Role

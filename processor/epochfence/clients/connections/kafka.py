@@ -16,7 +16,6 @@ from epochfence.clients.connections.interface import Appended, Batch, Connection
 from epochfence.clients.reading.group_reading import PositionsOf, SharedReading
 from epochfence.clients.reading.table import read_table
 from epochfence.clients.round_trip import pauses_s
-from epochfence.clients.threads import in_thread
 from epochfence.errors import AccessError, ClusterError, EpochfenceError
 from epochfence.log.committed_decision import CommittedDecision, decision_of
 from epochfence.log.interface import LOOK_BACK
@@ -39,7 +38,6 @@ from epochfence.log.kafka.schemas import TopicSchemaLookup
 from epochfence.log.kafka.topic_facts import topic_facts
 from epochfence.log.recent_records import RecentRecords, bodies_of
 from epochfence.log.sealed_records import SealedRecords
-from epochfence.log.thread_pool import ThreadPool
 from epochfence.log.topics import Role, topic_name
 from epochfence.logger import Log
 from epochfence.protocol.decisions import Checkpoint
@@ -47,6 +45,8 @@ from epochfence.protocol.events import Event, ToolCall
 from epochfence.protocol.ledgers import is_request
 from epochfence.protocol.records import CallRecord
 from epochfence.settings import Settings
+from epochfence.system.thread_pool import ThreadPool
+from epochfence.system.threads import in_thread
 from epochfence.wire.codec import OutputDecoder
 
 log = Log()

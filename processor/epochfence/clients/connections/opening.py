@@ -8,8 +8,8 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING
 
-from epochfence.clients.threads import in_thread
 from epochfence.log.file.paths import is_file, path_of
+from epochfence.system.threads import in_thread
 
 if TYPE_CHECKING:
     from epochfence.clients.connections.file import FileConnection

@@ -29,8 +29,8 @@ from epochfence.clients.journal.statements import (
 )
 from epochfence.clients.sql_transaction import Transactions
 from epochfence.errors import UsageError, extra
-from epochfence.log.clock import wall_clock_ms
 from epochfence.logger import Log
+from epochfence.system.clock import wall_clock_ms
 
 with extra("sql"):
     from sqlalchemy import Connection, Engine, text

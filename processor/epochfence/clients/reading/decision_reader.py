@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING, ParamSpec, Protocol, TypeVar, runtime_checkabl
 
 from epochfence.clients.connections.interface import Batch, Connection
 from epochfence.clients.reading.decision_filter import EVERY_DECISION, DecisionFilter
-from epochfence.clients.threads import in_thread
 from epochfence.errors import LogError, UsageError
 from epochfence.log.committed_decision import CommittedDecision
+from epochfence.system.threads import in_thread
 
 if TYPE_CHECKING:  # SQLAlchemy needs epochfence[sql]
     from sqlalchemy import Engine

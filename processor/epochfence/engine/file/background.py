@@ -13,7 +13,7 @@ from epochfence.log.file.lock import ProcessorLock
 from epochfence.log.file.options import ProcessorOptions
 from epochfence.log.file.starting import READY, REFUSED
 from epochfence.logger import WARNING, Log, configure_logs_later
-from epochfence.replay.gc_tuning import spare_the_collector
+from epochfence.system.gc_tuning import spare_the_collector
 
 log = Log()
 

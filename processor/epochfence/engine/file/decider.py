@@ -11,7 +11,6 @@ from epochfence.engine.file.partition import FilePartition
 from epochfence.engine.task import Committed, PartitionTask
 from epochfence.errors import EpochfenceError, LogError, UsageError
 from epochfence.log.archive_marks import TIMEOUTS, question
-from epochfence.log.clock import wall_clock_ms
 from epochfence.log.file import archived
 from epochfence.log.file.archived import Step
 from epochfence.log.file.database import FORMAT, DiskError, LogFile, errors_named
@@ -21,6 +20,7 @@ from epochfence.log.file.messages import Decided, Said, Taken
 from epochfence.logger import Log
 from epochfence.protocol.admission import ARCHIVED_AFTER_MS, UNTIL_ARCHIVED_MS, Parameters
 from epochfence.protocol.ledgers import FIRST_RULES
+from epochfence.system.clock import wall_clock_ms
 from epochfence.wire.codec import OutputDecoder, encode_event
 from epochfence.wire.routing import partition_of
 from epochfence.wire.schemas import INPUT_TOPICS, TOPIC_OF_EVENT

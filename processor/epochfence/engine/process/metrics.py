@@ -20,8 +20,8 @@ from epochfence import __version__
 from epochfence.engine.process.call_counts import TOOLS, CallCounts
 from epochfence.engine.process.health import Health
 from epochfence.engine.task import Committed, PartitionTask
-from epochfence.log.clock import wall_clock_ms
 from epochfence.protocol.vocabulary import RULES_VERSION, Reason
+from epochfence.system.clock import wall_clock_ms
 from epochfence.text.printable import printable
 
 PUBLISH_EVERY_S = 0.5

@@ -10,13 +10,13 @@ from confluent_kafka import KafkaError, KafkaException, Message
 
 from epochfence.engine.task import PartitionTask
 from epochfence.engine.watchdog import Watchdog, timeout_of
-from epochfence.log.clock import wall_clock_ms
 from epochfence.log.kafka.options import sender_config
 from epochfence.log.kafka.producer import EventProducer
 from epochfence.logger import Log
 from epochfence.protocol.partition import Ended
 from epochfence.protocol.records import CallRecord
 from epochfence.settings import Settings
+from epochfence.system.clock import wall_clock_ms
 from epochfence.wire.codec import encode_event
 from epochfence.wire.schemas import INPUT_TOPICS
 

@@ -40,7 +40,6 @@ from epochfence.engine.stored_table import StoredTable
 from epochfence.engine.table_writing import TABLE_QUIET_S, TablePace
 from epochfence.engine.task import PartitionTask
 from epochfence.errors import ClusterError, EpochfenceError, FencedError, LogError, UsageError
-from epochfence.log.clock import wall_clock_ms
 from epochfence.log.kafka.errors import RecordTooLargeError
 from epochfence.log.kafka.first_connection import open_admin
 from epochfence.log.kafka.group_exit import close_member
@@ -57,6 +56,7 @@ from epochfence.log.kafka.topic_facts import smallest_message_limit, topic_facts
 from epochfence.logger import Log
 from epochfence.protocol.admission import Parameters
 from epochfence.settings import Settings
+from epochfence.system.clock import wall_clock_ms
 from epochfence.wire.codec import OutputDecoder, SchemaLookup
 
 if TYPE_CHECKING:  # needs an extra that most users do not install

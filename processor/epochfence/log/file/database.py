@@ -26,7 +26,6 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from epochfence.errors import ClusterError, EpochfenceError, LogError, UsageError
-from epochfence.log.clock import wall_clock_ms
 from epochfence.log.file.lock import LOCK_ENDING
 from epochfence.log.file.packs import Loan
 from epochfence.log.file.packs import Row as Row
@@ -34,6 +33,7 @@ from epochfence.log.file.records import ALL, PACKED_TOPICS, PACKS_FORMAT, InputE
 from epochfence.log.file.sqlite_fork_lock import sqlite_use
 from epochfence.log.file.sqlite_side_files import SideFiles, has_unsaved_user
 from epochfence.log.interface import TopicFacts
+from epochfence.system.clock import wall_clock_ms
 from epochfence.wire.data_files import earlier_schema_names, schema_names, schema_text
 from epochfence.wire.fingerprint import schema_key
 from epochfence.wire.schemas import INPUT_TOPICS

@@ -11,7 +11,7 @@ from confluent_kafka import TopicPartition
 from epochfence.errors import ClusterError, starting_a_thread
 from epochfence.log.kafka.reader import CommittedReader, Fetched
 from epochfence.log.kafka.requests import ask
-from epochfence.log.thread_pool import ThreadPool
+from epochfence.system.thread_pool import ThreadPool
 
 
 class CommittedReading:

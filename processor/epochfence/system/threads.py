@@ -13,7 +13,7 @@ from functools import partial
 from typing import ParamSpec, TypeVar
 
 from epochfence.errors import starting_a_thread
-from epochfence.log.thread_pool import ThreadPool
+from epochfence.system.thread_pool import ThreadPool
 
 Value = TypeVar("Value")
 Parameters = ParamSpec("Parameters")
