@@ -12,7 +12,9 @@ import pytest
 from epochfence.errors import EpochfenceError, UsageError
 from epochfence.mcp_proxy import check, probe
 from epochfence.mcp_proxy.config import ToolConfig, read_config
+from epochfence.mcp_proxy.config_warnings import ConfigWarnings
 from epochfence.mcp_proxy.drafts import first_lines
+from epochfence.mcp_proxy.state_directory import place_of
 from epochfence.mcp_proxy.undo_plan import NeedsPersonError, undo_request
 from tests.support.mcp_peers import store_server
 from tests.support.mcp_peers.mcp_client import Fence, log_in_file, words
@@ -196,3 +198,54 @@ def test_serve_warns_once_of_an_older_guess_and_always_of_a_mistake(tmp_path: Pa
         in errors[1]
     )
     assert "'result.path' is sent as this very text" in errors[1]
+
+
+def test_an_undo_from_the_answer_is_active_only_after_its_probe_and_for_its_switches(tmp_path: Path) -> None:
+    store = Store(tmp_path, "tags", "contacts")
+    assert [name for name, tool in store.check().items() if tool.has_undo] == []
+    assert store.probe("add_tags", tags=["new"]).undo_arguments == {"tags": "$.result.structuredContent.tags"}
+    proven = store.probe("create_contact", text="Ada", mode="new")
+    made = {"result": {"structuredContent": {"id": "7"}}}
+    assert undo_request(proven, made | {"arguments": {"text": "Bo", "mode": "new"}}) == ("delete_contact", {"id": "7"})
+    with pytest.raises(NeedsPersonError, match='only known for calls with mode = "new"'):
+        undo_request(proven, made | {"arguments": {"text": "Bo", "mode": "merge"}})
+
+
+@pytest.mark.parametrize(
+    ("before", "call", "after"),
+    [
+        (STORE, ("add_tags", {"tags": ["new"]}), STORE | {"rows": ["a", "b", "c", "new"]}),
+        ({"rows": []}, ("add_tags", {"tags": ["new"]}), {"rows": []}),
+        (STORE, ("create_contact", {"text": "years of work"}), STORE),
+        (STORE, ("create_contact", {"text": "Ada"}), STORE),
+    ],
+    ids=["a list with old items", "a list that was empty", "a known contact", "a new contact"],
+)
+def test_an_answer_that_names_old_things_proves_nothing_and_they_stay(tmp_path: Path, before, call, after) -> None:
+    store = Store(tmp_path, "tags", "all-tags", "contacts", "known-contacts")
+    store.file.write_text(json.dumps(before))
+    with pytest.raises(EpochfenceError, match="the undo is WRONG"):
+        store.probe(call[0], **call[1])
+    assert store.state == after
+    assert not store.check()[call[0]].has_undo
+
+
+def test_a_write_back_that_would_lose_an_expiry_does_not_become_active(tmp_path: Path) -> None:
+    proven = Store(tmp_path, "expiry").probe("put", key="new", value="v")
+    assert (proven.undo, proven.undo_new) == (None, "delete")
+    older = Store(tmp_path, "expiry", tools=OLD_WRITE_BACK)
+    (put,) = [finding for finding in asyncio.run(check.examine(older.config)) if finding.tool.name == "put"]
+    assert "the server has 'expire', and the undo writes an old value back without its expiry" in put.warnings
+
+
+@pytest.mark.parametrize("is_probed", [False, True])
+def test_serve_warns_once_of_an_undo_from_the_answer_unless_it_is_proven(tmp_path: Path, is_probed: bool) -> None:
+    tools = '[tools.add_tags]\nundo = "remove_tags"\nundo_arguments = { tags = "$.result.structuredContent.tags" }\n'
+    store = Store(tmp_path, "tags", tools=tools)
+    if is_probed:
+        store.probe("add_tags", tags=["new"])
+    said: list[str] = []
+    for _ in range(2):
+        place = place_of(store.config).make()
+        ConfigWarnings(store.config, read_config(store.config), place, said.append).at_the_start()
+    assert ["An unproven undo can destroy data" in line for line in said] == [True] * (not is_probed)

@@ -100,7 +100,7 @@ def check(
     """Compare the tools of a server with the config, and draft the missing config entries.
 
     The command starts the server and asks for its tools. It calls none of them. An undo in the draft is active
-    only if it is made from the call's own answer, or if `mcp probe` has shown it right. Other guesses are comments.
+    only if `mcp probe` has shown it right. Until then it is a guess, and stands there as a comment.
 
     Exit codes:
 
@@ -199,7 +199,7 @@ def probe(
 ) -> None:
     """Try a tool's undo on your own server: make a late call without the fence and with it.
 
-    The command calls TOOL up to five times and undoes each call. It reads the state before a call and after its undo,
+    The command calls TOOL up to eight times and undoes each call. It reads the state before a call and after its undo,
     and compares. It tries a new thing, and one that exists. A wrong undo can damage the thing, so name one that you
     can spare. If FILE has no undo for TOOL, the command tries the guess of `mcp check`.
 
@@ -217,7 +217,7 @@ def probe(
     acted = Probe(file, tool, as_object(arguments or "{}"), _print_step, asked, ignore or ())
     if not apply:
         undo = acted.undo or "the guess of `mcp check`"
-        typer.echo(f"with --apply, {tool} is called up to five times on the server of {file}, and undone by {undo}")
+        typer.echo(f"with --apply, {tool} is called up to eight times on the server of {file}, and undone by {undo}")
         return
     typer.echo("Without the fence")
     asyncio.run(acted.without())

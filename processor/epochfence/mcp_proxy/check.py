@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from epochfence.errors import EpochfenceError, UsageError
-from epochfence.mcp_proxy import drafts, misfits
+from epochfence.mcp_proxy import drafts, misfits, proofs
 from epochfence.mcp_proxy.config import Config, ToolConfig, config_of, read_config
 from epochfence.mcp_proxy.drafts import Table
 from epochfence.mcp_proxy.observed import NOTHING_SEEN, seen_in
@@ -26,7 +26,6 @@ from epochfence.mcp_proxy.undo_guessing import (
     shared_resource,
     tool_of,
     undo_of,
-    without_overwriting,
 )
 from epochfence.system.asyncio_compat import timeout
 from epochfence.text.input import read_file
@@ -161,12 +160,10 @@ def _finding(path: Path, text: str, config: Config, tool: Tool, tools: Mapping[s
     fenced = config.tools.get(tool.name)
     is_open = fenced is None or not (fenced.has_undo or fenced.before)
     guess = undo_of(tool, tools) if is_open and tool.has_effect and tool.name in tools else None
-    proven = None if guess is None else drafts.proof_of(path, config.server, tool.name, guess)
+    proven = None if guess is None else proofs.proof_of(path, config.server, tool.name, guess)
     if proven is None and fenced is not None and not drafts.is_untouched(text, tool.name):
         guess = None
-    active = proven or (
-        guess.as_table() | without_overwriting(tool) if guess is not None and guess.is_from_answer else {}
-    )
+    active = proven or {}
     comment = [] if active else drafts.comment_lines(path, tool, guess)
     if fenced is None:
         return Finding(tool, None, guess, [], active, comment)

@@ -86,6 +86,9 @@ class ToolConfig(_Table):
     undo_arguments: Arguments = {}
     undo_covers: list[str] | None = None
     """The arguments that `undo` is right for. If a call has another one, such as `overwrite`, a person is asked."""
+    undo_only_if: dict[str, Any] = {}
+    """Argument -> the one value that `undo` and `undo_new` are right for. With `?` after its name, a call may also
+    leave the argument out."""
     undo_new: str | None = Field(default=None, min_length=1)
     """The tool that removes the effect if `before` has found nothing."""
     undo_new_arguments: Arguments = {}
@@ -126,6 +129,7 @@ class ToolConfig(_Table):
             "before_arguments": "before",
             "lookup_arguments": "lookup",
             "lookup_absent": "lookup",
+            "undo_only_if": undo,
             "undo_failed": undo,
             "absent": undo,
         }

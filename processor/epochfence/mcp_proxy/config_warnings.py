@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from epochfence.logger import Log
-from epochfence.mcp_proxy import misfits
+from epochfence.mcp_proxy import misfits, proofs
 from epochfence.mcp_proxy.config import Config, ToolConfig
 from epochfence.mcp_proxy.state_directory import Place
 from epochfence.mcp_proxy.undo_guessing import Tool, tool_of
@@ -28,9 +28,8 @@ class ConfigWarnings:
         """Tell the mistakes that show without the server."""
         for name, fenced in self._config.tools.items():
             self._tell(name, misfits.in_itself(fenced))
-            if misfits.is_an_old_guess(fenced) and self._is_news(name, fenced):
-                guess = f"{fenced.undo} is called with arguments that may be a guess of an older `check`"
-                self._tell(name, [f"{guess}. A wrong guess destroys data. Try it with `epochfence mcp probe`"])
+            if misfits.may_be_a_guess(fenced) and not proofs.is_proven(self._path, self._config.server, name, fenced):
+                self._tell_once_of_a_guess(name, fenced)
 
     def take_tools(self, page: dict[str, Any]) -> None:
         """Take an answer to the client's `tools/list`. After the last page, tell the mistakes that the list shows."""
@@ -51,14 +50,16 @@ class ConfigWarnings:
         """Write no more lines to the client's standard error, which is closed next."""
         self._say = lambda _: None
 
-    def _is_news(self, name: str, fenced: ToolConfig) -> bool:
-        """Whether no client was told of this table yet."""
+    def _tell_once_of_a_guess(self, name: str, fenced: ToolConfig) -> None:
+        """Only the first client is told. A file in the keeper's directory remembers that."""
         mark = self._place.warned / hashlib.sha256(repr((name, fenced.calls)).encode()).hexdigest()[:16]
-        is_news = not mark.exists()
+        if mark.exists():
+            return
         with suppress(OSError):
             mark.parent.mkdir(exist_ok=True)
             mark.touch()
-        return is_news
+        guess = f"{fenced.undo} is called with arguments that may be a guess of an older `check`"
+        self._tell(name, [f"{guess}. An unproven undo can destroy data. Try it with `epochfence mcp probe`"])
 
     def _tell(self, name: str, warnings: Iterable[str]) -> None:
         for line in (printable(f"[tools.{name}]: {one}") for one in warnings):

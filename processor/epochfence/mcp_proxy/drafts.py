@@ -1,10 +1,9 @@
-"""Writes the tables that `epochfence mcp check` suggests, and remembers the undos that `probe` has shown right.
+"""Writes the tables that `epochfence mcp check` suggests.
 
 A guess is never active. It stands in its table as a comment, with the command that tries it. A later check replaces
 the comment by the proven undo.
 """
 
-import hashlib
 import json
 import math
 import re
@@ -18,9 +17,8 @@ from pathlib import Path
 from typing import Any
 
 from epochfence.errors import UsageError
-from epochfence.mcp_proxy.config import Server, config_of
+from epochfence.mcp_proxy.config import config_of
 from epochfence.mcp_proxy.paths import is_optional, paths_in, steps_of, uses
-from epochfence.mcp_proxy.state_directory import place_of
 from epochfence.mcp_proxy.undo_guessing import Tool, Undo
 
 Table = dict[str, Any]
@@ -39,33 +37,6 @@ _OUR_COMMENT = re.compile(
     "|".join(map(re.escape, (_NO_UNDO, _GUESS, _OBSERVE)))
     + r"|#   epochfence mcp probe .*|# (before|undo|needs_answer)\w* = .*|# \S+ may undo it, but the server does .*"
 )
-
-
-# ---- proofs ---------------------------------------------------------------------------------------------------------
-
-
-def remember_proof(path: Path, server: Server, name: str, guess: Undo, table: Table) -> None:
-    """Store the keys that a probe has shown right for a tool."""
-    file = place_of(path).make().proven
-    beside = file.with_suffix(".new")
-    beside.write_text(json.dumps(_proofs(path) | {name: {"of": _digest(server, guess), "table": table}}), "utf-8")
-    beside.replace(file)
-
-
-def proof_of(path: Path, server: Server, name: str, guess: Undo) -> Table | None:
-    """The proven keys. None if there was no probe of this guess with this server."""
-    proof = _proofs(path).get(name, {})
-    return dict(proof["table"]) if proof.get("of") == _digest(server, guess) else None
-
-
-def _proofs(path: Path) -> dict[str, Any]:
-    with suppress(OSError, ValueError, TypeError):
-        return dict(json.loads(place_of(path).proven.read_text("utf-8")))
-    return {}
-
-
-def _digest(server: Server, guess: Undo) -> str:
-    return hashlib.sha256(json.dumps([server.command, server.url, guess], sort_keys=True).encode()).hexdigest()
 
 
 # ---- texts ----------------------------------------------------------------------------------------------------------

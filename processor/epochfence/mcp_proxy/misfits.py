@@ -8,7 +8,7 @@ from typing import Any
 from epochfence.mcp_proxy.config import ToolConfig
 from epochfence.mcp_proxy.paths import EACH, MAKE, is_optional, is_path, parts_of, paths_in, steps_of, uses
 from epochfence.mcp_proxy.patterns import is_slow
-from epochfence.mcp_proxy.undo_guessing import Tool
+from epochfence.mcp_proxy.undo_guessing import Tool, expiry_in
 
 _LIKE_A_PATH = re.compile(r"(?<![\w/-])(arguments|args|result|before|meta|item)[.\[]['\"\w*]|^\$(result|before|item)$")
 _IN_AN_ANSWER = ("content", "structuredContent", "json", "text", "isError", "_meta", "resultType")
@@ -71,6 +71,9 @@ def with_the_server(name: str, fenced: ToolConfig, tools: Mapping[str, Tool]) ->
             yield from (f"`{key}_arguments`: {why}" for why in _wrong_arguments(tools[other], arguments))
     for key, one in dropped_options(tool, fenced, tools):
         yield f'`{key}_arguments`: {one!r} of the call is not passed on. Add {one} = "$.arguments.{one}?"'
+    expiry = expiry_in(tools)
+    if expiry and expiry not in fenced.undo_arguments and is_write_back(name, fenced.undo, fenced.undo_arguments):
+        yield f"the server has {expiry!r}, and the undo writes an old value back without its expiry"
     for path in dict.fromkeys(paths_in(fenced.templates)):
         reader = tools.get(fenced.before or "")
         if why := _not_in_the_schema(path, tool, reader):
@@ -78,6 +81,23 @@ def with_the_server(name: str, fenced: ToolConfig, tools: Mapping[str, Tool]) ->
     for path in dict.fromkeys(paths_in([arguments for _, arguments in fenced.calls.values()])):
         if _may_be_left_out(path, tool) and fenced.undo_covers is None:
             yield f"{path}: a call may leave it out, and then a person is asked. With `?` at its end, it is optional"
+
+
+def is_write_back(name: str, undo: str | None, undo_arguments: Mapping[str, Any] | None) -> bool:
+    """Whether the tool `name` is undone by itself, with an old value."""
+    return undo == name and uses(undo_arguments, "before")
+
+
+def lost_by_write_back(tool: Tool, undo_arguments: Mapping[str, Any], tools: Mapping[str, Tool]) -> str | None:
+    """A part of a thing's state that this write-back does not restore, such as an expiry. None if none is known.
+
+    The old value may have been written with any option of the tool, and readings seldom show these options.
+    """
+    for name, schema in tool.parameters.items():
+        if name not in undo_arguments and schema.get("type") != "boolean":
+            return name
+    expiry = expiry_in(tools)
+    return None if expiry in undo_arguments else expiry
 
 
 def _wrong_arguments(other: Tool, arguments: Mapping[str, Any]) -> Iterator[str]:
@@ -136,9 +156,15 @@ def risks(tool: Tool, fenced: ToolConfig) -> Iterator[str]:
         yield "the undo overwrites what others write after the call"
 
 
-def is_an_old_guess(fenced: ToolConfig) -> bool:
-    """Whether a table has the form in which version 0.2.0 wrote an undo that it had guessed from arguments."""
-    keys = fenced.model_fields_set - {"timeout_s", "doubtful", "before", "before_arguments"}
-    values = list(fenced.undo_arguments.values())
-    is_guessed = all(one == "$.before.text" or (is_path(one) and steps_of(one)[0] == "arguments") for one in values)
-    return keys == {"undo", "undo_arguments"} and is_guessed and not any(map(is_optional, values))
+def may_be_a_guess(fenced: ToolConfig) -> bool:
+    """Whether a table has a form in which `check` of an earlier release made an undo active without a proof."""
+    keys = fenced.model_fields_set - {"timeout_s", "doubtful"}
+    if uses(fenced.undo_arguments, "result"):  # 0.2.0 and 0.3.0 trusted the names of an answer's fields
+        return keys <= {"undo", "undo_arguments", "undo_covers", "resource"}
+    if keys - {"before", "before_arguments"} != {"undo", "undo_arguments"}:
+        return False
+    for value in fenced.undo_arguments.values():  # 0.2.0 also trusted the names of the arguments
+        is_argument = is_path(value) and uses(value, "arguments") and not is_optional(value)
+        if not is_argument and value != "$.before.text":
+            return False
+    return True

@@ -19,9 +19,9 @@ from epochfence.clients.connections.interface import ListsCalls
 from epochfence.errors import EpochfenceError, UsageError
 from epochfence.mcp_proxy.check import described, greeted
 from epochfence.mcp_proxy.config import read_config
-from epochfence.mcp_proxy.drafts import remember_proof
 from epochfence.mcp_proxy.fence import ProxyFence
 from epochfence.mcp_proxy.paths import text_of
+from epochfence.mcp_proxy.proofs import remember_proof
 from epochfence.mcp_proxy.readings import answer_to, difference, read_state, steady
 from epochfence.mcp_proxy.replies import error_of
 from epochfence.mcp_proxy.servers import RealServer
@@ -140,9 +140,12 @@ class Probe:
         return self._trial.is_seen
 
     def remember(self) -> None:
-        """Store a proven guess, so that the next `check --apply` writes it into the config."""
-        if self._trial.guess is not None and self.is_proven:
-            remember_proof(self._path, self._config.server, self._tool, self._trial.guess, self._trial.learned)
+        """Store the proof. The next `check --apply` activates a proven guess, and `serve` does not warn."""
+        if not self.is_proven:
+            return
+        trial = self._trial
+        table = trial.learned or {"undo": self._fenced.undo, "undo_arguments": self._fenced.undo_arguments}
+        remember_proof(self._path, self._config.server, self._tool, trial.guess, table)
 
     # ---- without ----------------------------------------------------------------------------------------------------
 
@@ -156,9 +159,8 @@ class Probe:
             guess = None if self.undo else undo_of(tools[self._tool], tools)
             if not self.undo and (guess is None or guess.arguments is None or self._fenced.before):
                 raise UsageError(f"nothing undoes {self._tool!r}, so the probe could not undo its call")
-            tools = {name: one for name, one in tools.items() if name == self._tool or name not in self._ignored}
             tell = partial(self._tell, "probe")
-            self._trial = Trial(session, self._tool, tools, self._fenced, guess, self._asked, tell)
+            self._trial = Trial(session, self._tool, tools, self._fenced, guess, self._asked, self._ignored, tell)
             held.quiet = {one.tool for one in self._trial.readings_for(self._arguments)}
             await self._trial.run(self._arguments, partial(self._given_up, session, held))
 
@@ -176,7 +178,8 @@ class Probe:
 
     async def fenced(self) -> bool:
         """The half with a fence and a temporary log. Returns whether a person must look. Raises WrongUndoError."""
-        tool = self._trial.fenced.model_copy(update={"timeout_s": DEADLINE_S, "max_timeout_s": None, "key": None})
+        timeout_s = DEADLINE_S + 2 * self._trial.slowest_reading_s  # `before` must answer within the timeout too
+        tool = self._trial.fenced.model_copy(update={"timeout_s": timeout_s, "max_timeout_s": None, "key": None})
         config = self._config.model_copy(update={"tools": {self._tool: tool}})
         with tempfile.TemporaryDirectory(prefix="epochfence-probe-") as folder:
             settings = load_settings(log=f"file:{folder}/probe.epochfence", bootstrap_servers=None)

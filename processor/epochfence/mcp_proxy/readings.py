@@ -23,6 +23,11 @@ State = dict[str, str]
 _READINGS = 25
 _ANSWER_S = 60.0
 _SHOWN_CHARACTERS = 2_000
+_SUCCESS_CHARACTERS = 200
+_SAYS_HOW_IT_WENT = ("message", "outcome", "result", "state", "status")
+_ANY_TEXT = "\0"
+_ANY_WORD = "\1"
+"""These two stand in for the changing parts of a text while the rest is escaped."""
 _TIME = re.compile(
     r"\d{4}-\d\d-\d\d[T ]\d\d:\d\d:\d\d[.\d]*|\b\d\d:\d\d:\d\d[.\d]*"
     r"|(?<=[\s:=])1[6-9]\d{8}(\d{3})?(\.\d+)?\b"  # seconds or milliseconds since 1970
@@ -92,10 +97,18 @@ def difference(before: State, after: State) -> str | None:
 def is_named_in(state: State, arguments: dict[str, Any]) -> bool:
     """Whether the arguments are all texts, and the readings without arguments show each of them."""
     listed = " ".join(text for label, text in state.items() if label.endswith(" {}"))
-    values = [one for one in parts_of(arguments) if not isinstance(one, dict | list)]
-    return bool(values) and all(
-        isinstance(one, str) and re.search(rf"(?<![\w.-]){re.escape(one)}(?![\w-])", listed) for one in values
-    )
+    values = single_values(arguments)
+    return bool(values) and all(isinstance(value, str) and has_word(listed, value) for value in values)
+
+
+def single_values(whole: Any) -> list[Any]:
+    """The texts, numbers and switches in a JSON value, at any depth."""
+    return [part for part in parts_of(whole) if not isinstance(part, dict | list)]
+
+
+def has_word(text: str, word: str) -> bool:
+    """Whether `word` stands in the text, and not only as a part of a longer name."""
+    return re.search(rf"(?<![\w.-]){re.escape(word)}(?![\w-])", text) is not None
 
 
 # ---- the server's wording -------------------------------------------------------------------------------------------
@@ -122,6 +135,44 @@ def pattern_for(text: str, arguments: dict[str, Any], *, any_number: bool = True
         pattern += _escaped(text[at : found.start()]) + (".*" if found[0] in values else r"\d+")
         at = found.end()
     return pattern + _escaped(text[at:])
+
+
+def pattern_for_success(text: str, arguments: dict[str, Any]) -> str:
+    """A pattern for this answer of a success, and for the answers of successes with other arguments.
+
+    Of a JSON object it keeps the names, the switches and the status. Of a sentence it keeps the words without digits.
+    """
+    try:
+        fields = json.loads(text)
+    except ValueError:
+        fields = None
+    if not isinstance(fields, dict):
+        return "^" + _pattern_for_sentence(text, arguments)
+    pattern = "(?s)^"
+    for name, value in fields.items():
+        wanted = ""
+        if isinstance(value, bool):
+            wanted = json.dumps(value)
+        elif isinstance(value, str) and name.lower() in _SAYS_HOW_IT_WENT and value.isascii() and '"' not in value:
+            wanted = '"' + _pattern_for_sentence(value, arguments)
+        pattern += f'(?=.*"{_escaped(name)}": *{wanted})'
+    return pattern
+
+
+def _pattern_for_sentence(text: str, arguments: dict[str, Any]) -> str:
+    values = {value for value in single_values(arguments) if isinstance(value, str) and value}
+    for value in sorted(values, key=len, reverse=True):
+        text = re.sub(rf"(?<![^\W_]){re.escape(value)}(?![^\W_])", _ANY_TEXT, text)
+    first_line = text.partition("\n")[0][:_SUCCESS_CHARACTERS]
+    without_numbers = re.sub(r"[\w-]+", _blank_out_number, first_line)
+    return _escaped(without_numbers).replace(_ANY_TEXT, r"[\s\S]*").replace(_ANY_WORD, r"[\w-]+")
+
+
+def _blank_out_number(word: re.Match[str]) -> str:
+    """A word with a digit is a count, an id or a place, such as `R16`. Another call gives another one."""
+    if any(letter.isdigit() for letter in word[0]):
+        return _ANY_WORD
+    return word[0]
 
 
 def _escaped(text: str) -> str:

@@ -5,7 +5,9 @@ makes the second by calling the tool twice. For a guessed undo it also learns wh
 the server says "there is nothing", and where the old value stands in an answer.
 """
 
-from collections.abc import Awaitable, Callable, Mapping
+import secrets
+import time
+from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
 from contextlib import suppress
 from typing import Any
 
@@ -13,7 +15,7 @@ from epochfence.errors import EpochfenceError, UsageError
 from epochfence.mcp_proxy import readings
 from epochfence.mcp_proxy.config import ToolConfig
 from epochfence.mcp_proxy.drafts import Table, key_lines
-from epochfence.mcp_proxy.misfits import dropped_options
+from epochfence.mcp_proxy.misfits import dropped_options, is_write_back, lost_by_write_back
 from epochfence.mcp_proxy.paths import MISSING, fill, is_optional, paths_in, steps_of, uses
 from epochfence.mcp_proxy.readings import (
     State,
@@ -40,7 +42,10 @@ from epochfence.mcp_proxy.undo_plan import (
     was_absent,
 )
 
-_SUCCESS_CHARACTERS = 200
+_MODES = ("action", "method", "mode", "op", "operation")
+"""Parameters that are switches, even if their schema does not list their values."""
+_VARIANTS = 4
+"""The largest number of calls that put another item beside the probe's own."""
 
 Arguments = dict[str, Any]
 Call = Callable[[Arguments], Awaitable[ServerAnswer]]
@@ -60,7 +65,8 @@ class RefusedCallError(EpochfenceError):
 
 
 class Trial:
-    """The trial of one tool's undo. `guess`: the undo to try if the table has none. `asked`: the user's readings."""
+    """The trial of one tool's undo. `guess`: the undo to try if the table has none. `asked`: the user's readings.
+    `ignored`: reading tools that are not called. `tell` gets a few words about each step."""
 
     def __init__(
         self,
@@ -70,9 +76,17 @@ class Trial:
         fenced: ToolConfig,
         guess: Undo | None,
         asked: list[ToolRequest],
+        ignored: Collection[str],
         tell: Callable[[str], None],
     ) -> None:
-        self._session, self._name, self._tools, self._asked, self._tell = session, name, tools, asked, tell
+        self._session = session
+        self._name = name
+        self._tools = tools
+        self._readers = {other: tool for other, tool in tools.items() if other not in ignored}
+        self._asked = asked
+        self._tell = tell
+        self.slowest_reading_s = 0.0
+        """The longest time that the tool `before` has taken."""
         self._own: Table = fenced.model_dump(exclude_unset=True)
         self.guess = guess
         self.learned: Table = {} if guess is None else guess.as_table()
@@ -89,7 +103,7 @@ class Trial:
     def readings_for(self, arguments: Arguments) -> list[ToolRequest]:
         """The calls that read the state around a call."""
         before = self._reading(arguments)
-        return [*self._asked, *filter(None, [before]), *readings.readings_for(arguments, self._tools)]
+        return [*self._asked, *filter(None, [before]), *readings.readings_for(arguments, self._readers)]
 
     def _reading(self, arguments: Arguments) -> ToolRequest | None:
         table = self.learned | self._own
@@ -103,6 +117,7 @@ class Trial:
         """
         if self.guess is not None:
             await self._learn_absence(self.guess, arguments)
+            self._leave_out_a_lossy_write_back(self.guess)
         await self._require_no_notice_as_value(arguments)
         values = await self._values_for_undo(arguments)
         if self.fenced.undo_new and not was_absent(self.fenced, values):
@@ -112,6 +127,21 @@ class Trial:
             self._forget("undo", "undo_arguments")
         if self.guess is not None and "undo" in self.learned:
             self._cover(arguments)
+        if self.guess is not None and (switches := _switches_of(self._tools[self._name], arguments, self.fenced)):
+            self.learned["undo_only_if"] = switches
+
+    def _leave_out_a_lossy_write_back(self, guess: Undo) -> None:
+        """A write-back that loses a part of the state is no undo. Raises UsageError if no other undo is left."""
+        if not is_write_back(self._name, guess.tool, guess.arguments):
+            return
+        lost = lost_by_write_back(self._tools[self._name], guess.arguments or {}, self._tools)
+        if lost is None:
+            return
+        why = f"a write-back would lose what {lost!r} has set for the old value"
+        if "undo_new" not in self.learned:
+            raise UsageError(f"{why}, so it is no undo of {self._name}. The probe changed nothing")
+        self._tell(f"{why}, so only the undo of a new thing is tried")
+        self._forget("undo", "undo_arguments")
 
     def _cover(self, arguments: Arguments) -> None:
         """The proof holds for the arguments that were tried, and for those that the undo gets."""
@@ -184,7 +214,7 @@ class Trial:
     async def _values_for_undo(self, arguments: Arguments) -> Values:
         """Raises UsageError if the probe could not undo a call with these arguments."""
         fenced, advice = self.fenced, "so the probe could not undo this call. It changed nothing"
-        values = await values_before(self._session, fenced, arguments)
+        values = await self._values_before(arguments)
         try:
             _, template = undo_for(fenced, values)
         except NeedsPersonError as error:
@@ -197,6 +227,34 @@ class Trial:
             if name in arguments:
                 raise UsageError(f"`{key}_arguments` does not pass {name!r} on, {advice}")
         return values
+
+    async def _values_before(self, arguments: Arguments) -> Values:
+        """Ask the tool `before`, and note its time."""
+        began_s = time.monotonic()
+        values = await values_before(self._session, self.fenced, arguments)
+        self.slowest_reading_s = max(self.slowest_reading_s, time.monotonic() - began_s)
+        return values
+
+    def _require_only_new_things(self, values: Values, before: State, after: State) -> None:
+        """Raise WrongUndoError before an undo from the answer removes a thing that was there before the call.
+
+        A number stands in many readings by chance, and so does a text of the call, such as the name of a list. These
+        count only if the call has changed nothing.
+        """
+        paths = [path for path in paths_in(self.fenced.undo_arguments) if uses(path, "result")]
+        if not paths or not self._has_an_undo(values):
+            return
+        request = self._request(values)
+        taken = [request.arguments[name] for name, one in self.fenced.undo_arguments.items() if uses(one, "result")]
+        given = readings.single_values(values["arguments"])
+        for value in readings.single_values(taken):
+            is_telling = isinstance(value, str) and value not in given and not value.isdigit()
+            if (is_telling or after == before) and value and readings.has_word(" ".join(before.values()), str(value)):
+                advice = "The call changed nothing" if after == before else f"Undo this call of {self._name} yourself"
+                raise WrongUndoError(
+                    f"the undo is WRONG: {request.tool} would get {value!r}, which was there before the call. "
+                    f"It was not sent. {advice}"
+                )
 
     def _require_a_safe_start(self, state: State, values: Values) -> None:
         if self.guess is not None and not state:
@@ -243,8 +301,9 @@ class Trial:
                 f"{self._name} fails with these arguments: {said}{after}"
             )
         values["result"] = answer.result
+        self._require_only_new_things(values, first, changed)
         if "needs_answer" in self.learned:
-            self.learned["needs_answer"] = "^" + pattern_for(words_in(answer)[:_SUCCESS_CHARACTERS], arguments)
+            self.learned["needs_answer"] = readings.pattern_for_success(words_in(answer), arguments)
         if (
             changed == first
             and self._is_from_arguments
@@ -257,16 +316,34 @@ class Trial:
         try:
             await self._find_old_value(arguments, values)
             if changed != first:
-                await self._try_again(arguments, asked, changed)
+                await self._try_beside(arguments, values, asked, changed)
         finally:
             if changed == first or await read_state(self._session, asked) != first:
                 await self._clean_up(values, asked, first)
 
-    async def _try_again(self, arguments: Arguments, asked: list[ToolRequest], state: State) -> None:
-        """The thing exists now. The undo of a second call must leave it as the first call made it."""
+    async def _try_beside(self, arguments: Arguments, values: Values, asked: list[ToolRequest], state: State) -> None:
+        """The probe's own thing exists now. Make the further calls whose undos could harm it."""
         self._tell("tries a thing that exists")
-        values = await values_before(self._session, self.fenced, _with_other_content(arguments))
-        answer = await self._call(values["arguments"])
+        other_content = _with_other_content(arguments)
+        await self._try_again(other_content, asked, state)
+        if not uses(self.fenced.undo_arguments, "result"):
+            return
+        if other_content != arguments:  # a server may answer an equal call with the thing that it has already
+            await self._try_again(arguments, asked, state)
+        lists = [fill(path, values) for path in paths_in(self.fenced.undo_arguments) if uses(path, "result")]
+        if not any(isinstance(value, list) for value in lists):
+            return
+        self._tell("tries another item, because the list in the answer may also have the old ones")
+        successes = 0
+        for variant in list(_with_one_other_text(arguments))[-_VARIANTS:]:
+            successes += await self._try_again(variant, asked, state)
+        if not successes:
+            raise EpochfenceError(f"{self._name} takes no other item, so the probe has proved nothing about its list")
+
+    async def _try_again(self, arguments: Arguments, asked: list[ToolRequest], state: State) -> bool:
+        """Make a call and undo it. Returns whether it succeeded. Raises WrongUndoError unless `state` is back."""
+        values = await self._values_before(arguments)
+        answer = await self._call(arguments)
         if error_of(answer) is None:
             values["result"] = answer.result
             await self._find_old_value(values["arguments"], values)
@@ -277,11 +354,12 @@ class Trial:
                 await self._undo(values)
             except NeedsPersonError as error:
                 self._tell(f"a person would be asked: {error}")
-                return
+                return False
         if (left := difference(state, await read_state(self._session, asked))) is not None:
             raise WrongUndoError(
                 f"the undo is WRONG for a thing that existed before the call: {left}. See also --ignore"
             )
+        return error_of(answer) is None
 
     async def _clean_up(self, values: Values, asked: list[ToolRequest], state: State) -> None:
         self._tell("cleans up")
@@ -338,3 +416,37 @@ def _with_other_content(arguments: Arguments) -> Arguments:
         name: f'{value}\n"é" \\ 2' if name in BODIES and isinstance(value, str) and value[:1] not in "{[" else value
         for name, value in arguments.items()
     }
+
+
+def _with_one_other_text(value: Any) -> Iterator[Any]:
+    """Copies of a JSON value. In each copy, one of its texts has another ending."""
+    if isinstance(value, str):
+        yield f"{value}probe{secrets.token_hex(3)}"
+    elif isinstance(value, list) and value:
+        for variant in _with_one_other_text(value[0]):
+            yield [variant]
+    elif isinstance(value, dict):
+        for name, part in value.items():
+            for variant in _with_one_other_text(part):
+                yield value | {name: variant}
+
+
+def _switches_of(tool: Tool, arguments: Arguments, fenced: ToolConfig) -> dict[str, Any]:
+    """The value of `undo_only_if`. A switch, such as `mode` or `overwrite`, changes what a tool does. So a proof holds
+    only for the value that the switch had in the probe, unless the undo gets the switch too."""
+    passed = {steps_of(path)[1:2] for path in paths_in(fenced.templates) if uses(path, "arguments")}
+    switches = {}
+    for name, schema in tool.parameters.items():
+        choices = [choice for choice in (schema, *schema.get("anyOf", [])) if isinstance(choice, dict)]
+        is_boolean = any(choice.get("type") == "boolean" for choice in choices)
+        is_choice = name in _MODES or any("enum" in choice or "$ref" in choice for choice in choices)
+        if (name,) in passed or not (is_boolean or is_choice):
+            continue
+        default = schema.get("default")
+        if default is None and is_boolean:
+            default = False
+        tried = arguments.get(name, default)
+        if isinstance(tried, str | int):
+            may_be_left_out = tried == default and name not in tool.takes.get("required", [])
+            switches[name + "?" * may_be_left_out] = tried
+    return switches

@@ -57,7 +57,9 @@ _UNDOES: Final = {
     "upload": "delete remove",
 }
 _REPLACES: Final = frozenset(["put", "replace", "save", "set", "store", "update", "write"])
-_OVERWRITES: Final = frozenset(["force", "overwrite", "replace", "upsert"])
+_EXPIRY: Final = frozenset(["expiration", "expire", "expireat", "expiry", "pexpire", "ttl"])
+_WRAPPERS: Final = frozenset(["created", "data", "item", "new", "record", "response", "result"])
+"""Names of the objects that only wrap the values of an answer."""
 _MOVES: Final = frozenset(["move", "rename"])
 _THERE_AND_BACK: Final = (
     ("source", "destination"),
@@ -153,7 +155,7 @@ class Undo(NamedTuple):
 
     @property
     def is_from_answer(self) -> bool:
-        """Whether the call's own answer names the things to remove. Only such an undo is active without a probe."""
+        """Whether the call's own answer names the things to remove."""
         return uses(self.arguments, "result")
 
     def as_table(self) -> dict[str, Any]:
@@ -189,10 +191,13 @@ def undo_of(tool: Tool, tools: Mapping[str, Tool]) -> Undo | None:
     return _by_its_opposite(tool, tools) or _by_moving_back(tool, tools) or _by_writing_back(tool, tools)
 
 
-def without_overwriting(tool: Tool) -> dict[str, Any]:
-    """The key for the config that keeps an undo from a call with `overwrite`. Its answer may name an old thing."""
-    others = [name for name in tool.parameters if not _OVERWRITES.intersection(words_of(name))]
-    return {"undo_covers": others} if len(others) < len(tool.parameters) else {}
+def expiry_in(tools: Mapping[str, Tool]) -> str | None:
+    """The name of a tool or a parameter that shows that this server's values can expire. None if there is none."""
+    for tool in tools.values():
+        for name in (tool.name, *tool.parameters):
+            if _EXPIRY.intersection(words_of(name)):
+                return name
+    return None
 
 
 def resource_of(tool: Tool, undo: Undo) -> list[str]:
@@ -241,7 +246,7 @@ def _by_its_opposite(tool: Tool, tools: Mapping[str, Tool]) -> Undo | None:
                     arguments = _arguments_for(other, tool)
                     if arguments is not None:
                         return _if_it_was_not_there(Undo(other.name, arguments), tool, tools)
-                    if tool.gives is None and not tool.seen.calls:
+                    if not _properties(tool.gives or {}) and not tool.seen.calls:
                         vague = vague or Undo(other.name, None)
     return vague
 
@@ -326,7 +331,10 @@ def _in_arguments(name: str, tool: Tool) -> str | None:
 
 
 def _in_answer(name: str, wanted: Schema, tool: Tool) -> Any:
-    places = list(_places(tool.gives, "$.result.structuredContent")) if tool.gives else _seen(tool)
+    """The template that takes the undo's parameter `name` out of the tool's answer. None if no value fits."""
+    described = list(_places(tool.gives or {}, "$.result.structuredContent"))
+    places = [place for place in described + _seen(tool) if not _is_about_another_thing(place, name, tool)]
+    places.sort(key=lambda place: len(steps_of(place.path)))
     is_list, wants = wanted.get("type") == "array", set(words_of(name))
     things = set(tool.words)
     best: tuple[int, Any] = (0, None)
@@ -344,6 +352,12 @@ def _in_answer(name: str, wanted: Schema, tool: Tool) -> Any:
         elif place.is_list and (item := _each(_object(wanted.get("items")), place)) is not None:
             best = max(best, (2, item), key=_score)
     return best[1]
+
+
+def _is_about_another_thing(place: "Place", wanted: str, tool: Tool) -> bool:
+    """True for the `author.id` in the answer of `create_comment`."""
+    around = set(words_of(place.around)) - _WRAPPERS
+    return bool(around) and around.isdisjoint([*tool.words, *words_of(wanted)])
 
 
 def _score(found: tuple[int, Any]) -> int:

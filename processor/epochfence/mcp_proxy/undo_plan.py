@@ -3,6 +3,7 @@
 The keeper and `probe` both use this, so a probe tries the same undo that the keeper would send.
 """
 
+import json
 import re
 from contextlib import suppress
 from typing import Any, NamedTuple
@@ -107,6 +108,7 @@ def undo_request(tool: ToolConfig, values: Values) -> ToolRequest | None:
 
 def undo_for(tool: ToolConfig, values: Values) -> tuple[str, dict[str, Any]]:
     """The undoing tool and the template of its arguments. Raises NeedsPersonError."""
+    _require_known_switches(tool, values.get("arguments", {}))
     is_new = was_absent(tool, values)
     if is_new and tool.undo_new is not None:
         return tool.undo_new, tool.undo_new_arguments
@@ -125,6 +127,16 @@ def undo_for(tool: ToolConfig, values: Values) -> tuple[str, dict[str, Any]]:
         if "\ufffd" in old or (len(old) <= _NOTICE_CHARACTERS and matches(_FAILED, old)):
             raise NeedsPersonError(f"{tool.before} could not read the old content")
     return tool.undo, tool.undo_arguments
+
+
+def _require_known_switches(tool: ToolConfig, arguments: dict[str, Any]) -> None:
+    """Raise NeedsPersonError unless the arguments have the values of `undo_only_if`."""
+    for key, wanted in tool.undo_only_if.items():
+        name = key.removesuffix("?")
+        given = arguments.get(name)
+        may_be_left_out = key != name
+        if given != wanted and not (given is None and may_be_left_out):
+            raise NeedsPersonError(f"its undo is only known for calls with {name} = {json.dumps(wanted)}")
 
 
 def failure_of_undo(tool: ToolConfig, answer: ServerAnswer) -> str | None:

@@ -6,6 +6,9 @@
 - `german`: it says in German that there is no value.
 - `overwrites`: `create_note` succeeds on a note that exists.
 - `no-delete`: nothing removes a key. `no-rows`: nothing reads the rows.
+- `tags`: it has tags, and `add_tags` answers with the new ones. With `all-tags`, it answers with all.
+- `contacts`: it has contacts. With `known-contacts`, `create_contact` answers with a contact that exists.
+- `expiry`: it has a tool `expire`.
 """
 
 import json
@@ -82,17 +85,52 @@ def list_rows(store: Store) -> str:
     return json.dumps(store.get("rows"))
 
 
-ALL: list[Callable[..., str]] = [get, put, delete, create_note, read_note, delete_note]
+def add_tags(store: Store, tags: list) -> dict:
+    if set(tags) & set(store["rows"]):
+        raise RefusedError("a tag is there already")
+    store["rows"] += tags
+    return {"tags": store["rows"] if "all-tags" in HABITS else tags}
+
+
+def remove_tags(store: Store, tags: list) -> str:
+    store["rows"] = [row for row in store["rows"] if row not in tags]
+    return "removed"
+
+
+def create_contact(store: Store, text: str, mode: str = "new") -> dict:
+    known = [key for key in store if store[key] == text and "known-contacts" in HABITS]
+    key = known[0] if known else f"contact-{len(store)}"
+    store[key] = text
+    return {"id": key}
+
+
+def delete_contact(store: Store, id: str) -> str:
+    return delete(store, id)
+
+
+def list_contacts(store: Store) -> str:
+    return json.dumps(store)
+
+
+def expire(store: Store, key: str, seconds: int) -> str:
+    return "it will expire"
+
+
+ALL: list[Callable[..., Any]] = [get, put, delete, create_note, read_note, delete_note]
 ALL += [insert_rows, delete_rows, lock_table, unlock_table, list_rows]
+ALL += [add_tags, remove_tags] * ("tags" in HABITS) + [expire] * ("expiry" in HABITS)
+ALL += [create_contact, delete_contact, list_contacts] * ("contacts" in HABITS)
+GIVES = {"add_tags": {"tags": {"type": "array"}}, "create_contact": {"id": {"type": "string"}}}
 LEFT_OUT = {"delete": "no-delete", "list_rows": "no-rows"}
 TOOLS = {one.__name__: one for one in ALL if LEFT_OUT.get(one.__name__) not in HABITS}
 
 
 def listed(name: str, function: Callable[..., str]) -> dict[str, Any]:
     kinds = {one: kind for one, kind in function.__annotations__.items() if one not in ("store", "return")}
-    properties = {one: {"type": "integer" if kind is int else "string"} for one, kind in kinds.items()}
+    properties = {one: {"type": {int: "integer", list: "array"}.get(kind, "string")} for one, kind in kinds.items()}
     required = list(kinds)[: len(kinds) - len(function.__defaults__ or ())]
-    return {"name": name, "inputSchema": {"type": "object", "properties": properties, "required": required}}
+    tool = {"name": name, "inputSchema": {"type": "object", "properties": properties, "required": required}}
+    return tool | ({"outputSchema": {"type": "object", "properties": GIVES[name]}} if name in GIVES else {})
 
 
 def result_of(method: str, params: dict[str, Any]) -> dict[str, Any]:
@@ -107,6 +145,8 @@ def result_of(method: str, params: dict[str, Any]) -> dict[str, Any]:
     except RefusedError as error:
         return {"content": [{"type": "text", "text": str(error)}], "isError": True}
     file.write_text(json.dumps(store))
+    if isinstance(text, dict):
+        return {"content": [{"type": "text", "text": json.dumps(text)}], "structuredContent": text}
     return {"content": [{"type": "text", "text": text}]}
 
 

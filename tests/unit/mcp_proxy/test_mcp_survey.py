@@ -1,13 +1,13 @@
 """How a tool could be undone, judged by the names and schemas that its server lists."""
 
+import re
 from typing import Any
 
 import pytest
 
-from epochfence.mcp_proxy.config import ToolConfig
 from epochfence.mcp_proxy.observed import NOTHING_SEEN, Seen
-from epochfence.mcp_proxy.undo_guessing import Undo, tool_of, undo_of, without_overwriting, words_of
-from epochfence.mcp_proxy.undo_plan import NeedsPersonError, undo_request
+from epochfence.mcp_proxy.readings import pattern_for_success
+from epochfence.mcp_proxy.undo_guessing import Undo, tool_of, undo_of, words_of
 
 
 def listed(name: str, *takes: str, gives: dict[str, Any] | None = None, reads: bool | None = None) -> dict[str, Any]:
@@ -42,6 +42,20 @@ CASES: dict[str, tuple[list[dict[str, Any]], Undo | None]] = {
             listed("deleteEntities", "entityNames[]"),
         ],
         Undo("deleteEntities", {"entityNames": "$.result.structuredContent.entities[*].name"}),
+    ),
+    "not by the id of its author": (
+        [
+            listed("create_comment", "text", gives={"author": {"properties": {"id": {}}}, "id": {}}),
+            listed("delete_comment", "id"),
+        ],
+        Undo("delete_comment", {"id": "$.result.structuredContent.id"}),
+    ),
+    "not if only its author has an id": (
+        [
+            listed("create_comment", "text", gives={"author": {"properties": {"id": {}}}}),
+            listed("delete_comment", "id"),
+        ],
+        None,
     ),
     "the only one of a list": (
         [listed("create_record", "fields", gives={"id": {}}), listed("delete_records", "recordIds[]")],
@@ -90,8 +104,9 @@ def test_items_with_other_names_are_made_anew() -> None:
     assert undo.arguments == {"deletions": {"$each": "$.result.structuredContent.results", "$make": made}}
 
 
-def test_observed_answers_stand_in_for_a_schema() -> None:
-    book = tool_of(listed("book", "seat"), Seen(1, 0.1, ("$.result.json.reference",)))
+@pytest.mark.parametrize("gives", [None, {}], ids=["no schema", "an open schema"])
+def test_observed_answers_stand_in_for_a_schema(gives: dict[str, Any] | None) -> None:
+    book = tool_of(listed("book", "seat", gives=gives), Seen(1, 0.1, ("$.result.json.reference",)))
     tools = {"book": book, "cancel_booking": tool_of(listed("cancel_booking", "reference"))}
     assert undo_of(book, tools) == Undo("cancel_booking", {"reference": "$.result.json.reference"})
 
@@ -123,12 +138,15 @@ def test_a_name_that_begins_like_a_reading_may_have_an_effect(name: str) -> None
     assert tool_of(listed(name)).has_effect
 
 
-def test_a_call_that_may_overwrite_is_not_undone_from_its_answer() -> None:
-    create = tool_of(listed("create_chart", "title", "replace_existing", gives={"id": {}}))
-    undo = undo_of(create, {"create_chart": create, "delete_chart": tool_of(listed("delete_chart", "id"))})
-    assert undo is not None
-    fenced = ToolConfig(**undo.as_table(), **without_overwriting(create))
-    made = {"result": {"structuredContent": {"id": 7}}}
-    assert undo_request(fenced, made | {"arguments": {"title": "a", "replace_existing": False}}) is not None
-    with pytest.raises(NeedsPersonError, match="replace_existing"):
-        undo_request(fenced, made | {"arguments": {"title": "a", "replace_existing": True}})
+@pytest.mark.parametrize(
+    ("tried", "other_success", "refusal"),
+    [
+        ("Made spare at J2:R16", "Made late at L2:T16", "Chart late exists"),
+        ("Made spare, id 3f2a-77b1", "Made other one, id 9-c0ffee", "Not made"),
+        ('{"ok": true, "range": "J2:R16", "by": "Ada"}', '{"ok":true,"by":"Bo","range":"A1"}', '{"ok": false}'),
+        ('{"status": "created", "at": "J2"}', '{"status": "created", "at": "B"}', '{"status": "exists", "at": "B"}'),
+    ],
+)
+def test_a_learned_success_fits_other_arguments_and_no_refusal(tried: str, other_success: str, refusal: str) -> None:
+    pattern = pattern_for_success(tried, {"name": "spare", "at": "J2"})
+    assert [bool(re.search(pattern, text)) for text in (tried, other_success, refusal)] == [True, True, False]
