@@ -24,13 +24,18 @@ def lines_of(pattern: str) -> list[str]:
 
 
 NAMES: dict[str, set[str]] = {}
-"""Module -> its public names. All of the packages that users import, and the other modules that the docs named."""
+"""Module -> its public names. A release offers its public API and the names that its manual showed."""
 for _module, _names in (line.split(": ", 1) for line in lines_of("names_of_*.txt")):
     NAMES.setdefault(_module, set()).update(_names.split())
 
 SIGNATURES = lines_of("signatures_of_*.txt")
 """`NAME(PARAMETERS)` for functions, classes and methods, `NAME` for attributes. `=` is a default, and the parameters
 after `*` are given by name."""
+
+
+@pytest.mark.parametrize("module", lines_of("modules_of_*.txt"))
+def test_every_released_import_path_is_there(module: str) -> None:
+    assert find_spec(module), "give it a row in epochfence/earlier_names.py"
 
 
 @pytest.mark.parametrize("module", NAMES)
@@ -80,7 +85,7 @@ def test_every_earlier_name_leads_to_a_module_of_today() -> None:
 
 def test_a_star_import_of_an_earlier_module_gives_its_names() -> None:
     names = {}
-    exec("from epochfence.clients.connections.interface import *", names)
+    exec("from epochfence.clients.connection import *", names)
     assert names["Connection"] is import_module("epochfence.clients").Connection
 
 
@@ -88,10 +93,10 @@ def test_a_patch_of_an_earlier_module_reaches_the_code(monkeypatch) -> None:
     today = import_module("epochfence.clients.connections.opening")
     before = today.in_thread
     with monkeypatch.context() as patch:
-        patch.setattr("epochfence.clients.connections.opening.in_thread", "patched")
+        patch.setattr("epochfence.clients.log_connection.in_thread", "patched")
         assert today.in_thread == "patched"
     assert today.in_thread is before
-    with mock.patch("epochfence.clients.connections.opening.in_thread", "patched"):
+    with mock.patch("epochfence.clients.log_connection.in_thread", "patched"):
         assert today.in_thread == "patched"
     assert today.in_thread is before
 

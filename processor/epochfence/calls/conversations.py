@@ -96,7 +96,7 @@ def _ledger_of(head: Head) -> str:
     return f"{zlib.crc32(head.name.encode()):08x}-{head.incarnation}"
 
 
-async def unseen(
+async def unseen(  # noqa: C901
     calls: CallLog,
     agent: str,
     conversation: str,

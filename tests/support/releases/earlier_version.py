@@ -11,6 +11,7 @@ from tests.support.processes.processor_process import RunningProcessor
 from tests.support.processes.verbs import ROOT, environment
 
 VERSION_0_2_0 = "587c0d2"
+VERSION_0_3_0 = "b1735d7"
 
 
 def _git(*command: str) -> bytes:

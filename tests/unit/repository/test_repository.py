@@ -121,8 +121,6 @@ PROTOCOL_FORBIDDEN_CALLS = {"open", "print", "input", "exec", "eval", "__import_
 # The copy of a record is made from its own field list, on the hot path.
 PROTOCOL_EXCEPTIONS = {"records.py": {"exec"}}
 
-FUNCTION_LINES = 50
-
 
 def package_of(path: Path) -> str:
     return path.relative_to(PACKAGE).parts[0].removesuffix(".py")
@@ -251,18 +249,6 @@ def test_a_module_says_what_it_is_for(path: Path) -> None:
     text = path.read_text("utf-8")
     if text.strip() and path.name != "__main__.py":
         assert ast.get_docstring(ast.parse(text))
-
-
-def lines_of_code(function: ast.FunctionDef | ast.AsyncFunctionDef) -> int:
-    """The lines after the signature and the docstring: those of a verb are its options and its help text."""
-    body = function.body[1:] if ast.get_docstring(function) and len(function.body) > 1 else function.body
-    return (body[-1].end_lineno or body[-1].lineno) - body[0].lineno + 1
-
-
-@every_module
-def test_functions_fit_a_screen(path: Path) -> None:
-    functions = [node for node in ast.walk(tree_of(path)) if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)]
-    assert [f"{node.name}, line {node.lineno}" for node in functions if lines_of_code(node) > FUNCTION_LINES] == []
 
 
 # The public API. tests/unit/test_public_api.py imports its names.

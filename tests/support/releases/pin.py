@@ -1,0 +1,80 @@
+"""Writes the lists of the names that this version offers. Run it once, at a release.
+
+    python -m tests.support.releases.pin
+
+A release offers its public API and the import paths of its modules. The manual shows only public names, which
+tests/unit/test_public_api.py checks. tests/unit/test_earlier_names.py holds every later version to the lists.
+"""
+
+import inspect
+from collections.abc import Iterator
+from importlib import import_module
+from pathlib import Path
+
+import epochfence
+from epochfence.public import PUBLIC_API
+
+FOLDER = Path(__file__).parent
+IN_ANOTHER_ENVIRONMENT = "epochfence.agents.google_adk"
+
+
+def modules() -> Iterator[str]:
+    """The import path of each module that has no leading underscore."""
+    package = Path(epochfence.__file__).parent
+    for path in package.rglob("*.py"):
+        parts = path.relative_to(package.parent).with_suffix("").parts
+        name = ".".join(parts).removesuffix(".__init__")
+        if "._" not in name:
+            yield name
+
+
+def parameters_of(function: object) -> str:
+    """The parameters without `self`. `=` is a default, and the parameters after `*` are given by name."""
+    words = []
+    for parameter in inspect.signature(function).parameters.values():
+        if parameter.name == "self" or parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD):
+            continue
+        if parameter.kind is parameter.KEYWORD_ONLY and "*" not in words:
+            words.append("*")
+        words.append(parameter.name if parameter.default is parameter.empty else f"{parameter.name}=")
+    return ", ".join(words)
+
+
+def signatures(name: str, value: object) -> Iterator[str]:
+    """A line for a function. For a class, a line for its constructor and for each member that epochfence defines."""
+    if inspect.isfunction(value) or inspect.ismethod(value):
+        yield f"{name}({parameters_of(value)})"
+        return
+    if not inspect.isclass(value):
+        yield name
+        return
+    if inspect.isfunction(value.__init__) and not getattr(value, "_is_protocol", False):
+        yield f"{name}({parameters_of(value)})"
+    own = [base for base in value.__mro__ if base.__module__.startswith("epochfence")]
+    for member in {member for base in own for member in vars(base) if not member.startswith("_")}:
+        if inspect.isroutine(getattr(value, member, None)):
+            yield from signatures(f"{name}.{member}", getattr(value, member))
+        elif hasattr(value, member):
+            yield f"{name}.{member}"
+
+
+def main() -> None:
+    """Write the three lists."""
+    public = {module: sorted(names.split()) for module, names in PUBLIC_API.items() if module != IN_ANOTHER_ENVIRONMENT}
+    lists = {
+        "modules": list(modules()),
+        "names": [f"{module}: {' '.join(names)}" for module, names in public.items()],
+        "signatures": [
+            line
+            for module, names in public.items()
+            for name in names
+            for line in signatures(f"{module}.{name}", getattr(import_module(module), name))
+        ],
+    }
+    version = epochfence.__version__.removesuffix(".dev0").replace(".", "_")
+    for kind, lines in lists.items():
+        (FOLDER / f"{kind}_of_{version}.txt").write_text("".join(f"{line}\n" for line in sorted(lines)), "utf-8")
+
+
+if __name__ == "__main__":
+    main()
