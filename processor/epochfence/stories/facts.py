@@ -53,7 +53,7 @@ class Facts:
     undo_failures: int = 0
     undo_error: str | None = None
     """The newest error of the undo."""
-    undo_failure: UndoFailure | None = None
+    undo_failure: UndoFailure | None = field(default=None, kw_only=True)
     """The kind of the newest failure of the undo."""
     has_undo: bool = True
     """False if the ToolCall or a compensator has said that the tool has no undo."""
