@@ -3,20 +3,17 @@
 mypyc compiles typed Python. HOT names the files: they handle each record between its fetch and its decision. The wheel
 has the Python files too, and Python prefers the machine code.
 
-First a copy of the source is changed in three ways, which keep its behaviour and its line numbers:
+The files are compiled as they are. The build only adds the codecs: wire/own_codecs.py makes each of them as text from a
+schema and runs it, and here the same text becomes a module.
 
-1. *Codecs.* wire/own_codecs.py makes each codec as text from a schema and runs it. Here the text becomes a module.
-2. *Constructors.* A dataclass makes its constructor during the import, and that stays interpreted. Here it is written
-   out. The garbage collector also learns that these values are never in a cycle, so it skips them.
-3. *Constants.* Names in capitals become final, so they need no lookup.
+Two things keep a compiled file fast. Its constants are `Final`, so they need no lookup. A value that is made for each
+record has its constructor written out, as protocol/values.py explains.
 
 With `EPOCHFENCE_COMPILE=0` nothing is compiled. With `1` the build fails if it cannot compile. Without it, it compiles
 if there is a C compiler. An editable install is never compiled.
 """
 
-import ast
 import os
-import re
 import shutil
 import subprocess
 import sys
@@ -84,8 +81,6 @@ for extension in hot:
     extension.include_dirs.append("build/epochfence")  # mypyc puts the header where the group's name says
 setup(name="hot", ext_modules=hot, cmdclass=dict(build_ext=AtOnce))
 """
-_VALUE = "dataclass(slots=True)"
-_CONSTANT = re.compile(r"^(_?[A-Z][A-Z0-9_]*)(?:: ([^=]+))? = ", re.MULTILINE)
 
 
 class CompiledHotPath(BuildHookInterface[Any]):
@@ -137,9 +132,6 @@ def compile_into(scratch: Path) -> list[Path]:
     write_codecs(scratch)
     found = [path for pattern in HOT for path in (scratch / PACKAGE).glob(pattern) if path.name != "__init__.py"]
     paths = sorted(str(path.relative_to(scratch)) for path in found)
-    for path in paths:
-        source = scratch / path
-        source.write_text(prepared(source.read_text("utf-8")), "utf-8")
     (scratch / "setup.py").write_text(_SETUP.format(paths=paths, jobs=os.cpu_count() or 1), "utf-8")
     _run(scratch, "setup.py", "build_ext", "--inplace")
     made = {path for path in (scratch / PACKAGE).rglob("*") if path.suffix in (".py", ".so")} - there
@@ -152,7 +144,7 @@ def _run(directory: Path, *arguments: str) -> None:
     subprocess.run(command, cwd=directory, check=True, text=True, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
 
 
-# ---- what is done to the source ---------------------------------------------------------------------------------
+# ---- the codecs -------------------------------------------------------------------------------------------------
 
 
 def write_codecs(scratch: Path) -> None:
@@ -175,10 +167,10 @@ def _header(schema: str, maker: str, named: dict[str, Any]) -> str:
     """Imports and constants for all that a codec's text names."""
     from epochfence.wire.schemas import CLASSES, ENUMS
 
-    lines = [f"\nfrom epochfence.wire.own_codecs import {maker}", "from typing import Any"]
+    lines = [f"\nfrom epochfence.wire.own_codecs import {maker}", "from typing import Any, Final"]
     types = {**ENUMS, **CLASSES}
     lines += [f"from {kind.__module__} import {kind.__name__} as {name}" for name, kind in types.items()]
-    lines.append(f'NAMED = {maker}("{schema}").globals')
+    lines.append(f'NAMED: Final = {maker}("{schema}").globals')
     for name, value in named.items():
         if name in types or name == "__builtins__":
             continue
@@ -189,67 +181,5 @@ def _header(schema: str, maker: str, named: dict[str, Any]) -> str:
             lines.append(f"from {value.__module__} import {value.__name__} as {name}")
         else:
             kind = {dict: "dict[Any, bytes]", tuple: "tuple[Any, ...]"}.get(type(value), "Any")
-            lines.append(f'{name}: {kind} = NAMED["{name}"]')
+            lines.append(f'{name}: Final[{kind}] = NAMED["{name}"]')
     return "\n".join(lines)
-
-
-def prepared(source: str) -> str:
-    """The source with constructors written out and final constants; every line stays where it is."""
-    lines = _CONSTANT.sub(_final, source).split("\n")
-    body = ast.parse(source).body
-    imports = [node for node in body if isinstance(node, ast.Import | ast.ImportFrom)]
-    values = [
-        node for node in body if isinstance(node, ast.ClassDef) and _VALUE in map(ast.unparse, node.decorator_list)
-    ]
-    # What is added goes into blank lines, so that a traceback names the line that a person sees.
-    if imports:
-        _fill(lines, imports[0].lineno - 1, "from typing import TYPE_CHECKING, Final")
-    if values:
-        _fill(lines, (imports[-1].end_lineno or 0) + 1, "if TYPE_CHECKING: from mypy_extensions import mypyc_attr")
-    for value in values:
-        _write_constructor(lines, value)
-    return "\n".join(lines)
-
-
-def _final(constant: "re.Match[str]") -> str:
-    name, annotation = constant.groups()
-    return f"{name}: Final[{annotation}] = " if annotation else f"{name}: Final = "
-
-
-def _write_constructor(lines: list[str], kind: ast.ClassDef) -> None:
-    fields = [node for node in kind.body if isinstance(node, ast.AnnAssign)]
-    names = [ast.unparse(field.target) for field in fields]
-    arguments = ", ".join(map(_argument, fields))
-    body = "; ".join(map(_assignment, fields))
-    remade = f"{kind.name}, ({', '.join(f'self.{name}' for name in names)},)"
-    _fill(lines, kind.decorator_list[0].lineno - 1, "@mypyc_attr(acyclic=True)")
-    # For copy and pickle: a compiled class has no state that they would find.
-    _fill(lines, fields[0].lineno - 1, f"    def __reduce__(self) -> tuple[object, ...]: return {remade}")
-    _fill(lines, (kind.end_lineno or 0) + 1, f"    def __init__(self, {arguments}) -> None: {body}")
-    for number in range(kind.decorator_list[0].lineno, kind.lineno):
-        lines[number - 1] = lines[number - 1].replace(_VALUE, "dataclass(slots=True, init=False)")
-
-
-def _argument(field: ast.AnnAssign) -> str:
-    if _made_anew(field):
-        return f"{ast.unparse(field.target)}: {ast.unparse(field.annotation)} | None = None"
-    return ast.unparse(field)
-
-
-def _assignment(field: ast.AnnAssign) -> str:
-    name = ast.unparse(field.target)
-    maker = _made_anew(field)
-    return f"self.{name} = {maker}() if {name} is None else {name}" if maker else f"self.{name} = {name}"
-
-
-def _made_anew(field: ast.AnnAssign) -> str | None:
-    """What makes the default of a field with `field(default_factory=...)`."""
-    if not isinstance(field.value, ast.Call):
-        return None
-    return next(ast.unparse(named.value) for named in field.value.keywords if named.arg == "default_factory")
-
-
-def _fill(lines: list[str], number: int, text: str) -> None:
-    """Write into a blank line, by its number from 1."""
-    assert not lines[number - 1], f"line {number} is not blank: {lines[number - 1]}"
-    lines[number - 1] = text

@@ -205,8 +205,9 @@ def test_every_module_imports_with_no_extra_installed(installed: Installed) -> N
 @pytest.mark.parametrize("kind", ["installed", "editable"])
 def test_the_command_is_there(kind: str, request: pytest.FixtureRequest) -> None:
     made: Installed = request.getfixturevalue(kind)
-    assert made.run("epochfence", "--version") == f"epochfence {epochfence.__version__}\n"
-    assert made.run("python", "-m", "epochfence", "--version") == f"epochfence {epochfence.__version__}\n"
+    version = f"epochfence {epochfence.__version__} (hot path interpreted)\n"
+    assert made.run("epochfence", "--version") == version
+    assert made.run("python", "-m", "epochfence", "--version") == version
     assert "apply" in made.run("epochfence", "topics", "--help")
 
 

@@ -8,7 +8,7 @@ import heapq
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import groupby
 from pathlib import Path
-from typing import NamedTuple, Protocol
+from typing import Final, NamedTuple, Protocol
 
 from epochfence.audit.findings import ChainHead
 from epochfence.audit.times import ALL_TIME, TimeRange, bounds_in
@@ -34,7 +34,7 @@ from epochfence.wire.codec import FRAME_BYTES, EventDecoder, OutputDecoder, Sche
 from epochfence.wire.errors import DecodeError
 from epochfence.wire.varint import read_length, read_long
 
-_NEAR = 2_000
+_NEAR: Final = 2_000
 """On a cluster, records that are at most this far apart are fetched together."""
 
 

@@ -5,21 +5,26 @@ It holds a small entry for each call that the processor itself still remembers.
 
 from collections.abc import Callable, Iterable, MutableMapping
 from dataclasses import dataclass
+from typing import Final
+
+from mypy_extensions import mypyc_attr
 
 from epochfence.audit.findings import FindingKind
 from epochfence.audit.on_disk import new_dict
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Compensation, Event, Result
+from epochfence.protocol.values import reduced
 from epochfence.protocol.vocabulary import Action, Reason, Verdict
 
 Report = Callable[[FindingKind, str], None]
 """(kind, detail): report a fault of the current decision."""
 
-_ACCEPTING = frozenset({Verdict.COMMIT, Verdict.SETTLE})
-_OPENING = frozenset({Verdict.OPEN, Verdict.FENCE})
+_ACCEPTING: Final = frozenset({Verdict.COMMIT, Verdict.SETTLE})
+_OPENING: Final = frozenset({Verdict.OPEN, Verdict.FENCE})
 
 
-@dataclass(slots=True)
+@mypyc_attr(acyclic=True)
+@dataclass(slots=True, init=False)
 class _Release:
     """The decision that released the live epoch's dispatch, with its offset and the broker's timestamp in ms."""
 
@@ -28,8 +33,18 @@ class _Release:
     offset: int
     timestamp_ms: int
 
+    def __init__(self, action: Action, epoch: int, offset: int, timestamp_ms: int) -> None:
+        self.action = action
+        self.epoch = epoch
+        self.offset = offset
+        self.timestamp_ms = timestamp_ms
 
-@dataclass(slots=True)
+    def __reduce__(self) -> tuple[object, ...]:
+        return reduced(self)
+
+
+@mypyc_attr(acyclic=True)
+@dataclass(slots=True, init=False)
 class _Call:
     """The state of a call after its last decision."""
 
@@ -40,6 +55,25 @@ class _Call:
     release: _Release | None = None
     release_unknown: bool = False
     """Whether the call opened before the first decision, and no dispatch was seen since."""
+
+    def __init__(
+        self,
+        incarnation: int | None,
+        call_seq: int = 0,
+        live_epoch: int = 0,
+        committed_epoch: int | None = None,
+        release: _Release | None = None,
+        release_unknown: bool = False,
+    ) -> None:
+        self.incarnation = incarnation
+        self.call_seq = call_seq
+        self.live_epoch = live_epoch
+        self.committed_epoch = committed_epoch
+        self.release = release
+        self.release_unknown = release_unknown
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return reduced(self)
 
 
 class CallRules:

@@ -7,14 +7,18 @@ from collections import deque
 from collections.abc import MutableMapping
 from dataclasses import dataclass
 
+from mypy_extensions import mypyc_attr
+
 from epochfence.audit.on_disk import new_dict
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.ledgers import key_in_table, ledger_answer
 from epochfence.protocol.records import CallRecord, lost_arguments
+from epochfence.protocol.values import reduced
 from epochfence.protocol.vocabulary import Reason, Status, Verdict
 
 
-@dataclass(slots=True)
+@mypyc_attr(acyclic=True)
+@dataclass(slots=True, init=False)
 class _Call:
     """The state of such a call in the log."""
 
@@ -27,6 +31,23 @@ class _Call:
     """Whether rules 1 dropped its arguments, so that a late effect is not reported. None means unknown."""
     may_be_forgotten: bool = False
     """Whether the time of forgetting is unknown, because it may have closed earlier or lost its arguments."""
+
+    def __init__(
+        self,
+        settled_epoch: int | None = None,
+        closed_at_ms: int | None = None,
+        closes: bool = False,
+        lost_arguments: bool | None = False,
+        may_be_forgotten: bool = False,
+    ) -> None:
+        self.settled_epoch = settled_epoch
+        self.closed_at_ms = closed_at_ms
+        self.closes = closes
+        self.lost_arguments = lost_arguments
+        self.may_be_forgotten = may_be_forgotten
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return reduced(self)
 
 
 class Unverifiable:

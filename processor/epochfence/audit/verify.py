@@ -34,7 +34,7 @@ from dataclasses import fields, replace
 from functools import partial
 from hashlib import sha256
 from multiprocessing import get_context
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from epochfence.audit.archive import Archive, Extent, absent_partitions, decision_reader
 from epochfence.audit.call_rules import CallRules
@@ -80,7 +80,7 @@ from epochfence.wire.schemas import INPUT_TOPICS
 # ---- counting ---------------------------------------------------------------------------------------------------
 
 
-_COUNTED = {Verdict.OPEN: "calls", Verdict.COMMIT: "commits", Verdict.REJECT: "rejections"}
+_COUNTED: Final = {Verdict.OPEN: "calls", Verdict.COMMIT: "commits", Verdict.REJECT: "rejections"}
 
 
 class Counting:
@@ -297,7 +297,7 @@ def begin_proof(archive: Archive) -> Proof:
 # The last checks of a partition, and the list of what could not be verified.
 
 
-_SCHEMAS_NAMED = 3
+_SCHEMAS_NAMED: Final = 3
 
 
 class End(NamedTuple):
@@ -402,7 +402,7 @@ def tell_unverified(
 # ---- the proof --------------------------------------------------------------------------------------------------
 
 
-_NEED_BODIES = {
+_NEED_BODIES: Final = {
     FindingKind.DECISIONS_CHAIN,
     FindingKind.INPUTS_CHAIN,
     FindingKind.REFOLD,
@@ -410,12 +410,12 @@ _NEED_BODIES = {
     FindingKind.UNDONE_EARLY,
     FindingKind.UNDONE_TWICE,
 }
-_FIELDS = tuple(field.name for field in fields(Decision))
+_FIELDS: Final = tuple(field.name for field in fields(Decision))
 
 Progress = Callable[[int, int, int], None]
 """(partition, offsets read, number of offsets) of `decisions`. It is called now and then."""
-_SILENT: Progress = lambda partition, done, total: None  # noqa: E731
-_PROGRESS_EVERY = 2_000
+_SILENT: Final[Progress] = lambda partition, done, total: None  # noqa: E731
+_PROGRESS_EVERY: Final = 2_000
 
 
 def prove(

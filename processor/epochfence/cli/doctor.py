@@ -43,4 +43,5 @@ def doctor(
             lines.text(printable(str(finding)))
         if examination.well:
             lines.text(f"found no problem at {examination.bootstrap}")
+        lines.text(f"the hot path of this installation is {examination.facts['hot_path']}")
     raise typer.Exit(code=0 if examination.well else 1)

@@ -19,6 +19,7 @@ from typer.main import get_group
 from epochfence import __version__
 from epochfence.cli._options import ConfigFile, LogFile
 from epochfence.cli._streams import ReaderLeftError, connect, finished
+from epochfence.engine.hot_path import hot_path
 from epochfence.errors import EpochfenceError, UsageError
 from epochfence.text.input import CONFIG_VARIABLE, at_home
 from epochfence.text.printable import printable
@@ -166,7 +167,7 @@ app = typer.Typer(
 
 def _version(wanted: bool) -> None:
     if wanted:
-        typer.echo(f"epochfence {__version__}")
+        typer.echo(f"epochfence {__version__} (hot path {hot_path()})")
         raise typer.Exit()
 
 

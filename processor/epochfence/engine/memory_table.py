@@ -8,6 +8,7 @@ numbers find a slot by its call_id and by its time. A ledger is kept like a clos
 import heapq
 from array import array
 from collections.abc import Iterator
+from typing import Final
 
 from librt.vecs import append, vec
 from mypy_extensions import i32, i64
@@ -21,10 +22,10 @@ from epochfence.wire.codec import FRAME_BYTES, frame
 from epochfence.wire.own_codecs import own_decoder, own_encoder
 from epochfence.wire.varint import read_long
 
-_NO_SLOT = 0
-_HASH_MASK = 0x7FFF_FFFF
-_FIRST_CHAINS = 8
-_PERIOD_MS = 2_000
+_NO_SLOT: Final = 0
+_HASH_MASK: Final = 0x7FFF_FFFF
+_FIRST_CHAINS: Final = 8
+_PERIOD_MS: Final = 2_000
 
 
 class _Slots:

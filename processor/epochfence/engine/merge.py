@@ -8,15 +8,19 @@ merge, a backlog would give every timeout before the result that was in time.
 from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass
+from typing import Final
+
+from mypy_extensions import mypyc_attr
 
 from epochfence.wire.schemas import INPUT_TOPICS
 
-_TIE_ORDER = ("tool-calls", "results", "compensations", "timeouts")
-_RANK = tuple(_TIE_ORDER.index(topic) for topic in INPUT_TOPICS)
+_TIE_ORDER: Final = ("tool-calls", "results", "compensations", "timeouts")
+_RANK: Final = tuple(_TIE_ORDER.index(topic) for topic in INPUT_TOPICS)
 """The order of the inputs for equal timestamps, by their index in INPUT_TOPICS."""
 
 
-@dataclass(slots=True)
+@mypyc_attr(acyclic=True)
+@dataclass(slots=True, init=False)
 class InputRecord:
     """A record of one of the four inputs. `input` is its index in INPUT_TOPICS."""
 
@@ -27,6 +31,16 @@ class InputRecord:
     offset: int
     key: bytes | None
     value: bytes | None
+
+    def __init__(
+        self, order: int, timestamp_ms: int, input: int, offset: int, key: bytes | None, value: bytes | None
+    ) -> None:
+        self.order = order
+        self.timestamp_ms = timestamp_ms
+        self.input = input
+        self.offset = offset
+        self.key = key
+        self.value = value
 
 
 class Merge:

@@ -16,7 +16,7 @@ A ledger is stored like a closed call, but it is not counted. Its key begins wit
 """
 
 from collections.abc import Iterable, Iterator
-from typing import Protocol
+from typing import Final, Protocol
 
 from epochfence.engine.table_writing import Change, changes_of, table_rows
 from epochfence.errors import StoreError
@@ -27,7 +27,7 @@ from epochfence.protocol.records import CallRecord
 from epochfence.wire.codec import CHECKPOINT_KEY, OutputDecoder
 from epochfence.wire.errors import DecodeError
 
-_FILL_RECORDS = 5_000
+_FILL_RECORDS: Final = 5_000
 """How many records are written at once while a store is filled."""
 
 

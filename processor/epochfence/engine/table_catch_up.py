@@ -6,6 +6,7 @@ the inputs or the fold have changed.
 
 from collections.abc import Iterable, Sequence
 from dataclasses import fields
+from typing import Final
 
 from epochfence.engine.stored_table import keep
 from epochfence.engine.task import TaskState
@@ -20,9 +21,9 @@ from epochfence.replay.sealed_runs import LoggedDecision
 from epochfence.replay.walk import InputRecord, Inputs, Place, Walk
 from epochfence.wire.codec import EventDecoder, OutputDecoder
 
-_ADVISORY = ("decided_at_ms", "checkpoint")
-_COMPARED = tuple(field.name for field in fields(Decision) if field.name not in _ADVISORY)
-_PLACES = {
+_ADVISORY: Final = ("decided_at_ms", "checkpoint")
+_COMPARED: Final = tuple(field.name for field in fields(Decision) if field.name not in _ADVISORY)
+_PLACES: Final = {
     Place.DELETED: "no record any more",
     Place.DECIDED: "an earlier decision about it",
     Place.NOWHERE: "nothing",

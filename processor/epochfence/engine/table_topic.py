@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from typing import Final
 
 from epochfence.engine.memory_table import MemoryTable
 from epochfence.engine.stored_table import ClosedStore, TableStore
@@ -19,9 +20,9 @@ log = Log()
 Progress = Callable[[str, int, int], None]
 """(topic, records so far, number of offsets). It is called now and then while a long topic is read."""
 
-REBUILD = "`epochfence repair` rebuilds the table from decisions"
-PROGRESS_EVERY = 10_000
-_NOT_FAR = 100_000
+REBUILD: Final = "`epochfence repair` rebuilds the table from decisions"
+PROGRESS_EVERY: Final = 10_000
+_NOT_FAR: Final = 100_000
 """Up to this many decisions, folding them again is faster than reading the whole table."""
 
 

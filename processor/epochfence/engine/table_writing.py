@@ -7,7 +7,7 @@ one partition at a time. If no events come, a transaction of its own does.
 """
 
 from collections.abc import Mapping
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from epochfence.log.interface import TABLE_MAX_BEHIND
 from epochfence.protocol.decisions import Checkpoint
@@ -15,14 +15,14 @@ from epochfence.protocol.partition import Ended
 from epochfence.protocol.records import CallRecord
 from epochfence.wire.codec import CHECKPOINT_KEY, encode_checkpoint, encode_record
 
-_SHORT_MAX_BEHIND = 2_000
+_SHORT_MAX_BEHIND: Final = 2_000
 """The limit while transactions are short. A long list of calls would delay the readers."""
-_MAX_BYTES = 32 << 20
-_MAX_S = 2.0
-_DUE_FROM = 0.5
+_MAX_BYTES: Final = 32 << 20
+_MAX_S: Final = 2.0
+_DUE_FROM: Final = 0.5
 """From this share of a limit on, a transaction may write the table. It writes one at a time, so that no transaction is
 long."""
-TABLE_QUIET_S = 0.05
+TABLE_QUIET_S: Final = 0.05
 """After this time without events a transaction only for the tables delays no decision."""
 
 Change = tuple[bytes, bytes | None]

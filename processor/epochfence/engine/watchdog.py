@@ -12,15 +12,19 @@ waited for the grace itself, because its answer may be in a backlog.
 import heapq
 from collections.abc import Iterable
 from dataclasses import dataclass
+from typing import Final
+
+from mypy_extensions import mypyc_attr
 
 from epochfence.protocol.events import Timeout
 from epochfence.protocol.records import CallRecord
 from epochfence.protocol.vocabulary import Cause, Status
 
-_EVERY = 1 << 62
+_EVERY: Final = 1 << 62
 
 
-@dataclass(slots=True)
+@mypyc_attr(acyclic=True)
+@dataclass(slots=True, init=False)
 class _Watched:
     """An epoch that is open."""
 
@@ -29,6 +33,11 @@ class _Watched:
     """When this process first saw the epoch, on the monotonic clock."""
     begun_then: bool
     """Whether the epoch began at that moment. Then stream time says nothing more about its age."""
+
+    def __init__(self, record: CallRecord, seen_s: float, begun_then: bool) -> None:
+        self.record = record
+        self.seen_s = seen_s
+        self.begun_then = begun_then
 
 
 class Watchdog:

@@ -1,11 +1,12 @@
 """The chain: two running SHA-256 values over the decisions and their inputs (protocol, *Checkpoint*)."""
 
 from hashlib import sha256
+from typing import Final
 
 from epochfence.protocol.decisions import Chain
 
-START = Chain(bytes(32), bytes(32))
-_PIECE_BYTES = 1 << 15
+START: Final = Chain(bytes(32), bytes(32))
+_PIECE_BYTES: Final = 1 << 15
 
 
 class _Hash:

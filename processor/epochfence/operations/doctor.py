@@ -15,6 +15,7 @@ from typing import Any
 
 from confluent_kafka.admin import AdminClient
 
+from epochfence.engine.hot_path import hot_path
 from epochfence.engine.process.status_server import address
 from epochfence.errors import UsageError
 from epochfence.log.file.database import TOPICS, LogFile
@@ -59,7 +60,7 @@ def examine(settings: Settings, bootstrap: str, *, whole_file: bool = False) -> 
     Raises ClusterError if no broker answers, UsageError for wrong settings or if there is no file, LogError if the file
     cannot be opened, and AccessError if a right is missing, because an incomplete examination could miss a fault.
     """
-    examination = Examination(bootstrap)
+    examination = Examination(bootstrap, {"hot_path": hot_path()})
     if is_file(bootstrap):
         _examine_file(settings, path_of(bootstrap), examination, whole_file)
         return examination

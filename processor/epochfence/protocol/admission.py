@@ -4,7 +4,7 @@ The order is that of the protocol. Before these checks no field of an event can 
 """
 
 from collections.abc import Iterator
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from epochfence.protocol.events import (
     MAX_CALL_ID_BYTES,
@@ -21,9 +21,9 @@ from epochfence.protocol.events import (
 )
 from epochfence.protocol.vocabulary import RULES_VERSION, Policy, Reason
 
-UNTIL_ARCHIVED_MS = 36_500 * 86_400_000
+UNTIL_ARCHIVED_MS: Final = 36_500 * 86_400_000
 """The retention_ms of a log that forgets a call only when it is archived. The fold takes it like any other value."""
-ARCHIVED_AFTER_MS = 86_400_000
+ARCHIVED_AFTER_MS: Final = 86_400_000
 """Such a log remembers each call and ledger for at least this time."""
 
 

@@ -1,10 +1,13 @@
 """Decisions, dispatches and checkpoints. Their fields are those of schemas/decision.avsc and checkpoint.avsc."""
 
 from dataclasses import dataclass
-from typing import NamedTuple
+from typing import Final, NamedTuple
+
+from mypy_extensions import mypyc_attr
 
 from epochfence.protocol.events import Compensation, Event, Input, Result, Timeout, ToolCall
 from epochfence.protocol.records import CallRecord
+from epochfence.protocol.values import reduced
 from epochfence.protocol.vocabulary import (
     RULES_VERSION,
     Action,
@@ -18,7 +21,8 @@ from epochfence.protocol.vocabulary import (
 )
 
 
-@dataclass(slots=True)
+@mypyc_attr(acyclic=True)
+@dataclass(slots=True, init=False)
 class Dispatch:
     """A call or a compensation that a decision releases. Send it only after the decision is committed. (incarnation,
     epoch) is the fence token."""
@@ -34,6 +38,35 @@ class Dispatch:
     evidence: bytes | None
     timeout_ms: int
     attempt: int
+
+    def __init__(
+        self,
+        action: Action,
+        tool: str,
+        arguments: bytes | None,
+        epoch: int,
+        incarnation: int,
+        runner: str | None,
+        idempotency_key: str,
+        call_idempotency_key: str | None,
+        evidence: bytes | None,
+        timeout_ms: int,
+        attempt: int,
+    ) -> None:
+        self.action = action
+        self.tool = tool
+        self.arguments = arguments
+        self.epoch = epoch
+        self.incarnation = incarnation
+        self.runner = runner
+        self.idempotency_key = idempotency_key
+        self.call_idempotency_key = call_idempotency_key
+        self.evidence = evidence
+        self.timeout_ms = timeout_ms
+        self.attempt = attempt
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return reduced(self)
 
 
 class InputPosition(NamedTuple):
@@ -51,7 +84,7 @@ class Chain(NamedTuple):
     inputs: bytes
 
 
-_UNDER_RULES = " under rules "
+_UNDER_RULES: Final = " under rules "
 
 
 def stated_topic_id(topic_id: str, rules_version: int) -> str:
@@ -83,7 +116,8 @@ class Checkpoint:
         return {**ids, decisions_topic: self.decisions_topic_id.partition(_UNDER_RULES)[0]}
 
 
-@dataclass(slots=True)
+@mypyc_attr(acyclic=True)
+@dataclass(slots=True, init=False)
 class Decision:
     """The durable answer to one input record. After its creation only the last two fields change; they are for
     information."""
@@ -115,6 +149,65 @@ class Decision:
     decided_at_ms: int = 0
     checkpoint: Checkpoint | None = None
 
+    def __init__(
+        self,
+        seq: int,
+        call_id: str,
+        call_seq: int,
+        verdict: Verdict,
+        reason: Reason,
+        event: EventType,
+        epoch: int | None,
+        outcome: Outcome | None,
+        cause: Cause | None,
+        execution_id: str | None,
+        input: Input,
+        incarnation: int | None,
+        live_epoch: int,
+        status: Status | None,
+        committed_epoch: int | None,
+        committed_by: CommittedBy | None,
+        committed_outcome: Outcome | None,
+        commit_seq: int | None,
+        unsettled: bool,
+        orphaned_effect: bool,
+        payload: bytes | None,
+        dispatch: Dispatch | None,
+        rules_version: int,
+        tool: str | None = None,
+        decided_at_ms: int = 0,
+        checkpoint: Checkpoint | None = None,
+    ) -> None:
+        self.seq = seq
+        self.call_id = call_id
+        self.call_seq = call_seq
+        self.verdict = verdict
+        self.reason = reason
+        self.event = event
+        self.epoch = epoch
+        self.outcome = outcome
+        self.cause = cause
+        self.execution_id = execution_id
+        self.input = input
+        self.incarnation = incarnation
+        self.live_epoch = live_epoch
+        self.status = status
+        self.committed_epoch = committed_epoch
+        self.committed_by = committed_by
+        self.committed_outcome = committed_outcome
+        self.commit_seq = commit_seq
+        self.unsettled = unsettled
+        self.orphaned_effect = orphaned_effect
+        self.payload = payload
+        self.dispatch = dispatch
+        self.rules_version = rules_version
+        self.tool = tool
+        self.decided_at_ms = decided_at_ms
+        self.checkpoint = checkpoint
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return reduced(self)
+
     @property
     def is_question(self) -> bool:
         """Whether the decision answers a question of `resume` or `resolve` about the state of a call.
@@ -143,7 +236,7 @@ class Decision:
         )
 
 
-EVENT_TYPES = {
+EVENT_TYPES: Final = {
     ToolCall: EventType.TOOL_CALL,
     Timeout: EventType.TIMEOUT,
     Result: EventType.RESULT,
@@ -204,7 +297,7 @@ def about_record(
     )
 
 
-_NO_CLAIMS: Claims = (EventType.NONE, None, None, None, None)
+_NO_CLAIMS: Final[Claims] = (EventType.NONE, None, None, None, None)
 
 
 def about_no_record(

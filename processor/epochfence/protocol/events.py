@@ -5,21 +5,25 @@ create, and the processor creates one for every record.)
 """
 
 from dataclasses import dataclass, field
-from typing import final
+from typing import Final, final
 
+from mypy_extensions import mypyc_attr
+
+from epochfence.protocol.values import reduced
 from epochfence.protocol.vocabulary import Cause, Orphans, Outcome, Policy
 
-MAX_CALL_ID_BYTES = 256
-MAX_TIMEOUT_MS = 30 * 24 * 3600 * 1000
-MIN_MAX_EPOCHS = 2
-MAX_MAX_EPOCHS = 100
-MAX_LABELS = 16
-MAX_LABEL_NAME_BYTES = 64
-MAX_LABEL_BYTES = 256
+MAX_CALL_ID_BYTES: Final = 256
+MAX_TIMEOUT_MS: Final = 30 * 24 * 3600 * 1000
+MIN_MAX_EPOCHS: Final = 2
+MAX_MAX_EPOCHS: Final = 100
+MAX_LABELS: Final = 16
+MAX_LABEL_NAME_BYTES: Final = 64
+MAX_LABEL_BYTES: Final = 256
 
 
 @final
-@dataclass(slots=True)
+@mypyc_attr(acyclic=True)
+@dataclass(slots=True, init=False)
 class Input:
     """The record that holds an event: topic, partition, offset, the broker's timestamp in ms, and the event_id."""
 
@@ -29,9 +33,20 @@ class Input:
     timestamp_ms: int
     event_id: str
 
+    def __init__(self, topic: str, partition: int, offset: int, timestamp_ms: int, event_id: str) -> None:
+        self.topic = topic
+        self.partition = partition
+        self.offset = offset
+        self.timestamp_ms = timestamp_ms
+        self.event_id = event_id
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return reduced(self)
+
 
 @final
-@dataclass(slots=True)
+@mypyc_attr(acyclic=True)
+@dataclass(slots=True, init=False)
 class ToolCall:
     """A planner asks for a tool to run. Opens epoch 1."""
 
@@ -49,9 +64,43 @@ class ToolCall:
     occurred_at_ms: int
     labels: dict[str, str] = field(default_factory=dict)
 
+    def __init__(
+        self,
+        event_id: str,
+        call_id: str,
+        tool: str,
+        arguments: bytes | None,
+        idempotency_key: str,
+        timeout_ms: int,
+        policy: Policy,
+        orphans: Orphans,
+        max_epochs: int,
+        runner: str,
+        source: str,
+        occurred_at_ms: int,
+        labels: dict[str, str] | None = None,
+    ) -> None:
+        self.event_id = event_id
+        self.call_id = call_id
+        self.tool = tool
+        self.arguments = arguments
+        self.idempotency_key = idempotency_key
+        self.timeout_ms = timeout_ms
+        self.policy = policy
+        self.orphans = orphans
+        self.max_epochs = max_epochs
+        self.runner = runner
+        self.source = source
+        self.occurred_at_ms = occurred_at_ms
+        self.labels = {} if labels is None else labels
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return reduced(self)
+
 
 @final
-@dataclass(slots=True)
+@mypyc_attr(acyclic=True)
+@dataclass(slots=True, init=False)
 class Timeout:
     """A request to end an epoch. `epoch` is the one to end; if it is None, the event is malformed."""
 
@@ -63,9 +112,31 @@ class Timeout:
     source: str
     occurred_at_ms: int
 
+    def __init__(
+        self,
+        event_id: str,
+        call_id: str,
+        epoch: int | None,
+        incarnation: int | None,
+        cause: Cause,
+        source: str,
+        occurred_at_ms: int,
+    ) -> None:
+        self.event_id = event_id
+        self.call_id = call_id
+        self.epoch = epoch
+        self.incarnation = incarnation
+        self.cause = cause
+        self.source = source
+        self.occurred_at_ms = occurred_at_ms
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return reduced(self)
+
 
 @final
-@dataclass(slots=True)
+@mypyc_attr(acyclic=True)
+@dataclass(slots=True, init=False)
 class Result:
     """A gateway's answer to a CALL dispatch. It repeats the fence token (incarnation, epoch) of the dispatch."""
 
@@ -79,9 +150,35 @@ class Result:
     source: str
     occurred_at_ms: int
 
+    def __init__(
+        self,
+        event_id: str,
+        call_id: str,
+        epoch: int | None,
+        incarnation: int,
+        execution_id: str,
+        outcome: Outcome,
+        payload: bytes | None,
+        source: str,
+        occurred_at_ms: int,
+    ) -> None:
+        self.event_id = event_id
+        self.call_id = call_id
+        self.epoch = epoch
+        self.incarnation = incarnation
+        self.execution_id = execution_id
+        self.outcome = outcome
+        self.payload = payload
+        self.source = source
+        self.occurred_at_ms = occurred_at_ms
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return reduced(self)
+
 
 @final
-@dataclass(slots=True)
+@mypyc_attr(acyclic=True)
+@dataclass(slots=True, init=False)
 class Compensation:
     """A compensator's answer to a COMPENSATE dispatch. It repeats the fence token (incarnation, epoch) of the
     dispatch."""
@@ -95,6 +192,31 @@ class Compensation:
     payload: bytes | None
     source: str
     occurred_at_ms: int
+
+    def __init__(
+        self,
+        event_id: str,
+        call_id: str,
+        epoch: int | None,
+        incarnation: int,
+        execution_id: str,
+        outcome: Outcome,
+        payload: bytes | None,
+        source: str,
+        occurred_at_ms: int,
+    ) -> None:
+        self.event_id = event_id
+        self.call_id = call_id
+        self.epoch = epoch
+        self.incarnation = incarnation
+        self.execution_id = execution_id
+        self.outcome = outcome
+        self.payload = payload
+        self.source = source
+        self.occurred_at_ms = occurred_at_ms
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return reduced(self)
 
 
 Event = ToolCall | Timeout | Result | Compensation

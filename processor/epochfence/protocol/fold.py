@@ -24,6 +24,7 @@ One step:
 from collections.abc import Callable
 from dataclasses import dataclass
 from enum import Enum
+from typing import Final
 
 from epochfence.protocol.decisions import Decision, Dispatch, about_no_record, about_record
 from epochfence.protocol.events import Compensation, Event, Input, Result, Timeout, ToolCall
@@ -211,52 +212,53 @@ def _retry_compensation(after: CallRecord, event: Event, at: Input, max_body_byt
 # ---- the table --------------------------------------------------------------------------------------------------
 
 _V, _R = Verdict, Reason
-_NONE = "none"
+_NONE: Final = "none"
 
 # fmt: off
-R1 = Row(1, "ToolCall", _NONE, _V.OPEN, _R.NONE, "live 1 (CALL), INFLIGHT; dispatch CALL")
-R2 = Row(2, "ToolCall", "CANCELLED", _V.REJECT, _R.FENCED_BEFORE_OPEN)
-R3 = Row(3, "ToolCall", "any, same tool, arguments and idempotency_key", _V.REJECT, _R.DUPLICATE,
-         "the decision states how the call stands")
-R4 = Row(4, "ToolCall", "any", _V.REJECT, _R.CONFLICT)
-R5 = Row(5, "Timeout, epoch 1, no incarnation", _NONE, _V.FENCE, _R.FENCED_BEFORE_OPEN,
-         "live 2 (COMPENSATION), CANCELLED; no dispatch, because nothing was sent")
-R6 = Row(6, "ill-formed", _NONE, _V.REJECT, _R.MALFORMED, "", Orphan.FLAG, _reject_ill_formed)
-R7 = Row(7, "any", _NONE, _V.REJECT, _R.UNKNOWN_CALL, "", Orphan.FLAG)
-R8 = Row(8, "any, with an incarnation that is not the record's (a CANCELLED record has none)", "any", _V.REJECT,
-         _R.WRONG_INCARNATION, "", Orphan.FLAG)
-R9 = Row(9, "ill-formed", "any", _V.REJECT, _R.MALFORMED, "", Orphan.ORPHAN, _reject_ill_formed)
-R10 = Row(10, "any", "epoch > live", _V.REJECT, _R.FUTURE_EPOCH, "", Orphan.ORPHAN)
-R11 = Row(11, "any", "epoch < live", _V.REJECT, _R.STALE_EPOCH, "", Orphan.ORPHAN)
-R12 = Row(12, "Timeout", "CANCELLED", _V.REJECT, _R.CLOSED)
-R13 = Row(13, "Timeout, cause OPERATOR", "ESCALATED, unsettled, or with a reported effect", _V.FENCE, _R.NONE,
-          "Raise(COMPENSATION), even beyond max_epochs", Orphan.NO, _raise_compensation)
-R14 = Row(14, "Timeout", "COMMITTED, no clean-up in flight", _V.REJECT, _R.ALREADY_COMMITTED,
-          "the epoch is **not** raised")
-R15 = Row(15, "Timeout", "live = max_epochs or more", _V.ESCALATE, _R.EPOCHS_EXHAUSTED,
-          "ESCALATED; a COMMITTED call stays COMMITTED", Orphan.NO, _escalate)
-R16 = Row(16, "Timeout, cause DEADLINE or WATCHDOG", "INFLIGHT, REPLAY, live + 2 ≤ max_epochs", _V.FENCE, _R.NONE,
-          "Raise(CALL)", Orphan.NO, _raise_call)
-R17 = Row(17, "Timeout", "any", _V.FENCE, _R.NONE, "Raise(COMPENSATION)", Orphan.NO, _raise_compensation)
-R18 = Row(18, "Result", "live epoch is a COMPENSATION", _V.REJECT, _R.WRONG_SPEAKER, "", Orphan.ORPHAN)
-R19 = Row(19, "Compensation", "live epoch is a CALL", _V.REJECT, _R.WRONG_SPEAKER)
-R20 = Row(20, "Result", "COMMITTED, same outcome and payload", _V.REJECT, _R.DUPLICATE)
-R21 = Row(21, "Result", "COMMITTED", _V.REJECT, _R.CONFLICT, "", Orphan.ORPHAN)
-R22 = Row(22, "Result UNKNOWN; or FAILURE with epoch > 1 or on a suspected record", "INFLIGHT", _V.FENCE,
-          _R.OUTCOME_UNKNOWN, "as row 16 or 17 with cause DEADLINE, because an effect is possible", Orphan.NO,
-          _raise_for_possible_effect)
-R23 = Row(23, "Result SUCCESS or FAILURE", "INFLIGHT", _V.COMMIT, _R.NONE, "committed = live, COMMITTED", Orphan.NO,
-          _commit_result)
-R24 = Row(24, "Compensation", "the live epoch is done", _V.REJECT, _R.DUPLICATE)
-R25 = Row(25, "Compensation OK", "COMPENSATING or ESCALATED", _V.COMMIT, _R.NONE, "committed = live, COMMITTED",
-          Orphan.NO, _commit_compensation)
-R26 = Row(26, "Compensation OK", "a clean-up in flight", _V.SETTLE, _R.NONE, "the commit stands", Orphan.NO, _settle)
-R27 = Row(27, "Compensation", "any", _V.FENCE, _R.COMPENSATION_FAILED,
-          "as row 17; at max_epochs ESCALATE EPOCHS_EXHAUSTED", Orphan.NO, _retry_compensation)
+R1: Final = Row(1, "ToolCall", _NONE, _V.OPEN, _R.NONE, "live 1 (CALL), INFLIGHT; dispatch CALL")
+R2: Final = Row(2, "ToolCall", "CANCELLED", _V.REJECT, _R.FENCED_BEFORE_OPEN)
+R3: Final = Row(3, "ToolCall", "any, same tool, arguments and idempotency_key", _V.REJECT, _R.DUPLICATE,
+                "the decision states how the call stands")
+R4: Final = Row(4, "ToolCall", "any", _V.REJECT, _R.CONFLICT)
+R5: Final = Row(5, "Timeout, epoch 1, no incarnation", _NONE, _V.FENCE, _R.FENCED_BEFORE_OPEN,
+                "live 2 (COMPENSATION), CANCELLED; no dispatch, because nothing was sent")
+R6: Final = Row(6, "ill-formed", _NONE, _V.REJECT, _R.MALFORMED, "", Orphan.FLAG, _reject_ill_formed)
+R7: Final = Row(7, "any", _NONE, _V.REJECT, _R.UNKNOWN_CALL, "", Orphan.FLAG)
+R8: Final = Row(8, "any, with an incarnation that is not the record's (a CANCELLED record has none)", "any", _V.REJECT,
+                _R.WRONG_INCARNATION, "", Orphan.FLAG)
+R9: Final = Row(9, "ill-formed", "any", _V.REJECT, _R.MALFORMED, "", Orphan.ORPHAN, _reject_ill_formed)
+R10: Final = Row(10, "any", "epoch > live", _V.REJECT, _R.FUTURE_EPOCH, "", Orphan.ORPHAN)
+R11: Final = Row(11, "any", "epoch < live", _V.REJECT, _R.STALE_EPOCH, "", Orphan.ORPHAN)
+R12: Final = Row(12, "Timeout", "CANCELLED", _V.REJECT, _R.CLOSED)
+R13: Final = Row(13, "Timeout, cause OPERATOR", "ESCALATED, unsettled, or with a reported effect", _V.FENCE, _R.NONE,
+                 "Raise(COMPENSATION), even beyond max_epochs", Orphan.NO, _raise_compensation)
+R14: Final = Row(14, "Timeout", "COMMITTED, no clean-up in flight", _V.REJECT, _R.ALREADY_COMMITTED,
+                 "the epoch is **not** raised")
+R15: Final = Row(15, "Timeout", "live = max_epochs or more", _V.ESCALATE, _R.EPOCHS_EXHAUSTED,
+                 "ESCALATED; a COMMITTED call stays COMMITTED", Orphan.NO, _escalate)
+R16: Final = Row(16, "Timeout, cause DEADLINE or WATCHDOG", "INFLIGHT, REPLAY, live + 2 ≤ max_epochs", _V.FENCE,
+                 _R.NONE, "Raise(CALL)", Orphan.NO, _raise_call)
+R17: Final = Row(17, "Timeout", "any", _V.FENCE, _R.NONE, "Raise(COMPENSATION)", Orphan.NO, _raise_compensation)
+R18: Final = Row(18, "Result", "live epoch is a COMPENSATION", _V.REJECT, _R.WRONG_SPEAKER, "", Orphan.ORPHAN)
+R19: Final = Row(19, "Compensation", "live epoch is a CALL", _V.REJECT, _R.WRONG_SPEAKER)
+R20: Final = Row(20, "Result", "COMMITTED, same outcome and payload", _V.REJECT, _R.DUPLICATE)
+R21: Final = Row(21, "Result", "COMMITTED", _V.REJECT, _R.CONFLICT, "", Orphan.ORPHAN)
+R22: Final = Row(22, "Result UNKNOWN; or FAILURE with epoch > 1 or on a suspected record", "INFLIGHT", _V.FENCE,
+                 _R.OUTCOME_UNKNOWN, "as row 16 or 17 with cause DEADLINE, because an effect is possible", Orphan.NO,
+                 _raise_for_possible_effect)
+R23: Final = Row(23, "Result SUCCESS or FAILURE", "INFLIGHT", _V.COMMIT, _R.NONE, "committed = live, COMMITTED",
+                 Orphan.NO, _commit_result)
+R24: Final = Row(24, "Compensation", "the live epoch is done", _V.REJECT, _R.DUPLICATE)
+R25: Final = Row(25, "Compensation OK", "COMPENSATING or ESCALATED", _V.COMMIT, _R.NONE, "committed = live, COMMITTED",
+                 Orphan.NO, _commit_compensation)
+R26: Final = Row(26, "Compensation OK", "a clean-up in flight", _V.SETTLE, _R.NONE, "the commit stands", Orphan.NO,
+                 _settle)
+R27: Final = Row(27, "Compensation", "any", _V.FENCE, _R.COMPENSATION_FAILED,
+                 "as row 17; at max_epochs ESCALATE EPOCHS_EXHAUSTED", Orphan.NO, _retry_compensation)
 # fmt: on
 
 # fmt: off
-ROWS = (
+ROWS: Final = (
     R1, R2, R3, R4, R5, R6, R7, R8, R9, R10, R11, R12, R13, R14,
     R15, R16, R17, R18, R19, R20, R21, R22, R23, R24, R25, R26, R27,
 )

@@ -13,7 +13,7 @@ The state has a fixed size. The entries are in the decisions, and each names the
 
 from enum import StrEnum
 from hashlib import sha256
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.decisions import Decision, about_no_record
@@ -21,21 +21,21 @@ from epochfence.protocol.events import MAX_CALL_ID_BYTES, Event, Input, ToolCall
 from epochfence.protocol.records import CallRecord, body_digest, cancelled, digest
 from epochfence.protocol.vocabulary import EventType, Kind, Orphans, Policy, Reason, Status, Verdict
 
-FIRST_RULES = 3
+FIRST_RULES: Final = 3
 """The first version of the rules with ledgers."""
-PREFIX = "~ledger/"
+PREFIX: Final = "~ledger/"
 """The call_id of a request is this and the ledger's name."""
-MAX_NAME_BYTES = MAX_CALL_ID_BYTES - len(PREFIX)
-MAX_KEEP_MS = 3650 * 24 * 3600 * 1000
+MAX_NAME_BYTES: Final = MAX_CALL_ID_BYTES - len(PREFIX)
+MAX_KEEP_MS: Final = 3650 * 24 * 3600 * 1000
 
-APPEND = "append"
-HEAD = "head"
-CLOSE = "close"
+APPEND: Final = "append"
+HEAD: Final = "head"
+CLOSE: Final = "close"
 """The three requests. One of these is the tool of the ToolCall."""
 
-_KEY_START = "\0"
-_COUNT_DIGITS = 18
-_NO_TOOL = "(a ledger, not a call)"
+_KEY_START: Final = "\0"
+_COUNT_DIGITS: Final = 18
+_NO_TOOL: Final = "(a ledger, not a call)"
 """The tool in a ledger's record. A released `epochfence table` shows it."""
 
 
@@ -64,7 +64,7 @@ class Ledger(NamedTuple):
     """The seq of the decision that has the newest entry; 0 without entries."""
 
 
-NO_LEDGER = Ledger(None, 0, False, 0)
+NO_LEDGER: Final = Ledger(None, 0, False, 0)
 
 
 class LedgerAnswer(NamedTuple):

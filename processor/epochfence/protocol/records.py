@@ -6,12 +6,15 @@ old record.
 
 from dataclasses import dataclass
 from hashlib import sha256
-from typing import NamedTuple
+from typing import Final, NamedTuple
+
+from mypy_extensions import mypyc_attr
 
 from epochfence.protocol.events import Event, Input, ToolCall
+from epochfence.protocol.values import reduced
 from epochfence.protocol.vocabulary import CommittedBy, Kind, Orphans, Outcome, Policy, Status
 
-REMEMBERED_ORPHANS = 32
+REMEMBERED_ORPHANS: Final = 32
 
 
 class RememberedOrphan(NamedTuple):
@@ -21,7 +24,8 @@ class RememberedOrphan(NamedTuple):
     outcome: Outcome
 
 
-@dataclass(slots=True)
+@mypyc_attr(acyclic=True)
+@dataclass(slots=True, init=False)
 class CallRecord:
     """The current state of one call. Times are in ms, digests have 32 bytes."""
 
@@ -60,6 +64,83 @@ class CallRecord:
     calls_sent: int
     compensations_sent: int
     closed_at_ms: int | None
+
+    def __init__(
+        self,
+        call_id: str,
+        incarnation: int | None,
+        seq: int,
+        call_seq: int,
+        opened_at_ms: int,
+        live_epoch: int,
+        live_since_ms: int,
+        kind: Kind,
+        status: Status,
+        committed_epoch: int | None,
+        committed_by: CommittedBy | None,
+        committed_outcome: Outcome | None,
+        commit_seq: int | None,
+        content_digest: bytes | None,
+        call_digest: bytes | None,
+        tool: str,
+        arguments: bytes | None,
+        idempotency_key: str,
+        policy: Policy,
+        orphans: Orphans,
+        timeout_ms: int,
+        max_epochs: int,
+        runner: str,
+        suspected: bool,
+        evidence: bytes | None,
+        unsettled: bool,
+        orphan_epoch: int | None,
+        remembered_orphans: tuple[RememberedOrphan, ...],
+        key_number: int,
+        key_first_epoch: int | None,
+        first_ok_execution: bytes | None,
+        settled_epoch: int | None,
+        calls_sent: int,
+        compensations_sent: int,
+        closed_at_ms: int | None,
+    ) -> None:
+        self.call_id = call_id
+        self.incarnation = incarnation
+        self.seq = seq
+        self.call_seq = call_seq
+        self.opened_at_ms = opened_at_ms
+        self.live_epoch = live_epoch
+        self.live_since_ms = live_since_ms
+        self.kind = kind
+        self.status = status
+        self.committed_epoch = committed_epoch
+        self.committed_by = committed_by
+        self.committed_outcome = committed_outcome
+        self.commit_seq = commit_seq
+        self.content_digest = content_digest
+        self.call_digest = call_digest
+        self.tool = tool
+        self.arguments = arguments
+        self.idempotency_key = idempotency_key
+        self.policy = policy
+        self.orphans = orphans
+        self.timeout_ms = timeout_ms
+        self.max_epochs = max_epochs
+        self.runner = runner
+        self.suspected = suspected
+        self.evidence = evidence
+        self.unsettled = unsettled
+        self.orphan_epoch = orphan_epoch
+        self.remembered_orphans = remembered_orphans
+        self.key_number = key_number
+        self.key_first_epoch = key_first_epoch
+        self.first_ok_execution = first_ok_execution
+        self.settled_epoch = settled_epoch
+        self.calls_sent = calls_sent
+        self.compensations_sent = compensations_sent
+        self.closed_at_ms = closed_at_ms
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return reduced(self)
 
     @property
     def live_epoch_is_done(self) -> bool:

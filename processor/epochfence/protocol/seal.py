@@ -10,7 +10,7 @@ No client acts on a void decision. If `seq` jumps ahead, decisions are missing. 
 the gap, so that the reader can refuse it.
 """
 
-from typing import Generic, NamedTuple, TypeVar
+from typing import Final, Generic, NamedTuple, TypeVar
 
 from epochfence.protocol.decisions import Checkpoint
 
@@ -29,7 +29,7 @@ class Head(NamedTuple):
         return f"{_NAMED}{self.seq} {(self.chain or b'').hex()}"
 
 
-_NAMED = "after seq "
+_NAMED: Final = "after seq "
 
 
 def seq_named_in(metadata: str | None) -> int | None:

@@ -5,8 +5,9 @@ undecodable. The members are strings, so they hash, compare and print as their s
 """
 
 from enum import StrEnum
+from typing import Final
 
-RULES_VERSION = 3
+RULES_VERSION: Final = 3
 """The newest version of the fold's rules. Every decision states its version, and this code knows all versions from 1
 on."""
 

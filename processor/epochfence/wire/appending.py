@@ -4,13 +4,15 @@ Interpreted, they take four times as long as looking up finished bytes and joini
 code that hatch_build.py compiles imports this module.
 """
 
+from typing import Final
+
 from librt.strings import BytesWriter
 from mypy_extensions import i64, u8
 
 from epochfence.wire.errors import EncodeError
 
-_INT_MIN = -(1 << 31)
-_INT_MAX = (1 << 31) - 1
+_INT_MIN: Final = -(1 << 31)
+_INT_MAX: Final = (1 << 31) - 1
 
 
 def put_long(w: BytesWriter, value: i64) -> None:

@@ -7,7 +7,7 @@ schema is looked up, never guessed, and a decoder must use the whole value.
 
 from collections.abc import Callable
 from functools import cache
-from typing import Any, NamedTuple, Protocol, cast
+from typing import Any, Final, NamedTuple, Protocol, cast
 
 from epochfence.protocol.decisions import Checkpoint, Decision
 from epochfence.protocol.events import Event, ToolCall
@@ -23,13 +23,13 @@ from epochfence.wire.resolve import SchemaResolver
 from epochfence.wire.schemas import CLASSES, ENUMS, EVENT_SCHEMAS, INPUT_TOPICS, TOPIC_OF_EVENT, load_schema
 from epochfence.wire.varint import read_long, write_long
 
-SINGLE_OBJECT_MAGIC = b"\xc3\x01"
-FRAME_BYTES = 10
+SINGLE_OBJECT_MAGIC: Final = b"\xc3\x01"
+FRAME_BYTES: Final = 10
 """The length of the single-object header: two fixed bytes and eight bytes of fingerprint."""
-CONFLUENT_MAGIC = b"\0"
-_CONFLUENT_FRAME_BYTES = 5
+CONFLUENT_MAGIC: Final = b"\0"
+_CONFLUENT_FRAME_BYTES: Final = 5
 
-MAX_RECORD_BYTES = 1 << 20
+MAX_RECORD_BYTES: Final = 1 << 20
 """The largest record that is read, as the sum of key and value. A topic's max.message.bytes limits only the compressed
 batch, so a larger record can arrive. A decision that repeats its ids would not fit into `decisions`."""
 
@@ -37,9 +37,9 @@ _FIRST_TOOL_CALL, _FIRST_DECISION, _FIRST_CHECKPOINT = (
     schema_in(1, name) for name in ("tool_call", "decision", "checkpoint")
 )
 
-CHECKPOINT_KEY = b"\0checkpoint"
+CHECKPOINT_KEY: Final = b"\0checkpoint"
 """The checkpoint's key in epoch-table. No call_id begins with NUL."""
-_LEDGER_ROWS = key_in_table(PREFIX).encode()
+_LEDGER_ROWS: Final = key_in_table(PREFIX).encode()
 
 
 def is_ledger_row(key: bytes) -> bool:
@@ -241,7 +241,7 @@ class Glance(NamedTuple):
     checkpoint: Checkpoint | None
 
 
-_ONLY_IN_CHECKPOINTS = (b"tool-calls", b"compensations")
+_ONLY_IN_CHECKPOINTS: Final = (b"tool-calls", b"compensations")
 """Names that show a checkpoint in the bytes: it lists all inputs, and a decision only one."""
 
 

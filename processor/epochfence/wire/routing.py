@@ -5,11 +5,12 @@ librdkafka's default is CRC32, which gives another partition. Records that are s
 
 import sys
 from collections.abc import Callable
+from typing import Final
 
 from epochfence.errors import UsageError, must_be
 
-_FACTOR = 0x5BD1E995
-_MASK = 0xFFFFFFFF
+_FACTOR: Final = 0x5BD1E995
+_MASK: Final = 0xFFFFFFFF
 
 
 def murmur2_partition(key: bytes, partition_count: int) -> int:

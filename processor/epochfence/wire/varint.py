@@ -10,31 +10,31 @@ A table gives two bytes at a time, because a time in ms has six bytes and an int
 tables need about 2 MB.
 """
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from epochfence.wire.errors import DecodeError, EncodeError
 
 if TYPE_CHECKING:
     from mypy_extensions import i64  # a machine integer in compiled code
 
-_INT_MIN = -(1 << 31)
-_INT_MAX = (1 << 31) - 1
-_ALL_BUT_SIGN = (1 << 63) - 1
-_PAIR_BITS = 14  # the bits in two bytes of a number
-_PAIR = 1 << _PAIR_BITS
-_PAIR_MASK = _PAIR - 1
+_INT_MIN: Final = -(1 << 31)
+_INT_MAX: Final = (1 << 31) - 1
+_ALL_BUT_SIGN: Final = (1 << 63) - 1
+_PAIR_BITS: Final = 14  # the bits in two bytes of a number
+_PAIR: Final = 1 << _PAIR_BITS
+_PAIR_MASK: Final = _PAIR - 1
 
-ONE_BYTE: tuple[int | None, ...] = tuple((n >> 1) ^ -(n & 1) if n < 128 else None for n in range(256))
+ONE_BYTE: Final[tuple[int | None, ...]] = tuple((n >> 1) ^ -(n & 1) if n < 128 else None for n in range(256))
 """The number in a single byte. None if more bytes follow."""
 
 # Writing: 14 bits as two bytes that are followed by more, and as the last one or two bytes.
-_MORE: tuple[bytes, ...] = tuple(bytes((n & 127 | 128, n >> 7 | 128)) for n in range(_PAIR))
-_LAST: tuple[bytes, ...] = tuple(bytes((n,) if n < 128 else (n & 127 | 128, n >> 7)) for n in range(_PAIR))
-_MORE_OF_POSITIVE = _MORE[::2]  # the zigzag form of a positive number ends in a zero bit
-_POSITIVE_MASK = _PAIR // 2 - 1
+_MORE: Final[tuple[bytes, ...]] = tuple(bytes((n & 127 | 128, n >> 7 | 128)) for n in range(_PAIR))
+_LAST: Final[tuple[bytes, ...]] = tuple(bytes((n,) if n < 128 else (n & 127 | 128, n >> 7)) for n in range(_PAIR))
+_MORE_OF_POSITIVE: Final = _MORE[::2]  # the zigzag form of a positive number ends in a zero bit
+_POSITIVE_MASK: Final = _PAIR // 2 - 1
 
-SMALL_LIMIT = _PAIR // 2
-SMALL: tuple[bytes, ...] = _LAST[::2]
+SMALL_LIMIT: Final = _PAIR // 2
+SMALL: Final[tuple[bytes, ...]] = _LAST[::2]
 """The bytes of the numbers from 0 to before SMALL_LIMIT."""
 
 

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 from epochfence.engine.file.decider import Decider
 from epochfence.engine.file.server import Server
+from epochfence.engine.hot_path import hot_path
 from epochfence.log.file.file_system_checks import refuse_unfit
 from epochfence.log.file.lock import ProcessorLock
 from epochfence.log.file.options import ProcessorOptions
@@ -74,7 +75,7 @@ def decide_until_stopped(
         return
 
     def ready(partitions: tuple[int, ...]) -> None:
-        log.info("ready", path=str(path), process=os.getpid())
+        log.info("ready", path=str(path), process=os.getpid(), hot_path=hot_path())
         announce(f"ready slot={settings.slot}-0 partitions={','.join(map(str, partitions))}")
 
     decide_on(path, lock, ProcessorOptions.of(settings), ready, stopping, None)

@@ -11,7 +11,7 @@ only for its moment. Later records may exist that were not fetched yet. So an en
 import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Final
 
 from confluent_kafka import Consumer, KafkaException, Message, TopicPartition
 
@@ -25,18 +25,18 @@ from epochfence.logger import Log
 
 log = Log()
 
-DOUBT_S = 1.0
+DOUBT_S: Final = 1.0
 """How long the merge waits for a record that only the high watermark shows, after the input was at its end."""
-STANDSTILL_S = 1.0
+STANDSTILL_S: Final = 1.0
 """If a fetch returns so much later than the one before, no end is believed. It is far above any `patience_s`."""
-_BATCH = 4_000
-_BUFFERED_MAX_RECORDS = 400_000
-_BUFFERED_MAX_BYTES = 256 << 20
+_BATCH: Final = 4_000
+_BUFFERED_MAX_RECORDS: Final = 400_000
+_BUFFERED_MAX_BYTES: Final = 256 << 20
 """The limit for all merges of the process together."""
-_STALL_S = 60.0
-_ASK_TIMEOUT_S = 5.0
-_UNTOLD_S = 10.0
-_LOOK_S = 10.0
+_STALL_S: Final = 60.0
+_ASK_TIMEOUT_S: Final = 5.0
+_UNTOLD_S: Final = 10.0
+_LOOK_S: Final = 10.0
 """How long another consumer may take to read a record that seems unreadable."""
 
 Tasks = Mapping[int, PartitionTask]

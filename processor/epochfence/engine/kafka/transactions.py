@@ -44,7 +44,7 @@ import time
 from collections.abc import Callable
 from contextlib import AbstractContextManager, suppress
 from functools import partial
-from typing import Any, NoReturn
+from typing import Any, Final, NoReturn
 
 from confluent_kafka import KafkaError, KafkaException, Producer, ThrottleEvent, TopicPartition
 
@@ -59,29 +59,29 @@ from epochfence.logger import Log
 
 log = Log()
 
-_POLL_EVERY = 2_000
-_MAX_RECORDS = 40_000
+_POLL_EVERY: Final = 2_000
+_MAX_RECORDS: Final = 40_000
 """With this many records a transaction is full and should be committed."""
-_LONG_RECORDS = 200_000
+_LONG_RECORDS: Final = 200_000
 """The limit of a long transaction. It is only needed after a long pause, when many calls are forgotten at once."""
-_LONGEST_MS = 900_000
+_LONGEST_MS: Final = 900_000
 """The longest transaction that a cluster allows by default."""
-_KEPT_MAX_RECORDS = 2_000
-_KEPT_MAX_BYTES = 1 << 20
+_KEPT_MAX_RECORDS: Final = 2_000
+_KEPT_MAX_BYTES: Final = 1 << 20
 """The limit for a transaction that is kept until its commit. A larger record is handed over at once."""
-_LEAST_PATIENCE_S = 10.0
-_OVERDUE_S = 3.0
+_LEAST_PATIENCE_S: Final = 10.0
+_OVERDUE_S: Final = 3.0
 """A call of librdkafka may exceed its time limit by this much."""
-_NO_PROGRESS_S = 60.0
+_NO_PROGRESS_S: Final = 60.0
 """Under a quota, a long transaction fails if the cluster accepts none of its records for this time."""
-_CONNECT_S = 1.0
-_CHECK_AGAIN_S = 1.0
+_CONNECT_S: Final = 1.0
+_CHECK_AGAIN_S: Final = 1.0
 """After this time the offsets are sent again, to check who has the partitions."""
-_ABORT_S = 1.0
+_ABORT_S: Final = 1.0
 """The time for an abort by the old producer. It usually takes milliseconds. If it fails, the new producer ends the
 transaction."""
 
-_FENCED_CODES = frozenset(
+_FENCED_CODES: Final = frozenset(
     {
         KafkaError._FENCED,
         KafkaError.FENCED_INSTANCE_ID,
@@ -91,12 +91,12 @@ _FENCED_CODES = frozenset(
 )
 
 
-_TOO_LARGE = frozenset({KafkaError.MSG_SIZE_TOO_LARGE, KafkaError.RECORD_LIST_TOO_LARGE})
+_TOO_LARGE: Final = frozenset({KafkaError.MSG_SIZE_TOO_LARGE, KafkaError.RECORD_LIST_TOO_LARGE})
 
 # librdkafka's message for a connection that failed before any request.
-_NEVER_UP = re.compile(r"in state (INIT|DOWN|TRY_CONNECT|CONNECT|SSL_HANDSHAKE|AUTH_\w+|APIVERSION_QUERY)\b")
+_NEVER_UP: Final = re.compile(r"in state (INIT|DOWN|TRY_CONNECT|CONNECT|SSL_HANDSHAKE|AUTH_\w+|APIVERSION_QUERY)\b")
 
-_NEEDS = {
+_NEEDS: Final = {
     KafkaError.TRANSACTIONAL_ID_AUTHORIZATION_FAILED: "WRITE on the transactional id {}",
     KafkaError.TOPIC_AUTHORIZATION_FAILED: "WRITE on the topic decisions or epoch-table",
     KafkaError.GROUP_AUTHORIZATION_FAILED: "READ on the processors' group",

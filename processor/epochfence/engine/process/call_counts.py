@@ -6,6 +6,7 @@ each changed record once, and never walks over the whole table.
 
 from collections import Counter
 from collections.abc import Iterable
+from typing import Final
 
 from epochfence.engine.watchdog import is_open
 from epochfence.protocol.partition import Ended
@@ -13,7 +14,7 @@ from epochfence.protocol.records import CallRecord
 from epochfence.protocol.vocabulary import Status
 from epochfence.stories import State, state_of_record
 
-TOOLS = 50
+TOOLS: Final = 50
 """At most this many tools are counted by name, because senders choose the names."""
 
 

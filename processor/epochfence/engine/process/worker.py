@@ -26,6 +26,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 from confluent_kafka import Consumer, KafkaException, Producer, ThrottleEvent, TopicPartition
 from confluent_kafka.admin import AdminClient
 
+from epochfence.engine.hot_path import hot_path
 from epochfence.engine.kafka.consumer_errors import PartitionFaultError, place_of_bug
 from epochfence.engine.kafka.fetching import Fetcher
 from epochfence.engine.kafka.hang_guard import Overseer
@@ -251,7 +252,7 @@ class Worker:
         try:
             self._overseer.start()
             self._transactions.start()
-            log.info("joining", slot=self._slot, partitions=self._facts.partition_count)
+            log.info("joining", slot=self._slot, partitions=self._facts.partition_count, hot_path=hot_path())
             self._consumer.subscribe(
                 list(self._facts.input_topics),
                 on_assign=self._on_assign,

@@ -2,7 +2,7 @@
 
 import time
 from collections.abc import Callable, Iterator, Mapping
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from confluent_kafka import IsolationLevel, KafkaError, Message, TopicPartition
 from confluent_kafka.admin import AdminClient, OffsetSpec
@@ -16,15 +16,15 @@ from epochfence.logger import Log
 
 log = Log()
 
-_BATCH = 2_000
-_PATIENCE_S = 0.1
-_HISTORY_BATCH = 10_000
-_HISTORY_PATIENCE_S = 0.05
-_SILENCE_S = 15.0
+_BATCH: Final = 2_000
+_PATIENCE_S: Final = 0.1
+_HISTORY_BATCH: Final = 10_000
+_HISTORY_PATIENCE_S: Final = 0.05
+_SILENCE_S: Final = 15.0
 """After this time without a record the log explains the wait. Usually a transaction is open."""
-_EARLIEST: OffsetSpec = OffsetSpec.earliest()  # type: ignore[no-untyped-call]
-_LATEST: OffsetSpec = OffsetSpec.latest()  # type: ignore[no-untyped-call]
-_BUFFERED = {"queued.min.messages": 100_000}
+_EARLIEST: Final[OffsetSpec] = OffsetSpec.earliest()  # type: ignore[no-untyped-call]
+_LATEST: Final[OffsetSpec] = OffsetSpec.latest()  # type: ignore[no-untyped-call]
+_BUFFERED: Final = {"queued.min.messages": 100_000}
 
 
 def raise_unless_passing(error: KafkaError, topic: str, partition: int | None, group: str = "") -> None:
