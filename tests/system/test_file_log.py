@@ -368,7 +368,7 @@ def test_a_processor_whose_client_ended_during_the_start_serves_the_next_one(
     folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path = folder / "agent.epochfence"
-    monkeypatch.setattr(starting, "_read_all", lambda reader: READY)  # and then it is closed, as by Ctrl-C
+    monkeypatch.setattr(starting, "read_report", lambda pipe, timeout_s: READY)  # then it is closed, as by Ctrl-C
     assert start_processor(path, ProcessorOptions.of(Settings()))
     until(lambda: processor_at(path), "the processor")
     end_processors(path)

@@ -86,14 +86,14 @@ def test_a_client_that_waits_before_the_door_when_no_other_can_come_is_served(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     links: list[socket.socket] = []
-    is_taken = module._is_taken
+    is_taken = module.try_lock
 
     def come_first(lock: object) -> bool:
         if not links:
             links.append(come_in(tmp_path))
         return is_taken(lock)  # type: ignore[arg-type]
 
-    monkeypatch.setattr(module, "_is_taken", come_first)
+    monkeypatch.setattr(module, "try_lock", come_first)
 
     async def scene() -> None:
         keeper = Hosting(tmp_path / "config.toml", config_of(CONFIG, tmp_path), Place(tmp_path / "place").make())

@@ -21,7 +21,6 @@ from epochfence.audit.export_manifest import (
     file_path,
     head_of,
     standing_of,
-    sync_directory,
     write_manifest,
 )
 from epochfence.audit.table_check import has_lost_its_end
@@ -33,6 +32,7 @@ from epochfence.protocol.decisions import Checkpoint
 from epochfence.protocol.seal import Head, Seal
 from epochfence.protocol.vocabulary import RULES_VERSION
 from epochfence.replay.sealed_runs import LoggedDecision
+from epochfence.system.files import sync_to_disk
 from epochfence.wire.codec import CHECKPOINT_KEY, OutputDecoder, SchemaLookup
 from epochfence.wire.errors import DecodeError
 
@@ -139,7 +139,7 @@ class _Files:
             written = container.end()
             file.flush()
             os.fsync(file.fileno())
-        sync_directory(path.parent)
+        sync_to_disk(path.parent)
         self.written.append(
             ExportedFile(
                 topic=topic,

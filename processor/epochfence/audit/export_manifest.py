@@ -1,7 +1,6 @@
 """The file manifest.json of an export: its files, their ranges, and the chain at their ends."""
 
 import json
-import os
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
@@ -15,6 +14,7 @@ from epochfence.log.running_hash import START
 from epochfence.log.topics import CALL_TOPICS, DECISIONS, EPOCH_TABLE, INPUT_TOPICS, SCHEMAS
 from epochfence.protocol.decisions import Chain, Checkpoint, InputPosition
 from epochfence.protocol.vocabulary import RULES_VERSION
+from epochfence.system.files import replace_file
 from epochfence.text.input import TextError, decoded
 
 FORMAT: Literal["epochfence-export"] = "epochfence-export"
@@ -187,22 +187,7 @@ def standing_of(checkpoint: Checkpoint) -> StatedCheckpoint:
 
 def write_manifest(directory: Path, manifest: Manifest) -> None:
     """Write the manifest completely or not at all. Raises OSError."""
-    unfinished = directory / f".{NAME}.unfinished"
-    with unfinished.open("w", encoding="utf-8") as file:
-        file.write(manifest.model_dump_json(indent=2) + "\n")
-        file.flush()
-        os.fsync(file.fileno())
-    unfinished.replace(directory / NAME)
-    sync_directory(directory)
-
-
-def sync_directory(directory: Path) -> None:
-    """Write the names in a directory to the disk."""
-    descriptor = os.open(directory, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
+    replace_file(directory / NAME, manifest.model_dump_json(indent=2) + "\n", durable=True)
 
 
 def read_manifest(directory: Path) -> Manifest:

@@ -2,7 +2,6 @@
 
 import base64
 import errno
-import fcntl
 import re
 import socket
 import subprocess
@@ -22,9 +21,11 @@ from epochfence.broker.configuration import HEAP_OPTIONS, secure_server_properti
 from epochfence.broker.lost_markers import write_lost_markers
 from epochfence.broker.process import POLL_S, run, spawn, terminate
 from epochfence.broker.readiness import wait_until_ready
-from epochfence.broker.security import Security, write_private
+from epochfence.broker.security import Security
 from epochfence.errors import ClusterError, UsageError
 from epochfence.log.local_broker import LIBRDKAFKA_LOGGER, BrokerDirectory, BrokerState, RunningBroker, is_ours
+from epochfence.system.files import replace_file
+from epochfence.system.locks import try_lock
 
 START_TIMEOUT_S = 300.0
 """A start takes seconds, but minutes on a busy machine. The death of the broker ends the wait at once."""
@@ -208,7 +209,7 @@ class LocalBroker:
             properties = secure_server_properties(port, controller_port, internal_port, data, key)
         else:
             properties = server_properties(port, controller_port, data)
-        write_private(self._properties_file, properties)
+        replace_file(self._properties_file, properties, private=True)
         logging_file = files("epochfence.broker") / "log4j2.properties"
         (self.directory / "log4j2.properties").write_bytes(logging_file.read_bytes())
         if not (self.directory / data / "meta.properties").exists():
@@ -262,7 +263,7 @@ class LocalBroker:
             raise UsageError(f"the broker's directory {self.directory} cannot be used: {error.strerror}") from None
         with lock:
             deadline = time.monotonic() + _LOCK_PATIENCE_S
-            while not _try_lock(lock.fileno()):
+            while not try_lock(lock.fileno()):
                 if time.monotonic() >= deadline:
                     raise ClusterError(
                         f"another process has been starting or stopping the broker in {self.directory} for too long"
@@ -273,14 +274,6 @@ class LocalBroker:
 
 class _PortTakenError(ClusterError):
     """The port is in use now, although it was free a moment ago."""
-
-
-def _try_lock(descriptor: int) -> bool:
-    try:
-        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError:
-        return False
-    return True
 
 
 def free_port() -> int:

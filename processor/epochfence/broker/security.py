@@ -10,7 +10,6 @@ All files are in the broker's directory, and only its owner can read the secret 
 The files of the users have the valid passwords. Each start sets them on the cluster again.
 """
 
-import os
 import re
 import secrets
 import ssl
@@ -35,6 +34,7 @@ from epochfence.broker.process import run
 from epochfence.errors import ClusterError, UsageError
 from epochfence.log.kafka.propagation import wait_until_known
 from epochfence.log.local_broker import CERTIFICATE, CLIENTS, KEYSTORE, KEYSTORE_PASSWORD
+from epochfence.system.files import replace_file
 
 _VALID_DAYS = 3650
 _RENEWED_BEFORE_S = 30 * 86_400
@@ -72,7 +72,7 @@ class Security:
             folder.mkdir(mode=0o700, parents=True, exist_ok=True)
             folder.chmod(0o700)
         self._keystore.unlink(missing_ok=True)
-        write_private(self._password_file, secrets.token_hex(16))
+        replace_file(self._password_file, secrets.token_hex(16), private=True)
         command = [java_binary, "-m", "java.base/sun.security.tools.keytool.Main"]
         store = ["-alias", "broker", "-keystore", str(self._keystore), "-storepass:file", str(self._password_file)]
         kind = ["-genkeypair", "-storetype", "PKCS12", "-keyalg", "EC", "-groupname", "secp256r1"]
@@ -141,7 +141,7 @@ class Security:
             "[kafka]",
             *(f'"{key}" = {_toml_text(value)}' for key, value in kafka.items()),
         ]
-        write_private(self.clients / f"{name}.toml", "\n".join(settings) + "\n")
+        replace_file(self.clients / f"{name}.toml", "\n".join(settings) + "\n", private=True)
         module = "org.apache.kafka.common.security.scram.ScramLoginModule"
         properties = {
             "bootstrap.servers": bootstrap_servers,
@@ -151,16 +151,7 @@ class Security:
             "ssl.truststore.type": "PEM",
             "ssl.truststore.location": str(self._certificate),
         }
-        write_private(self.clients / f"{name}.properties", as_properties(properties))
-
-
-def write_private(file: Path, text: str) -> None:
-    """Write a file that only its owner can read, completely or not at all."""
-    new = file.with_name(f"{file.name}.new")
-    new.unlink(missing_ok=True)
-    with os.fdopen(os.open(new, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w", encoding="utf-8") as written:
-        written.write(text)
-    new.replace(file)
+        replace_file(self.clients / f"{name}.properties", as_properties(properties), private=True)
 
 
 def _toml_text(value: str) -> str:

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 from epochfence.errors import UsageError
 from epochfence.log.file.paths import data_folder
+from epochfence.system.files import replace_file
 from epochfence.text.input import at_home
 
 if TYPE_CHECKING:
@@ -119,11 +120,9 @@ class BrokerDirectory:
             raise UsageError(f"{self.state_file} cannot be read: {error.strerror}") from None
 
     def write_state(self, state: BrokerState) -> None:
-        # Write a new file first, so that a reader sees the old state or the new one, never a part.
-        new = self.state_file.with_suffix(".new")
         # Leave out empty values, so that an earlier version can read the state of a broker that is not secure.
-        new.write_text(json.dumps({name: value for name, value in asdict(state).items() if value is not None}))
-        new.replace(self.state_file)
+        fields = {name: value for name, value in asdict(state).items() if value is not None}
+        replace_file(self.state_file, json.dumps(fields))
 
 
 def is_ours(pid: int, token: str) -> bool:

@@ -15,6 +15,7 @@ from weakref import WeakValueDictionary
 
 from epochfence.mcp_proxy.config import Server
 from epochfence.mcp_proxy.state_directory import logins_folder
+from epochfence.system.files import replace_file
 
 NEW_TOKEN: Final = "epochfence/authorization"
 """The method of a notification from `--listen` to the transport: the client of this session has a new token."""
@@ -76,10 +77,7 @@ class Login(NamedTuple):
 
     def belongs_to(self, user: str) -> None:
         """Store the user who has signed in."""
-        beside = self.folder / "user.new"
-        beside.touch(0o600)
-        beside.write_text(user, "utf-8")
-        beside.replace(self.folder / "user")
+        replace_file(self.folder / "user", user, private=True)
 
 
 def login_of(server: Server) -> Login:

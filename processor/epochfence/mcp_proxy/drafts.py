@@ -8,8 +8,6 @@ import json
 import math
 import re
 import shlex
-import shutil
-import tempfile
 import tomllib
 from collections.abc import Mapping
 from contextlib import suppress
@@ -20,6 +18,7 @@ from epochfence.errors import UsageError
 from epochfence.mcp_proxy.config import config_of
 from epochfence.mcp_proxy.paths import is_optional, paths_in, steps_of, uses
 from epochfence.mcp_proxy.undo_guessing import Tool, Undo
+from epochfence.system.files import replace_file
 
 Table = dict[str, Any]
 """The keys of a fenced tool."""
@@ -140,13 +139,7 @@ def with_lines(text: str, name: str, new: list[str], *, keep_comment: bool) -> s
 def write_config(path: Path, text: str) -> None:
     """Write a config in one step, so that a full disk cannot destroy it. Raises UsageError."""
     config_of(text, path)
-    real = path.resolve()
     try:
-        with tempfile.TemporaryDirectory(dir=real.parent) as folder:
-            new = Path(folder) / real.name
-            new.write_text(text, "utf-8")
-            if real.exists():
-                shutil.copymode(real, new)
-            new.replace(real)
+        replace_file(path.resolve(), text)
     except OSError as error:
         raise UsageError(f"cannot write {path}: {error.strerror}") from None

@@ -5,7 +5,6 @@ the next keeper undoes the calls that it has left open.
 """
 
 import asyncio
-import fcntl
 import json
 import os
 import select
@@ -16,7 +15,7 @@ from contextlib import suppress
 from functools import partial
 from importlib import import_module
 from pathlib import Path
-from typing import TYPE_CHECKING, TextIO
+from typing import TYPE_CHECKING
 
 from epochfence.errors import EpochfenceError
 from epochfence.logger import Log, configure_logs
@@ -37,6 +36,7 @@ from epochfence.mcp_proxy.session import FollowedTask, NoFence, Session
 from epochfence.mcp_proxy.state_directory import Place, place_of
 from epochfence.mcp_proxy.transport import MESSAGE_MAX_BYTES, LongLine, lines_of
 from epochfence.system.asyncio_compat import timeout
+from epochfence.system.locks import try_lock, unlock
 
 if TYPE_CHECKING:
     from epochfence.mcp_proxy.fence import ProxyFence
@@ -69,9 +69,9 @@ class Keeper:
         fence = await self._load()
         await ending  # their calls must end before they are undone
         holding = asyncio.create_task(fence.run())
-        with self._place.start_lock.open("w") as lock:
-            while not (await self._was_idle(fence) and _is_taken(lock) and await self._is_alone(fence, door)):
-                fcntl.flock(lock, fcntl.LOCK_UN)
+        with self._place.start_lock.open("w") as lock:  # no client can connect while the keeper has this lock
+            while not (await self._was_idle(fence) and try_lock(lock) and await self._is_alone(fence, door)):
+                unlock(lock)
             entering.cancel()
             address = door.getsockname()
             door.close()
@@ -233,15 +233,6 @@ def _receive_file(link: socket.socket) -> int:
     if not files:
         raise ConnectionError
     return files[0]
-
-
-def _is_taken(lock: TextIO) -> bool:
-    """Take the start lock, if no client holds it. No client can connect until its file is closed."""
-    try:
-        fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError:
-        return False
-    return True
 
 
 def main() -> None:

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from epochfence.mcp_proxy.paths import json_in, step
+from epochfence.system.files import replace_file
 
 _DEPTH, _PLACES = 4, 60
 
@@ -52,9 +53,7 @@ class Observed:
         places = dict.fromkeys((*before.answers, *_places(result)))
         slowest_s = max(before.slowest_s, round(time.monotonic() - since_s, 3))
         tools[tool] = Seen(before.calls + 1, slowest_s, tuple(places)[:_PLACES])
-        beside = self._path.with_suffix(".new")
-        beside.write_text(json.dumps({name: one._asdict() for name, one in tools.items()}), "utf-8")
-        beside.replace(self._path)
+        replace_file(self._path, json.dumps({name: one._asdict() for name, one in tools.items()}))
 
 
 def seen_in(path: Path) -> dict[str, Seen]:

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from epochfence.mcp_proxy.state_directory import Place
+from epochfence.system.files import replace_file
 
 
 class Owed(NamedTuple):
@@ -23,9 +24,7 @@ class Owed(NamedTuple):
 
 def write_owed(place: Place, calls: list[Owed]) -> None:
     """Replace the file. Raises OSError."""
-    beside = place.owed.with_suffix(".new")
-    beside.write_text(json.dumps(calls), "utf-8")
-    beside.replace(place.owed)
+    replace_file(place.owed, json.dumps(calls))
 
 
 def owed_in(place: Place) -> list[Owed]:

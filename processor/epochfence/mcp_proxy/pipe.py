@@ -8,12 +8,10 @@ because the client may still read. The keeper sends it last, with the exit code.
 the reason follows the code.
 """
 
-import fcntl
 import json
 import os
 import select
 import socket
-import subprocess
 import sys
 import threading
 from collections.abc import Mapping
@@ -22,6 +20,8 @@ from pathlib import Path
 
 from epochfence.errors import EpochfenceError, UsageError
 from epochfence.mcp_proxy.state_directory import Place, Running, place_of
+from epochfence.system.detached import start_module
+from epochfence.system.locks import wait_for_lock
 from epochfence.text.input import CONFIG_VARIABLE
 
 END = b"\0"
@@ -112,7 +112,7 @@ def _leave_with_the_reader() -> None:
 def _keeper(config: Path, place: Place) -> socket.socket:
     """Connect to the keeper. If several clients start at once, one of them starts the keeper."""
     with place.start_lock.open("w") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)
+        wait_for_lock(lock)
         running = place.running()
         if running is None or (link := _connection(running)) is None:
             link = _connection(_start(config, place))
@@ -134,12 +134,9 @@ def _connection(running: Running) -> socket.socket | None:
 def _start(config: Path, place: Place) -> Running:
     """Start the keeper, and wait until it accepts clients. Raises its error."""
     told, tell = os.pipe()
-    # -P: do not import modules from its working directory.
-    command = [sys.executable, "-P", "-m", "epochfence.mcp_proxy.keeper", str(config.resolve()), str(tell)]
+    arguments = [str(config.resolve()), str(tell)]
     with place.log.open("ab") as log:
-        keeper = subprocess.Popen(
-            command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, pass_fds=[tell], start_new_session=True
-        )
+        keeper = start_module("epochfence.mcp_proxy.keeper", arguments, inherited=[tell], stdout=log, stderr=log)
     threading.Thread(target=keeper.wait, daemon=True).start()  # `--listen` outlives keepers: leave no zombie
     os.close(tell)
     with os.fdopen(told, "rb") as answer:

@@ -12,6 +12,7 @@ from typing import Any
 from epochfence.mcp_proxy.config import Server, ToolConfig
 from epochfence.mcp_proxy.state_directory import place_of
 from epochfence.mcp_proxy.undo_guessing import Undo
+from epochfence.system.files import replace_file
 
 _PROBE_VERSION = 2
 """Part of each digest. A proof of an earlier probe, which tried fewer cases, does not count."""
@@ -22,9 +23,7 @@ def remember_proof(path: Path, server: Server, name: str, guess: Undo | None, ta
     proofs = _proofs(path)
     proofs[name] = {"of": _digest(server, guess), "server": _digest(server, None), "table": table}
     file = place_of(path).make().proven
-    beside = file.with_suffix(".new")
-    beside.write_text(json.dumps(proofs), "utf-8")
-    beside.replace(file)
+    replace_file(file, json.dumps(proofs))
 
 
 def proof_of(path: Path, server: Server, name: str, guess: Undo) -> dict[str, Any] | None:

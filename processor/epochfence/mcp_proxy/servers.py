@@ -1,7 +1,6 @@
 """The real server: a process that starts as the client would have started it, or a URL. It gets and sends lines."""
 
 import asyncio
-import fcntl
 import os
 import re
 import secrets
@@ -19,6 +18,7 @@ from epochfence.mcp_proxy.credentials import Passed, has_own_authorization, logi
 from epochfence.mcp_proxy.transport import MESSAGE_MAX_BYTES, lines_of
 from epochfence.mcp_proxy.transport import RealServer as RealServer
 from epochfence.system.asyncio_compat import timeout
+from epochfence.system.locks import try_lock, wait_for_lock
 
 log = Log()
 
@@ -195,7 +195,7 @@ class _LockFile:
     def __init__(self, folder: Path) -> None:
         folder.mkdir(exist_ok=True, mode=0o700)
         self.file = os.open(folder / secrets.token_hex(8), os.O_CREAT | os.O_RDWR | os.O_CLOEXEC, 0o600)
-        fcntl.flock(self.file, fcntl.LOCK_EX)
+        wait_for_lock(self.file)
 
     def belongs_to(self, pid: int) -> None:
         """Write the server's pid."""
@@ -217,8 +217,7 @@ async def _end_left_behind(note: Path) -> None:
                     os.killpg(int(pid), sent)
             file.seek(0)
             for _ in range(int(_PATIENCE_S / _POLL_S)):
-                with suppress(BlockingIOError):
-                    fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                if try_lock(file):
                     note.unlink()
                     return
                 await asyncio.sleep(_POLL_S)

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from epochfence.errors import UsageError
+from epochfence.system.files import replace_file
 from epochfence.text.input import at_home
 
 _SOCKET_PATH_MAX_BYTES = 100
@@ -96,9 +97,7 @@ class Place:
 
     def write_running(self, running: Running) -> None:
         """Store the data with which clients find this keeper."""
-        beside = self._state.with_suffix(".new")
-        beside.write_text(json.dumps(running._asdict()), "utf-8")
-        beside.replace(self._state)
+        replace_file(self._state, json.dumps(running._asdict()))
 
     def keeper_name(self) -> str:
         """The keeper's name in the log: the host name and a random part. It is the same after a restart."""

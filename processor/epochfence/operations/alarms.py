@@ -5,7 +5,6 @@ prevents repetitions. A call enters it after all receivers have taken the call.
 """
 
 import json
-import os
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -14,6 +13,7 @@ from epochfence.audit.waiting import Waiting
 from epochfence.errors import UsageError
 from epochfence.operations.receivers import NotTakenError, Receiver
 from epochfence.stories import Story
+from epochfence.system.files import replace_file
 
 _RETRY_FIRST_S, _RETRY_MAX_S = 1.0, 60.0
 _FAILURES_IN_A_ROW = 3
@@ -79,13 +79,8 @@ class Alarms:
 
     def _save(self, told: set[str]) -> None:
         if self._file is not None:
-            new = self._file.with_name(f"{self._file.name}.new")
             try:
-                with new.open("w") as file:
-                    json.dump({"told": sorted(told)}, file)
-                    file.flush()
-                    os.fsync(file.fileno())
-                new.replace(self._file)
+                replace_file(self._file, json.dumps({"told": sorted(told)}), durable=True)
             except OSError as error:
                 raise UsageError(f"cannot write {self._file}: {error.strerror}") from None
         self._saved = told

@@ -4,7 +4,6 @@ A segment is written under a temporary name, verified, and then renamed. A segme
 the same number, which readers prefer. The old one is deleted afterwards. So a kill at any moment leaves a whole chain.
 """
 
-import fcntl
 import os
 import shutil
 from collections.abc import Callable, Iterator, Mapping
@@ -24,13 +23,15 @@ from epochfence.audit.export_archive import (
     segment_number,
     segments_in,
 )
-from epochfence.audit.export_manifest import Asked, sync_directory
+from epochfence.audit.export_manifest import Asked
 from epochfence.audit.verify import prove
 from epochfence.errors import LogError, UsageError
 from epochfence.log.interface import Bounds, History, LogRecord
 from epochfence.protocol.admission import ARCHIVED_AFTER_MS
 from epochfence.protocol.decisions import Checkpoint
 from epochfence.protocol.seal import Seal
+from epochfence.system.files import sync_to_disk
+from epochfence.system.locks import try_lock
 from epochfence.wire.codec import OutputDecoder
 from epochfence.wire.errors import DecodeError
 
@@ -126,13 +127,11 @@ class SegmentWriter:
         """Create the folder, only for its owner, and let no other run write to it. Methods that write need this."""
         try:
             self.folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-            sync_directory(self.folder.parent)
+            sync_to_disk(self.folder.parent)
             descriptor = os.open(self.folder, os.O_RDONLY | os.O_CLOEXEC)
             try:
-                try:
-                    fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                except BlockingIOError:
-                    raise UsageError(f"another `epochfence archive` writes to {self.folder}") from None
+                if not try_lock(descriptor):
+                    raise UsageError(f"another `epochfence archive` writes to {self.folder}")
                 self._tidy()
                 try:
                     yield
@@ -178,7 +177,7 @@ class SegmentWriter:
         if contradiction is not None:
             raise LogError(f"the old records do not verify, so they stay where they are: {contradiction}")
         unfinished.rename(path)
-        sync_directory(self.folder)
+        sync_to_disk(self.folder)
         return path
 
     def compare(self, path: Path, segment: Archive, number: int) -> dict[str, int]:

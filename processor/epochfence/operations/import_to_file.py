@@ -7,7 +7,6 @@ from operator import attrgetter
 from pathlib import Path
 from typing import cast
 
-from epochfence.audit.export_manifest import sync_directory
 from epochfence.engine.file.table import input_ends, table_row
 from epochfence.errors import UsageError
 from epochfence.log.file.database import SCHEMAS, TOPICS, LogFile, Row, errors_named
@@ -17,6 +16,7 @@ from epochfence.log.topics import DECISIONS, EPOCH_TABLE
 from epochfence.operations.compaction import alone_with
 from epochfence.operations.import_source import ImportSource
 from epochfence.system.clock import wall_clock_ms
+from epochfence.system.files import sync_to_disk
 
 _BATCH_RECORDS, _BATCH_BYTES = 5_000, 8 << 20
 _SIDE_FILES = ("-wal", "-shm", "-journal")
@@ -50,7 +50,7 @@ def import_to_file(source: ImportSource, path: Path) -> None:
         _refuse_side_files(unfinished)
         _refuse_side_files(path)
         unfinished.replace(path)
-        sync_directory(path.parent)
+        sync_to_disk(path.parent)
 
 
 def _refuse_side_files(path: Path) -> None:

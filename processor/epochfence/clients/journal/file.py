@@ -42,9 +42,9 @@ from epochfence.log.file.sqlite_side_files import (
     abandoned,
     has_unsaved_user,
     inode_of,
-    one_process_at_a_time,
 )
 from epochfence.logger import Log
+from epochfence.system.locks import folder_locked
 
 log = Log()
 
@@ -212,7 +212,7 @@ class _File:
         if self.is_whole():
             return
         if self._is_connected and Path(self._path).exists():
-            with one_process_at_a_time(Path(self._path)):
+            with folder_locked(Path(self._path).parent):  # the files themselves may be gone
                 self._save()
                 self._disconnect()
                 self._refuse_lost_file()

@@ -1,6 +1,5 @@
 """Keys and values on disk, for the calls of stored_table.py: RocksDB, by rocksdict (`epochfence[store]`)."""
 
-import os
 import shutil
 import time
 from collections.abc import Callable, Iterator
@@ -10,6 +9,7 @@ from typing import Any, TypeVar
 from epochfence.engine.table_writing import Change
 from epochfence.errors import FencedError, StoreError, UsageError, extra
 from epochfence.logger import Log
+from epochfence.system.files import replace_file
 
 with extra("store"):
     from rocksdict import BlockBasedOptions, Cache, Options, Rdict, ReadOptions, WriteBatch
@@ -93,15 +93,7 @@ class DiskStore:
 
     def _write_boot_id(self) -> None:
         """Write the name of this boot to the disk before anything else."""
-        with (self._directory / _OPEN_SINCE).open("w", encoding="utf-8") as note:
-            note.write(_this_boot())
-            note.flush()
-            os.fsync(note.fileno())
-        directory = os.open(self._directory, os.O_RDONLY)
-        try:
-            os.fsync(directory)
-        finally:
-            os.close(directory)
+        replace_file(self._directory / _OPEN_SINCE, _this_boot(), durable=True)
 
     def get(self, key: bytes) -> bytes | None:
         """See KeyValueStore."""

@@ -12,7 +12,6 @@ Only the processor writes. SQLite's write-ahead log lets all others read at the 
 
 import base64
 import errno
-import fcntl
 import os
 import resource
 import sqlite3
@@ -34,6 +33,7 @@ from epochfence.log.file.sqlite_fork_lock import sqlite_use
 from epochfence.log.file.sqlite_side_files import SideFiles, has_unsaved_user
 from epochfence.log.interface import TopicFacts
 from epochfence.system.clock import wall_clock_ms
+from epochfence.system.files import sync_to_disk
 from epochfence.wire.data_files import earlier_schema_names, schema_names, schema_text
 from epochfence.wire.fingerprint import schema_key
 from epochfence.wire.schemas import INPUT_TOPICS
@@ -290,7 +290,7 @@ class LogFile:
         try:
             for path in (self.path.with_name(f"{self.path.name}-wal"), self.path.parent):
                 with suppress(FileNotFoundError):
-                    _sync(path)
+                    sync_to_disk(path)
         except OSError as error:
             if error.errno in _TOO_MANY_OPEN:
                 raise _too_many_open(self.path) from None
@@ -587,7 +587,7 @@ def _make_private(path: Path) -> None:
         os.close(os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600))
     except FileExistsError:
         return
-    _sync(path.parent)
+    sync_to_disk(path.parent)
 
 
 def _wait_until_saved(path: Path) -> None:
@@ -597,18 +597,6 @@ def _wait_until_saved(path: Path) -> None:
         if time.monotonic() > until_s:
             raise ClusterError(f"{path}-wal was deleted, and another process still uses it: end that process")
         time.sleep(0.02)
-
-
-def _sync(path: Path) -> None:
-    """Write a file, or the names in a folder, to the disk."""
-    opened = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
-    try:
-        if path.is_file() and hasattr(fcntl, "F_FULLFSYNC"):  # macOS, as above
-            fcntl.fcntl(opened, fcntl.F_FULLFSYNC)
-        else:
-            os.fsync(opened)
-    finally:
-        os.close(opened)
 
 
 def _new_id() -> str:

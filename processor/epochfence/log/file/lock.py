@@ -1,11 +1,11 @@
 """The lock of the process that decides. The system releases it when the process ends in any way."""
 
-import fcntl
 import os
 import weakref
 from pathlib import Path
 
 from epochfence.log.file.paths import is_same_file
+from epochfence.system.locks import try_lock
 
 LOCK_ENDING = "-lock"
 
@@ -30,13 +30,13 @@ class ProcessorLock:
         while True:
             descriptor = os.open(_lock_path(path), os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
             try:
-                fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            except BlockingIOError:
-                os.close(descriptor)
-                return None
+                is_ours = try_lock(descriptor)
             except BaseException:
                 os.close(descriptor)
                 raise
+            if not is_ours:
+                os.close(descriptor)
+                return None
             if is_same_file(_lock_path(path), descriptor):
                 return cls(path, descriptor)
             os.close(descriptor)  # its last owner has just deleted the file

@@ -12,8 +12,6 @@ import ctypes
 import fcntl
 import os
 import sqlite3
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 
 _SHARED_LOCK = 510, 0x40000002
@@ -96,20 +94,6 @@ def has_unsaved_user(path: Path, *endings: str) -> bool:
         except (BlockingIOError, PermissionError):
             return True
     return False
-
-
-@contextmanager
-def one_process_at_a_time(path: Path) -> Iterator[None]:
-    """A lock for saving and opening a database again. It is on the folder, because the files may be gone."""
-    folder = os.open(path.parent, os.O_RDONLY)
-    try:
-        fcntl.flock(folder, fcntl.LOCK_EX)
-        try:
-            yield
-        finally:
-            fcntl.flock(folder, fcntl.LOCK_UN)  # a forked process may have the descriptor too
-    finally:
-        os.close(folder)
 
 
 def _status(name: str) -> os.stat_result | None:

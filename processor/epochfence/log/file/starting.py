@@ -6,7 +6,6 @@ processor.
 
 import json
 import os
-import select
 import socket
 import subprocess
 import sys
@@ -21,6 +20,7 @@ from epochfence.log.file.lock import ProcessorLock
 from epochfence.log.file.messages import Messages, error_of
 from epochfence.log.file.options import ProcessorOptions
 from epochfence.log.file.paths import address_of, open_socket, reach
+from epochfence.system.detached import read_report, start_module
 
 PROGRAM = "epochfence.engine.file"
 READY, REFUSED = "ready", "refused"
@@ -50,10 +50,10 @@ def start_processor(path: Path, options: ProcessorOptions) -> bool:
         return False
     try:
         with _inheritable(lock) as descriptor:
-            said = _start(path, options, descriptor)
+            report = _start(path, options, descriptor)
     finally:
         lock.hand_over()  # now only the processor has it, or no process if none started
-    last = said.strip().rpartition("\n")[2]
+    last = report.strip().rpartition("\n")[2]
     if last != READY:
         word, _, rest = last.partition(" ")
         code, _, why = rest.partition(" ")
@@ -91,16 +91,13 @@ def _start(path: Path, options: ProcessorOptions, lock: int) -> str:
     except OSError as error:
         raise ClusterError(f"no processor could be started: {error}{_by_hand(path)}") from None
     try:
-        # With -P no file in the working directory can replace a module.
-        command = [sys.executable, "-P", "-m", PROGRAM, str(path), str(lock), options.to_text()]
         try:
-            started = subprocess.Popen(
-                command,
-                pass_fds=(lock,),
-                stdin=subprocess.DEVNULL,
+            started = start_module(
+                PROGRAM,
+                [str(path), str(lock), options.to_text()],
+                inherited=(lock,),
                 stdout=subprocess.DEVNULL,
                 stderr=writer,
-                start_new_session=True,  # so that Ctrl-C only reaches the program
                 cwd="/",
                 env={**os.environ, "PYTHONPATH": os.pathsep.join(_import_path())},
             )
@@ -112,23 +109,14 @@ def _start(path: Path, options: ProcessorOptions, lock: int) -> str:
             raise ClusterError(f"gevent starts no processor from a real thread: {error}{_by_hand(path)}") from None
         finally:
             os.close(writer)
-        said = _read_all(reader)
+        try:
+            report = read_report(reader, _START_S)
+        except TimeoutError:
+            raise ClusterError(f"the processor was not ready within {_START_S:.0f} s") from None
         started.wait()  # it has started the processor and ends
-        return said
+        return report
     finally:
         os.close(reader)
-
-
-def _read_all(reader: int) -> str:
-    said, until_s = b"", time.monotonic() + _START_S
-    waiting = select.poll()  # `select.select` refuses descriptors above 1,023
-    waiting.register(reader, select.POLLIN)
-    while waiting.poll(max(0.0, until_s - time.monotonic()) * 1000):
-        piece = os.read(reader, 65536)
-        if not piece:
-            return said.decode("utf-8", "replace")
-        said += piece
-    raise ClusterError(f"the processor was not ready within {_START_S:.0f} s")
 
 
 def _import_path() -> Iterator[str]:

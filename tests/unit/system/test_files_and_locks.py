@@ -1,0 +1,56 @@
+"""A file is replaced whole, and a lock has one holder."""
+
+import os
+import stat
+import subprocess
+
+import pytest
+
+from epochfence.system.detached import read_report, start_module
+from epochfence.system.files import replace_file
+from epochfence.system.locks import folder_locked, try_lock
+
+
+def rights_of(path):
+    return stat.S_IMODE(path.stat().st_mode)
+
+
+@pytest.mark.parametrize("durable", [False, True])
+def test_a_replaced_file_keeps_its_rights_unless_it_is_private(tmp_path, durable):
+    path = tmp_path / "state"
+    replace_file(path, "one", durable=durable)
+    path.chmod(0o640)
+    replace_file(path, "twö", durable=durable)
+    assert (path.read_text("utf-8"), rights_of(path)) == ("twö", 0o640)
+    replace_file(path, "secret", private=True, durable=durable)
+    assert rights_of(path) == 0o600
+    assert list(tmp_path.iterdir()) == [path]
+
+
+def test_a_write_that_fails_leaves_the_old_file_and_nothing_else(tmp_path):
+    path = tmp_path / "state"
+    replace_file(path, "old")
+    with pytest.raises(UnicodeEncodeError):
+        replace_file(path, "new \ud800")
+    assert path.read_text() == "old"
+    assert list(tmp_path.iterdir()) == [path]
+
+
+def test_a_locked_folder_is_free_again_after_the_block(tmp_path):
+    other = os.open(tmp_path, os.O_RDONLY)
+    with folder_locked(tmp_path):
+        assert not try_lock(other)
+    assert try_lock(other)
+    os.close(other)
+
+
+def test_a_report_ends_when_its_last_writer_has_closed_the_pipe(tmp_path):
+    (tmp_path / "this.py").write_text("print('a file in the working directory')")
+    reader, writer = os.pipe()
+    with pytest.raises(TimeoutError):
+        read_report(reader, 0)
+    process = start_module("this", [], inherited=(), stdout=writer, stderr=subprocess.DEVNULL, cwd=str(tmp_path))
+    os.close(writer)
+    assert read_report(reader, 60).startswith("The Zen of Python")
+    assert process.wait() == 0
+    os.close(reader)
