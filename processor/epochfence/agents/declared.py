@@ -16,7 +16,7 @@ from epochfence.errors import UsageError
 NOT_SAID: Any = object()
 SHAPES = "@types"
 """In the arguments in the log: the shapes of those that their annotations cannot rebuild."""
-_INNER_FUNCTIONS = ("coroutine", "func", "function", "fn")
+_INNER_FUNCTIONS = ("coroutine", "func", "function", "fn", "_arun", "_run", "run_async", "run")
 """Attributes in which the frameworks' tool objects keep their function."""
 
 OfArguments = Callable[[dict[str, Any]], Any]

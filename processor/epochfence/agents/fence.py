@@ -298,18 +298,8 @@ class Fence(WholeRuns):
         return self._core.wait_for(self._missed(conversation, bookmark, is_known), "fence.missed_blocking")
 
     def _missed(self, conversation: str, bookmark: str | None, is_known: IsKnown) -> Callable[[], Any]:
-        place = places.CURRENT.get()
-        around = [] if place is None else place.path
-        name = place.conversation() if place is not None and around else conversation
-
-        async def read() -> Missed:
-            if name is None:
-                return Missed(bookmark)
-            is_lost = missed_calls.lost_within(around, is_known, place.asked[-1].nested if place and around else ())
-            unseen = await self._core.calls.unseen(name, bookmark, is_lost, place and place.outer)
-            return missed_calls.missed_of(unseen, len(around), self._by_name_in_log())
-
-        return read
+        reader = missed_calls.Reader(self._core.calls, self._by_name_in_log(), places.CURRENT.get())
+        return partial(reader.missed, conversation, bookmark, is_known)
 
     # ---- for the function of a tool: see `Door` -------------------------------------------------------------------
 

@@ -8,8 +8,8 @@ from typing import Any, NamedTuple
 from epochfence.agents.calls import value_of
 from epochfence.agents.declared import FencedTool
 from epochfence.agents.model_messages import NotDone, given_up, taken_back
-from epochfence.agents.places import short
-from epochfence.calls import TAKEN_BACK
+from epochfence.agents.places import Place, short
+from epochfence.calls import TAKEN_BACK, Calls
 from epochfence.calls.call_log import read
 from epochfence.calls.conversations import Seen, Unseen
 from epochfence.clients.outcomes import Committed, Compensated, Compensating, Escalated
@@ -66,6 +66,26 @@ class ListedCall(NamedTuple):
     """Whether its effect stands or may stand."""
     outer: str | None
     """The call_id of the tool or transaction around it."""
+
+
+@dataclass(frozen=True)
+class Reader:
+    """Reads a conversation for the agent that runs at `place`. `tools`: by their names in the log."""
+
+    calls: Calls
+    tools: Mapping[str, FencedTool]
+    place: Place | None
+
+    async def missed(self, conversation: str, bookmark: str | None, is_known: IsKnown) -> Missed:
+        """What the agent's history lacks. Run it in the fence's event loop."""
+        place = self.place
+        around = [] if place is None else place.path
+        name = place.conversation() if place is not None and around else conversation
+        if name is None:
+            return Missed(bookmark)
+        is_lost = lost_within(around, is_known, place.asked[-1].nested if place and around else ())
+        unseen = await self.calls.unseen(name, bookmark, is_lost, place and place.outer)
+        return missed_of(unseen, len(around), self.tools)
 
 
 def lost_within(

@@ -6,6 +6,7 @@ and it skips an entry that has none of the ledger's types.
 | ledger | its entries |
 |---|---|
 | `conversation` | the calls of a conversation, those that were taken back, and its rollbacks |
+| `added` | the items that an adapter has added to a history which it cannot store |
 | `inner` | the calls within a call. The undo closes the ledger |
 | `start` | the claims of a call and its `before`. The undo closes the ledger |
 | `resource` | the calls and undos that have claimed a resource |
@@ -161,6 +162,26 @@ def _conversation_entry(fields: Fields) -> ConversationEntry:
 def conversation(name: str) -> Ledger[ConversationEntry]:
     """The ledger of a conversation. `name` may be its name or its label."""
     return Ledger(f"conversation/{as_label(name)}", _conversation_entry)
+
+
+# ---- added ----------------------------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True)
+class Addition:
+    """Items of a framework that a model was sent after a history. `after` is the digest of that history."""
+
+    after: str
+    items: list[Any]
+
+    def to_fields(self) -> dict[str, Any]:
+        """The JSON object that is stored."""
+        return {"after": self.after, "items": self.items}
+
+
+def added(agent: str, name: str) -> Ledger[Addition]:
+    """The ledger of the additions that an agent has made to the histories of the conversation `name`."""
+    return Ledger(f"added/{agent}{as_label(name)}", lambda fields: Addition(fields["after"], list(fields["items"])))
 
 
 # ---- inner ----------------------------------------------------------------------------------------------------------
