@@ -7,7 +7,7 @@ from typing import Any
 
 from typer.main import get_command
 
-from epochfence.cli.main import VERBS, app
+from epochfence.cli.main import GROUPS, VERBS, app
 
 COMMON = ("config", "bootstrap_servers", "log", "prefix")
 """Options of most verbs. The page has them once, in a table of their own."""
@@ -24,8 +24,12 @@ def commands() -> Iterator[tuple[str, Any]]:
 
 
 def verbs() -> str:
-    """A section for each command: what it does, its arguments and options, and an example."""
-    return "\n\n".join(section(words, command) for words, command in commands())
+    """A section for each command, under the heading of its group."""
+    parts = []
+    for group, members in GROUPS.items():
+        parts.append(f"## {group}")
+        parts += [section(words, command) for words, command in commands() if words.split()[0] in members]
+    return "\n\n".join(parts)
 
 
 def section(words: str, command: Any) -> str:

@@ -24,31 +24,18 @@ from epochfence.errors import EpochfenceError, UsageError
 from epochfence.text.input import CONFIG_VARIABLE, at_home
 from epochfence.text.printable import printable
 
-VERBS = (
-    "demo",
-    "broker",
-    "topics",
-    "run",
-    "send",
-    "decisions",
-    "table",
-    "fold",
-    "simulate",
-    "explore",
-    "audit",
-    "doctor",
-    "repair",
-    "compact",
-    "archive",
-    "import",
-    "resolve",
-    "watch",
-    "console",
-    "undo",
-    "publish",
-    "mcp",
-)
-
+GROUPS = {
+    "See what the calls did": ("table", "audit", "console", "watch"),
+    "Act on calls": ("resolve", "undo"),
+    "Fence an MCP server": ("mcp",),
+    "Set up and check the system": ("doctor", "broker", "topics", "run"),
+    "Maintain the log": ("archive", "import", "compact", "repair"),
+    "Connect other programs": ("send", "decisions", "publish"),
+    "Try the protocol": ("demo", "simulate", "fold", "explore"),
+}
+"""The reader's job -> its verbs. The help and docs/cli.md have this order, with the everyday jobs first."""
+VERBS = {verb: group for group, verbs in GROUPS.items() for verb in verbs}
+"""Verb -> its group. The verb's module in this package has the same name."""
 
 _OF_KAFKA = ("epochfence.cli.topics", "epochfence.cli.demo", "epochfence.cli.publish")
 """Verbs that need a cluster, so they have no `--log`."""
@@ -152,13 +139,15 @@ class _Verbs(TyperGroup):
         verb = typer.Typer()
         import_module(f"epochfence.cli.{cmd_name}").register(verb)
         _finish(verb)
-        return _without_types_of_flags(get_group(verb).commands[cmd_name])
+        command = _without_types_of_flags(get_group(verb).commands[cmd_name])
+        command.rich_help_panel = VERBS[cmd_name]
+        return command
 
 
 app = typer.Typer(
     name="epochfence",
     cls=_Verbs,
-    help="A fence in front of every tool call that has a durable effect.",
+    help="A fence in front of every tool call that has a durable effect. `epochfence demo` shows it at work.",
     no_args_is_help=True,
     add_completion=False,
     pretty_exceptions_enable=False,

@@ -11,7 +11,7 @@ from typer.testing import CliRunner
 
 from docs import generate, verbs
 from epochfence import __version__
-from epochfence.cli.main import VERBS, app
+from epochfence.cli.main import GROUPS, VERBS, app
 from epochfence.errors import EpochfenceError
 from epochfence.settings import Settings
 
@@ -104,7 +104,7 @@ def test_help_says_what_the_page_says(words: str) -> None:
     """`--help` as a person sees it, on a terminal that breaks no line, beside the section of the page."""
     page = (ROOT / "docs" / "cli.md").read_text("utf-8")
     verbs_part = page.partition("<!-- verbs: begin -->")[2].partition("<!-- verbs: end -->")[0]
-    section = verbs_part.partition(f"\n### {words}\n")[2].partition("\n### ")[0]
+    section = verbs_part.partition(f"\n### {words}\n")[2].partition("\n##")[0]
     ran = CliRunner().invoke(app, [*words.split(), "--help"], env={"COLUMNS": "2000"})
     shown = " ".join(ran.output.split())
     assert section, words
@@ -119,6 +119,12 @@ def test_help_says_what_the_page_says(words: str) -> None:
             line = meaning.partition(" Default: ")[0].replace("¦", "|")
         if not line.startswith(("| option", "|---", "```")):
             assert line in shown
+
+
+def test_the_first_help_lists_each_verb_under_its_group() -> None:
+    shown = CliRunner().invoke(app, ["--help"], env={"COLUMNS": "2000"}).output
+    panels = re.findall(r"╭─ (.*?) ─.*?\n(.*?)╰", shown, re.DOTALL)[1:]  # the first has the options
+    assert [(title, tuple(re.findall(r"^│ (\S+)", rows, re.MULTILINE))) for title, rows in panels] == [*GROUPS.items()]
 
 
 def test_the_first_help_shows_no_value_for_a_flag() -> None:

@@ -17,6 +17,7 @@ import fastavro
 import pytest
 import typer
 
+from epochfence.cli.main import GROUPS
 from epochfence.public import PUBLIC_API
 from tests.support.runner.rings import RINGS
 
@@ -281,12 +282,7 @@ def commands(command: Any, words: tuple[str, ...]) -> Iterator[tuple[str, Any]]:
 
 
 def test_one_module_a_verb() -> None:
-    (verbs,) = [
-        ast.literal_eval(node.value)
-        for node in ast.parse((PACKAGE / "cli" / "main.py").read_text("utf-8")).body
-        if isinstance(node, ast.Assign) and ast.unparse(node.targets[0]) == "VERBS"
-    ]
-    assert {path.stem for path in VERB_MODULES} == set(verbs)
+    assert sorted(path.stem for path in VERB_MODULES) == sorted(verb for verbs in GROUPS.values() for verb in verbs)
 
 
 @pytest.mark.parametrize("path", VERB_MODULES, ids=name_of)
