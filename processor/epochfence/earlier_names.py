@@ -145,6 +145,7 @@ MOVED = {
     "log.clock": "system.clock",
     "log.thread_pool": "system.thread_pool",
     "replay.gc_tuning": "system.gc_tuning",
+    "stories.facts": "call_view.view",
 }
 """Earlier module -> module with its names now, both without `epochfence.`"""
 
@@ -166,6 +167,7 @@ RENAMED = {
     "agents.mcp_proxy.fence.Fence": "ProxyFence",
     "agents.mcp_proxy.session.Answer": "ServerAnswer",
     "clients.reading.decisions.read_decisions": "list_decisions",
+    "stories.facts.Facts": "CallView",
 }
 """Names that changed when their module moved."""
 

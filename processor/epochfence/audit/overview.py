@@ -10,32 +10,37 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from typing import Any, NamedTuple
 
+from epochfence.call_view import CallView, State
 from epochfence.errors import UsageError
+from epochfence.protocol.conventions.finishing import finished_by
 from epochfence.protocol.conventions.relations import UNDO_PREFIX, is_undo, undo_id
 from epochfence.protocol.decisions import Decision
-from epochfence.protocol.vocabulary import Outcome, Verdict
-from epochfence.stories import State, Story
+from epochfence.protocol.vocabulary import Outcome, Status, Verdict
 from epochfence.stories.sentences import is_named, reason_of
 
 _AT_ONCE = 2_000
 _SHORT_ID_CHARACTERS = 60
 """The undo of an id up to this length has no hash in its id."""
-_COLUMNS = "call_id, incarnation, tool, state, reason, answered, at_ms"
+_COLUMNS = "call_id, incarnation, tool, state, reason, unchecked, finished, at_ms"
+# Most calls simply succeed, and get a short row in `done`. The view `calls` joins each success with the call that
+# undoes it, as `CallView.with_undo` does. An undo counts alone only if its success is outside of the range.
 _SCHEMA = f"""
 PRAGMA journal_mode = OFF;
 CREATE TABLE done (call_id, tool, at_ms, undo_id);
-CREATE TABLE others ({_COLUMNS}, is_undo, story, PRIMARY KEY (call_id, incarnation));
+CREATE TABLE others ({_COLUMNS}, is_undo, undo_id, view, PRIMARY KEY (call_id, incarnation));
 CREATE TABLE running (call_id, tool, at_ms);
 CREATE TABLE marked (call_id PRIMARY KEY, at_ms, is_whole_word) WITHOUT ROWID;
+CREATE VIEW successes (call_id, tool, state, reason, finished, at_ms, undo_id) AS
+    SELECT call_id, tool, '{State.DONE}', '', 0, at_ms, ifnull(undo_id, '{UNDO_PREFIX}' || call_id) FROM done
+    UNION ALL SELECT call_id, tool, state, reason, finished, at_ms, undo_id FROM others WHERE undo_id IS NOT NULL;
 CREATE VIEW calls ({_COLUMNS}) AS
-    SELECT done.call_id, 0, done.tool, ifnull(undo.state, '{State.DONE}'), ifnull(undo.reason, ''), 1, done.at_ms
-    FROM done LEFT JOIN others AS undo
-    ON undo.call_id = ifnull(done.undo_id, '{UNDO_PREFIX}' || done.call_id) AND undo.state != '{State.FAILED}'
-    UNION ALL SELECT call_id, 0, tool, '{State.RUNNING}', '', 0, at_ms FROM running
-    UNION ALL SELECT {_COLUMNS} FROM others WHERE NOT is_undo OR call_id NOT IN (
-        SELECT ifnull(undo_id, '{UNDO_PREFIX}' || call_id) FROM done
-        WHERE ifnull(undo_id, '{UNDO_PREFIX}' || call_id) IN (SELECT call_id FROM others WHERE is_undo)
-    );
+    SELECT own.call_id, 0, own.tool, ifnull(undo.state, own.state), ifnull(undo.reason, own.reason), 0, own.finished,
+        own.at_ms
+    FROM successes AS own LEFT JOIN others AS undo ON undo.call_id = own.undo_id AND undo.state != '{State.FAILED}'
+    UNION ALL SELECT call_id, 0, tool, '{State.RUNNING}', '', 1, 0, at_ms FROM running
+    UNION ALL SELECT {_COLUMNS} FROM others WHERE undo_id IS NULL AND (NOT is_undo OR call_id NOT IN (
+        SELECT undo_id FROM successes WHERE undo_id IN (SELECT call_id FROM others WHERE is_undo)
+    ));
 """
 
 
@@ -45,12 +50,18 @@ class Wanted(NamedTuple):
     tool: str | None = None
     state: State | None = None
     unanswered: bool = False
-    """Only calls whose tool has not said how it ended."""
+    """Only calls whose tool has not said how it ended, and which no person has closed."""
+    finished: bool = False
+    """Only calls that were in doubt, and that a fence has finished or kept."""
 
-    def fits(self, story: Story) -> bool:
+    def fits(self, call: CallView) -> bool:
         """Whether the call meets the conditions."""
-        is_of_tool = self.tool is None or is_named(story.tool, self.tool)
-        return is_of_tool and self.state in (None, story.state) and not (self.unanswered and story.is_answered)
+        return (
+            (self.tool is None or is_named(call.tool, self.tool))
+            and self.state in (None, call.state)
+            and (call.is_unchecked or not self.unanswered)
+            and (call.is_finished or not self.finished)
+        )
 
 
 class Group(NamedTuple):
@@ -73,9 +84,9 @@ class Overview:
         self._db = sqlite3.connect("", isolation_level=None)
         self._db.create_function("is_named", 2, is_named, deterministic=True)
         self._db.executescript(_SCHEMA)
-        self._running: dict[str, Story] = {}
-        self._others: dict[tuple[str, int], Story] = {}
-        """The changed stories that are not in the database yet."""
+        self._running: dict[str, CallView] = {}
+        self._others: dict[tuple[str, int], CallView] = {}
+        """The changed calls that are not in the database yet."""
         self._done: list[tuple[str, str, int, str | None]] = []
 
     def __enter__(self) -> "Overview":
@@ -88,59 +99,54 @@ class Overview:
         """Add the next decision. A call counts if a decision in the range has changed its state."""
         if decision.status is None:
             return
-        call_id = decision.call_id
-        if decision.committed_outcome is Outcome.SUCCESS:  # most calls, so they take the short way
-            if decision.verdict is Verdict.COMMIT:
+        if decision.committed_outcome is Outcome.SUCCESS:
+            if decision.verdict is not Verdict.COMMIT:
+                return
+            if finished_by(decision) is None:  # most calls, so they take the short way
                 self._take_success(decision)
+                return
+        key = decision.call_id, -1 if decision.incarnation is None else decision.incarnation
+        call = self._continued(key, decision) or CallView(decision.call_id)
+        call.take(decision)
+        if not call.has_state:
             return
-        key = call_id, -1 if decision.incarnation is None else decision.incarnation
-        story = None if decision.call_seq == 1 else self._running.pop(call_id, None) or self._recalled(key)
-        story = story or Story(call_id)
-        story.take(decision)
-        if story.has_state and story.state is State.RUNNING:
-            self._running[call_id] = story
-        elif story.has_state:
-            story.arguments = story.answer = None
-            self._others[key] = story
-            if len(self._others) >= _AT_ONCE:
-                self._write()
+        if call.status is Status.INFLIGHT:
+            self._running[call.call_id] = call
+            return
+        self._others[key] = call
+        if len(self._others) >= _AT_ONCE:
+            self._write()
 
     def _take_success(self, decision: Decision) -> None:
-        call_id, story = decision.call_id, self._running.pop(decision.call_id, None)
-        at_ms = decision.input.timestamp_ms if story is None else story.began_ms
-        tool = decision.tool or ("" if story is None else story.tool)
+        call_id = decision.call_id
+        call = self._running.pop(call_id, None)
+        at_ms = decision.input.timestamp_ms if call is None else call.began_ms
+        tool = decision.tool or ("" if call is None else call.tool)
         self._done.append((call_id, tool, at_ms, None if len(call_id) <= _SHORT_ID_CHARACTERS else undo_id(call_id)))
         if len(self._done) >= _AT_ONCE:
             self._write()
 
-    def _recalled(self, key: tuple[str, int]) -> Story | None:
-        if key in self._others:
-            return self._others[key]
-        found = self._rows("SELECT story FROM others WHERE call_id = ? AND incarnation = ?", *key)
-        return pickle.loads(found[0][0]) if found else None  # only this object has written it
+    def _continued(self, key: tuple[str, int], decision: Decision) -> CallView | None:
+        """The view that the decision continues. A running one is removed from memory."""
+        if decision.call_seq == 1:
+            return None
+        call = self._running.pop(decision.call_id, None) or self._others.get(key)
+        if call is not None:
+            return call
+        rows = self._rows("SELECT view FROM others WHERE call_id = ? AND incarnation = ?", *key)
+        return pickle.loads(rows[0][0]) if rows else None  # only this object has written it
 
     def _write(self) -> None:
-        others = (
-            (
-                *key,
-                one.tool,
-                one.state,
-                reason_of(one),
-                one.is_answered,
-                one.began_ms,
-                is_undo(key[0]),
-                pickle.dumps(one),
-            )
-            for key, one in self._others.items()
-        )
-        self._write_rows("INSERT OR REPLACE INTO others VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)", others)
+        others = ((*key, *_columns_of(call)) for key, call in self._others.items())
+        self._write_rows("INSERT OR REPLACE INTO others VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)", others)
         self._write_rows("INSERT INTO done VALUES (?, ?, ?, ?)", self._done)
-        self._others, self._done = {}, []
+        self._others = {}
+        self._done = []
 
     def _query(self, statement: str, *values: object) -> list[Any]:
         self._write()
         self._rows("DELETE FROM running")
-        running = ((story.call_id, story.tool, story.began_ms) for story in self._running.values())
+        running = ((call.call_id, call.tool, call.began_ms) for call in self._running.values())
         self._write_rows("INSERT INTO running VALUES (?, ?, ?)", running)
         return self._rows(statement, *values)
 
@@ -178,7 +184,7 @@ class Overview:
         return buckets
 
     def groups(self) -> list[Group]:
-        """The calls that are neither running nor done, in groups. Calls that need a person come first."""
+        """The calls that are neither running nor simply done, in groups. Calls that need a person come first."""
         statement = (
             "SELECT tool, state, reason, count(*), call_id, max(at_ms) FROM calls WHERE reason != '' GROUP BY 1, 2, 3"
         )
@@ -213,13 +219,21 @@ class Overview:
         """(call_id, time) of the newest wanted calls, and the number of all. Unless `whole_word` is None, only marked
         calls count."""
         chosen = (
-            "FROM calls WHERE (?1 IS NULL OR state = ?1) AND NOT (?2 AND answered)"
+            "FROM calls WHERE (?1 IS NULL OR state = ?1) AND (unchecked OR NOT ?2) AND (finished OR NOT ?5)"
             " AND (?3 IS NULL OR is_named(tool, ?3))"
             " AND (?4 IS NULL OR call_id IN (SELECT call_id FROM marked WHERE is_whole_word >= ?4))"
         )
-        values = wanted.state, wanted.unanswered, wanted.tool, whole_word
-        newest = self._query(f"SELECT call_id, at_ms {chosen} ORDER BY 2 DESC LIMIT ?5", *values, most)
-        return newest, len(newest) if len(newest) < most else self._rows(f"SELECT count(*) {chosen}", *values)[0][0]
+        values = wanted.state, wanted.unanswered, wanted.tool, whole_word, wanted.finished
+        newest = self._query(f"SELECT call_id, at_ms {chosen} ORDER BY 2 DESC LIMIT ?6", *values, most)
+        if len(newest) < most:
+            return newest, len(newest)
+        return newest, self._rows(f"SELECT count(*) {chosen}", *values)[0][0]
+
+
+def _columns_of(call: CallView) -> tuple[object, ...]:
+    """The columns of `others` after its key."""
+    own = call.tool, call.state, reason_of(call), call.is_unchecked, call.is_finished, call.began_ms
+    return *own, is_undo(call.call_id), undo_id(call.call_id) if call.is_success else None, pickle.dumps(call)
 
 
 @contextmanager

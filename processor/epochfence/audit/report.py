@@ -20,11 +20,11 @@ from epochfence.audit.archive import Archive, Decided, lacking, read_decisions
 from epochfence.audit.overview import Group, Overview
 from epochfence.audit.times import ALL_TIME, TimeRange
 from epochfence.audit.waiting import tools_without_undo
+from epochfence.call_view import CallView, State
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.ledgers import is_about_ledger
-from epochfence.protocol.vocabulary import CommittedBy, EventType, Outcome, Reason, Status, Verdict
+from epochfence.protocol.vocabulary import EventType, Outcome, Reason, Status, Verdict
 from epochfence.simulation.last_writer import LastWriter
-from epochfence.stories import State
 from epochfence.wire.codec import event_decoders
 from epochfence.wire.schemas import INPUT_TOPICS
 
@@ -513,41 +513,51 @@ def _order(report: Report) -> None:
     report.slowest = heapq.nlargest(SLOWEST, report.slowest, key=lambda one: one.open_to_commit_ms)
 
 
-@dataclass(slots=True)
-class _Life:
-    """The facts about a call in one incarnation that the range shows."""
+class _Since(NamedTuple):
+    """The time of the decision since which a call waits. `before`: it may have waited before the range too."""
 
-    call: CallName
-    opened_ms: int | None
-    """The broker's timestamp of its ToolCall. None if it opened before the range."""
-    status: Status | None = None
-    live_epoch: int = 0
+    timestamp_ms: int
+    before: bool
+
+
+@dataclass(slots=True)
+class _CallInRange:
+    """The view of a call in one incarnation, and the times at which the range shows its changes."""
+
+    view: CallView
     raised_ms: dict[int, int] = field(default_factory=dict)
     """For each epoch, the timestamp of the event that began it."""
-    unsettled: "_Since | None" = None
-    escalated: "_Since | None" = None
-    reported: "_Since | None" = None
-    """Since when there is a reported effect, which only an operator can have compensated."""
-    reported_epoch: int = 0
-    """The live epoch at that time. An OK of a later epoch undoes the effect."""
-    has_arguments: bool = False
-    """Whether the range shows arguments."""
-    lost_arguments: bool = False
-    """Whether rules 1 dropped the arguments with the commit."""
-    only_flagged: bool = False
-    """Whether the effect cannot be compensated again, because rules 1 only set the flag or dropped the arguments."""
+    unsettled: _Since | None = None
+    escalated: _Since | None = None
+    reported: _Since | None = None
     orphans: int = 0
     """Orphaned effects without an accepted OK since."""
     ok_offset: int | None = None
     """The offset of the committed Compensation."""
-    was_not_final: bool = False
-    """Whether a success came after a final OK."""
+
+    def take(self, decided: Decided) -> None:
+        decision, view = decided.decision, self.view
+        is_first_in_range = view.status is None
+        view.take(decision)
+        if decision.dispatch is not None:
+            self.raised_ms[decision.dispatch.epoch] = decision.input.timestamp_ms
+        if decision.verdict is Verdict.COMMIT and decision.event is EventType.COMPENSATION:
+            self.ok_offset = decision.input.offset
+        if decision.orphaned_effect and decision.reason is not Reason.WRONG_INCARNATION:
+            self.orphans += 1
+        now = _Since(decided.timestamp_ms, is_first_in_range and decision.call_seq > 1)
+        self.unsettled = _since(view.unsettled, self.unsettled, now)
+        self.escalated = _since(view.status is Status.ESCALATED, self.escalated, now)
+        self.reported = _since(view.reported_in_epoch is not None, self.reported, _Since(decided.timestamp_ms, False))
+
+    @property
+    def is_settled(self) -> bool:
+        """Whether the call is committed, and each of its orphaned effects is undone."""
+        return self.view.status is Status.COMMITTED and not self.view.unsettled and self.reported is None
 
 
-@dataclass(slots=True)
-class _Since:
-    timestamp_ms: int
-    before: bool
+def _since(is_waiting: bool, earlier: _Since | None, now: _Since) -> _Since | None:
+    return (earlier or now) if is_waiting else None
 
 
 _Key = tuple[str, int | None]
@@ -560,7 +570,7 @@ class _Tally:
     def __init__(self, report: Report, number: int) -> None:
         self.number = number
         self._report = report
-        self._lives: dict[str, _Life] = {}
+        self._calls: dict[str, _CallInRange] = {}
         self._naive = LastWriter()
         self._orphans: dict[_Key, Noted] = {}
         self._doubles: dict[_Key, Noted] = {}
@@ -578,14 +588,14 @@ class _Tally:
         report.last_ms = timestamp_ms if report.last_ms is None else max(report.last_ms, timestamp_ms)
         report.decided[decision.verdict, decision.reason] += 1
         report.over_time.add(timestamp_ms, decision.verdict, decision.reason)
-        life = self._follow(decided) if decision.call_seq else None
-        call = CallName(self.number, decision.call_id) if life is None else life.call
+        followed = self._follow(decided) if decision.call_seq else None
+        call = CallName(self.number, decision.call_id) if followed is None else self._name(followed.view)
         if decision.orphaned_effect:
             _note(self._orphans, call, decided)
         if decision.reason is Reason.DOUBLE_COMPENSATION:
             _note(self._doubles, call, decided)
         if decision.event is EventType.RESULT and decision.reason is Reason.STALE_EPOCH:
-            self._note_late(call, life, decision)
+            self._note_late(call, followed, decision)
         if (
             decision.event is not EventType.NONE
             and self._naive.hear(decision.call_id, decision.event, decision.outcome).ghost
@@ -599,19 +609,11 @@ class _Tally:
     def end(self) -> None:
         """Finish after the last decision."""
         report = self._report
-        for life in self._lives.values():
-            self._finish(life)
-            reported = report.flagged if life.only_flagged else report.reported
-            for since, standing in (
-                (life.unsettled, report.unsettled),
-                (life.escalated, report.escalated),
-                (life.reported, reported),
-            ):
-                if since is not None:
-                    for_ms = report.as_of_ms - since.timestamp_ms
-                    standing.append(
-                        WaitingCall(life.call, life.status, life.live_epoch, since.timestamp_ms, for_ms, since.before)
-                    )
+        for call in self._calls.values():
+            self._count_end(call)
+            self._list_waiting(call, call.unsettled, report.unsettled)
+            self._list_waiting(call, call.escalated, report.escalated)
+            self._list_waiting(call, call.reported, report.flagged if call.view.is_only_flagged else report.reported)
         report.orphaned_effects += self._orphans.values()
         report.double_compensations += self._doubles.values()
         report.ghost_writes.calls += self._ghosts.values()
@@ -619,86 +621,60 @@ class _Tally:
 
     # ---- a call -----------------------------------------------------------------------------------------------------
 
-    def _follow(self, decided: Decided) -> _Life:
-        decision, at_ms = decided.decision, decided.decision.input.timestamp_ms
-        life = self._lives.get(decision.call_id)
-        if life is None or decision.call_seq == 1 or life.call.incarnation != decision.incarnation:
-            if life is not None:
-                self._finish(life)
-            life = self._lives[decision.call_id] = self._begin(decision)
-        if decision.dispatch is not None:
-            life.raised_ms[decision.dispatch.epoch] = at_ms
-        tool = decision.tool if decision.dispatch is None else decision.dispatch.tool
-        if tool is not None and tool != life.call.tool:
-            life.call = life.call._replace(tool=tool)
-        if decision.verdict is Verdict.COMMIT and life.opened_ms is not None:
-            self._commit(life, at_ms - life.opened_ms, decision.live_epoch)
-        first = life.live_epoch == 0
-        life.status, life.live_epoch = decision.status, decision.live_epoch
-        since = _Since(decided.timestamp_ms, first and decision.call_seq > 1)
-        life.unsettled = (life.unsettled or since) if decision.unsettled else None
-        life.escalated = (life.escalated or since) if decision.status is Status.ESCALATED else None
-        self._follow_effects(life, decided)
-        return life
+    def _name(self, view: CallView) -> CallName:
+        return CallName(self.number, view.call_id, view.incarnation, view.tool or None)
 
-    def _follow_effects(self, life: _Life, decided: Decided) -> None:
-        """Follow the orphaned effects of a call and their compensation."""
+    def _follow(self, decided: Decided) -> _CallInRange:
         decision = decided.decision
-        committed = decision.status is Status.COMMITTED
-        if decision.dispatch is not None:
-            life.has_arguments = decision.dispatch.arguments is not None
-        if decision.verdict is Verdict.COMMIT:
-            life.lost_arguments = life.has_arguments and decision.rules_version == 1
-            if decision.event is EventType.COMPENSATION:
-                life.ok_offset = decision.input.offset
-        if decision.orphaned_effect and decision.reason is not Reason.WRONG_INCARNATION:
-            life.orphans += 1
-            if committed and not decision.unsettled:  # a call with orphans=REPORT
-                life.reported = life.reported or _Since(decided.timestamp_ms, False)
-                life.reported_epoch = decision.live_epoch
-                life.only_flagged = life.lost_arguments or decision.rules_version == 1
-                life.was_not_final |= (decision.outcome, decision.committed_by) == (
-                    Outcome.SUCCESS,
-                    CommittedBy.COMPENSATION,
-                )
-        elif decision.verdict is Verdict.SETTLE and decision.live_epoch > life.reported_epoch:
-            life.reported = None
-        if committed and not decision.unsettled and life.reported is None:
-            self._report.undone_since += life.orphans
-            life.orphans = 0
+        call = self._calls.get(decision.call_id)
+        if call is None or not call.view.is_continued_by(decision):
+            if call is not None:
+                self._count_end(call)
+            self._count_beginning(decision)
+            call = self._calls[decision.call_id] = _CallInRange(CallView(decision.call_id))
+        call.take(decided)
+        if decision.verdict is Verdict.COMMIT and call.view.opened_at_ms is not None:
+            self._count_commit(call.view, decision.input.timestamp_ms - call.view.opened_at_ms)
+        if call.orphans and call.is_settled:
+            self._report.undone_since += call.orphans
+            call.orphans = 0
+        return call
 
-    def _begin(self, decision: Decision) -> _Life:
-        call = CallName(self.number, decision.call_id, decision.incarnation)
-        if decision.call_seq > 1:
+    def _count_beginning(self, first: Decision) -> None:
+        if first.call_seq > 1:
             self._report.opened_before += 1
-            return _Life(call, None)
-        if decision.verdict is Verdict.OPEN:
+        elif first.verdict is Verdict.OPEN:
             self._report.opened += 1
-            return _Life(call, decision.input.timestamp_ms)
-        self._report.cancelled_before_open += 1
-        return _Life(call, None)
+        else:
+            self._report.cancelled_before_open += 1
 
-    def _finish(self, life: _Life) -> None:
-        if life.status is not None:
-            self._report.standing[life.status] += 1
-        self._report.epochs_per_call[life.live_epoch] += 1
-        if life.was_not_final:
-            self.not_final.append((life.call.tool, life.ok_offset))
+    def _count_end(self, call: _CallInRange) -> None:
+        if call.view.status is not None:
+            self._report.standing[call.view.status] += 1
+        self._report.epochs_per_call[call.view.live_epoch] += 1
+        if call.view.was_not_final:
+            self.not_final.append((call.view.tool or None, call.ok_offset))
 
-    def _commit(self, life: _Life, open_to_commit_ms: int, epochs: int) -> None:
+    def _count_commit(self, view: CallView, open_to_commit_ms: int) -> None:
         self._report.open_to_commit.add(open_to_commit_ms)
         slowest = self._report.slowest
-        slowest.append(Slow(life.call, open_to_commit_ms, epochs))
+        slowest.append(Slow(self._name(view), open_to_commit_ms, view.live_epoch))
         if len(slowest) > 100 * SLOWEST:
             slowest[:] = heapq.nlargest(SLOWEST, slowest, key=lambda one: one.open_to_commit_ms)
 
     # ---- lists of the report ----------------------------------------------------------------------------------------
 
-    def _note_late(self, call: CallName, life: _Life | None, decision: Decision) -> None:
+    def _list_waiting(self, call: _CallInRange, since: _Since | None, calls: list[WaitingCall]) -> None:
+        if since is not None:
+            view, for_ms = call.view, self._report.as_of_ms - since.timestamp_ms
+            name = self._name(view)
+            calls.append(WaitingCall(name, view.status, view.live_epoch, since.timestamp_ms, for_ms, since.before))
+
+    def _note_late(self, call: CallName, followed: _CallInRange | None, decision: Decision) -> None:
         late = self._report.late_results
         if decision.outcome is not None:
             late.by_outcome[decision.outcome] += 1
-        fenced_ms = None if life is None or decision.epoch is None else life.raised_ms.get(decision.epoch + 1)
+        fenced_ms = None if followed is None or decision.epoch is None else followed.raised_ms.get(decision.epoch + 1)
         lateness_ms = None if fenced_ms is None else decision.input.timestamp_ms - fenced_ms
         if lateness_ms is None:
             late.unmeasured += 1

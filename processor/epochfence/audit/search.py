@@ -20,7 +20,8 @@ from epochfence.protocol.conventions.remarks import remark_of
 from epochfence.protocol.events import Compensation, Event, Result, ToolCall
 from epochfence.protocol.ledgers import is_request
 from epochfence.stories import Story
-from epochfence.stories.sentences import arguments_in, as_text, function_name, is_named
+from epochfence.stories.bodies import arguments_in, as_text
+from epochfence.stories.sentences import function_name, is_named
 from epochfence.text.printable import printable
 from epochfence.wire.codec import event_decoders
 

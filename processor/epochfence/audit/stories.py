@@ -42,7 +42,7 @@ def read_stories(archive: Archive, call_ids: Collection[str], since_ms: int | No
 
 def _with_outer_states(archive: Archive, stories: list[Story]) -> list[Story]:
     """Note in each succeeded inner call whether a call around it is being taken back."""
-    inner = [(story, story.outer) for story in stories if story.state is State.DONE and story.outer is not None]
+    inner = [(story, story.outer) for story in stories if story.is_success and story.outer is not None]
     known: list[Story] = []
     asked: set[str] = set()
     for _ in range(_MOST_QUOTINGS):
@@ -56,7 +56,7 @@ def _with_outer_states(archive: Archive, stories: list[Story]) -> list[Story]:
         for story, outer in ((story, newest[outer]) for story, outer in inner if outer in newest):
             if outer.state in (State.BEING_UNDONE, State.NEEDS_A_PERSON):
                 story.outer_state = outer.state
-            elif outer.state is State.DONE and outer.outer is not None:
+            elif outer.is_success and outer.outer is not None:
                 further.append((story, outer.outer))
         inner = further
     return stories
@@ -69,7 +69,7 @@ def with_undos(stories: Iterable[Story]) -> list[Story]:
     for story in sorted(stories, key=lambda story: (is_undo(story.call_id), story.began_ms)):
         place = places.get(story.call_id)
         is_later = place is not None and story.began_ms + CLOCKS_DIFFER_MS >= joined[place].began_ms
-        if place is not None and is_later and joined[place].state is State.DONE:
+        if place is not None and is_later and joined[place].is_success:
             joined[place] = joined[place].with_undo(story)
         else:
             places[undo_id(story.call_id)] = len(joined)
@@ -85,7 +85,7 @@ def stories_in(decided: Iterable[tuple[Decision, Event | None]]) -> list[Story]:
         if decision.status is None:
             continue
         story = newest.get(decision.call_id)
-        if story is None or decision.call_seq == 1 or not story.is_about(decision):
+        if story is None or not story.is_continued_by(decision):
             story = newest[decision.call_id] = Story(decision.call_id)
             stories.append(story)
         story.take(decision, event)

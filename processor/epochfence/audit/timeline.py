@@ -23,7 +23,7 @@ from epochfence.protocol.events import Event, ToolCall
 from epochfence.protocol.seal import Seal
 from epochfence.protocol.vocabulary import Cause, EventType
 from epochfence.replay.sealed_runs import logged_decision
-from epochfence.stories import State, Story
+from epochfence.stories import Story
 from epochfence.wire.codec import OutputDecoder, event_decoders
 from epochfence.wire.jsonl import to_json
 from epochfence.wire.routing import partition_of
@@ -250,7 +250,7 @@ def _newest_story(moments: Iterable[Moment]) -> Story | None:
 
 def _with_undos(archive: Archive, timelines: dict[str, Timeline]) -> dict[str, Timeline]:
     """The timelines, with the stories of succeeded calls that were taken back since, alone or with an outer call."""
-    done = {one.call_id: one.story for one in timelines.values() if one.story and one.story.state is State.DONE}
+    done = {one.call_id: one.story for one in timelines.values() if one.story and one.story.is_success}
     since_ms = max(0, min((story.changed_at_ms for story in done.values()), default=0) - CLOCKS_DIFFER_MS)
     asked = [undo_id(call_id) if story.outer is None else call_id for call_id, story in done.items()]
     for story in read_stories(archive, asked, since_ms):

@@ -10,6 +10,7 @@ from epochfence.audit.archive import Archive, lacking
 from epochfence.audit.overview import Wanted
 from epochfence.audit.stories import read_conversation
 from epochfence.audit.times import ALL_TIME, TimeRange
+from epochfence.call_view.states import state_named
 from epochfence.cli import _archive
 from epochfence.cli._archive import FromDir, Since, Until, log_options, time_range
 from epochfence.cli._options import BootstrapServers, OutcomeOption, Prefix, ToolOption
@@ -18,7 +19,6 @@ from epochfence.cli._streams import notify
 from epochfence.errors import EpochfenceError, UsageError
 from epochfence.stories import Story
 from epochfence.stories.sentences import counted
-from epochfence.stories.states import state_named
 
 _FIND_INSTEAD = ". `epochfence audit find` takes any text, and prints the conversation of each call"
 AsJson = Annotated[bool, typer.Option("--json", help="Print each call as one line of JSON, with arguments and answer.")]

@@ -36,7 +36,7 @@ from epochfence.cli._streams import notify
 from epochfence.errors import UsageError
 from epochfence.protocol.vocabulary import Verdict
 from epochfence.stories import State
-from epochfence.stories.sentences import command, shell_word
+from epochfence.stories.commands import command, shell_word
 from epochfence.system.clock import wall_clock_ms
 from epochfence.text.printable import printable
 

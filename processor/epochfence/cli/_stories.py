@@ -7,7 +7,9 @@ from rich.text import Text
 
 from epochfence.cli._lines import STATE_STYLES, Lines, cropped, moment, to_copy
 from epochfence.stories import Story
-from epochfence.stories.sentences import answer_of, arguments_of, as_text, labels_of, next_steps
+from epochfence.stories.bodies import answer_of, arguments_of, as_text
+from epochfence.stories.commands import next_steps
+from epochfence.stories.sentences import labels_of
 from epochfence.text.printable import printable
 
 _NAME_CELLS = 13

@@ -29,7 +29,7 @@ from epochfence.protocol.conventions.relations import undo_id
 from epochfence.protocol.records import CallRecord
 from epochfence.settings import Settings, load_settings
 from epochfence.stories import State, state_after
-from epochfence.stories.sentences import command
+from epochfence.stories.commands import command
 from epochfence.text.printable import printable
 from epochfence.wire.jsonl import write_decision
 from epochfence.wire.routing import key_of, partition_of

@@ -11,6 +11,7 @@ import typer
 from epochfence.audit.render.words import alarm
 from epochfence.audit.waiting import tools_without_undo
 from epochfence.broker import find_log
+from epochfence.call_view.states import state_named, taken_back
 from epochfence.cli._archive import log_options, open_cluster
 from epochfence.cli._lines import (
     LINE_CELLS,
@@ -34,7 +35,6 @@ from epochfence.protocol.records import CallRecord
 from epochfence.protocol.vocabulary import Status
 from epochfence.settings import load_settings
 from epochfence.stories import State, state_of_record
-from epochfence.stories.states import state_named, taken_back
 from epochfence.text.printable import printable
 from epochfence.wire.jsonl import to_json
 

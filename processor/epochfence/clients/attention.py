@@ -19,7 +19,7 @@ from epochfence.errors import EpochfenceError
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.logger import Log
 from epochfence.stories import State, Story, state_after
-from epochfence.stories.sentences import command
+from epochfence.stories.commands import command
 from epochfence.system.asyncio_compat import timeout
 
 log = Log()

@@ -8,10 +8,12 @@ import os
 from collections import OrderedDict
 from collections.abc import Callable, Iterable
 from dataclasses import replace
+from functools import partial
 from itertools import count, takewhile
 from types import TracebackType
 from typing import NamedTuple
 
+from epochfence.call_view import CallView, State
 from epochfence.clients.connections.interface import Connection, LooksBack
 from epochfence.clients.outcomes import (
     Answer,
@@ -31,14 +33,12 @@ from epochfence.log.committed_decision import CommittedDecision
 from epochfence.logger import Log
 from epochfence.protocol.admission import Parameters, fault
 from epochfence.protocol.conventions.finishing import FINISH_DETAIL
-from epochfence.protocol.conventions.remarks import Why, plain_why
 from epochfence.protocol.conventions.right_to_start import ASKING_WHY, opening_why
 from epochfence.protocol.conventions.right_to_start import HOLD_MAX_MS as HOLD_MAX_MS
 from epochfence.protocol.conventions.right_to_start import holder as holder
 from epochfence.protocol.decisions import Decision, Dispatch
 from epochfence.protocol.events import Event
-from epochfence.protocol.vocabulary import Action, Cause, CommittedBy, EventType, Outcome, Reason, Status
-from epochfence.stories import State, state_after
+from epochfence.protocol.vocabulary import Action, CommittedBy, EventType, Outcome, Reason, Status, Verdict
 from epochfence.system.asyncio_compat import timeout
 
 log = Log()
@@ -50,50 +50,26 @@ _WHAT_TO_DO = {
     Reason.MISROUTED: "it is in the wrong partition. Send it with these clients, or use the murmur2 partitioner",
     Reason.UNDECODABLE: "the processor cannot read it. Run `epochfence topics apply`, or start a newer processor",
 }
-_WHY = {
-    Cause.DEADLINE: "deadline",
-    Cause.WATCHDOG: "deadline: the watchdog asked",
-    Cause.CANCELLED: "cancelled",
-    Cause.OPERATOR: "operator",
-}
-_FACTS_MAX = 1_000
+_DECISIONS_MAX = 1_000
+_LOOKUPS_MAX = 10_000
+"""A connection that cannot search looks at this many decisions after the commit, one by one."""
 _LOOK_BACK_S = 5.0
 
 
 class DecisionFacts(NamedTuple):
-    """The facts that one decision tells about its call.
+    """What a decision says about the right to start a tool.
 
-    `waited_ms`: the time from the event's append to the decision, by the brokers' clocks. `released`: the dispatch
-    without its bodies. `why`: the reason why the call was given up, or empty. `closes`: the live epoch and the
-    state, if the decision accepts an OK that leaves the call undone or kept.
+    `waited_ms`: the time from the event's append to the decision, by the brokers' clocks. `released`: its dispatch.
     """
 
     event_id: str
     waited_ms: int
     released: Dispatch | None
-    why: str
-    closes: tuple[int, State] | None = None
 
 
 def _facts(found: CommittedDecision) -> DecisionFacts:
-    decision, dispatch = found.decision, found.decision.dispatch
-    waited_ms = found.timestamp_ms - decision.input.timestamp_ms
-    if dispatch is not None and (dispatch.arguments is not None or dispatch.evidence is not None):
-        dispatch = replace(dispatch, arguments=None, evidence=None)
-    state = state_after(decision) if decision.event is EventType.COMPENSATION else None
-    closes = (decision.live_epoch, state) if state is not None and not state.is_open else None
-    return DecisionFacts(decision.input.event_id, waited_ms, dispatch, _why(decision), closes)
-
-
-def _why(decision: Decision) -> str:
-    """The reason, in a few words, if this decision gives up the call. Otherwise it is empty."""
-    if decision.event is EventType.RESULT and decision.reason is Reason.OVERSIZED:
-        return Why.SIZE.value
-    if decision.dispatch is None or decision.dispatch.action is not Action.COMPENSATE:
-        return ""
-    if decision.cause is not None:
-        return _WHY.get(decision.cause, "unknown")
-    return plain_why(decision.input.event_id) or "unknown"
+    event = found.decision.input
+    return DecisionFacts(event.event_id, found.timestamp_ms - event.timestamp_ms, found.decision.dispatch)
 
 
 class CallHistory:
@@ -107,8 +83,8 @@ class CallHistory:
         self._watch = connection.watch(call_id)
         self._look_back_s = _LOOK_BACK_S
         self._newest: CommittedDecision | None = None
-        self._facts: dict[int, DecisionFacts] = {}
-        """call_seq -> facts of the decision. Only for the newest incarnation."""
+        self._known: dict[int, CommittedDecision] = {}
+        """By call_seq, for the newest incarnation. They are folded only if an answer needs more than the newest."""
 
     def __enter__(self) -> "CallHistory":
         return self
@@ -121,18 +97,18 @@ class CallHistory:
         self._watch.__exit__(None, None, None)
 
     async def next(self) -> CommittedDecision:
-        """See Watch."""
+        """Wait for the next decision about the call."""
         found = await self._watch.next()
         if found.decision.status is not None:
             if self._newest is not None and self._newest.decision.incarnation != found.decision.incarnation:
-                self._facts.clear()
+                self._known.clear()
             self._newest = found
             self._note(found)
         return found
 
     def _note(self, found: CommittedDecision) -> None:
-        if len(self._facts) < _FACTS_MAX:
-            self._facts[found.decision.call_seq] = _facts(found)
+        if len(self._known) < _DECISIONS_MAX or found.decision.outcome is Outcome.OK:
+            self._known[found.decision.call_seq] = _without_repeated_bodies(found)
 
     async def ask(self, event: Event, timeout_ms: int) -> Answer:
         """Append an event. Returns the state of the call after the decision about the event.
@@ -184,7 +160,7 @@ class CallHistory:
         decision, dispatch = found.decision, found.decision.dispatch
         incarnation = _incarnation(decision)
         if dispatch is None:
-            dispatch = next((facts.released for facts in await self.from_first_decision(_has_released)), None)
+            dispatch = next((first.decision.dispatch for first in await self._first_decisions(_has_dispatch)), None)
         if dispatch is not None:
             key, timeout_ms = dispatch.idempotency_key, dispatch.timeout_ms
         else:
@@ -200,7 +176,8 @@ class CallHistory:
         decision = found.decision
         call_id, incarnation, epoch = decision.call_id, _incarnation(decision), decision.committed_epoch
         assert epoch is not None, "a committed call has a committed epoch"
-        if await self._is_kept(found):
+        closed = await self._closed_view(found)
+        if closed is not None and closed.state is State.KEPT:
             return Kept(call_id, incarnation, decision.live_epoch, await self._why_given_up())
         if decision.committed_by is CommittedBy.COMPENSATION:
             return Compensated(call_id, incarnation, epoch, decision.unsettled, await self._why_given_up())
@@ -211,22 +188,43 @@ class CallHistory:
             raise LogError(f"call {call_id!r}: the decision that commits its success carries no payload")
         return Committed(call_id, incarnation, epoch, payload, decision.unsettled)
 
-    async def _is_kept(self, found: CommittedDecision) -> bool:
-        """Whether the OK of the live epoch came from a person who keeps the effect. Raises the errors of a search."""
-        decision, live = found.decision, found.decision.live_epoch
-        if decision.unsettled or (decision.committed_by is CommittedBy.RESULT and decision.committed_epoch == live):
-            return False
+    async def _closed_view(self, found: CommittedDecision) -> CallView | None:
+        """The view of a committed call that includes the OK of its live epoch. None if the call cannot have one.
 
-        def closes_live_epoch(facts: DecisionFacts) -> bool:
-            return facts.closes is not None and facts.closes[0] == live
+        Only that OK says whether the effect was undone or kept. Raises ClusterError, LogError or TimeoutError if it
+        cannot be read: the state is then not known.
+        """
+        decision = found.decision
+        is_own_answer = decision.committed_by is CommittedBy.RESULT and decision.committed_epoch == decision.live_epoch
+        if decision.unsettled or is_own_answer:
+            return None
+        view = self._view_up_to(found)
+        if view.closed_by is not None:
+            return view
+        assert decision.commit_seq is not None, "a committed call has a commit_seq"
+        if decision.committed_epoch == decision.live_epoch:
+            return self._view_up_to(found, await self._connection.decision(found.partition, decision.commit_seq))
+        earlier = await self._searched(partial(_closes_epoch, decision.live_epoch))
+        view = self._view_up_to(found)
+        if view.closed_by is not None or len(earlier) >= decision.call_seq - 1:
+            return view
+        return self._view_up_to(found, await self._look_up_closing(found, decision.commit_seq))
 
-        known = [_facts(found), *self._facts.values()]
-        if not any(map(closes_live_epoch, known)):
-            if decision.committed_epoch == live and decision.commit_seq:
-                known = [_facts(await self._connection.decision(found.partition, decision.commit_seq))]
-            else:
-                known = await self._searched(closes_live_epoch)
-        return any(facts.closes == (live, State.KEPT) for facts in known)
+    async def _look_up_closing(self, found: CommittedDecision, commit_seq: int) -> CommittedDecision:
+        """The decision that has closed the live epoch after the commit, or `found` if there is none. This is the way
+        of a connection that cannot search, and of a search that has ended short."""
+        for seq in range(commit_seq + 1, found.decision.seq):
+            if seq > commit_seq + _LOOKUPS_MAX:
+                raise ClusterError("the decision that says whether the effect was undone or kept was not found")
+            later = await self._connection.decision(found.partition, seq)
+            if later.decision.call_id == self._call_id and _closes_epoch(found.decision.live_epoch, later):
+                return later
+        return found
+
+    def _view_up_to(self, last: CommittedDecision, *more: CommittedDecision) -> CallView:
+        """The view after a decision, from the known decisions and these."""
+        by_seq = {found.decision.seq: found.decision for found in (*self._known.values(), *more, last)}
+        return CallView.of(self._call_id, (by_seq[seq] for seq in sorted(by_seq) if seq <= last.decision.seq))
 
     async def _committed_payload(self, found: CommittedDecision) -> bytes | None:
         """The committed payload. Only the decision that commits has it. Later decisions name the `seq` of that
@@ -240,21 +238,17 @@ class CallHistory:
     async def _why_given_up(self) -> str:
         """The reason of the first decision that released a compensation. An answer that was too large takes
         precedence."""
-        known = self._gapless()
-        if self._with_reason:
-            known = await self.from_first_decision(lambda facts: facts.why not in ("", Why.SIZE))
-        return next((facts.why for facts in known if facts.why), "unknown")
+        first = await self._first_decisions(_gives_up) if self._with_reason else self._gapless()
+        return CallView.of(self._call_id, (found.decision for found in first)).given_up_why or "unknown"
 
     # ---- what came before -------------------------------------------------------------------------------------------
 
-    async def from_first_decision(
-        self, enough: Callable[[DecisionFacts], bool] = lambda facts: False
-    ) -> list[DecisionFacts]:
-        """The facts of the decisions about the call, from the first one to the newest, or to the first that is
-        `enough`.
+    async def from_first_decision(self) -> list[DecisionFacts]:
+        """The facts of all decisions about the call. The list is shorter or empty if decisions cannot be read."""
+        return [_facts(found) for found in await self._first_decisions(lambda found: False)]
 
-        The list is shorter or empty if decisions cannot be read.
-        """
+    async def _first_decisions(self, enough: Callable[[CommittedDecision], bool]) -> list[CommittedDecision]:
+        """Like `_searched`, but a search that fails only makes the list shorter."""
         try:
             return await self._searched(enough, self._look_back_s)
         except (EpochfenceError, TimeoutError) as error:
@@ -263,26 +257,48 @@ class CallHistory:
             return self._gapless()
 
     async def _searched(
-        self, enough: Callable[[DecisionFacts], bool], within_s: float | None = None
-    ) -> list[DecisionFacts]:
-        """Like `from_first_decision`. Raises TimeoutError, ClusterError or LogError if decisions cannot be read."""
-        known, newest, connection = self._gapless(), self._newest, self._connection
-        if newest is None or len(known) >= newest.decision.call_seq or any(map(enough, known)):
+        self, enough: Callable[[CommittedDecision], bool], within_s: float | None = None
+    ) -> list[CommittedDecision]:
+        """The decisions about the call from the first one to the newest, or to the first that is `enough`.
+
+        The list may end earlier if the connection cannot search. Raises TimeoutError, ClusterError and LogError.
+        """
+        known = self._gapless()
+        if self._newest is None or len(known) >= self._newest.decision.call_seq or any(map(enough, known)):
             return known
-        if not isinstance(connection, LooksBack):
+        if not isinstance(self._connection, LooksBack):
             return known
         async with timeout(within_s):
-            before = await connection.decisions_before(newest, lambda found: enough(_facts(found)))
+            before = await self._connection.decisions_before(self._newest, enough)
         for found in before:
             self._note(found)
         return self._gapless()
 
-    def _gapless(self) -> list[DecisionFacts]:
-        return [self._facts[number] for number in takewhile(self._facts.__contains__, count(1))]
+    def _gapless(self) -> list[CommittedDecision]:
+        return [self._known[number] for number in takewhile(self._known.__contains__, count(1))]
 
 
-def _has_released(facts: DecisionFacts) -> bool:
-    return facts.released is not None
+def _without_repeated_bodies(found: CommittedDecision) -> CommittedDecision:
+    """Each dispatch repeats the arguments, and a fence may try an undo for days."""
+    dispatch = found.decision.dispatch
+    if dispatch is None or found.decision.call_seq == 1:
+        return found
+    decision = replace(found.decision, dispatch=replace(dispatch, arguments=None, evidence=None))
+    return found._replace(decision=decision)
+
+
+def _has_dispatch(found: CommittedDecision) -> bool:
+    return found.decision.dispatch is not None
+
+
+def _gives_up(found: CommittedDecision) -> bool:
+    return found.decision.dispatch is not None and found.decision.dispatch.action is Action.COMPENSATE
+
+
+def _closes_epoch(epoch: int, found: CommittedDecision) -> bool:
+    decision = found.decision
+    is_accepted_ok = decision.outcome is Outcome.OK and decision.verdict in (Verdict.COMMIT, Verdict.SETTLE)
+    return is_accepted_ok and decision.live_epoch == epoch
 
 
 def _about_no_call(decision: Decision, event: Event | None = None) -> Exception:

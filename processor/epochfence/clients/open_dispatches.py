@@ -7,16 +7,14 @@ takes dispatches from it. So it never starts a dispatch that a later decision ha
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 
+from epochfence.call_view.dispatches import ends_dispatch, released_by
 from epochfence.clients.token import FenceToken
 from epochfence.log.committed_decision import CommittedDecision
-from epochfence.protocol.conventions.closings import prepares_keeping
-from epochfence.protocol.decisions import Decision, Dispatch
-from epochfence.protocol.vocabulary import Action, EventType, Status, Verdict
+from epochfence.protocol.decisions import Dispatch
+from epochfence.protocol.vocabulary import Action
 
 HELD_MAX_BYTES = 64 << 20
 """The largest size of all bodies in memory. Other bodies are read again from the log when they are needed."""
-
-_DONE = frozenset({Verdict.COMMIT, Verdict.SETTLE, Verdict.ESCALATE})
 
 
 @dataclass(slots=True, eq=False)
@@ -73,10 +71,11 @@ class OpenDispatches:
         if decision.status is None:  # it is about no call
             return
         standing = self._of_call.get(decision.call_id)
-        if standing is not None and _ends(decision, standing):
+        if standing is not None and ends_dispatch(decision, standing.action, standing.token):
             self._drop(standing)
-        if decision.dispatch is not None and self._wanted(decision.dispatch) and not prepares_keeping(decision):
-            self._add(found, decision.dispatch)
+        dispatch = released_by(decision)
+        if dispatch is not None and self._wanted(dispatch):
+            self._add(found, dispatch)
 
     def read_up_to(self, next_offsets: Mapping[int, int]) -> None:
         """Set for each partition the offset up to which `take` has got all decisions."""
@@ -145,16 +144,3 @@ class OpenDispatches:
 
 def _body_bytes(dispatch: Dispatch) -> int:
     return len(dispatch.arguments or b"") + len(dispatch.evidence or b"") + len(dispatch.idempotency_key)
-
-
-def _ends(decision: Decision, opened: OpenDispatch) -> bool:
-    """Whether a later decision about the call has ended the dispatch.
-
-    A CALL ends with its epoch, or when the call is not in flight any more. A COMPENSATE ends with its epoch, or when a
-    compensator has answered it. An escalated or committed call still waits for its compensator.
-    """
-    if (decision.incarnation, decision.live_epoch) != opened.token:
-        return True
-    if opened.action is Action.CALL:
-        return decision.status is not Status.INFLIGHT
-    return decision.event is EventType.COMPENSATION and decision.verdict in _DONE

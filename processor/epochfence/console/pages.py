@@ -14,11 +14,11 @@ from epochfence.audit.search import find
 from epochfence.audit.stories import read_conversation
 from epochfence.audit.timeline import read_timeline
 from epochfence.audit.times import ALL_TIME, TimeRange, parse_time_ms
+from epochfence.call_view.states import state_named
 from epochfence.console.live import Live
 from epochfence.errors import EpochfenceError, UsageError
 from epochfence.stories import State, Story
 from epochfence.stories.sentences import counted, reason_of
-from epochfence.stories.states import state_named
 from epochfence.system.clock import wall_clock_ms
 
 Query = Mapping[str, str]

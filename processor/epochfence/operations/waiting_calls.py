@@ -10,13 +10,13 @@ from epochfence.audit.render.words import alarm, standing_effects, was_not_final
 from epochfence.audit.report import Report, make_report
 from epochfence.audit.times import TimeRange
 from epochfence.audit.waiting import tools_without_undo, unfinished_calls
+from epochfence.call_view.dispatches import waits_for_compensator
 from epochfence.errors import EpochfenceError, LogError
 from epochfence.log.choice import options_of
 from epochfence.log.kafka.reader import Stopped
 from epochfence.log.topics import topic_name
 from epochfence.operations.findings import Finding, FindingKind, Severity
 from epochfence.protocol.records import CallRecord
-from epochfence.protocol.vocabulary import Kind, Status
 from epochfence.settings import Settings
 from epochfence.text.printable import printable
 
@@ -77,7 +77,7 @@ def examine_waiting_calls(settings: Settings, address: str, now_ms: int) -> Iter
 
 
 def _call(partition: int, record: CallRecord, now_ms: int) -> _Call:
-    is_open = record.kind is Kind.COMPENSATION and (record.status is Status.COMPENSATING or record.cleanup_in_flight)
+    is_open = waits_for_compensator(record)
     is_old, is_flagged = now_ms - record.live_since_ms > WAITING_S * 1000, record.has_flagged_effect
     return _Call(
         partition,

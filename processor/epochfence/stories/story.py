@@ -1,15 +1,23 @@
-"""The story of a call: its facts, with the texts for a person."""
+"""The story of a call: its `CallView`, with the texts for a person."""
 
 from typing import Any
 
+from epochfence.call_view import CallView
 from epochfence.stories import sentences
-from epochfence.stories.facts import Facts
+from epochfence.stories.bodies import answer_of, arguments_of
+from epochfence.stories.commands import first_command
 
 
-class Story(Facts):
+class Story(CallView):
     """One call in people's words. `str()` gives one line for an alarm, which names no argument."""
 
     __slots__ = ()
+    KEEPS_BODIES = True
+
+    @property
+    def headline(self) -> str:
+        """The state in a few words. It says whether a fence or a person has kept the call."""
+        return sentences.headline_of(self)
 
     @property
     def sentence(self) -> str:
@@ -24,11 +32,43 @@ class Story(Facts):
     @property
     def command(self) -> str | None:
         """The first command for a person, or None if the call needs no person."""
-        return sentences.first_command(self)
+        return first_command(self)
 
     def to_json(self, *, bodies: bool = False) -> dict[str, Any]:
         """The story as a flat object. Only with `bodies` does it have the arguments, the answer and the sentence."""
-        return sentences.as_json(self, bodies=bodies)
+        return as_json(self, bodies=bodies)
 
     def __str__(self) -> str:
         return sentences.notice_of(self)
+
+
+def as_json(story: CallView, *, bodies: bool) -> dict[str, Any]:
+    """The story as a flat object. docs/audit-formats.md lists the fields."""
+    flat = {
+        "call_id": story.call_id,
+        "incarnation": story.incarnation,
+        "tool": story.tool,
+        "outcome": str(story.state),
+        "conversation": story.conversation,
+        "outer": story.outer,
+        "labels": story.labels,
+        "cause": sentences.cause_of(story),
+        "command": first_command(story),
+        "opened_at_ms": story.opened_at_ms,
+        "changed_at_ms": story.changed_at_ms,
+        "answered_at_ms": story.answered_at_ms,
+        "answered": story.is_answered,
+        "given_up_by": story.given_up_by,
+        "tool_error": story.tool_error,
+        "undo_failures": story.undo_failures,
+        "undo_error": story.undo_error,
+        "undo_call_id": story.undo_call_id,
+        "resolved_by": story.resolved_by,
+        "note": story.note,
+        "kept_by": None if story.kept_by is None else str(story.kept_by),
+        "finished_by": None if story.finished_by is None else str(story.finished_by),
+    }
+    if not bodies:
+        return flat
+    more = {"sentence": sentences.story_of(story), "idempotency_key": story.idempotency_key}
+    return flat | more | {"arguments": arguments_of(story), "answer": answer_of(story)}

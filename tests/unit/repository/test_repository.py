@@ -28,7 +28,7 @@ SCHEMAS = sorted((REPOSITORY / "schemas").glob("*.avsc"))
 VERB_MODULES = sorted(path for path in (PACKAGE / "cli").glob("*.py") if path.stem != "main" and path.stem[0] != "_")
 
 FOUNDATION = {"errors", "logger", "public", "settings", "system", "text"}
-BELOW = {"stories", "wire", "protocol", *FOUNDATION}
+BELOW = {"stories", "call_view", "wire", "protocol", *FOUNDATION}
 READERS = {"audit", "simulation", "replay", "log", *BELOW}
 # Who may import whom, the package itself aside. From the outside in, and no way back.
 ARROWS = {
@@ -40,7 +40,8 @@ ARROWS = {
     "settings": {"errors", "logger", "protocol", "text"},
     "protocol": {"text"},  # only its conventions
     "wire": {"protocol", "errors", "text"},
-    "stories": {"protocol", "errors", "text"},
+    "call_view": {"protocol", "errors"},
+    "stories": {"call_view", "protocol", "errors", "text"},
     "log": BELOW,
     "replay": {"log", *BELOW},
     "broker": {"log", *FOUNDATION},

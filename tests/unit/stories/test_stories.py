@@ -10,8 +10,10 @@ from epochfence.clients import call_ids
 from epochfence.errors import UsageError
 from epochfence.protocol.vocabulary import Cause, Orphans, Outcome, Policy
 from epochfence.stories import State, Story, remarks, state_of_record
+from epochfence.stories.bodies import value_of
+from epochfence.stories.commands import command, next_steps
 from epochfence.stories.relations import conversation_of, outer_of, undo_id, undone_by
-from epochfence.stories.sentences import command, next_steps, reason_of, value_of
+from epochfence.stories.sentences import reason_of
 from epochfence.stories.states import state_named
 from tests.support.logs.builders import Log, call, compensation, result, timeout
 

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 from epochfence.audit.render.words import plain, released, sentence, shortened
 from epochfence.audit.times import duration_words, when
-from epochfence.stories import State, sentences
+from epochfence.stories import State, bodies, commands, sentences
 
 if TYPE_CHECKING:
     from jinja2 import Environment
@@ -72,14 +72,14 @@ def _environment() -> Environment:
     )
     environment.globals.update(states=list(State), most_rows=_MOST_ROWS)
     environment.filters.update(
-        answer_of=sentences.answer_of,
-        arguments_of=sentences.arguments_of,
-        as_text=sentences.as_text,
+        answer_of=bodies.answer_of,
+        arguments_of=bodies.arguments_of,
+        as_text=bodies.as_text,
         dashed=lambda state: state.replace(" ", "-"),
         duration=duration_words,
         labels_of=sentences.labels_of,
         lines=_lines,
-        next_steps=sentences.next_steps,
+        next_steps=commands.next_steps,
         released=released,
         roughly=sentences.duration,
         sentence=sentence,
@@ -92,10 +92,10 @@ def _environment() -> Environment:
 
 def _lines(value: Any) -> list[str]:
     """A body in lines. A short one has one line, and a long one is cut."""
-    text = sentences.as_text(value)
+    text = bodies.as_text(value)
     if _ONE_LINE_CHARACTERS < len(text) <= _BODY_CHARACTERS:
         with suppress(RecursionError):
-            text = sentences.as_text(value, indent=2)
+            text = bodies.as_text(value, indent=2)
     rest = ["… `epochfence audit timeline --json` has the rest"] if len(text) > _BODY_CHARACTERS else []
     return [*text[:_BODY_CHARACTERS].split("\n"), *rest]
 

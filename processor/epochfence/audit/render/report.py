@@ -16,7 +16,7 @@ from epochfence.audit.report import Distribution, Report, verdict_and_reason
 from epochfence.audit.timeline import read_timelines
 from epochfence.audit.times import TimeRange, duration_words, when
 from epochfence.errors import UsageError
-from epochfence.stories.sentences import Step
+from epochfence.stories.commands import Advice
 from epochfence.wire.routing import partition_of
 
 SHOWN = 50
@@ -46,7 +46,7 @@ def report_page(report: Report, links: Links, log_options: str = "") -> str:
     )
 
 
-def report_advice(report: Report, log_options: str = "") -> list[Step]:
+def report_advice(report: Report, log_options: str = "") -> list[Advice]:
     """The commands for the calls whose effect may still exist."""
     flagged = {one.call for one in report.flagged}
     tools = Counter(one.call.tool for one in report.may_stand if one.call not in flagged)

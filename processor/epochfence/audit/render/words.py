@@ -8,7 +8,8 @@ from epochfence.protocol.conventions.relations import TRANSACTION
 from epochfence.protocol.decisions import Decision, Dispatch
 from epochfence.protocol.vocabulary import Reason, Status, Verdict
 from epochfence.stories import State, state_after
-from epochfence.stories.sentences import Step, function_name, tool_option
+from epochfence.stories.commands import Advice, tool_option
+from epochfence.stories.sentences import function_name
 
 # ---- escaping ---------------------------------------------------------------------------------------------------
 
@@ -167,7 +168,9 @@ def standing_effects(by_tool: Mapping[str | None, int]) -> str:
     return f"{many}: {', '.join(named)}{f', {others:,} of other tools' if others else ''}"
 
 
-def advice(by_tool: Mapping[str | None, int], without_undo: Collection[str] = (), log_options: str = "") -> list[Step]:
+def advice(
+    by_tool: Mapping[str | None, int], without_undo: Collection[str] = (), log_options: str = ""
+) -> list[Advice]:
     """The commands for the calls of the tools with most calls. `without_undo`: tools that no compensator can undo."""
     steps = []
     for tool in sorted(filter(None, by_tool), key=lambda tool: (-by_tool[tool], tool))[:_NAMED]:
@@ -175,11 +178,11 @@ def advice(by_tool: Mapping[str | None, int], without_undo: Collection[str] = ()
         lists = f"epochfence audit find --outcome needs-a-person {chosen}{log}"
         if tool in without_undo:
             when = f"{_name(tool, '')} has no undo. To list its calls, and close each with --done or --keep"
-            steps.append(Step(when, lists))
+            steps.append(Advice(when, lists))
         elif function_name(tool) == TRANSACTION:  # whether it can be undone depends on its calls
-            steps.append(Step(f"To list the calls of {_name(tool, '')}, each with its commands", lists))
+            steps.append(Advice(f"To list the calls of {_name(tool, '')}, each with its commands", lists))
         else:
-            steps.append(Step(f"To undo {_name(tool, '')} again", f"epochfence resolve {chosen} --apply{log}"))
+            steps.append(Advice(f"To undo {_name(tool, '')} again", f"epochfence resolve {chosen} --apply{log}"))
     return steps
 
 

@@ -7,7 +7,7 @@ import os
 import sqlite3
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import fields, replace
+from dataclasses import replace
 from pathlib import Path
 
 from pydantic import TypeAdapter
@@ -49,7 +49,7 @@ class OutcomeStore:
         except (OSError, sqlite3.Error) as error:
             raise UsageError(f"cannot open {path}: {error}. Name another file with --state") from None
         try:
-            self._prepare(f"{purpose} {keeps_answers} {[field.name for field in fields(Story)]}")
+            self._prepare(f"{purpose} {keeps_answers}")
         except BaseException:
             self._database.close()
             raise
@@ -70,7 +70,11 @@ class OutcomeStore:
             run.execute(f"PRAGMA application_id = {_APPLICATION_ID}")
             for name, columns in _TABLES.items():
                 run.execute(f"CREATE TABLE IF NOT EXISTS {name} ({columns})")
-            if run.execute("SELECT text FROM purpose").fetchone() != (purpose,):
+            stored = run.execute("SELECT text FROM purpose").fetchone()
+            # Release 0.3.0 wrote the names of a story's fields behind the purpose. Newer fields have defaults.
+            if stored is not None and stored[0].startswith(f"{purpose} ["):
+                run.execute("UPDATE purpose SET text = ?", (purpose,))
+            elif stored != (purpose,):
                 log.info("every call will be published", state=str(self._path))
                 for name in _TABLES:
                     run.execute(f"DELETE FROM {name}")
@@ -99,7 +103,7 @@ class OutcomeStore:
         with self._transaction() as run:
             for decision, event in decided:
                 story = stories.get(decision.call_id) or self._story(decision.call_id)
-                if story is None or decision.call_seq == 1 or not story.is_about(decision):
+                if story is None or not story.is_continued_by(decision):
                     story = Story(decision.call_id)
                 story.take(decision, event)
                 stories[decision.call_id] = story
@@ -108,17 +112,22 @@ class OutcomeStore:
             run.executemany("REPLACE INTO positions VALUES (?, ?)", positions.items())
 
     def _keep(self, story: Story) -> None:
-        answer = story.answer if self._keeps_answers else None
-        row = story.call_id.encode(), _STORY.dump_json(replace(story, arguments=None, answer=None)), answer
         if not story.has_state:
             return
+        answer = story.answer if self._keeps_answers else None
+        written = _STORY.dump_json(replace(story, arguments=None, answer=None), exclude_defaults=True)
         earlier = self._story(story.call_id)
-        self._database.execute("REPLACE INTO stories VALUES (?, ?, ?)", row)
+        self._database.execute("REPLACE INTO stories VALUES (?, ?, ?)", (story.call_id.encode(), written, answer))
         if earlier is not None and (earlier.to_json(), earlier.answer) == (story.to_json(), answer):
             return
-        told = story.undoes if is_undo(story.call_id) else None if story.state is State.RUNNING else story.call_id
-        if told is not None:
-            self._database.execute("REPLACE INTO due VALUES (?)", (told.encode(),))
+        if is_undo(story.call_id):
+            self._mark_due(story.undoes)
+        elif _has_record(story):
+            self._mark_due(story.call_id)
+
+    def _mark_due(self, call_id: str | None) -> None:
+        if call_id is not None:
+            self._database.execute("REPLACE INTO due VALUES (?)", (call_id.encode(),))
 
     def _row(self, call_id: str) -> tuple[bytes, bytes | None] | None:
         found = self._database.execute("SELECT story, answer FROM stories WHERE call_id = ?", (call_id.encode(),))
@@ -140,7 +149,7 @@ class OutcomeStore:
 
     def _whole(self, call_id: str) -> Story | None:
         story, undo = self._story(call_id), self._story(undo_id(call_id))
-        if story is None or story.state is State.RUNNING:
+        if story is None or not _has_record(story):
             return None
         return story if undo is None else next(one for one in with_undos([story, undo]) if one.call_id == call_id)
 
@@ -148,3 +157,8 @@ class OutcomeStore:
         """The cluster has acknowledged the records of these calls."""
         with self._transaction() as run:
             run.executemany("DELETE FROM due WHERE call_id = ?", [(call_id.encode(),) for call_id in call_ids])
+
+
+def _has_record(story: Story) -> bool:
+    """Whether the call has ended or was given up. A call that a fence still finishes has done neither."""
+    return story.state is not State.RUNNING
