@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from epochfence.mcp_proxy.accounts import account_of
 from epochfence.mcp_proxy.config import Server
-from epochfence.mcp_proxy.servers import Greeting
-from epochfence.mcp_proxy.session import Account
+from epochfence.mcp_proxy.fence.accounts import account_of
+from epochfence.mcp_proxy.transport.servers import Greeting
+from epochfence.mcp_proxy.transport.session import Account
 from tests.support.mcp_peers import mcp_server
 from tests.support.mcp_peers.mcp_client import Fence, log_in_file, words
 from tests.support.mcp_peers.oauth_provider import Provider

@@ -10,12 +10,12 @@ from typing import Any
 import pytest
 
 from epochfence.errors import EpochfenceError, UsageError
-from epochfence.mcp_proxy import check, probe
+from epochfence.mcp_proxy.authoring import check, probe
+from epochfence.mcp_proxy.authoring.config_warnings import ConfigWarnings
+from epochfence.mcp_proxy.authoring.drafts import first_lines
 from epochfence.mcp_proxy.config import ToolConfig, read_config
-from epochfence.mcp_proxy.config_warnings import ConfigWarnings
-from epochfence.mcp_proxy.drafts import first_lines
+from epochfence.mcp_proxy.fence.undo_plan import NeedsPersonError, undo_request
 from epochfence.mcp_proxy.state_directory import place_of
-from epochfence.mcp_proxy.undo_plan import NeedsPersonError, undo_request
 from tests.support.mcp_peers import store_server
 from tests.support.mcp_peers.mcp_client import Fence, log_in_file, words
 

@@ -10,14 +10,14 @@ from pathlib import Path
 import pytest
 
 from epochfence.errors import EpochfenceError
-from epochfence.mcp_proxy import caretakers
 from epochfence.mcp_proxy import keeper as module
-from epochfence.mcp_proxy.caretakers import Caretakers
 from epochfence.mcp_proxy.config import Config, config_of
+from epochfence.mcp_proxy.fence import undo_sessions
+from epochfence.mcp_proxy.fence.undo_sessions import UndoSessions
 from epochfence.mcp_proxy.keeper import IDLE_S, Keeper
-from epochfence.mcp_proxy.servers import Greeting, server_of
-from epochfence.mcp_proxy.session import NoFence, ServerGoneError, Session
 from epochfence.mcp_proxy.state_directory import Place
+from epochfence.mcp_proxy.transport.servers import Greeting, server_of
+from epochfence.mcp_proxy.transport.session import NoFence, ServerGoneError, Session
 from epochfence.testing import run
 from tests.support.mcp_peers import mcp_server
 from tests.support.processes.verbs import environment
@@ -116,7 +116,7 @@ def serving(folder: Path) -> Config:
     return config_of(f'[server]\nname = "seats"\ncommand = {json.dumps(command)}\n', folder)
 
 
-def meet(care: Caretakers, config: Config) -> Caretakers:
+def meet(care: UndoSessions, config: Config) -> UndoSessions:
     """A client has connected."""
     greeting = Greeting(environment(), ".")
     care.meet(config.server, "ada", greeting, Session(server_of(config.server, greeting), NoFence(), None))
@@ -151,9 +151,9 @@ def test_a_server_that_does_not_begin_is_asked_again(
     async def scene() -> None:
         command = [sys.executable, "-c", STARTS_LATER, str(SERVER), str(tmp_path / "data"), str(tmp_path / "up"), says]
         config = config_of(f'[server]\nname = "seats"\ncommand = {json.dumps(command)}\n', tmp_path)
-        care = meet(Caretakers(config.server), config)
+        care = meet(UndoSessions(config.server), config)
         if raises is TimeoutError:
-            monkeypatch.setattr(caretakers, "_GREETING_S", 1)
+            monkeypatch.setattr(undo_sessions, "_GREETING_S", 1)
         with pytest.raises(raises):
             await care.session_for("ada")
         monkeypatch.undo()
@@ -167,7 +167,7 @@ def test_a_server_that_does_not_begin_is_asked_again(
 
 def test_an_owed_undo_runs_on_the_server_that_the_config_names_now(tmp_path: Path) -> None:
     async def scene() -> None:
-        care = meet(Caretakers(serving(tmp_path / "old").server), serving(tmp_path / "old"))
+        care = meet(UndoSessions(serving(tmp_path / "old").server), serving(tmp_path / "old"))
         await (await care.session_for("ada")).call_tool("free_seat", {"seat": "1"})
         session = await meet(care, serving(tmp_path / "new")).session_for("ada")
         assert session is await care.session_for("ada")

@@ -14,9 +14,9 @@ import pytest
 from mcp.server.mcpserver import Context, MCPServer
 from starlette.responses import Response
 
-from epochfence.mcp_proxy import http_requests, http_sessions
-from epochfence.mcp_proxy.http_clients import HttpClients
-from epochfence.mcp_proxy.transport import MESSAGE_MAX_BYTES
+from epochfence.mcp_proxy.transport import listen_requests, listen_sessions
+from epochfence.mcp_proxy.transport.listen import HttpClients
+from epochfence.mcp_proxy.transport.messages import MESSAGE_MAX_BYTES
 from tests.support.mcp_peers.listening import GREETING, HttpClient, door_to, messages_in, standing_alone
 from tests.support.mcp_peers.mcp_client import Fence, log_in_file, words
 from tests.support.mcp_peers.oauth_provider import served
@@ -104,12 +104,12 @@ def test_servers_of_clients_that_have_left_end(tmp_path: Path, monkeypatch: pyte
             httpx.delete(url, headers=polite.headers)
             with httpx.stream("GET", url, headers=left.headers, timeout=60):
                 pass
-            monkeypatch.setattr(http_sessions, "LEFT_S", 0.1)
+            monkeypatch.setattr(listen_sessions, "LEFT_S", 0.1)
             until(lambda: servers_of(fence) == 3, "two servers to end")
             assert left.call("free_seat", seat="1").status_code == 404
             assert silent.words("free_seat", seat="1") == "free"
-            monkeypatch.setattr(http_sessions, "IDLE_KEPT", 0)
-            monkeypatch.setattr(http_requests, "IDLE_S", 0.1)
+            monkeypatch.setattr(listen_sessions, "IDLE_KEPT", 0)
+            monkeypatch.setattr(listen_requests, "IDLE_S", 0.1)
             until(lambda: servers_of(fence) == 1, "the idle servers to end")
             assert listens.words("free_seat", seat="1") == "free"
 
@@ -134,7 +134,7 @@ def test_calls_at_the_same_time_get_their_own_logs_and_pings(tmp_path: Path, mon
         return response
 
     begun = []
-    monkeypatch.setattr(http_requests, "PING_S", 0.05)
+    monkeypatch.setattr(listen_requests, "PING_S", 0.05)
     with (
         served(lambda _: server.streamable_http_app()) as origin,
         Fence(tmp_path, "", url=f"{origin}/mcp", **log_in_file(tmp_path)) as fence,

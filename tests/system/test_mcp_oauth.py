@@ -14,7 +14,7 @@ from mcp import Client
 from mcp.client.oauth import BrowserAuth
 from starlette.responses import JSONResponse
 
-from epochfence.mcp_proxy.http_users import Users
+from epochfence.mcp_proxy.transport.listen_users import Users
 from tests.support.mcp_peers.listening import GREETING, HttpClient, door_to
 from tests.support.mcp_peers.mcp_client import Fence, log_in_file, words
 from tests.support.mcp_peers.oauth_provider import Provider, Seats, protected_seats, served

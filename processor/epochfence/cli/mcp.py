@@ -13,8 +13,8 @@ from typer.core import TyperGroup
 from epochfence.errors import UsageError
 
 if TYPE_CHECKING:  # `serve` starts with each client, and needs none of these
-    from epochfence.mcp_proxy.check import Finding
-    from epochfence.mcp_proxy.probe import Step
+    from epochfence.mcp_proxy.authoring.check import ToolFinding
+    from epochfence.mcp_proxy.authoring.probe import ProbeStep
     from epochfence.mcp_proxy.status import ConfigStatus
 
 
@@ -74,7 +74,7 @@ def serve(
     - 1: FILE is wrong, the server could not be started, or the process that holds the fence has ended.
     """
     if listen is not None:
-        from epochfence.mcp_proxy.http_clients import serve as serve_http
+        from epochfence.mcp_proxy.transport.listen import serve as serve_http
 
         # the real servers do not get the token
         token = os.environ.pop("EPOCHFENCE_MCP_TOKEN", None)
@@ -107,8 +107,8 @@ def check(
     - 0: the config fits the server.
     - 1: there are warnings.
     """
-    from epochfence.mcp_proxy import check as checking
-    from epochfence.mcp_proxy.drafts import first_lines
+    from epochfence.mcp_proxy.authoring import check as checking
+    from epochfence.mcp_proxy.authoring.drafts import first_lines
 
     first = first_lines(file, server) if server else ""
     if file.exists():
@@ -133,7 +133,7 @@ def login(target: Target) -> None:
     - 0: you are signed in.
     - 1: the login was declined, or it failed.
     """
-    from epochfence.mcp_proxy.login import server_named, sign_in
+    from epochfence.mcp_proxy.transport.login import server_named, sign_in
 
     typer.echo(f"signed in: {asyncio.run(sign_in(server_named(target)))}")
 
@@ -141,7 +141,7 @@ def login(target: Target) -> None:
 @mcp.command(epilog="Example: epochfence mcp logout fence.toml")
 def logout(target: Target) -> None:
     """Delete the tokens of a login, and ask the provider to revoke them."""
-    from epochfence.mcp_proxy.login import server_named, sign_out
+    from epochfence.mcp_proxy.transport.login import server_named, sign_out
 
     is_revoked = asyncio.run(sign_out(server_named(target)))
     if is_revoked is None:
@@ -209,8 +209,8 @@ def probe(
     - 1: an undo is wrong or has failed, a guess is not proved, or the server failed.
     """
     from epochfence.logger import configure_logs
-    from epochfence.mcp_proxy.probe import Probe
-    from epochfence.mcp_proxy.undo_plan import ToolRequest
+    from epochfence.mcp_proxy.authoring.probe import Probe
+    from epochfence.mcp_proxy.fence.undo_plan import ToolRequest
 
     configure_logs()
     asked = [ToolRequest(name, as_object(text or "{}")) for name, _, text in (one.partition(" ") for one in read or [])]
@@ -249,10 +249,10 @@ def as_object(text: str) -> dict[str, Any]:
 # ---- output -----------------------------------------------------------------------------------------------------
 
 
-def _print_findings(findings: "list[Finding]", first: str, file: Path, *, applied: bool, as_json: bool) -> None:
+def _print_findings(findings: "list[ToolFinding]", first: str, file: Path, *, applied: bool, as_json: bool) -> None:
     """Print the tools, the warnings and the draft. `first`: the first lines of a new config."""
     from epochfence.cli._lines import Cell, Lines, to_copy
-    from epochfence.mcp_proxy.check import completions, draft
+    from epochfence.mcp_proxy.authoring.check import completions, draft
     from epochfence.text.printable import printable
 
     lines = Lines()
@@ -299,7 +299,7 @@ def _print_statuses(statuses: "list[ConfigStatus]", *, as_json: bool) -> None:
         lines.text("no config was used here")
 
 
-def _print_step(step: "Step") -> None:
+def _print_step(step: "ProbeStep") -> None:
     """Print a step of the probe at once."""
     from epochfence.cli._lines import Lines
     from epochfence.text.printable import printable

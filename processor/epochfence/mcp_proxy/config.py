@@ -78,7 +78,7 @@ class ToolConfig(_Table):
     max_timeout_s: float | None = Field(default=None, gt=0, le=7 * 86_400)
     """The server's progress starts `timeout_s` anew, up to this time in all."""
     settle_s: float | None = Field(default=None, ge=0, le=86_400)
-    """See `Server.settle_s`, which is the default."""
+    """See `ServerConfig.settle_s`, which is the default."""
     resource: Annotated[list[str], BeforeValidator(_as_list), AfterValidator(_template)] = []
     """Names or paths. Calls with a common value run one after another."""
     undo: str | None = Field(default=None, min_length=1)
@@ -191,7 +191,7 @@ class OAuth(_Table):
         return self
 
 
-class Server(_Table):
+class ServerConfig(_Table):
     """The real server: a command or a URL."""
 
     name: str = Field(pattern=r"^[\w.-]{1,64}$")
@@ -216,7 +216,7 @@ class Server(_Table):
     """A shell command for each call that needs a person, like that of `epochfence watch --exec`."""
 
     @model_validator(mode="after")
-    def _is_somewhere(self) -> "Server":
+    def _is_somewhere(self) -> "ServerConfig":
         if (self.command is None) == (self.url is None):
             raise ValueError('needs either `command`, as ["npx", "-y", "some-server"], or `url`')
         if self.headers and self.url is None:
@@ -232,10 +232,13 @@ class Server(_Table):
         return self
 
 
+Server = ServerConfig  # its name up to release 0.3.0
+
+
 class Config(_Table):
     """The whole file."""
 
-    server: Server
+    server: ServerConfig
     tools: dict[str, ToolConfig] = {}
 
     @field_validator("tools")
@@ -271,7 +274,7 @@ def _misfits(error: ValidationError) -> Iterator[str]:
         is_oauth = place[:2] == ["server", "oauth"]
         depth = 2 if is_oauth or place[:1] == ["tools"] else 1
         table, key = place[:depth], ".".join(place[depth:])
-        model: type[_Table] = OAuth if is_oauth else Server if depth == 1 else ToolConfig
+        model: type[_Table] = OAuth if is_oauth else ServerConfig if depth == 1 else ToolConfig
         where = f"[{'.'.join(table)}]" if table else "the file"
         if each["type"] == "extra_forbidden":
             known = Config.model_fields if not key and depth == 1 else model.model_fields

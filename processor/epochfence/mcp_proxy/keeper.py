@@ -19,27 +19,21 @@ from typing import TYPE_CHECKING
 
 from epochfence.errors import EpochfenceError
 from epochfence.logger import Log, configure_logs
-from epochfence.mcp_proxy.accounts import account_of
-from epochfence.mcp_proxy.caretakers import Caretakers
+from epochfence.mcp_proxy.authoring.config_warnings import ConfigWarnings
+from epochfence.mcp_proxy.authoring.observed import Observed
 from epochfence.mcp_proxy.config import Config, read_config
-from epochfence.mcp_proxy.config_warnings import ConfigWarnings
-from epochfence.mcp_proxy.observed import Observed
+from epochfence.mcp_proxy.fence.accounts import account_of
+from epochfence.mcp_proxy.fence.undo_sessions import UndoSessions
 from epochfence.mcp_proxy.pipe import END
-from epochfence.mcp_proxy.servers import (
-    Greeting,
-    RealServer,
-    end_left_behind,
-    server_of,
-    with_user,
-)
-from epochfence.mcp_proxy.session import FollowedTask, NoFence, Session
 from epochfence.mcp_proxy.state_directory import Place, place_of
-from epochfence.mcp_proxy.transport import MESSAGE_MAX_BYTES, LongLine, lines_of
+from epochfence.mcp_proxy.transport.messages import MESSAGE_MAX_BYTES, LongLine, RealServer, lines_of
+from epochfence.mcp_proxy.transport.servers import Greeting, end_left_behind, server_of, with_user
+from epochfence.mcp_proxy.transport.session import FollowedTask, NoFence, Session
 from epochfence.system.asyncio_compat import timeout
 from epochfence.system.locks import try_lock, unlock
 
 if TYPE_CHECKING:
-    from epochfence.mcp_proxy.fence import ProxyFence
+    from epochfence.mcp_proxy.fence.proxy_fence import ProxyFence
 
 log = Log()
 
@@ -57,7 +51,7 @@ class Keeper:
         self._fence: asyncio.Future[ProxyFence] = asyncio.get_running_loop().create_future()
         self._clients: set[asyncio.Task[None]] = set()
         self._fenced_tasks: dict[str, dict[str, FollowedTask]] = {}
-        self._caretakers = Caretakers(config.server)
+        self._caretakers = UndoSessions(config.server)
 
     # ---- start and end ------------------------------------------------------------------------------------------
 
@@ -83,7 +77,9 @@ class Keeper:
 
     async def _load(self) -> "ProxyFence":
         """Import the fence in a thread, because this takes longer than the start of a server."""
-        module = await asyncio.get_running_loop().run_in_executor(None, import_module, "epochfence.mcp_proxy.fence")
+        module = await asyncio.get_running_loop().run_in_executor(
+            None, import_module, "epochfence.mcp_proxy.fence.proxy_fence"
+        )
         fence: ProxyFence = module.ProxyFence(self._config, self._place, self._caretakers.session_for)
         self._fence.set_result(fence)
         return fence

@@ -10,7 +10,7 @@ from epochfence.clients import connect
 from epochfence.clients.connections.interface import ListsCalls
 from epochfence.errors import ClusterError, EpochfenceError, UsageError
 from epochfence.mcp_proxy.config import read_config
-from epochfence.mcp_proxy.owed_calls import owed_in
+from epochfence.mcp_proxy.fence.owed_calls import owed_in
 from epochfence.mcp_proxy.state_directory import Place, all_places, place_of
 from epochfence.protocol.records import CallRecord
 from epochfence.protocol.vocabulary import Status

@@ -9,11 +9,12 @@ from typing import Any
 
 import pytest
 
-from epochfence.mcp_proxy import fence as module
 from epochfence.mcp_proxy.config import config_of
-from epochfence.mcp_proxy.fence import ProxyFence
-from epochfence.mcp_proxy.session import Account, Message, Session, to_line
+from epochfence.mcp_proxy.fence import proxy_fence as module
+from epochfence.mcp_proxy.fence.proxy_fence import ProxyFence
 from epochfence.mcp_proxy.state_directory import Place
+from epochfence.mcp_proxy.transport.messages import Message, to_line
+from epochfence.mcp_proxy.transport.session import Account, Session
 from epochfence.testing import MemoryCluster
 
 HEAD = '[server]\nname = "store"\ncommand = ["store"]\nlinger_s = 20\nsettle_s = 2\n'

@@ -12,12 +12,12 @@ from typing import Any
 import pytest
 
 from epochfence.clients import FileJournal, Permit, Planner
-from epochfence.mcp_proxy import fence as module
-from epochfence.mcp_proxy.fence import ProxyFence
-from epochfence.mcp_proxy.owed_calls import owed_in
-from epochfence.mcp_proxy.session import PERSON_S, Account, Message, to_line
+from epochfence.mcp_proxy.fence import proxy_fence as module
+from epochfence.mcp_proxy.fence.owed_calls import owed_in
+from epochfence.mcp_proxy.fence.proxy_fence import ProxyFence
 from epochfence.mcp_proxy.state_directory import Place
-from epochfence.mcp_proxy.transport import Fault, fault_error
+from epochfence.mcp_proxy.transport.messages import Fault, Message, fault_error, to_line
+from epochfence.mcp_proxy.transport.session import PERSON_S, Account
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.vocabulary import Status
 from epochfence.testing import MemoryCluster, run

@@ -6,7 +6,7 @@ from pathlib import Path
 import httpx
 import pytest
 
-from epochfence.mcp_proxy.http_clients import HttpClients
+from epochfence.mcp_proxy.transport.listen import HttpClients
 
 
 @pytest.mark.parametrize("token", [None, ""])

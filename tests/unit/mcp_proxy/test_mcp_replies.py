@@ -3,9 +3,8 @@
 import pytest
 
 from epochfence.mcp_proxy.config import ToolConfig
-from epochfence.mcp_proxy.replies import had_no_effect
-from epochfence.mcp_proxy.session import ServerAnswer
-from epochfence.mcp_proxy.transport import Fault, fault_error
+from epochfence.mcp_proxy.fence.replies import had_no_effect
+from epochfence.mcp_proxy.transport.messages import Fault, ServerAnswer, fault_error
 
 CAREFUL = ToolConfig(harmless="sold out")
 TYPESCRIPT = "MCP error -32602: "

@@ -5,7 +5,8 @@ import json
 
 import pytest
 
-from epochfence.mcp_proxy.session import Message, NoFence, Session, to_line
+from epochfence.mcp_proxy.transport.messages import Message, to_line
+from epochfence.mcp_proxy.transport.session import NoFence, Session
 from epochfence.testing import run
 from tests.support.mcp_peers.in_virtual_time import AskingServer
 

@@ -5,9 +5,9 @@ from typing import Any
 
 import pytest
 
-from epochfence.mcp_proxy.observed import NOTHING_SEEN, Seen
-from epochfence.mcp_proxy.readings import pattern_for_success
-from epochfence.mcp_proxy.undo_guessing import Undo, tool_of, undo_of, words_of
+from epochfence.mcp_proxy.authoring.readings import pattern_for_success
+from epochfence.mcp_proxy.authoring.undo_guessing import UndoGuess, undo_of
+from epochfence.mcp_proxy.transport.tool_list import NOTHING_SEEN, Seen, tool_of, words_of
 
 
 def listed(name: str, *takes: str, gives: dict[str, Any] | None = None, reads: bool | None = None) -> dict[str, Any]:
@@ -24,31 +24,31 @@ def listed(name: str, *takes: str, gives: dict[str, Any] | None = None, reads: b
 ENTITY = {"type": "object", "properties": {"name": {}, "notes": {"type": "array"}}}
 DELETED = {"deletions": {"type": "array", "items": {"properties": {"entityName": {}, "notes": {}}}}}
 
-CASES: dict[str, tuple[list[dict[str, Any]], Undo | None]] = {
+CASES: dict[str, tuple[list[dict[str, Any]], UndoGuess | None]] = {
     "by what the answer names": (
         [listed("book", "seat", gives={"reference": {}}), listed("cancel_booking", "reference")],
-        Undo("cancel_booking", {"reference": "$.result.structuredContent.reference"}),
+        UndoGuess("cancel_booking", {"reference": "$.result.structuredContent.reference"}),
     ),
     "by the id of the thing": (
         [
             listed("create-event", "title", gives={"event": {"properties": {"id": {}}}}),
             listed("delete-event", "eventId"),
         ],
-        Undo("delete-event", {"eventId": "$.result.structuredContent.event.id"}),
+        UndoGuess("delete-event", {"eventId": "$.result.structuredContent.event.id"}),
     ),
     "a list of names": (
         [
             listed("createEntities", "entities[]", gives={"entities": {"type": "array", "items": ENTITY}}),
             listed("deleteEntities", "entityNames[]"),
         ],
-        Undo("deleteEntities", {"entityNames": "$.result.structuredContent.entities[*].name"}),
+        UndoGuess("deleteEntities", {"entityNames": "$.result.structuredContent.entities[*].name"}),
     ),
     "not by the id of its author": (
         [
             listed("create_comment", "text", gives={"author": {"properties": {"id": {}}}, "id": {}}),
             listed("delete_comment", "id"),
         ],
-        Undo("delete_comment", {"id": "$.result.structuredContent.id"}),
+        UndoGuess("delete_comment", {"id": "$.result.structuredContent.id"}),
     ),
     "not if only its author has an id": (
         [
@@ -59,19 +59,19 @@ CASES: dict[str, tuple[list[dict[str, Any]], Undo | None]] = {
     ),
     "the only one of a list": (
         [listed("create_record", "fields", gives={"id": {}}), listed("delete_records", "recordIds[]")],
-        Undo("delete_records", {"recordIds": ["$.result.structuredContent.id"]}),
+        UndoGuess("delete_records", {"recordIds": ["$.result.structuredContent.id"]}),
     ),
     "by the arguments where the answer has nothing": (
         [listed("lock_door", "door"), listed("unlock_door", "door")],
-        Undo("unlock_door", {"door": "$.arguments.door"}),
+        UndoGuess("unlock_door", {"door": "$.arguments.door"}),
     ),
     "moved back": (
         [listed("move_file", "source", "destination")],
-        Undo("move_file", {"source": "$.arguments.destination", "destination": "$.arguments.source"}),
+        UndoGuess("move_file", {"source": "$.arguments.destination", "destination": "$.arguments.source"}),
     ),
     "written back": (
         [listed("write_file", "path", "content"), listed("read_file", "path"), listed("read_text_file", "path")],
-        Undo(
+        UndoGuess(
             "write_file",
             {"path": "$.arguments.path", "content": "$.before.text"},
             "read_text_file",
@@ -80,7 +80,7 @@ CASES: dict[str, tuple[list[dict[str, Any]], Undo | None]] = {
     ),
     "perhaps, if its answer were described": (
         [listed("book", "seat"), listed("cancel_booking", "reference")],
-        Undo("cancel_booking", None),
+        UndoGuess("cancel_booking", None),
     ),
     "another thing": ([listed("create_issue", "title"), listed("delete_comment", "title")], None),
     "nothing": ([listed("send_mail", "to"), listed("get_mail", "to")], None),
@@ -108,7 +108,7 @@ def test_items_with_other_names_are_made_anew() -> None:
 def test_observed_answers_stand_in_for_a_schema(gives: dict[str, Any] | None) -> None:
     book = tool_of(listed("book", "seat", gives=gives), Seen(1, 0.1, ("$.result.json.reference",)))
     tools = {"book": book, "cancel_booking": tool_of(listed("cancel_booking", "reference"))}
-    assert undo_of(book, tools) == Undo("cancel_booking", {"reference": "$.result.json.reference"})
+    assert undo_of(book, tools) == UndoGuess("cancel_booking", {"reference": "$.result.json.reference"})
 
 
 @pytest.mark.parametrize(
@@ -130,7 +130,7 @@ def test_names_have_the_same_words_however_they_are_written() -> None:
 def test_an_answer_that_repeats_an_argument_does_not_show_that_the_thing_is_new(gives: str, takes: str) -> None:
     create = tool_of(listed("create_note", takes, gives={gives: {}}))
     undo = undo_of(create, {"create_note": create, "delete_note": tool_of(listed("delete_note", takes))})
-    assert undo == Undo("delete_note", {takes: f"$.arguments.{takes}"})
+    assert undo == UndoGuess("delete_note", {takes: f"$.arguments.{takes}"})
 
 
 @pytest.mark.parametrize("name", ["search_and_replace", "get_or_create_user", "list_push"])

@@ -14,10 +14,10 @@ from starlette.responses import HTMLResponse, JSONResponse, Response, StreamingR
 from starlette.routing import Route
 
 from epochfence.errors import EpochfenceError
-from epochfence.mcp_proxy import transport
-from epochfence.mcp_proxy.session import NoFence, Session, SignInNeededError, to_line
-from epochfence.mcp_proxy.transport import SENDER_KEYS, LongLine, lines_of
-from epochfence.mcp_proxy.url_server import UrlServer
+from epochfence.mcp_proxy.transport import messages
+from epochfence.mcp_proxy.transport.messages import SENDER_KEYS, LongLine, lines_of, to_line
+from epochfence.mcp_proxy.transport.session import NoFence, Session, SignInNeededError
+from epochfence.mcp_proxy.transport.url_server import UrlServer
 from tests.support.mcp_peers.oauth_provider import served
 
 LONG = "x" * 5_000
@@ -111,7 +111,7 @@ def web(answer):
 
 
 def test_each_failure_says_whether_the_tool_may_have_run(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(transport, "MESSAGE_MAX_BYTES", 2_000)
+    monkeypatch.setattr(messages, "MESSAGE_MAX_BYTES", 2_000)
 
     async def answer(request) -> Response:
         message = await request.json()

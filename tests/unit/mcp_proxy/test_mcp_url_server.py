@@ -13,9 +13,9 @@ from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 
-from epochfence.mcp_proxy import url_server as module
-from epochfence.mcp_proxy.session import to_line
-from epochfence.mcp_proxy.url_server import UrlServer
+from epochfence.mcp_proxy.transport import url_server as module
+from epochfence.mcp_proxy.transport.messages import to_line
+from epochfence.mcp_proxy.transport.url_server import UrlServer
 
 ANSWER_S = 60
 

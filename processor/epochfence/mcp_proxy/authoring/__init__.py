@@ -1,0 +1,1 @@
+"""Helps a person to write a config: `check`, `probe`, `serve --observe`, and the warnings about mistakes."""

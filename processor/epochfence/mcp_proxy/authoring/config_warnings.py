@@ -1,0 +1,69 @@
+"""Tells a client of `serve` the mistakes in its config, on its standard error and in the keeper's log."""
+
+import hashlib
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from epochfence.logger import Log
+from epochfence.mcp_proxy.authoring import misfits, proofs
+from epochfence.mcp_proxy.config import Config, ToolConfig
+from epochfence.mcp_proxy.state_directory import Place
+from epochfence.mcp_proxy.transport.tool_list import ListedTool, tool_of
+from epochfence.text.printable import printable
+
+log = Log()
+
+
+class ConfigWarnings:
+    """The warnings for one client. `say` gets each line for the client's standard error."""
+
+    def __init__(self, path: Path, config: Config, place: Place, say: Callable[[str], None]) -> None:
+        self._path, self._config, self._place, self._say = path, config, place, say
+        self._told: set[str] = set()
+        self._tools: dict[str, ListedTool] = {}
+
+    def at_the_start(self) -> None:
+        """Tell the mistakes that show without the server."""
+        for name, fenced in self._config.tools.items():
+            self._tell(name, misfits.in_itself(fenced))
+            if misfits.may_be_a_guess(fenced) and not proofs.is_proven(self._path, self._config.server, name, fenced):
+                self._tell_once_of_a_guess(name, fenced)
+
+    def take_tools(self, page: dict[str, Any]) -> None:
+        """Take an answer to the client's `tools/list`. After the last page, tell the mistakes that the list shows."""
+        listed = page.get("tools")
+        if not isinstance(listed, list):
+            return
+        self._tools |= {str(one.get("name")): tool_of(one) for one in listed if isinstance(one, dict)}
+        if not page.get("nextCursor"):
+            for name, fenced in self._config.tools.items():
+                self._tell(name, misfits.with_the_server(name, fenced, self._tools))
+
+    def of_a_call(self, warning: str) -> None:
+        """Tell a doubt about a call."""
+        log.warning("a call may take effect twice", doubt=printable(warning))
+        self._say(f"epochfence: {printable(warning)}\n")
+
+    def forget_client(self) -> None:
+        """Write no more lines to the client's standard error, which is closed next."""
+        self._say = lambda _: None
+
+    def _tell_once_of_a_guess(self, name: str, fenced: ToolConfig) -> None:
+        """Only the first client is told. A file in the keeper's directory remembers that."""
+        mark = self._place.warned / hashlib.sha256(repr((name, fenced.calls)).encode()).hexdigest()[:16]
+        if mark.exists():
+            return
+        with suppress(OSError):
+            mark.parent.mkdir(exist_ok=True)
+            mark.touch()
+        guess = f"{fenced.undo} is called with arguments that may be a guess of an older `check`"
+        self._tell(name, [f"{guess}. An unproven undo can destroy data. Try it with `epochfence mcp probe`"])
+
+    def _tell(self, name: str, warnings: Iterable[str]) -> None:
+        for line in (printable(f"[tools.{name}]: {one}") for one in warnings):
+            if line not in self._told:
+                self._told.add(line)
+                log.warning("the config may have a mistake", mistake=line)
+                self._say(f"epochfence: {self._path} {line}\n")

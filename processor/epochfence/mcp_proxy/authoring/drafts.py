@@ -1,0 +1,146 @@
+"""Writes the tables that `epochfence mcp check` suggests.
+
+A guess is never active. It stands in its table as a comment, with the command that tries it. A later check replaces
+the comment by the proven undo.
+"""
+
+import json
+import math
+import re
+import shlex
+import tomllib
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from epochfence.errors import UsageError
+from epochfence.mcp_proxy.authoring.undo_guessing import UndoGuess
+from epochfence.mcp_proxy.config import config_of
+from epochfence.mcp_proxy.paths import is_optional, paths_in, steps_of, uses
+from epochfence.mcp_proxy.transport.tool_list import ListedTool
+from epochfence.system.files import replace_file
+
+Table = dict[str, Any]
+"""The keys of a fenced tool."""
+
+_SHORTEST_S = 10
+"""The shortest deadline in a draft."""
+_NO_UNDO = "# No undo is known: if a call is given up, a person is asked."
+_GUESS = "# A guess, and not active: if a call is given up, a person is asked. Try it with a thing that you can spare:"
+_DOUBTFUL = (
+    "# An error of the server counts as a call without an effect. If it passes on the timeouts of a service, add:\n"
+    '# doubtful = "(?i)timed out|gateway"'
+)
+_OBSERVE = "# Use the tool once under `epochfence mcp serve --observe FILE`, and check again."
+_OUR_COMMENT = re.compile(
+    "|".join(map(re.escape, (_NO_UNDO, _GUESS, _OBSERVE)))
+    + r"|#   epochfence mcp probe .*|# (before|undo|needs_answer)\w* = .*|# \S+ may undo it, but the server does .*"
+)
+
+
+# ---- texts ----------------------------------------------------------------------------------------------------------
+
+
+def first_lines(path: Path, command: list[str]) -> str:
+    """The `[server]` table of a new config. `command`: the server's command line, or its URL."""
+    name = re.sub(r"[^\w.-]+", "-", path.stem)[:64] or "server"
+    is_url = len(command) == 1 and re.match(r"https?://", command[0])
+    place = {"url": command[0]} if is_url else {"command": command}
+    return "\n".join(["[server]", *key_lines({"name": name, **place}), _DOUBTFUL]) + "\n"
+
+
+def header(name: str) -> str:
+    """The first line of a tool's table."""
+    return f"[tools.{_key(name)}]"
+
+
+def key_lines(table: Table) -> list[str]:
+    """The keys as TOML."""
+    return [f"{key} = {_value(value)}" for key, value in table.items()]
+
+
+def deadline_lines(tool: ListedTool) -> list[str]:
+    """A deadline that fits the observed calls, if there were any."""
+    slowest_s = tool.seen.slowest_s
+    line = f"timeout_s = {max(_SHORTEST_S, math.ceil(slowest_s * 10))}  # the slowest call took {slowest_s:.1f} s"
+    return [line] if tool.seen.calls else []
+
+
+def comment_lines(path: Path, tool: ListedTool, guess: UndoGuess | None) -> list[str]:
+    """The comment for a tool without an active undo."""
+    if guess is None:
+        return [_NO_UNDO]
+    if guess.arguments is None:
+        tools = f"{_key(guess.tool)} may undo it, but the server does not describe the answer of {_key(tool.name)}"
+        return [f"# {tools}.", _OBSERVE]
+    used = [
+        steps_of(path)[1] for path in paths_in(guess.arguments) if uses(path, "arguments") and not is_optional(path)
+    ]
+    example = {name: _example(tool.parameters[name]) for name in (*tool.required, *used)}
+    command = shlex.join(["epochfence", "mcp", "probe", str(path), tool.name, json.dumps(example), "--apply"])
+    return [
+        _GUESS,
+        "#   " + re.sub(r"[\x00-\x1f\x7f]", "?", command),
+        *(f"# {one}" for one in key_lines(guess.as_table())),
+    ]
+
+
+def _example(schema: Mapping[str, Any]) -> Any:
+    if isinstance(schema.get("enum"), list) and schema["enum"]:
+        return schema["enum"][0]
+    examples = {"integer": 1, "number": 1, "boolean": False, "array": [], "object": {}}
+    return examples.get(str(schema.get("type")), "probe")
+
+
+def _value(value: Any) -> str:
+    if isinstance(value, Mapping):
+        pairs = ", ".join(f"{_key(name)} = {_value(one)}" for name, one in value.items())
+        return f"{{ {pairs} }}" if value else "{}"
+    if isinstance(value, list):
+        return f"[{', '.join(map(_value, value))}]"
+    if isinstance(value, str) and "\\" in value and "'" not in value and value.isprintable():
+        return f"'{value}'"
+    return json.dumps(value, ensure_ascii=False).replace("\x7f", "\\u007f")
+
+
+def _key(name: str) -> str:
+    return name if re.fullmatch(r"[A-Za-z0-9_-]+", name) else _value(name)
+
+
+# ---- the file -------------------------------------------------------------------------------------------------------
+
+
+def is_untouched(text: str, name: str) -> bool:
+    """Whether a table still has the comment of an earlier check. A person who removes it wants no suggestion."""
+    lines = text.splitlines()
+    return any(_OUR_COMMENT.fullmatch(lines[at]) for at in _lines_of_table(lines, name))
+
+
+def _lines_of_table(lines: list[str], name: str) -> range:
+    """The numbers of a table's lines after its header. It begins at 0 if the table has no header of its own."""
+    for start, line in enumerate(lines, 1):
+        with suppress(tomllib.TOMLDecodeError):
+            if line.lstrip().startswith("[") and tomllib.loads(line) == {"tools": {name: {}}}:
+                ends = (at for at in range(start, len(lines)) if lines[at].lstrip().startswith("["))
+                return range(start, next(ends, len(lines)))
+    return range(0)
+
+
+def with_lines(text: str, name: str, new: list[str], *, keep_comment: bool) -> str:
+    """The config with more lines in a tool's table. They replace the comment of an earlier check."""
+    lines = text.splitlines()
+    table = _lines_of_table(lines, name)
+    if not table.start:
+        raise UsageError(f"the config has no line {header(name)}: add these keys yourself: {'; '.join(new)}")
+    kept = [lines[at] for at in table if keep_comment or not _OUR_COMMENT.fullmatch(lines[at])]
+    return "\n".join([*lines[: table.start], *new, *kept, *lines[table.stop :]]) + "\n"
+
+
+def write_config(path: Path, text: str) -> None:
+    """Write a config in one step, so that a full disk cannot destroy it. Raises UsageError."""
+    config_of(text, path)
+    try:
+        replace_file(path.resolve(), text)
+    except OSError as error:
+        raise UsageError(f"cannot write {path}: {error.strerror}") from None

@@ -1,0 +1,173 @@
+"""Finds mistakes in the table of a fenced tool that leave the config valid. `check` and `serve` tell them."""
+
+import re
+from collections.abc import Iterator, Mapping
+from difflib import get_close_matches
+from typing import Any
+
+from epochfence.mcp_proxy.authoring.undo_guessing import expiry_in
+from epochfence.mcp_proxy.config import ToolConfig
+from epochfence.mcp_proxy.paths import EACH, MAKE, is_optional, is_path, parts_of, paths_in, steps_of, uses
+from epochfence.mcp_proxy.patterns import is_slow
+from epochfence.mcp_proxy.transport.tool_list import ListedTool
+
+_LIKE_A_PATH = re.compile(r"(?<![\w/-])(arguments|args|result|before|meta|item)[.\[]['\"\w*]|^\$(result|before|item)$")
+_IN_AN_ANSWER = ("content", "structuredContent", "json", "text", "isError", "_meta", "resultType")
+_PATTERNS = (
+    "absent",
+    "before_absent",
+    "doubtful",
+    "harmless",
+    "lookup_absent",
+    "needs_answer",
+    "refused",
+    "undo_failed",
+)
+
+
+def in_itself(fenced: ToolConfig) -> Iterator[str]:
+    """The mistakes that show without the server."""
+    for template in fenced.templates:
+        for value in parts_of(template):
+            if isinstance(value, str) and not is_path(value) and _LIKE_A_PATH.search(value):
+                yield f"{value!r} is sent as this very text. A path is a whole value, and begins with `$.`"
+        yield from (why for path in paths_in(template) if (why := _never_has_a_value(path)))
+        if _has_a_loose_item(template):
+            yield f"$.item has a value only in `{MAKE}`, beside `{EACH}`"
+    for key in _PATTERNS:
+        if (pattern := getattr(fenced, key)) is not None and is_slow(pattern):
+            yield f"`{key}` is too slow on ordinary texts, and is stopped. Remove the repetition inside a repetition"
+
+
+def _never_has_a_value(path: str) -> str | None:
+    root, *steps = steps_of(path)
+    if root not in ("result", "before") or not steps:
+        return None
+    if steps[0] not in _IN_AN_ANSWER:
+        return f"{path}: an answer has no {steps[0]!r}. Begin with $.{root}.structuredContent or $.{root}.json"
+    if steps[0] == "content" and steps[1:] and steps[1] != "*" and not steps[1].isdigit():
+        return f"{path}: the content of an answer is a list. Write $.{root}.text or $.{root}.json"
+    if "text" in (steps[:-1][:1] if steps[0] != "content" else steps[2:-1][:1]):
+        return f"{path}: a text has no parts. $.{root}.json parses it"
+    return None
+
+
+def _has_a_loose_item(template: Any) -> bool:
+    if isinstance(template, dict):
+        return _has_a_loose_item(template[EACH] if EACH in template else list(template.values()))
+    return any(map(_has_a_loose_item, template)) if isinstance(template, list) else uses(template, "item")
+
+
+def with_the_server(name: str, fenced: ToolConfig, tools: Mapping[str, ListedTool]) -> Iterator[str]:
+    """The mistakes that the server's list of tools shows."""
+    tool = tools.get(name)
+    if tool is None:
+        alike = get_close_matches(name, tools, n=1)
+        yield "the server has no such tool, so this table fences nothing" + (f". It has {alike[0]!r}" if alike else "")
+        return
+    for key, (other, arguments) in fenced.calls.items():
+        if other not in tools:
+            yield f"`{key}`: the server has no tool {other!r}"
+        else:
+            yield from (f"`{key}_arguments`: {why}" for why in _wrong_arguments(tools[other], arguments))
+    for key, one in dropped_options(tool, fenced, tools):
+        yield f'`{key}_arguments`: {one!r} of the call is not passed on. Add {one} = "$.arguments.{one}?"'
+    expiry = expiry_in(tools)
+    if expiry and expiry not in fenced.undo_arguments and is_write_back(name, fenced.undo, fenced.undo_arguments):
+        yield f"the server has {expiry!r}, and the undo writes an old value back without its expiry"
+    for path in dict.fromkeys(paths_in(fenced.templates)):
+        reader = tools.get(fenced.before or "")
+        if why := _not_in_the_schema(path, tool, reader):
+            yield why
+    for path in dict.fromkeys(paths_in([arguments for _, arguments in fenced.calls.values()])):
+        if _may_be_left_out(path, tool) and fenced.undo_covers is None:
+            yield f"{path}: a call may leave it out, and then a person is asked. With `?` at its end, it is optional"
+
+
+def is_write_back(name: str, undo: str | None, undo_arguments: Mapping[str, Any] | None) -> bool:
+    """Whether the tool `name` is undone by itself, with an old value."""
+    return undo == name and uses(undo_arguments, "before")
+
+
+def lost_by_write_back(
+    tool: ListedTool, undo_arguments: Mapping[str, Any], tools: Mapping[str, ListedTool]
+) -> str | None:
+    """A part of a thing's state that this write-back does not restore, such as an expiry. None if none is known.
+
+    The old value may have been written with any option of the tool, and readings seldom show these options.
+    """
+    for name, schema in tool.parameters.items():
+        if name not in undo_arguments and schema.get("type") != "boolean":
+            return name
+    expiry = expiry_in(tools)
+    return None if expiry in undo_arguments else expiry
+
+
+def _wrong_arguments(other: ListedTool, arguments: Mapping[str, Any]) -> Iterator[str]:
+    if other.parameters:
+        yield from (f"{other.name} takes no {one!r}" for one in arguments if one not in other.parameters)
+    if other.takes.get("required"):
+        yield from (f"{other.name} needs {one!r}" for one in other.required if one not in arguments)
+
+
+def dropped_options(tool: ListedTool, fenced: ToolConfig, tools: Mapping[str, ListedTool]) -> Iterator[tuple[str, str]]:
+    """The optional arguments that say where or how much, and that a reading or an undo from arguments does not get."""
+    for key, (other, arguments) in fenced.calls.items():
+        if other in tools and other != tool.name and not uses(arguments, "result") and not uses(arguments, "before"):
+            yield from ((key, one) for one in tool.options_shared_with(tools[other]) if one not in arguments)
+
+
+def _may_be_left_out(path: str, tool: ListedTool) -> bool:
+    root, *steps = steps_of(path)
+    is_argument = root == "arguments" and steps and steps[0] in tool.parameters
+    return bool(is_argument) and steps[0] not in tool.required and not is_optional(path)
+
+
+def _not_in_the_schema(path: str, tool: ListedTool, reader: ListedTool | None) -> str | None:
+    root, *steps = steps_of(path)
+    schema = {"arguments": tool.takes, "result": tool.gives, "before": reader.gives if reader else None}.get(root)
+    if root != "arguments":
+        if steps[:1] != ["structuredContent"]:
+            return None
+        steps = steps[1:]
+    where = {"arguments": "the tool's arguments", "result": "the tool's answer"}.get(root, "the answer of `before`")
+    for name in steps:
+        if not isinstance(schema, dict):
+            return None
+        is_item, kind = name == "*" or name.isdigit(), schema.get("type")
+        if kind == "array" and is_item:
+            schema = schema.get("items")
+        elif kind in ("array", "string", "integer", "number", "boolean") or (
+            schema.get("properties") and name not in schema["properties"]
+        ):
+            return f"{path}: there is no {name!r} in {where}"
+        else:
+            schema = schema.get("properties", {}).get(name)
+    return None
+
+
+def risks(tool: ListedTool, fenced: ToolConfig) -> Iterator[str]:
+    """The ways in which a config that fits its server could take away too much."""
+    if tool.is_read_only:
+        yield "the server says that it only reads, so there is nothing to undo"
+    if fenced.undo not in (None, tool.name) and tool.makes_something and not fenced.needs_result and not fenced.before:
+        yield (
+            f"{fenced.undo} is called with $.arguments alone, so it also removes what existed before the call. "
+            "Use values from $.result, or `before` with `undo_new`"
+        )
+    if uses(fenced.undo_arguments, "before") and fenced.before_absent is None:
+        yield "the undo overwrites what others write after the call"
+
+
+def may_be_a_guess(fenced: ToolConfig) -> bool:
+    """Whether a table has a form in which `check` of an earlier release made an undo active without a proof."""
+    keys = fenced.model_fields_set - {"timeout_s", "doubtful"}
+    if uses(fenced.undo_arguments, "result"):  # 0.2.0 and 0.3.0 trusted the names of an answer's fields
+        return keys <= {"undo", "undo_arguments", "undo_covers", "resource"}
+    if keys - {"before", "before_arguments"} != {"undo", "undo_arguments"}:
+        return False
+    for value in fenced.undo_arguments.values():  # 0.2.0 also trusted the names of the arguments
+        is_argument = is_path(value) and uses(value, "arguments") and not is_optional(value)
+        if not is_argument and value != "$.before.text":
+            return False
+    return True

@@ -1,0 +1,247 @@
+"""`epochfence mcp probe`: makes a late call on the user's own server, once without the fence and once with it.
+
+The call is held back until the client has given up, as in a slow network. Then it reaches the server. `trial` judges
+the undo.
+"""
+
+import asyncio
+import json
+import tempfile
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection
+from contextlib import asynccontextmanager
+from functools import partial
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from epochfence.clients import connect
+from epochfence.clients.connections.interface import ListsCalls
+from epochfence.errors import EpochfenceError, UsageError
+from epochfence.mcp_proxy.authoring.check import described, greeted
+from epochfence.mcp_proxy.authoring.proofs import remember_proof
+from epochfence.mcp_proxy.authoring.readings import answer_to, difference, read_state, steady
+from epochfence.mcp_proxy.authoring.trial import Trial, WrongUndoError, not_restored
+from epochfence.mcp_proxy.authoring.undo_guessing import undo_of
+from epochfence.mcp_proxy.config import read_config
+from epochfence.mcp_proxy.fence.proxy_fence import ProxyFence
+from epochfence.mcp_proxy.fence.replies import error_of
+from epochfence.mcp_proxy.fence.undo_plan import ToolRequest
+from epochfence.mcp_proxy.paths import text_of
+from epochfence.mcp_proxy.state_directory import Place
+from epochfence.mcp_proxy.transport.messages import Message, RealServer, ServerAnswer, message_in, to_line
+from epochfence.mcp_proxy.transport.session import FencedCalls, Session
+from epochfence.settings import load_settings
+from epochfence.system.asyncio_compat import timeout
+
+DEADLINE_S = 1.0
+_WAIT_S = 120.0
+_POLL_S = 0.05
+_CALL = "probe"
+
+
+class ProbeStep(NamedTuple):
+    """An event of the probe. `at_s`: seconds since the beginning of this half."""
+
+    at_s: float
+    who: str
+    what: str
+
+
+class Held:
+    """The real server behind a network that can hold back a call. See RealServer.
+
+    `tell` gets each call that reaches the server, and each answer, unless the tool is in `quiet`.
+    """
+
+    def __init__(self, server: RealServer, tool: str, tell: Callable[[str, str], None]) -> None:
+        self._server, self._tool, self._tell = server, tool, tell
+        self._line: bytes | None = None
+        self.holds_next = False
+        """Whether the next call of the tool is held back."""
+        self.quiet: set[str] = set()
+        self._called: dict[str, str] = {}
+
+    async def start(self) -> None:
+        """See RealServer."""
+
+    async def send(self, line: bytes) -> None:
+        """See RealServer."""
+        message = json.loads(line)
+        if message.get("method") != "tools/call" or message["params"]["name"] in self.quiet:
+            await self._server.send(line)
+        elif message["params"]["name"] == self._tool and self.holds_next:
+            self.holds_next, self._line = False, line
+            self._tell("network", f"{self._tool} is held up")
+        else:
+            await self._pass(message, line)
+
+    async def _pass(self, message: Message, line: bytes) -> None:
+        name = message["params"]["name"]
+        self._called[str(message["id"])] = name
+        self._tell("server", f"gets {name} {json.dumps(message['params'].get('arguments'), ensure_ascii=False)}")
+        await self._server.send(line)
+
+    async def let_go(self) -> None:
+        """Send the held call."""
+        line, self._line = self._line, None
+        if line is not None:
+            await self._pass(json.loads(line), line)
+
+    async def lines(self) -> AsyncIterator[bytes]:
+        """See RealServer."""
+        async for line in self._server.lines():
+            message = message_in(line) or {"method": None}
+            if "method" not in message and (name := self._called.pop(str(message.get("id")), None)):
+                answer = ServerAnswer(message, line)
+                said = error_of(answer)
+                self._tell("server", f"{name} {'says' if said is None else 'fails'}: {said or text_of(answer.result)}")
+            yield line
+
+    def end_input(self) -> None:
+        """See RealServer."""
+        self._server.end_input()
+
+    async def close(self) -> None:
+        """See RealServer."""
+        await self._server.close()
+
+
+class Probe:
+    """Both halves of the probe. `show` gets each step as it happens.
+
+    `asked`: more calls that read the state. `ignored`: reading tools that are not called.
+    """
+
+    def __init__(
+        self,
+        path: Path,
+        tool: str,
+        arguments: dict[str, Any],
+        show: Callable[[ProbeStep], None],
+        asked: list[ToolRequest] | None = None,
+        ignored: Collection[str] = (),
+    ) -> None:
+        self._config = read_config(path)
+        fenced = self._config.tools.get(tool)
+        if fenced is None:
+            raise UsageError(f"{path} does not fence {tool!r}: it has {', '.join(self._config.tools) or 'no tool'}")
+        self._path, self._tool, self._arguments, self._show = path, tool, arguments, show
+        self._fenced, self._asked, self._ignored = fenced, asked or [], ignored
+        self._since_s = time.monotonic()
+        self.undo = fenced.undo or fenced.undo_new
+        """The tool that undoes the probed tool. None if the probe tries a guess."""
+
+    def _tell(self, who: str, what: str) -> None:
+        self._show(ProbeStep(time.monotonic() - self._since_s, who, what))
+
+    @property
+    def is_proven(self) -> bool:
+        """Whether a reading has seen the effect come and go. Ask this after both halves."""
+        return self._trial.is_seen
+
+    def remember(self) -> None:
+        """Store the proof. The next `check --apply` activates a proven guess, and `serve` does not warn."""
+        if not self.is_proven:
+            return
+        trial = self._trial
+        table = trial.learned or {"undo": self._fenced.undo, "undo_arguments": self._fenced.undo_arguments}
+        remember_proof(self._path, self._config.server, self._tool, trial.guess, table)
+
+    # ---- without ----------------------------------------------------------------------------------------------------
+
+    async def without(self) -> None:
+        """The half without a fence: the client gives up, and the effect comes. Raises the errors of `Trial.run`."""
+        async with self._greeted() as (session, held):
+            tools = await described(session, self._path)
+            for name in (self._tool, *(one.tool for one in self._asked)):
+                if name not in tools:
+                    raise UsageError(f"the server has no tool {name!r}")
+            guess = None if self.undo else undo_of(tools[self._tool], tools)
+            if not self.undo and (guess is None or guess.arguments is None or self._fenced.before):
+                raise UsageError(f"nothing undoes {self._tool!r}, so the probe could not undo its call")
+            tell = partial(self._tell, "probe")
+            self._trial = Trial(session, self._tool, tools, self._fenced, guess, self._asked, self._ignored, tell)
+            held.quiet = {one.tool for one in self._trial.readings_for(self._arguments)}
+            await self._trial.run(self._arguments, partial(self._given_up, session, held))
+
+    async def _given_up(self, session: Session, held: Held, arguments: dict[str, Any]) -> ServerAnswer:
+        held.holds_next = True
+        calling = asyncio.create_task(answer_to(session, ToolRequest(self._tool, arguments)))
+        await asyncio.sleep(DEADLINE_S)
+        self._tell("client", "gives up: the deadline is over")
+        await held.let_go()
+        answer = await calling
+        self._tell("client", "does not read the late answer")
+        return answer
+
+    # ---- with -------------------------------------------------------------------------------------------------------
+
+    async def fenced(self) -> bool:
+        """The half with a fence and a temporary log. Returns whether a person must look. Raises WrongUndoError."""
+        timeout_s = DEADLINE_S + 2 * self._trial.slowest_reading_s  # `before` must answer within the timeout too
+        tool = self._trial.fenced.model_copy(update={"timeout_s": timeout_s, "max_timeout_s": None, "key": None})
+        config = self._config.model_copy(update={"tools": {self._tool: tool}})
+        with tempfile.TemporaryDirectory(prefix="epochfence-probe-") as folder:
+            settings = load_settings(log=f"file:{folder}/probe.epochfence", bootstrap_servers=None)
+            fence = ProxyFence(config, Place(Path(folder) / "place").make(), self._caretaker, settings)
+            holding = asyncio.create_task(fence.run())
+            try:
+                async with timeout(_WAIT_S):
+                    await fence.wait_until_held()
+                    left = await self._late_call(fence)
+            except TimeoutError:
+                raise EpochfenceError(f"the call was not undone within {_WAIT_S:.0f} s. Check its effect") from None
+            async with connect(settings) as connection:
+                assert isinstance(connection, ListsCalls)
+                needs_a_person = bool(await connection.calls(lambda record: not record.closed))
+            fence.leave()
+            await holding
+        if left is not None and not needs_a_person:
+            raise WrongUndoError(not_restored(left))
+        return needs_a_person
+
+    async def _late_call(self, fence: ProxyFence) -> str | None:
+        """Returns the difference between the state before the call and after its undo."""
+        said: asyncio.Queue[Message] = asyncio.Queue()
+
+        async def to_client(line: bytes) -> None:
+            said.put_nowait(message_in(line) or {})
+
+        async with self._greeted(fence, to_client) as (session, held):
+            asked = self._trial.readings_for(self._arguments)
+            held.quiet, held.holds_next = {one.tool for one in asked}, True
+            asked, state = await steady(session, asked)
+            params = {
+                "name": self._tool,
+                "arguments": self._arguments,
+                **({"_meta": session.era} if session.era else {}),
+            }
+            while held.holds_next:  # on a busy machine the short deadline may pass before the call starts
+                await session.from_client(
+                    to_line({"jsonrpc": "2.0", "id": _CALL, "method": "tools/call", "params": params})
+                )
+                while (answer := await said.get()).get("id") != _CALL:
+                    pass
+                self._tell("client", f"is told: {text_of(answer['result'])}")
+                await asyncio.sleep(_POLL_S)
+            await held.let_go()
+            while not fence.is_idle:
+                await asyncio.sleep(_POLL_S)
+            return difference(state, await read_state(session, asked))
+
+    async def _caretaker(self, _: str | None) -> Session:
+        raise EpochfenceError("the server has ended during the probe")
+
+    @asynccontextmanager
+    async def _greeted(
+        self, fenced: FencedCalls | None = None, to_client: Callable[[bytes], Awaitable[None]] | None = None
+    ) -> AsyncIterator[tuple[Session, Held]]:
+        held: list[Held] = []
+
+        def behind(server: RealServer) -> RealServer:
+            held.append(Held(server, self._tool, self._tell))
+            return held[0]
+
+        async with greeted(self._config, behind, fenced, to_client) as session:
+            self._since_s = time.monotonic()
+            yield session, held[0]

@@ -1,0 +1,447 @@
+"""Tries an undo on a real server, and compares the state before the call with the state after the undo.
+
+Most undos that do harm are right in the easy case. So the trial has a thing that is new, and a thing that exists: it
+makes the second by calling the tool twice. For a guessed undo it also learns what names and schemas do not show: how
+the server says "there is nothing", and where the old value stands in an answer.
+"""
+
+import secrets
+import time
+from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
+from contextlib import suppress
+from typing import Any
+
+from epochfence.errors import EpochfenceError, UsageError
+from epochfence.mcp_proxy.authoring import readings
+from epochfence.mcp_proxy.authoring.drafts import Table, key_lines
+from epochfence.mcp_proxy.authoring.misfits import dropped_options, is_write_back, lost_by_write_back
+from epochfence.mcp_proxy.authoring.readings import State, answer_to, difference, read_state, words_in
+from epochfence.mcp_proxy.authoring.undo_guessing import UndoGuess
+from epochfence.mcp_proxy.config import ToolConfig
+from epochfence.mcp_proxy.fence.replies import error_of, had_no_effect
+from epochfence.mcp_proxy.fence.server_wording import pattern_for, with_another_name
+from epochfence.mcp_proxy.fence.undo_plan import (
+    NeedsPersonError,
+    ToolRequest,
+    Values,
+    failure_of_undo,
+    read_values,
+    says_nothing_is_there,
+    undo_for,
+    undo_request,
+    values_before,
+    was_absent,
+)
+from epochfence.mcp_proxy.paths import MISSING, fill, is_optional, paths_in, steps_of, uses
+from epochfence.mcp_proxy.transport.messages import ServerAnswer
+from epochfence.mcp_proxy.transport.session import Session
+from epochfence.mcp_proxy.transport.tool_list import BODIES, ListedTool
+
+_MODES = ("action", "method", "mode", "op", "operation")
+"""Parameters that are switches, even if their schema does not list their values."""
+_VARIANTS = 4
+"""The largest number of calls that put another item beside the probe's own."""
+
+Arguments = dict[str, Any]
+Call = Callable[[Arguments], Awaitable[ServerAnswer]]
+
+
+class WrongUndoError(EpochfenceError):
+    """The undo has failed, or has not restored the state."""
+
+
+def not_restored(left: str) -> str:
+    """The text for a difference between the state before a call and after its undo."""
+    return f"the undo has NOT RESTORED the state: {left}. Restore it yourself, or use --ignore if this does not matter"
+
+
+class RefusedCallError(EpochfenceError):
+    """The tool has answered with an error."""
+
+
+class Trial:
+    """The trial of one tool's undo. `guess`: the undo to try if the table has none. `asked`: the user's readings.
+    `ignored`: reading tools that are not called. `tell` gets a few words about each step."""
+
+    def __init__(
+        self,
+        session: Session,
+        name: str,
+        tools: Mapping[str, ListedTool],
+        fenced: ToolConfig,
+        guess: UndoGuess | None,
+        asked: list[ToolRequest],
+        ignored: Collection[str],
+        tell: Callable[[str], None],
+    ) -> None:
+        self._session = session
+        self._name = name
+        self._tools = tools
+        self._readers = {other: tool for other, tool in tools.items() if other not in ignored}
+        self._asked = asked
+        self._tell = tell
+        self.slowest_reading_s = 0.0
+        """The longest time that the tool `before` has taken."""
+        self._own: Table = fenced.model_dump(exclude_unset=True)
+        self.guess = guess
+        self.learned: Table = {} if guess is None else guess.as_table()
+        """The keys that the trial adds to the table."""
+        self.is_seen = False
+        """Whether a reading has shown the effect. Otherwise the trial has proved nothing."""
+        self._was_written_back = False
+
+    @property
+    def fenced(self) -> ToolConfig:
+        """The table as it is tried."""
+        return ToolConfig(**(self.learned | self._own))
+
+    def readings_for(self, arguments: Arguments) -> list[ToolRequest]:
+        """The calls that read the state around a call."""
+        before = self._reading(arguments)
+        return [*self._asked, *filter(None, [before]), *readings.readings_for(arguments, self._readers)]
+
+    def _reading(self, arguments: Arguments) -> ToolRequest | None:
+        table = self.learned | self._own
+        asked = fill(table.get("before_arguments", {}), {"arguments": arguments})
+        return None if "before" not in table or asked is MISSING else ToolRequest(table["before"], asked)
+
+    async def run(self, arguments: Arguments, call: Call) -> None:
+        """Try the undo. `call` makes the call with the user's own arguments.
+
+        Raises UsageError before anything has changed, and EpochfenceError if the undo is wrong.
+        """
+        if self.guess is not None:
+            await self._learn_absence(self.guess, arguments)
+            self._leave_out_a_lossy_write_back(self.guess)
+        await self._require_no_notice_as_value(arguments)
+        values = await self._values_for_undo(arguments)
+        if self.fenced.undo_new and not was_absent(self.fenced, values):
+            await self._try_another_name(arguments)
+        await self._try(arguments, call)
+        if self.guess is not None and uses(self.guess.arguments, "before") and not self._was_written_back:
+            self._forget("undo", "undo_arguments")
+        if self.guess is not None and "undo" in self.learned:
+            self._cover(arguments)
+        if self.guess is not None and (switches := _switches_of(self._tools[self._name], arguments, self.fenced)):
+            self.learned["undo_only_if"] = switches
+
+    def _leave_out_a_lossy_write_back(self, guess: UndoGuess) -> None:
+        """A write-back that loses a part of the state is no undo. Raises UsageError if no other undo is left."""
+        if not is_write_back(self._name, guess.tool, guess.arguments):
+            return
+        lost = lost_by_write_back(self._tools[self._name], guess.arguments or {}, self._tools)
+        if lost is None:
+            return
+        why = f"a write-back would lose what {lost!r} has set for the old value"
+        if "undo_new" not in self.learned:
+            raise UsageError(f"{why}, so it is no undo of {self._name}. The probe changed nothing")
+        self._tell(f"{why}, so only the undo of a new thing is tried")
+        self._forget("undo", "undo_arguments")
+
+    def _cover(self, arguments: Arguments) -> None:
+        """The proof holds for the arguments that were tried, and for those that the undo gets."""
+        tried = {name for name, value in arguments.items() if value is not None and value is not False}
+        tried |= {steps_of(path)[1] for path in paths_in(self.fenced.undo_arguments) if uses(path, "arguments")}
+        parameters = self._tools[self._name].parameters
+        if not tried.issuperset(parameters):
+            self.learned["undo_covers"] = [name for name in parameters if name in tried]
+
+    # ---- before any change ------------------------------------------------------------------------------------------
+
+    async def _absence(self, arguments: Arguments) -> tuple[str, list[Values]] | None:
+        """The pattern for the server's answers about things that cannot exist, and some of these answers.
+
+        Each name is made up in turn, because a missing file and a missing sheet in a file have their own words.
+        """
+        reading = self._reading(arguments)
+        if reading is None:
+            return None
+        found = {}
+        for name in reading.arguments:
+            first, second = await self._read_made_up(reading, name), await self._read_made_up(reading, name)
+            if first is not None and second is not None and first[0] == second[0]:
+                found[first[0]] = first[1]
+        return ("|".join(found), list(found.values())) if found else None
+
+    async def _read_made_up(self, reading: ToolRequest, name: str) -> tuple[str, Values] | None:
+        """An error may have any cause, so it counts only if it reads like "not found"."""
+        made_up = with_another_name(reading.arguments, [name])
+        if made_up is None:
+            return None
+        answer = await answer_to(self._session, ToolRequest(reading.tool, made_up))
+        said = words_in(answer)
+        if error_of(answer) is not None:
+            said = said.partition(". ")[0]  # the next sentence often lists the things that exist
+        is_error = error_of(answer) is not None or said.lower().startswith("error")
+        if not said.strip() or (is_error and not says_nothing_is_there(said)):
+            return None
+        return pattern_for(said, made_up, any_number=False), read_values(answer)
+
+    async def _require_no_notice_as_value(self, arguments: Arguments) -> None:
+        """No reading would show this fault: a stored "not found" reads like the real one."""
+        if uses(self.fenced.undo_arguments, "before") and (absence := await self._absence(arguments)) is not None:
+            for values in (one | {"arguments": arguments} for one in absence[1]):
+                if not was_absent(self.fenced, values) and self._has_an_undo(values):
+                    line = key_lines({"before_absent": absence[0]})[0]
+                    raise WrongUndoError(
+                        "the undo is WRONG for a thing that does not exist: it would store the server's notice as the "
+                        f"value. The probe changed nothing. Add {line}"
+                    )
+
+    def _has_an_undo(self, values: Values) -> bool:
+        with suppress(NeedsPersonError):
+            return undo_request(self.fenced, values) is not None
+        return False
+
+    async def _learn_absence(self, guess: UndoGuess, arguments: Arguments) -> None:
+        if (absence := await self._absence(arguments)) is not None:
+            self.learned["before_absent"] = absence[0]
+        elif uses(guess.arguments, "before"):
+            self._forget("undo_new", "undo_new_arguments")
+        elif guess.tool == self._name:
+            raise UsageError(f"no tool shows whether {self._name} overwrites something, so the probe proves nothing")
+        else:
+            self.learned = guess._replace(before=None).as_table()
+
+    def _forget(self, *keys: str) -> None:
+        self.learned = {key: value for key, value in self.learned.items() if key not in keys}
+
+    async def _values_for_undo(self, arguments: Arguments) -> Values:
+        """Raises UsageError if the probe could not undo a call with these arguments."""
+        fenced, advice = self.fenced, "so the probe could not undo this call. It changed nothing"
+        values = await self._values_before(arguments)
+        try:
+            _, template = undo_for(fenced, values)
+        except NeedsPersonError as error:
+            other = "one that exists" if fenced.undo else "one that does not exist"
+            raise UsageError(f"{error}, {advice}. Name another thing: {other}") from None
+        for path in paths_in(template):
+            if steps_of(path)[0] not in ("result", "item") and not is_optional(path) and fill(path, values) is MISSING:
+                raise UsageError(f"{path} has no value, {advice}")
+        for key, name in dropped_options(self._tools[self._name], fenced, self._tools):
+            if name in arguments:
+                raise UsageError(f"`{key}_arguments` does not pass {name!r} on, {advice}")
+        return values
+
+    async def _values_before(self, arguments: Arguments) -> Values:
+        """Ask the tool `before`, and note its time."""
+        began_s = time.monotonic()
+        values = await values_before(self._session, self.fenced, arguments)
+        self.slowest_reading_s = max(self.slowest_reading_s, time.monotonic() - began_s)
+        return values
+
+    def _require_only_new_things(self, values: Values, before: State, after: State) -> None:
+        """Raise WrongUndoError before an undo from the answer removes a thing that was there before the call.
+
+        A number stands in many readings by chance, and so does a text of the call, such as the name of a list. These
+        count only if the call has changed nothing.
+        """
+        paths = [path for path in paths_in(self.fenced.undo_arguments) if uses(path, "result")]
+        if not paths or not self._has_an_undo(values):
+            return
+        request = self._request(values)
+        taken = [request.arguments[name] for name, one in self.fenced.undo_arguments.items() if uses(one, "result")]
+        given = readings.single_values(values["arguments"])
+        for value in readings.single_values(taken):
+            is_telling = isinstance(value, str) and value not in given and not value.isdigit()
+            if (is_telling or after == before) and value and readings.has_word(" ".join(before.values()), str(value)):
+                advice = "The call changed nothing" if after == before else f"Undo this call of {self._name} yourself"
+                raise WrongUndoError(
+                    f"the undo is WRONG: {request.tool} would get {value!r}, which was there before the call. "
+                    f"It was not sent. {advice}"
+                )
+
+    def _require_a_safe_start(self, state: State, values: Values) -> None:
+        if self.guess is not None and not state:
+            raise EpochfenceError(
+                f"no tool is known that reads what {self._name} changes, so the probe has proved nothing. "
+                "It changed nothing. Name such a tool with --read"
+            )
+        named: Any = fill(self.fenced.undo_arguments, values) if self._is_from_arguments else MISSING
+        if named is not MISSING and self._tools[self._name].makes_something and readings.is_named_in(state, named):
+            raise UsageError(f"this thing seems to exist, and {self.fenced.undo} would remove it. Name a new one")
+
+    @property
+    def _is_from_arguments(self) -> bool:
+        return self.fenced.before is None and not uses(self.fenced.undo_arguments, "result")
+
+    # ---- the scenes -------------------------------------------------------------------------------------------------
+
+    async def _call(self, arguments: Arguments) -> ServerAnswer:
+        return await answer_to(self._session, ToolRequest(self._name, arguments))
+
+    async def _try_another_name(self, arguments: Arguments) -> None:
+        """The user's thing exists. Try a new one first, where a wrong undo destroys nothing."""
+        names = [steps_of(path)[1] for path in paths_in(self.fenced.before_arguments) if steps_of(path)[1:]]
+        other = with_another_name(arguments, names)
+        with suppress(RefusedCallError, UsageError):
+            if other is not None:
+                self._tell("tries a thing that does not exist")
+                await self._try(other, self._call)
+                return
+        self._tell("could not make a new thing")
+        self._forget("undo_new", "undo_new_arguments")
+
+    async def _try(self, arguments: Arguments, call: Call) -> None:
+        """Call the tool, call it again on the thing that exists then, and undo both calls."""
+        values = await self._values_for_undo(arguments)
+        asked, first = await readings.steady(self._session, self.readings_for(arguments))
+        self._require_a_safe_start(first, values)
+        answer = await call(arguments)
+        changed = await read_state(self._session, asked)
+        if (said := error_of(answer)) is not None:
+            left = difference(first, changed)
+            after = f". The error came after an effect: {left}" if left else ""
+            raise (WrongUndoError if left else RefusedCallError)(
+                f"{self._name} fails with these arguments: {said}{after}"
+            )
+        values["result"] = answer.result
+        self._require_only_new_things(values, first, changed)
+        if "needs_answer" in self.learned:
+            self.learned["needs_answer"] = readings.pattern_for_success(words_in(answer), arguments)
+        if (
+            changed == first
+            and self._is_from_arguments
+            and readings.is_named_in(first, self._request(values).arguments)
+        ):
+            raise EpochfenceError(
+                f"{self._name} changed nothing that a tool reads, so it is not undone. Nothing is proved"
+            )
+        self.is_seen = self.is_seen or changed != first
+        try:
+            await self._find_old_value(arguments, values)
+            if changed != first:
+                await self._try_beside(arguments, values, asked, changed)
+        finally:
+            if changed == first or await read_state(self._session, asked) != first:
+                await self._clean_up(values, asked, first)
+
+    async def _try_beside(self, arguments: Arguments, values: Values, asked: list[ToolRequest], state: State) -> None:
+        """The probe's own thing exists now. Make the further calls whose undos could harm it."""
+        self._tell("tries a thing that exists")
+        other_content = _with_other_content(arguments)
+        await self._try_again(other_content, asked, state)
+        if not uses(self.fenced.undo_arguments, "result"):
+            return
+        if other_content != arguments:  # a server may answer an equal call with the thing that it has already
+            await self._try_again(arguments, asked, state)
+        lists = [fill(path, values) for path in paths_in(self.fenced.undo_arguments) if uses(path, "result")]
+        if not any(isinstance(value, list) for value in lists):
+            return
+        self._tell("tries another item, because the list in the answer may also have the old ones")
+        successes = 0
+        for variant in list(_with_one_other_text(arguments))[-_VARIANTS:]:
+            successes += await self._try_again(variant, asked, state)
+        if not successes:
+            raise EpochfenceError(f"{self._name} takes no other item, so the probe has proved nothing about its list")
+
+    async def _try_again(self, arguments: Arguments, asked: list[ToolRequest], state: State) -> bool:
+        """Make a call and undo it. Returns whether it succeeded. Raises WrongUndoError unless `state` is back."""
+        values = await self._values_before(arguments)
+        answer = await self._call(arguments)
+        if error_of(answer) is None:
+            values["result"] = answer.result
+            await self._find_old_value(values["arguments"], values)
+        if had_no_effect(answer, self.fenced):
+            self._tell("the server refuses, so no undo runs")
+        else:
+            try:
+                await self._undo(values)
+            except NeedsPersonError as error:
+                self._tell(f"a person would be asked: {error}")
+                return False
+        if (left := difference(state, await read_state(self._session, asked))) is not None:
+            raise WrongUndoError(
+                f"the undo is WRONG for a thing that existed before the call: {left}. See also --ignore"
+            )
+        return error_of(answer) is None
+
+    async def _clean_up(self, values: Values, asked: list[ToolRequest], state: State) -> None:
+        self._tell("cleans up")
+        try:
+            await self._undo(values)
+        except NeedsPersonError as error:
+            raise WrongUndoError(f"{error}. Undo this call of {self._name} yourself") from None
+        if self.guess is not None and self.fenced.undo_new and was_absent(self.fenced, values):
+            # A call without an answer is undone twice, so the second undo finds nothing.
+            again = self._request(values)
+            if (said := failure_of_undo(self.fenced, await answer_to(self._session, again))) and says_nothing_is_there(
+                said
+            ):
+                self.learned["absent"] = pattern_for(said, again.arguments)
+        if (left := difference(state, await read_state(self._session, asked))) is not None:
+            raise WrongUndoError(not_restored(left))
+
+    def _request(self, values: Values) -> ToolRequest:
+        return undo_request(self.fenced, values) or ToolRequest("", {})
+
+    async def _undo(self, values: Values) -> None:
+        """Raises NeedsPersonError and WrongUndoError."""
+        request = undo_request(self.fenced, values)
+        if request is not None:
+            if (failure := failure_of_undo(self.fenced, await answer_to(self._session, request))) is not None:
+                raise WrongUndoError(f"{request.tool} failed: {failure}. Undo this call of {self._name} yourself")
+            self._was_written_back = self._was_written_back or not was_absent(self.fenced, values)
+
+    async def _find_old_value(self, arguments: Arguments, values: Values) -> None:
+        """Read the value that was just written. The undo must take this very value out of the answer.
+
+        Otherwise it would store the server's words around the value too. Raises WrongUndoError.
+        """
+        reading, template = self._reading(arguments), dict(self.fenced.undo_arguments)
+        if reading is None or self.fenced.undo != self._name:
+            return
+        now = read_values(await answer_to(self._session, reading))
+        whole = [name for name in template if name in BODIES and name in arguments and uses(template[name], "before")]
+        for name in (name for name in whole if fill(template[name], now) != arguments[name]):
+            place = readings.place_of_value(arguments[name], now.get("before", {}), reading.arguments)
+            if place is not None and self.guess is not None:
+                self.learned["undo_arguments"] = template | {name: place}
+            elif place is not None:
+                self._own["undo_arguments"] = template | {name: place}  # for the cleaning up
+                line = key_lines({"undo_arguments": template | {name: place}})[0]
+                raise WrongUndoError(f"the undo is WRONG: it would store more than the old value. Write {line}")
+            elif self.guess is not None and was_absent(self.fenced, values):
+                self._forget("undo", "undo_arguments")
+
+
+def _with_other_content(arguments: Arguments) -> Arguments:
+    """The new content has characters that some servers escape in their answers."""
+    return {
+        name: f'{value}\n"é" \\ 2' if name in BODIES and isinstance(value, str) and value[:1] not in "{[" else value
+        for name, value in arguments.items()
+    }
+
+
+def _with_one_other_text(value: Any) -> Iterator[Any]:
+    """Copies of a JSON value. In each copy, one of its texts has another ending."""
+    if isinstance(value, str):
+        yield f"{value}probe{secrets.token_hex(3)}"
+    elif isinstance(value, list) and value:
+        for variant in _with_one_other_text(value[0]):
+            yield [variant]
+    elif isinstance(value, dict):
+        for name, part in value.items():
+            for variant in _with_one_other_text(part):
+                yield value | {name: variant}
+
+
+def _switches_of(tool: ListedTool, arguments: Arguments, fenced: ToolConfig) -> dict[str, Any]:
+    """The value of `undo_only_if`. A switch, such as `mode` or `overwrite`, changes what a tool does. So a proof holds
+    only for the value that the switch had in the probe, unless the undo gets the switch too."""
+    passed = {steps_of(path)[1:2] for path in paths_in(fenced.templates) if uses(path, "arguments")}
+    switches = {}
+    for name, schema in tool.parameters.items():
+        choices = [choice for choice in (schema, *schema.get("anyOf", [])) if isinstance(choice, dict)]
+        is_boolean = any(choice.get("type") == "boolean" for choice in choices)
+        is_choice = name in _MODES or any("enum" in choice or "$ref" in choice for choice in choices)
+        if (name,) in passed or not (is_boolean or is_choice):
+            continue
+        default = schema.get("default")
+        if default is None and is_boolean:
+            default = False
+        tried = arguments.get(name, default)
+        if isinstance(tried, str | int):
+            may_be_left_out = tried == default and name not in tool.takes.get("required", [])
+            switches[name + "?" * may_be_left_out] = tried
+    return switches

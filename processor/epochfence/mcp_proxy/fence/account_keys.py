@@ -1,0 +1,120 @@
+"""The key of a call within an account.
+
+A new token looks like a new account, and the key would run twice. So the ledger `accounts/<call_id>` lists the accounts
+that have used a key. If another account's call with the key stands, the new call is
+
+1. refused, if the two accounts differ only in a token, the arguments are equal, and the other token is out of use
+2. run otherwise, with a warning for a person.
+"""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Any
+
+from epochfence.calls import Key
+from epochfence.calls.call_log import CallLog, Standing, read
+from epochfence.calls.identity import newest_run, standing_run
+from epochfence.clients import Cancelled, call_ids
+from epochfence.errors import EpochfenceError
+from epochfence.mcp_proxy.config import ServerConfig
+from epochfence.mcp_proxy.fence.undo_plan import Values
+from epochfence.mcp_proxy.transport.session import Session
+
+_ACCOUNTS = 16
+"""The number of a key's newest accounts that are looked at."""
+_KEEP_MS = 24 * 3600 * 1000
+
+
+class PerhapsRepeatedError(EpochfenceError):
+    """It is not known whether an earlier call with the same key was made in this account. No tool has started."""
+
+
+class AccountKey(Key):
+    """See the module. Without an account, the call_ids are those of version 0.2.0.
+
+    `body`: the call's arguments in the log. `whole` reads those of another call. `is_in_use` says whether a client of
+    an account is still connected with a token that works.
+    """
+
+    def __init__(
+        self,
+        server: ServerConfig,
+        tool: str,
+        key: str,
+        session: Session,
+        body: Values,
+        whole: Callable[[bytes | None], Values],
+        is_in_use: Callable[[str], Awaitable[bool]],
+    ) -> None:
+        self._tool, self._key, self._session, self._body = tool, key, session, body
+        self._whole, self._is_in_use = whole, is_in_use
+        self._scope = session.account.name
+        self._entry = {"account": session.account.name, "lasting": session.account.lasting, "by": server.account}
+        self._has_chosen = False
+        super().__init__(self.run_id(0))
+
+    def _id(self, account: str, number: int) -> str:
+        return call_ids.for_business_key(self._tool, self._key, str(number), *([account] if account else []))
+
+    def run_id(self, number: int) -> str:
+        """See Identity."""
+        return self._id(self._scope, number)
+
+    async def choose(self, calls: CallLog) -> None:
+        """See Identity. Raises PerhapsRepeatedError."""
+        if self._has_chosen:
+            return
+        self._has_chosen = True
+        others, _ = await asyncio.gather(self._enter(calls), self._keep_released_id(calls))
+        if others and await self._standing(calls, self._scope) is None:
+            for other in others:
+                if (state := await self._standing(calls, other["account"])) is not None:
+                    await self._judge(calls, other, state)
+
+    async def _keep_released_id(self, calls: CallLog) -> None:
+        """Version 0.2.0 knew no accounts. Its call keeps the key while that may have an effect."""
+        state = await standing_run(calls, partial(self._id, "")) if self._scope else None
+        if state is not None and "account" not in read(await _arguments_of(calls, state)):
+            self._scope = ""
+            self.first_id = self.run_id(0)
+
+    async def _enter(self, calls: CallLog) -> list[dict[str, Any]]:
+        """Enter this account into the key's ledger. Returns the entries of the other accounts."""
+        name = f"accounts/{self._id('', 0)}"
+        head = await calls.append(name, self._entry, expect=0, keep_ms=_KEEP_MS)
+        if head is None or head.accepted:
+            return []
+        entries = [one.fields for one in await calls.entries(head, max(head.count - _ACCOUNTS, 0))]
+        if self._entry in entries:
+            await calls.head(name, keep_ms=_KEEP_MS)
+        else:
+            await calls.append(name, self._entry, keep_ms=_KEEP_MS)
+        return list({one["account"]: one for one in entries if one["account"] != self._entry["account"]}.values())
+
+    async def _standing(self, calls: CallLog, account: str) -> Standing | None:
+        """The call of an account with this key, if its effect may stand."""
+        state = await standing_run(calls, partial(self._id, account), await newest_run(calls, self._id(account, 0)))
+        return state if state is not None and await calls.has_effect(state.call_id) else None
+
+    async def _judge(self, calls: CallLog, other: dict[str, Any], state: Standing) -> None:
+        # Names that were made by another `account` of the config cannot be compared.
+        may_be_ours = other["lasting"] == self._entry["lasting"] or other["by"] != self._entry["by"]
+        is_equal = self._whole(await _arguments_of(calls, state)).get("arguments") == self._body["arguments"]
+        if may_be_ours and is_equal and not await self._is_in_use(other["account"]):
+            raise PerhapsRepeatedError("a client with another token has made the same call")
+        if may_be_ours or is_equal:
+            self._session.warn(
+                f"{self._tool} runs for a key that a client with other credentials has used ({state.call_id}). "
+                "If both have one account, it takes effect twice: see `account` in the config"
+            )
+
+    async def require_same_environment(self, calls: CallLog, state: Standing) -> None:
+        """Raise PerhapsRepeatedError unless the call of this key was certainly made in this account."""
+        ours = self._session.account.environment
+        if self._entry["by"] is None and read(await _arguments_of(calls, state)).get("environment", ours) != ours:
+            raise PerhapsRepeatedError("a client with another environment or directory has used the same key")
+
+
+async def _arguments_of(calls: CallLog, state: Standing) -> bytes | None:
+    return None if isinstance(state, Cancelled) else (await calls.tool_call(state.call_id, state.incarnation)).arguments

@@ -1,0 +1,92 @@
+"""Tells the accounts of a config's clients apart. Keys and undos belong to an account.
+
+A server behind a URL knows a client by its headers and its authorization. A command gets the client's whole
+environment and working directory, and the proxy cannot know which parts matter. If the config does not name them in
+`account`, each variable is one of three kinds:
+
+1. It describes the terminal or the process, such as `SHLVL`. It is ignored.
+2. Its name looks like a credential or a place, such as `GITHUB_TOKEN`. Another value is another account.
+3. Any other variable, and the working directory. With another value it is not known whether the account is the same.
+   So the client does not get the other's answer, does not repeat its call, and does not run its undo.
+
+A token that is a JWT counts as the user whom it names. Any other token names nobody, so `account_keys` looks out for a
+key that comes again with a new one.
+
+Only short digests are stored. They are slow to compute, so that a weak password is hard to guess from them.
+"""
+
+import hashlib
+import json
+import re
+from functools import lru_cache
+
+from epochfence.mcp_proxy.config import ServerConfig
+from epochfence.mcp_proxy.transport.credentials import claims_of, user_in, without_digest
+from epochfence.mcp_proxy.transport.servers import Greeting, environment_for, headers_for
+from epochfence.mcp_proxy.transport.session import Account
+
+_IGNORED = re.compile(
+    r"_|PATH|MANPATH|INFOPATH|(OLD)?PWD|SHLVL|SHELL|HOSTNAME|LANG(UAGE)?|TZ|TE?MP(DIR)?|COLUMNS|LINES|DISPLAY"
+    r"|WINDOW(ID)?|EDITOR|VISUAL|PAGER|LESS\w*|PS\d|STY|MAIL|\w*COLORS?|COLOR\w+|INVOCATION_ID|JOURNAL_STREAM"
+    r"|(TERM|TMUX|PYTHON|ZELLIJ|CLAUDECODE)\w*|\w+_(PID|PPID|TTY|TRACE_ID|STARTUP_ID|SESSION_ID|WINDOW_ID)"
+    r"|XDG_(?!DATA_HOME|CONFIG_HOME)\w+|(LC|SSH|DBUS|GPG|GNOME|GIO|GTK|KDE|KONSOLE|WAYLAND|ITERM|KITTY|WEZTERM|WT"
+    r"|ALACRITTY|WSL|XPC|__CF|SYSTEMD|VSCODE|CURSOR|ELECTRON|CLAUDE_CODE|PYTEST|EPOCHFENCE|npm|NPM_CONFIG|PIP|UV)_\w+"
+    r"|XAUTHORITY|SESSION_MANAGER|SECURITYSESSIONID"
+)
+_NAMES_AN_ACCOUNT = re.compile(
+    r"(^|_)(ACCOUNT|TENANT|PROFILE|WORKSPACE|ORG|ORGANI[SZ]ATION|TEAM|PROJECT|DATABASE|DB|DSN|URL|URI|EMAIL"
+    r"|(API)?KEY|TOKEN|PAT|SECRET|(PG)?PASSWORD|CREDENTIALS?)(_|$)|._(USER|USERNAME|HOST)$",
+    re.IGNORECASE,
+)
+_IS_A_SECRET = re.compile(
+    r"(^|[_-])((API)?KEY|TOKEN|PAT|SECRET|(PG)?PASSWORD|CREDENTIALS?|AUTH(ORIZATION)?|COOKIE)([_-]|$)", re.IGNORECASE
+)
+_PASSWORD_IN_A_URL = re.compile(r"(://[^:/@]*):[^/]*@")
+_USER = "=user"
+_DIGEST_BYTES = 8
+
+
+def account_of(server: ServerConfig, greeting: Greeting) -> Account:
+    """The account of a client. It takes some 100 ms the first time. Raises ServerNotStartedError."""
+    variables = {**environment_for(server, greeting), "PWD": greeting.directory}
+    if server.account is not None:
+        certain = named = {name: variables[name] for name in server.account if name in variables}
+    elif server.command is None:
+        certain = named = {name.lower(): value for name, value in headers_for(server, greeting).items()}
+    else:
+        certain = {name: value for name, value in variables.items() if name == "PWD" or not _IGNORED.fullmatch(name)}
+        named = {name: value for name, value in certain.items() if _NAMES_AN_ACCOUNT.search(name)}
+    user = {_USER: greeting.user} if greeting.user else {}
+    lasting = _lasting(named | user) if server.account is None else _users(named) | _lasting(user)
+    return Account(*(_digest(server.name, one) for one in (_users(named) | user, _users(certain) | user, lasting)))
+
+
+def _users(values: dict[str, str]) -> dict[str, str]:
+    """The values, with its user in place of each JWT. The client runs on this machine, so its claims are believed."""
+    return {name: _user_of(value) or value for name, value in values.items()}
+
+
+def _user_of(value: str) -> str | None:
+    claims = claims_of(value) or claims_of(f"Bearer {value}")
+    return user_in(claims) if claims else None
+
+
+def _lasting(values: dict[str, str]) -> dict[str, str]:
+    lasting = {}
+    for name, value in values.items():
+        if user := value if name == _USER else _user_of(value):
+            lasting[name] = without_digest(user)
+        elif not _IS_A_SECRET.search(name):
+            lasting[name] = _PASSWORD_IN_A_URL.sub(r"\1@", value)
+    return lasting
+
+
+def _digest(server: str, values: dict[str, str]) -> str:
+    return _slow_digest(server, json.dumps(values, sort_keys=True)) if values else ""
+
+
+@lru_cache(maxsize=1_000)
+def _slow_digest(server: str, text: str) -> str:
+    """The salt is the server's name, because machines that share a log must get the same digest."""
+    salt = f"epochfence/{server}".encode()
+    return hashlib.scrypt(text.encode(), salt=salt, n=1 << 13, r=8, p=1, dklen=_DIGEST_BYTES).hex()

@@ -1,0 +1,134 @@
+"""The texts for the model about a fenced call, made from the decision. If a call may have had an effect, the text does
+not invite the model to repeat it."""
+
+import re
+from typing import Any
+
+from epochfence.mcp_proxy.config import ToolConfig
+from epochfence.mcp_proxy.paths import text_of
+from epochfence.mcp_proxy.patterns import matches
+from epochfence.mcp_proxy.transport.messages import Message, ServerAnswer, to_line
+
+_LEAVE_IT = "Do not call it again for this request: tell the user, and let the user decide."
+EXCERPT_CHARACTERS = 1_000
+_NEVER_RAN = re.compile(
+    # These are the errors of the SDKs' servers for wrong arguments and unknown tools. The error code alone proves
+    # nothing: a server also sends it if a tool has run and its result is not valid.
+    r"(MCP error -\d+: )?(Input validation error: |Invalid arguments for tool |Unknown tool: "
+    r"|Error executing tool \S+: \d+ validation errors? for \w*Arguments\b)"
+    r"|MCP error -32602: Tool .+ (not found|disabled)$"
+    r"|MCP error -320(2[012]|42): "
+)
+_REFUSALS = (-32700, -32600, -32020, -32021, -32022, -32042)
+"""The protocol's own refusals: no JSON, no request, a wrong header, a missing capability, another version of the
+protocol, and a page where the user must sign in."""
+_LOST = re.compile(
+    # A server may be a bridge to another one. These are the errors of the SDKs' clients in such a bridge.
+    r"(MCP error -\d+: )?(Connection closed|Request timed out|Maximum total timeout exceeded|Timed out while waiting"
+    r"|Server returned an error response|Error POSTing to endpoint|fetch failed)"
+)
+
+
+def nothing_done(tool: str, why: str) -> str:
+    """The tool was never started."""
+    return f"{tool} was not started: {why}. Nothing was done."
+
+
+def perhaps_by_another(tool: str, why: str) -> str:
+    """The call has a key and was not started. The state of an earlier call with this key is not known."""
+    earlier = "An earlier call with the same key may still be running"
+    return f"{tool} was not started by this call: {why}. {earlier}. {_LEAVE_IT}"
+
+
+def perhaps_another_account(tool: str, why: str) -> str:
+    """The key was used by a client that may or may not have the same account."""
+    return (
+        f"{tool} was not started: {why}. It is not known whether both have one account; `account` in the fence's "
+        f"config can say it for later calls. {_LEAVE_IT}"
+    )
+
+
+def being_undone(tool: str, why: str) -> str:
+    """The call is fenced, and its undo is running."""
+    return f"{tool} does not count as done: {why}. Whatever it did is being undone. {_LEAVE_IT}"
+
+
+def undone(tool: str, why: str) -> str:
+    """The call is fenced, and its effect is absent."""
+    return f"{tool} does not count as done: {why}. Whatever it did has been undone. {_LEAVE_IT}"
+
+
+def nobody_knows(tool: str, why: str) -> str:
+    """The tool has no undo, or the undo is not possible."""
+    return (
+        f"It is not known whether {tool} was done: {why}. It cannot be undone here, so a person must look. {_LEAVE_IT}"
+    )
+
+
+def not_recorded(tool: str) -> str:
+    """The tool has run, but the fence has not recorded the decision."""
+    return f"It is not known yet whether {tool} counts as done: the fence does not answer. {_LEAVE_IT}"
+
+
+def forgotten(tool: str) -> str:
+    """The log does not know the call any more."""
+    return f"It is not known whether {tool} counts as done: the fence has forgotten the call. {_LEAVE_IT}"
+
+
+def error_result(words: str) -> dict[str, Any]:
+    """An error result of the tool with this text. Models read such results."""
+    return {"content": [{"type": "text", "text": words}], "isError": True}
+
+
+def refusal(request: Message, words: str, era: dict[str, Any]) -> bytes:
+    """The answer to a request with an `error_result`."""
+    return result_line(request, error_result(words), era)
+
+
+def result_line(request: Message, result: dict[str, Any], era: dict[str, Any]) -> bytes:
+    """The answer to a request. `era`: the sender's data in `_meta`, if the client uses protocol 2026-07-28."""
+    if era:  # protocol 2026-07-28 has types of results
+        result = {"resultType": "complete", **result}
+    return to_line({"jsonrpc": "2.0", "id": request["id"], "result": result})
+
+
+def error_of(answer: ServerAnswer) -> str | None:
+    """The text of the tool's error, or None if it succeeded."""
+    error = answer.message.get("error")
+    if error is not None:
+        return str(error.get("message") if isinstance(error, dict) else error)[:EXCERPT_CHARACTERS]
+    return text_of(answer.result)[:EXCERPT_CHARACTERS] if answer.result.get("isError") else None
+
+
+def had_no_effect(answer: ServerAnswer, tool: ToolConfig) -> bool:
+    """Whether an answer means that the call did nothing.
+
+    An error is the server's own answer, and the call did nothing. There are two exceptions: the request may have been
+    lost on its way, or the config says that the effect is in doubt after this error.
+    """
+    if answer.result.get("resultType") == "input_required":
+        return True
+    said = error_of(answer)
+    if said is None:
+        return matches(tool.refused, text_of(answer.result))
+    if never_ran(answer):
+        return True
+    if answer.is_lost or matches(tool.doubtful, said, if_slow=True):
+        return False
+    return not is_lost(answer) if tool.harmless is None else matches(tool.harmless, said)
+
+
+def never_ran(answer: ServerAnswer) -> bool:
+    """Whether the transport, the protocol or the server's SDK has refused the request before the tool started."""
+    said, error = error_of(answer) or "", answer.message.get("error")
+    if isinstance(error, dict):
+        if answer.never_ran or error.get("code") in _REFUSALS:
+            return True
+        if not said.startswith("MCP error "):  # some SDKs put the code into the text too
+            said = f"MCP error {error.get('code')}: {said}"
+    return _NEVER_RAN.match(said) is not None
+
+
+def is_lost(answer: ServerAnswer) -> bool:
+    """Whether an error comes from the way to the server, so that the tool may still run."""
+    return answer.is_lost or ("error" in answer.message and _LOST.match(error_of(answer) or "") is not None)

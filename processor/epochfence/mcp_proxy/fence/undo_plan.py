@@ -1,0 +1,189 @@
+"""Decides from the config and the values of a call which request undoes it, or that a person must look.
+
+The keeper and `probe` both use this, so a probe tries the same undo that the keeper would send.
+"""
+
+import json
+import re
+from contextlib import suppress
+from typing import Any, NamedTuple
+
+from epochfence.mcp_proxy.config import ToolConfig
+from epochfence.mcp_proxy.fence.replies import EXCERPT_CHARACTERS, error_of
+from epochfence.mcp_proxy.paths import MISSING, fill, paths_in, steps_of, text_of, uses
+from epochfence.mcp_proxy.patterns import matches
+from epochfence.mcp_proxy.transport.messages import ServerAnswer
+from epochfence.mcp_proxy.transport.session import ServerGoneError, Session, SignInNeededError
+from epochfence.mcp_proxy.transport.tasks import call_to_the_end
+
+Values = dict[str, Any]
+"""The roots of paths: `arguments`, `meta`, `before` and `result`. `before_error` stands for a `before` that failed."""
+
+_NOTHING = re.compile(
+    r"not? (\w+ )?found|n[o']t (be found|find|exist|set)|no such|no (value|data|entry|result)|unknown (key|id|name)"
+    r'|"(found|exists)": *false|"value": *null'
+    r"|not_?found|enoent|missing|^\W*(null|nil|none|undefined|empty)?\W*$",
+    re.IGNORECASE,
+)
+_FAILED = r"(?i)\A\s*(error|failed|cannot|could not)\b"
+"""Many servers give their errors as normal answers."""
+_NOTICE_CHARACTERS = 300
+"""A longer text is content, and not a notice that there is none."""
+
+
+class ToolRequest(NamedTuple):
+    """A call of a tool."""
+
+    tool: str
+    arguments: dict[str, Any]
+
+
+class NeedsPersonError(Exception):
+    """The reason why no request is known to undo a call safely."""
+
+
+def values_of_request(tool: ToolConfig, arguments: dict[str, Any], meta: dict[str, Any]) -> Values:
+    """The values of a request for the log. `_meta` may hold secrets, so it keeps only the names of the config."""
+    values: Values = {"arguments": arguments}
+    paths = paths_in([template for key, (_, template) in tool.calls.items() if key != "before"])
+    used = [steps[1:2] for steps in map(steps_of, paths) if steps[0] == "meta"]
+    if used:
+        values["meta"] = {name: value for name, value in meta.items() if (name,) in used or () in used}
+    return values
+
+
+async def old_state(session: Session, tool: ToolConfig, arguments: dict[str, Any], meta: dict[str, Any]) -> Values:
+    """Read the content that a call will overwrite. Empty if it cannot be read."""
+    asked = fill(tool.before_arguments, {"arguments": arguments, "meta": meta})
+    if tool.before is not None and asked is not MISSING:
+        with suppress(ServerGoneError, SignInNeededError):  # the call itself meets the same, and its client is told
+            return read_values(await call_to_the_end(session, tool.before, asked))
+    return {}
+
+
+async def values_before(session: Session, tool: ToolConfig, arguments: dict[str, Any]) -> Values:
+    """All values that are known before a call without `_meta`."""
+    return values_of_request(tool, arguments, {}) | await old_state(session, tool, arguments, {})
+
+
+def read_values(answer: ServerAnswer) -> Values:
+    """The values from an answer of `before`."""
+    said = error_of(answer)
+    if answer.never_ran or answer.is_lost or answer.result.get("resultType") == "input_required":
+        return {}
+    return {"before": answer.result} if said is None else {"before_error": said}
+
+
+def says_nothing_is_there(text: str) -> bool:
+    """Whether a text reads like "Key not found". Many servers answer so, and do not mark it as an error."""
+    return len(text) <= _NOTICE_CHARACTERS and _NOTHING.search(text) is not None
+
+
+def was_absent(tool: ToolConfig, values: Values) -> bool:
+    """Whether `before` has found nothing, by `before_absent`."""
+    if "before" in values:
+        return matches(tool.before_absent, text_of(values["before"]), whole=True)
+    return "before_error" in values and matches(tool.before_absent, values["before_error"])
+
+
+def undo_request(tool: ToolConfig, values: Values) -> ToolRequest | None:
+    """The request that undoes a call. None if the call's answer shows that it made nothing.
+
+    Raises NeedsPersonError.
+    """
+    name, template = undo_for(tool, values)
+    is_answered = "result" in values and matches(tool.needs_answer, text_of(values["result"]))
+    if tool.needs_answer is not None and not is_answered:
+        raise NeedsPersonError(f"{name} may run only after a successful answer, and there is none")
+    is_blind = tool.before is None and not tool.needs_result
+    if is_blind and matches(f"{_FAILED}|already exists", text_of(values.get("result", {}))):
+        raise NeedsPersonError(f"the answer reads like a refusal, so {name} could remove what was there before")
+    arguments = fill(template, values)
+    if arguments is MISSING:
+        raise NeedsPersonError(f"{name} needs a value that the call did not return")
+    made = [fill(path, values) for path in paths_in(template) if steps_of(path)[0] == "result"]
+    if made and all(one == [] for one in made):
+        return None  # some tools take an empty list for "all"
+    return ToolRequest(name, arguments)
+
+
+def undo_for(tool: ToolConfig, values: Values) -> tuple[str, dict[str, Any]]:
+    """The undoing tool and the template of its arguments. Raises NeedsPersonError."""
+    _require_known_switches(tool, values.get("arguments", {}))
+    is_new = was_absent(tool, values)
+    if is_new and tool.undo_new is not None:
+        return tool.undo_new, tool.undo_new_arguments
+    if tool.undo is None:
+        there = f"{tool.undo_new} could remove what was there before the call"
+        raise NeedsPersonError(there if tool.undo_new else "no tool undoes it: a person must look")
+    given = [name for name, value in values.get("arguments", {}).items() if value is not None and value is not False]
+    if tool.undo_covers is not None and (others := [name for name in given if name not in tool.undo_covers]):
+        raise NeedsPersonError(f"{tool.undo} is not known to undo a call with {others[0]!r}")
+    if uses(tool.undo_arguments, "before"):
+        if is_new:
+            raise NeedsPersonError("there was nothing to write back, and the config has no `undo_new`")
+        if tool.before_absent is None and "before" in values and says_nothing_is_there(text_of(values["before"])):
+            raise NeedsPersonError(f"{tool.before} seems to have found nothing, and the config has no `before_absent`")
+        old = text_of(values.get("before", {}))
+        if "\ufffd" in old or (len(old) <= _NOTICE_CHARACTERS and matches(_FAILED, old)):
+            raise NeedsPersonError(f"{tool.before} could not read the old content")
+    return tool.undo, tool.undo_arguments
+
+
+def _require_known_switches(tool: ToolConfig, arguments: dict[str, Any]) -> None:
+    """Raise NeedsPersonError unless the arguments have the values of `undo_only_if`."""
+    for key, wanted in tool.undo_only_if.items():
+        name = key.removesuffix("?")
+        given = arguments.get(name)
+        may_be_left_out = key != name
+        if given != wanted and not (given is None and may_be_left_out):
+            raise NeedsPersonError(f"its undo is only known for calls with {name} = {json.dumps(wanted)}")
+
+
+def failure_of_undo(tool: ToolConfig, answer: ServerAnswer) -> str | None:
+    """The error in the answer of an undo. None if the effect is gone."""
+    said = error_of(answer)
+    if answer.never_ran or answer.is_lost:  # the transport's "404 Not Found" is not the tool's "not found"
+        return said
+    if answer.result.get("resultType") == "input_required":
+        return "it asks for input, and no client is there to give it"
+    if said is None and matches(tool.undo_failed or _FAILED, text_of(answer.result), if_slow=True):
+        said = text_of(answer.result)[:EXCERPT_CHARACTERS]
+    return None if said is not None and matches(tool.absent, said) else said
+
+
+def reading_after_undo(tool: ToolConfig, values: Values) -> ToolRequest | None:
+    """The reading that checks an undo. Without `before_absent`, its answer could be misread."""
+    asked = fill(tool.before_arguments, values)
+    if tool.before is None or tool.before_absent is None or asked is MISSING:
+        return None
+    return ToolRequest(tool.before, asked)
+
+
+def may_be_a_notice(tool: ToolConfig, values: Values) -> bool:
+    """Whether the undo writes back a text that may only be the server's words for "there is nothing"."""
+    is_unguarded = tool.before_absent is None and uses(tool.undo_arguments, "before") and "before" in values
+    return is_unguarded and len(text_of(values["before"])) <= _NOTICE_CHARACTERS
+
+
+def is_restored(tool: ToolConfig, values: Values, reading: ServerAnswer) -> bool | None:
+    """Whether the reading after an undo shows the old state. None if it does not tell."""
+    now = read_values(reading)
+    if "before" not in now and not was_absent(tool, now):
+        return None
+    if was_absent(tool, values):
+        return was_absent(tool, now)
+    if not uses(tool.undo_arguments, "before"):
+        return None
+    others = {name: value for name, value in values.items() if name != "before"}
+    return bool(fill(tool.undo_arguments, others | now) == fill(tool.undo_arguments, values))
+
+
+def lookup_found_nothing(tool: ToolConfig, answer: ServerAnswer) -> bool:
+    """Whether the answer of `lookup` says that the call has no effect so far."""
+    if answer.never_ran or answer.is_lost:
+        return False
+    said = error_of(answer) or text_of(answer.result)
+    if tool.lookup_absent is not None:
+        return matches(tool.lookup_absent, said, if_slow=True)
+    return says_nothing_is_there(said) and not (said == "" and answer.result.get("structuredContent"))

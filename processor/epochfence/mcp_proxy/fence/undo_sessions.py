@@ -1,0 +1,120 @@
+"""Sessions without a client, to undo calls whose own server has ended. Each account has its own.
+
+A client's environment and credentials are kept in memory only. After a restart, the keeper knows an account again when
+a client of this account connects.
+"""
+
+import asyncio
+from collections.abc import Coroutine
+from typing import Any, NamedTuple
+
+from epochfence.errors import EpochfenceError
+from epochfence.mcp_proxy.config import ServerConfig
+from epochfence.mcp_proxy.transport.servers import Greeting, server_of
+from epochfence.mcp_proxy.transport.session import NoFence, Session
+from epochfence.system.asyncio_compat import timeout
+
+_GREETING_S = 60.0
+"""`npx` may have to install the server first."""
+_UNUSED_S = 120.0
+"""A session ends after this time without use. An undo waits less long for its answer."""
+_ACCOUNTS = 10_000
+_NO_CLIENT = (
+    "its undo waits for a client with the environment and the directory of the call: start that client. If its token "
+    "was replaced, and all clients have one account, write `account = []` into [server] first"
+)
+
+
+class NoClientError(EpochfenceError):
+    """No client of a call's account has connected to this keeper."""
+
+
+class _Client(NamedTuple):
+    greeting: Greeting
+    session: Session
+
+
+def _is_no_user(client: _Client) -> bool:
+    return not client.greeting.user and client.greeting.passed is None
+
+
+class _Caretaker(NamedTuple):
+    session: Session
+    server: ServerConfig
+    greeting: Greeting
+
+
+class UndoSessions:
+    """The caretakers of one config. An account is known by its `environment`."""
+
+    def __init__(self, server: ServerConfig) -> None:
+        self._server = server
+        self._clients: dict[str, _Client] = {}
+        """The newest client of each account. The last one is the newest of all."""
+        self._caretakers: dict[str, _Caretaker] = {}
+        self._locks: dict[str, asyncio.Lock] = {}
+        self._endings: dict[Session, asyncio.TimerHandle] = {}
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    def meet(self, server: ServerConfig, environment: str, greeting: Greeting, session: Session) -> None:
+        """Remember a new client, and use its config from now on."""
+        self._server = server
+        self._clients.pop(environment, None)
+        self._clients[environment] = _Client(greeting._replace(errors=None), session)
+        if len(self._clients) > _ACCOUNTS:
+            oldest = next(iter(self._clients))
+            del self._clients[oldest]
+            self._locks.pop(oldest, None)
+
+    async def session_for(self, environment: str | None) -> Session:
+        """A session with the rights of an account. None stands for a call of version 0.2.0, which stored no account.
+
+        Raises NoClientError. Raises EpochfenceError, ServerGoneError or TimeoutError if the server does not begin a
+        session. The next undo tries again.
+        """
+        if environment is None:
+            environment = next(reversed(self._clients), None)
+        elif self._server.account == []:  # users who have signed in stay apart
+            newest_first = reversed(self._clients.items())
+            environment = next((name for name, one in newest_first if name == environment or _is_no_user(one)), None)
+        if environment is None or environment not in self._clients:
+            raise NoClientError(_NO_CLIENT)
+        async with self._locks.setdefault(environment, asyncio.Lock()):
+            client, one = self._clients[environment], self._caretakers.get(environment)
+            if one is None or not one.session.is_alive or (one.server, one.greeting) != (self._server, client.greeting):
+                one = self._caretakers[environment] = _Caretaker(
+                    await self._begin(client), self._server, client.greeting
+                )
+            if one.session in self._endings:
+                self._endings[one.session].cancel()
+            self._endings[one.session] = asyncio.get_running_loop().call_later(_UNUSED_S, self._end, one.session)
+            return one.session
+
+    async def _begin(self, client: _Client) -> Session:
+        server = server_of(self._server, client.greeting)
+        await server.start()
+        session = Session(server, NoFence(), None)
+        relaying = self._spawn(session.relay())
+        try:
+            async with timeout(_GREETING_S):
+                await session.greet(client.session)
+        except BaseException:
+            await session.close()
+            relaying.cancel()
+            raise
+        return session
+
+    def _end(self, session: Session) -> "asyncio.Task[None]":
+        self._endings.pop(session).cancel()
+        self._caretakers = {name: one for name, one in self._caretakers.items() if one.session is not session}
+        return self._spawn(session.close())
+
+    async def close(self) -> None:
+        """End all sessions."""
+        await asyncio.gather(*(self._end(session) for session in list(self._endings)))
+
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> "asyncio.Task[None]":
+        task = asyncio.create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        return task

@@ -1,0 +1,216 @@
+"""The undo and the lookup of a fenced call, each a call of another tool of the same server. The core says when."""
+
+import asyncio
+from collections import OrderedDict
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from epochfence.calls import Calls, Effect, PersonNeeded
+from epochfence.calls.tools import CannotUndoNow
+from epochfence.clients import NotCompensated
+from epochfence.errors import EpochfenceError
+from epochfence.mcp_proxy.config import ToolConfig
+from epochfence.mcp_proxy.fence.bodies import Bodies
+from epochfence.mcp_proxy.fence.owed_calls import ReleasedNotes
+from epochfence.mcp_proxy.fence.replies import error_of
+from epochfence.mcp_proxy.fence.server_wording import pattern_for, with_another_name
+from epochfence.mcp_proxy.fence.undo_plan import (
+    NeedsPersonError,
+    ToolRequest,
+    Values,
+    failure_of_undo,
+    is_restored,
+    lookup_found_nothing,
+    may_be_a_notice,
+    reading_after_undo,
+    undo_request,
+)
+from epochfence.mcp_proxy.fence.undo_sessions import NoClientError
+from epochfence.mcp_proxy.paths import MISSING, fill, text_of
+from epochfence.mcp_proxy.patterns import matches
+from epochfence.mcp_proxy.transport.messages import ServerAnswer
+from epochfence.mcp_proxy.transport.session import ServerGoneError, Session, SignInNeededError
+from epochfence.mcp_proxy.transport.tasks import call_to_the_end
+from epochfence.system.asyncio_compat import timeout
+
+Caretaker = Callable[[str | None], Awaitable[Session]]
+"""Returns a session without a client, for the `environment` of an account. See `UndoSessions.session_for`."""
+
+_ANSWER_S = 60.0
+"""The longest time for an answer of the undo."""
+_ASK_AGAIN_S = 15.0
+"""The longest pause between two tries with a token that the server has refused."""
+_TELL_AFTER_MS = 900_000
+"""After this wait for an account, an undo counts as failed until a person was asked. Then it waits again."""
+_REMEMBERED = 10_000
+"""The number of requests whose sessions are known, also for a later `epochfence undo`."""
+
+
+class NoReplyError(Exception):
+    """An undo or a lookup has no answer. Unlike after NotCompensated, the request may still land."""
+
+
+class Waiting(NamedTuple):
+    """An undo that waits for a client of its account, or for a sign-in. `why` is the sentence for people."""
+
+    why: str
+    is_for_sign_in: bool
+    pause_s: float
+    until_s: float
+
+
+@dataclass(slots=True)
+class Sent:
+    """What only this keeper knows of a request."""
+
+    session: Session
+    is_started: bool = False
+    has_ended: bool = False
+    """The tool has answered with an error after which nothing more can land. One undo is enough."""
+    is_undone: bool = False
+
+
+class Undoer:
+    """The functions that the core gets for the tools of one server. `keeper`: the name of this keeper."""
+
+    def __init__(self, keeper: str, bodies: Bodies, notes: ReleasedNotes, caretaker: Caretaker) -> None:
+        self._keeper, self._bodies, self._notes, self._caretaker = keeper, bodies, notes, caretaker
+        self._sent: OrderedDict[str, Sent] = OrderedDict()
+        self.waiting: dict[str, Waiting] = {}
+        """By the call_id of the effect."""
+
+    def remember(self, request: str, sent: Sent) -> None:
+        """Remember a request by its name in the log."""
+        self._sent[request] = sent
+        if len(self._sent) > _REMEMBERED:
+            self._sent.popitem(last=False)
+
+    def _values(self, effect: Effect) -> Values:
+        values = self._bodies.whole(effect.arguments) | self._bodies.whole(effect.before)
+        return values if effect.answer is None else values | {"result": self._bodies.whole(effect.answer)}
+
+    def _needs_no_undo(self, effect: Effect, values: Values) -> bool:
+        sent = self._sent.get(values.get("request", ""))
+        if sent is not None:
+            return not sent.is_started or (sent.has_ended and sent.is_undone)
+        is_released = "environment" not in values and values.get("by") == self._keeper
+        return is_released and effect.run.call_id == effect.call_id and not self._notes.needs_undo(effect.call_id)
+
+    # ---- the account ------------------------------------------------------------------------------------------------
+
+    async def can_undo(self, calls: Calls, effect: Effect, call_id: str) -> bool:
+        """Whether the undo can be sent with the rights of the call's account.
+
+        Another machine's call is left to that machine for half an hour, because the server's data may be on it.
+        Raises NotCompensated if a person must be told of the wait.
+        """
+        values, earlier = self._values(effect), self.waiting.get(effect.call_id)
+        call, now_ms = calls.unfinished.calls[call_id], calls.log.now_ms()
+        if (
+            values.get("by") != self._keeper
+            and now_ms < (call.opened_ms or call.given_up_ms or 0) + call.timeout_in_log_ms
+        ):
+            return False
+        if earlier is not None and asyncio.get_running_loop().time() < earlier.until_s:
+            return False
+        try:
+            if not self._needs_no_undo(effect, values):
+                session = await self._session(effect, values)
+                if earlier is not None and earlier.is_for_sign_in:
+                    async with timeout(_ANSWER_S):
+                        await session.ask("tools/list", {})
+        except (NoClientError, SignInNeededError) as error:
+            self._wait(effect, error)
+            if not call.is_escalated and now_ms >= (call.given_up_ms or now_ms) + _TELL_AFTER_MS:
+                raise NotCompensated(str(error)) from None
+            return False
+        except (EpochfenceError, ServerGoneError, TimeoutError):
+            pass  # the undo meets the same error, and reports it
+        return True
+
+    def _wait(self, effect: Effect, error: EpochfenceError) -> None:
+        earlier, is_for_sign_in = self.waiting.get(effect.call_id), isinstance(error, SignInNeededError)
+        pause_s = min(1 if earlier is None else earlier.pause_s * 1.5, _ASK_AGAIN_S) if is_for_sign_in else 0
+        until_s = asyncio.get_running_loop().time() + pause_s
+        self.waiting[effect.call_id] = Waiting(str(error), is_for_sign_in, pause_s or 1, until_s)
+
+    async def _session(self, effect: Effect, values: Values) -> Session:
+        """The call's own session if it can be used. After a refused token, a caretaker has the newest credentials."""
+        sent = self._sent.get(values.get("request", ""))
+        if sent is not None and sent.session.is_alive and effect.call_id not in self.waiting:
+            return sent.session
+        return await self._caretaker(values.get("environment"))
+
+    async def _send(self, effect: Effect, values: Values, request: ToolRequest) -> ServerAnswer:
+        """Raises CannotUndoNow, NotCompensated if the request was not sent, and NoReplyError."""
+        try:
+            session = await self._session(effect, values)
+            async with timeout(_ANSWER_S):
+                answer = await call_to_the_end(session, *request)
+        except (NoClientError, SignInNeededError) as error:
+            self._wait(effect, error)
+            raise CannotUndoNow from None
+        except (TimeoutError, ServerGoneError):
+            raise NoReplyError(f"{request.tool} did not answer") from None
+        except EpochfenceError as error:
+            raise NotCompensated(f"{request.tool} could not be called: {error}") from None
+        if effect.call_id in self.waiting:
+            del self.waiting[effect.call_id]
+            if (sent := self._sent.get(values.get("request", ""))) is not None:
+                sent.session = session
+        return answer
+
+    # ---- undo and lookup --------------------------------------------------------------------------------------------
+
+    async def undo(self, tool: ToolConfig, effect: Effect) -> None:
+        """Returns when the effect is absent. Raises PersonNeeded, NotCompensated and the errors of `_send`."""
+        values = self._values(effect)
+        if self._needs_no_undo(effect, values):
+            return
+        try:
+            request = undo_request(tool, values)
+        except NeedsPersonError as error:
+            raise PersonNeeded(str(error)) from None
+        if request is None:
+            return
+        if may_be_a_notice(tool, values):
+            await self._require_a_value(tool, effect, values)
+        said = failure_of_undo(tool, await self._send(effect, values, request))
+        reading = reading_after_undo(tool, values)
+        if reading is not None:
+            is_back = is_restored(tool, values, await self._send(effect, values, reading))
+            if is_back is not None:
+                said = None if is_back else said or f"it is done, but {reading.tool} still shows the change"
+        if said is not None:
+            raise NotCompensated(f"{request.tool} said: {said}")
+        if (sent := self._sent.get(values.get("request", ""))) is not None:
+            sent.is_undone = True
+
+    async def _require_a_value(self, tool: ToolConfig, effect: Effect, values: Values) -> None:
+        """Raise PersonNeeded if `before` says the same about a thing that cannot exist."""
+        asked = fill(tool.before_arguments, values)
+        made_up = None if asked is MISSING else with_another_name(asked, list(asked))
+        if tool.before is not None and made_up is not None:
+            answer = await self._send(effect, values, ToolRequest(tool.before, made_up))
+            notice = pattern_for(text_of(answer.result), made_up, any_number=False)
+            if notice and error_of(answer) is None and matches(notice, text_of(values["before"]), whole=True):
+                raise PersonNeeded(f"{tool.before} has found nothing, and the config has no `before_absent`")
+
+    async def lookup(self, tool: ToolConfig, effect: Effect) -> bytes | None:
+        """Returns the answer of the lookup if it has found the effect. Raises an error if that is not known."""
+        assert tool.lookup is not None
+        values = self._values(effect)
+        if self._needs_no_undo(effect, values):
+            return None
+        arguments = fill(tool.lookup_arguments, values)
+        if arguments is MISSING:
+            raise PersonNeeded(f"{tool.lookup} needs a value that the call did not have")
+        answer = await self._send(effect, values, ToolRequest(tool.lookup, arguments))
+        if lookup_found_nothing(tool, answer):
+            return None
+        if (said := error_of(answer)) is not None:
+            raise NotCompensated(f"{tool.lookup} said: {said}")
+        found = await self._bodies.for_log(answer.result)
+        await self._bodies.note_call(effect.call_id, found)
+        return found

@@ -1,0 +1,264 @@
+"""`epochfence mcp serve --listen`: serves MCP clients over streamable HTTP.
+
+This module decides who may enter. `http_sessions` and `http_requests` serve the two kinds of clients. Needs
+`epochfence[mcp]`.
+"""
+
+import asyncio
+import hmac
+import json
+import logging
+import os
+import re
+from collections.abc import Sequence
+from functools import partial
+from pathlib import Path
+from typing import Any, Final
+
+from epochfence.errors import EpochfenceError, UsageError, extra
+from epochfence.mcp_proxy.config import read_config
+from epochfence.mcp_proxy.transport import messages
+from epochfence.mcp_proxy.transport.credentials import NEW_TOKEN, has_own_authorization
+from epochfence.mcp_proxy.transport.listen_link import Receive, Send, User, open_link, refusal
+from epochfence.mcp_proxy.transport.listen_requests import Requests
+from epochfence.mcp_proxy.transport.listen_sessions import SESSION_HEADER, Sessions
+from epochfence.mcp_proxy.transport.listen_users import METADATA_PATH, Users
+from epochfence.mcp_proxy.transport.messages import (
+    INVALID_REQUEST,
+    METHOD_NOT_FOUND,
+    PARSE_ERROR,
+    TRANSPORT_ERROR,
+    VERSION_KEY,
+    Message,
+    object_in,
+    too_long,
+)
+from epochfence.mcp_proxy.transport.servers import Greeting, headers_for
+
+with extra("mcp"):
+    import uvicorn
+    from mcp.server.transport_security import TransportSecurityMiddleware, TransportSecuritySettings
+    from mcp.shared.inbound import MCP_PROTOCOL_VERSION_HEADER
+    from mcp_types.version import HANDSHAKE_PROTOCOL_VERSIONS
+    from starlette.requests import ClientDisconnect, Request
+    from starlette.responses import Response
+
+PATH: Final = "/mcp"
+_LOOPBACK: Final = ("127.0.0.1", "localhost", "[::1]")
+_PUBLIC_URL: Final = re.compile(r"(?P<origin>https?://(?P<host>[\w.-]+(:\d+)?))(/[\w./~%-]*)?", re.ASCII)
+_ORIGIN: Final = re.compile(r"[a-z][\w+.-]*://[^/\s]+", re.IGNORECASE)
+
+
+class HttpClients:
+    """An ASGI application at `/mcp`.
+
+    `token`: the bearer token that every request must have, or None. `public_url`: the URL that clients use, if a proxy
+    stands in front. `origins`: more origins whose requests are accepted.
+    """
+
+    def __init__(
+        self,
+        config: Path,
+        host: str,
+        token: str | None,
+        *,
+        observe: bool = False,
+        public_url: str | None = None,
+        origins: Sequence[str] = (),
+    ) -> None:
+        self._config, self._host, self._public_url = config, host, public_url
+        self._token = token or None  # the variable may be empty
+        self._security = _security(host, public_url, origins, has_token=self._token is not None)
+        connect = partial(open_link, config, observe=observe)
+        self._sessions, self._requests = Sessions(connect), Requests(connect)
+        self._users: Users | None = None
+        self._read_at: object = None
+        self._guarded_url: str | None = None
+        """The URL of a server that was seen to ask for tokens itself."""
+
+    def users(self) -> Users | None:
+        """The users, if their own tokens pass through to the server. Raises EpochfenceError if the config is wrong."""
+        if self._token is not None:
+            return None
+        try:
+            facts = self._config.stat()
+            changed: object = (facts.st_mtime_ns, facts.st_size, facts.st_ino)
+        except OSError:
+            changed = object()
+        if changed != self._read_at:
+            server = read_config(self._config).server
+            if server.url is None or has_own_authorization(server):
+                self._users = None
+            else:
+                headers = headers_for(server, Greeting(dict(os.environ), "."))
+                if self._users is None or (self._users.url, self._users.headers) != (server.url, headers):
+                    self._users = Users(server.url, headers)
+            self._read_at = changed
+        return self._users
+
+    async def require_a_guard(self) -> None:
+        """Raise UsageError if other machines could use the server without any token."""
+        if self._token is not None or (self._host in _LOOPBACK and self._public_url is None):
+            return
+        users = self.users() if self._public_url is not None else None
+        if users is None or not await users.are_asked_for_tokens():
+            raise UsageError(
+                f"other machines reach {self._public_url or self._host}, so clients need a token: set "
+                "EPOCHFENCE_MCP_TOKEN, here and in theirs. With --public-url, a server that answers 401 is enough"
+            )
+        self._guarded_url = users.url
+
+    async def __call__(self, scope: Any, receive: Receive, send: Send) -> None:
+        """Handle one HTTP request."""
+        request = Request(scope, receive)
+        try:
+            response = await self._refusal(request) or await self._serve(request, send)
+        except ClientDisconnect:
+            response = Response(status_code=400)
+        if response is not None:
+            await response(scope, receive, send)
+
+    async def _refusal(self, request: Request) -> Response | None:
+        """A refusal for a web page that must not reach this machine, or for a client without the token, or None."""
+        refused: Response | None = await self._security.validate_request(request)
+        if refused is not None:
+            return refused
+        if request.url.path.rstrip("/") != PATH and not _is_for_metadata(request):
+            return Response("the protocol is spoken at /mcp\n", 404)
+        scheme, _, given = request.headers.get("authorization", "").rpartition(" ")
+        is_right = hmac.compare_digest(given.encode(), (self._token or "").encode()) and scheme.lower() in (
+            "bearer",
+            "",
+        )
+        if self._token is not None and not is_right and not _is_for_metadata(request):
+            return Response("the token is missing or wrong\n", 401, {"WWW-Authenticate": "Bearer"})
+        return None
+
+    async def _serve(self, request: Request, send: Send) -> Response | None:
+        """Returns None if the response was sent."""
+        content = await _content_of(request)
+        if isinstance(content, Response):
+            return content
+        request, body = Request(request.scope, _read_again(content[0], request.receive)), content[1]
+        is_alone = _has_no_session(request, body)
+        try:
+            users = self.users()
+        except EpochfenceError as error:
+            if "id" in body and (is_alone or body.get("method") == "initialize"):
+                return refusal(200, TRANSPORT_ERROR, str(error), body["id"])
+            users = self._users  # open sessions go on while a person edits the config
+        if self._guarded_url is not None and (users is None or users.url != self._guarded_url):
+            return refusal(503, TRANSPORT_ERROR, "the config names another server now: start the command again")
+        base = self._public_url or f"{request.url.scheme}://{request.url.netloc}{PATH}"
+        if _is_for_metadata(request):
+            return Response(status_code=404) if users is None else await users.metadata(base)
+        user = None if users is None else await users.user_of(request.headers.get("authorization"), base)
+        if user is not None and not isinstance(user, User):
+            return user
+        challenge = None if users is None else partial(users.challenge, base)
+        if is_alone:
+            return await self._requests.answer(request, body, user, challenge)
+        await self._sessions.handle(request, send, body, user, challenge)
+        return None
+
+    def close(self) -> None:
+        """End every session."""
+        self._requests.close()
+        self._sessions.close()
+
+
+def _security(
+    host: str, public_url: str | None, origins: Sequence[str], *, has_token: bool
+) -> TransportSecurityMiddleware:
+    """The check of Host and Origin. With a token, a proxy in front may have any host name. Raises UsageError."""
+    for origin in origins:
+        if not _ORIGIN.fullmatch(origin):
+            raise UsageError(f"{origin!r} is not an origin: write it without a path, as https://app.example.com")
+    hosts = [name + port for name in (*_LOOPBACK, host) for port in ("", ":*")]
+    allowed = [*(f"http://{name}" for name in hosts), *origins]
+    if public_url is not None:
+        if not (found := _PUBLIC_URL.fullmatch(public_url)):
+            raise UsageError("--public-url is not a plain URL: write it as https://mcp.example.com/mcp")
+        hosts.append(found["host"])
+        allowed.append(found["origin"])
+    settings = TransportSecuritySettings(validate_host=not has_token, allowed_hosts=hosts, allowed_origins=allowed)
+    return TransportSecurityMiddleware(settings)
+
+
+def _is_for_metadata(request: Request) -> bool:
+    return request.method == "GET" and f"{request.url.path}/".startswith(f"{METADATA_PATH}/")
+
+
+def _has_no_session(request: Request, body: Message) -> bool:
+    """Whether a request is of protocol 2026-07-28 or of an unknown one, by its header or by its body."""
+    version = request.headers.get(MCP_PROTOCOL_VERSION_HEADER)
+    if version is not None and version not in HANDSHAKE_PROTOCOL_VERSIONS:
+        return True
+    is_in_session = SESSION_HEADER in request.headers or body.get("method") == "initialize"
+    return not is_in_session and VERSION_KEY in object_in(object_in(body, "params"), "_meta")
+
+
+async def _content_of(request: Request) -> tuple[bytes, Message] | Response:
+    """The body of a request and its message, or the response that refuses it."""
+    if request.method != "POST":
+        return b"", {}
+    if not request.headers.get("content-type", "").lower().startswith("application/json"):
+        return refusal(415, INVALID_REQUEST, "the Content-Type must be application/json")
+    declared, content = request.headers.get("content-length", ""), bytearray()
+    if not (is_too_long := declared.isdecimal() and int(declared) > messages.MESSAGE_MAX_BYTES):
+        async for chunk in request.stream():
+            content += chunk
+            if is_too_long := len(content) > messages.MESSAGE_MAX_BYTES:
+                break
+    if is_too_long:
+        return refusal(413, INVALID_REQUEST, too_long("the message"))
+    try:
+        body = json.loads(content)
+    except (ValueError, RecursionError):
+        return refusal(400, PARSE_ERROR, "Parse error")
+    if not isinstance(body, dict):
+        return refusal(400, INVALID_REQUEST, "the body must be one message")
+    if body.get("method") == NEW_TOKEN:
+        return refusal(400, METHOD_NOT_FOUND, "this method is not for clients")
+    return bytes(content), body
+
+
+def _read_again(body: bytes, receive: Receive) -> Receive:
+    """A `receive` that starts again at the beginning of the body."""
+    whole = [{"type": "http.request", "body": body, "more_body": False}]
+
+    async def again() -> Any:
+        return whole.pop() if whole else await receive()
+
+    return again
+
+
+def serve(
+    config: Path,
+    address: str,
+    token: str | None,
+    *,
+    observe: bool = False,
+    public_url: str | None = None,
+    origins: Sequence[str] = (),
+) -> None:
+    """Serve clients at `address` (HOST:PORT) until the process is stopped. See HttpClients. Raises UsageError."""
+    host, _, port = address.rpartition(":")
+    if not host or not port.isdecimal() or int(port) > 65_535:
+        raise UsageError(f"{address!r} is not an address: write HOST:PORT, as 127.0.0.1:8765")
+    logging.getLogger("mcp.server.streamable_http").setLevel(logging.CRITICAL + 1)  # its errors quote messages
+    clients = HttpClients(config, host, token, observe=observe, public_url=public_url, origins=origins)
+    settings = uvicorn.Config(
+        clients, host.strip("[]"), int(port), lifespan="off", log_config=None, timeout_graceful_shutdown=5
+    )
+
+    async def run() -> None:
+        await clients.require_a_guard()
+        try:
+            await uvicorn.Server(settings).serve()
+        except SystemExit:  # uvicorn has printed the cause. Its exit code has another meaning here
+            raise UsageError(f"cannot listen at {address}: choose another address") from None
+        finally:  # the event loop must still run
+            clients.close()
+
+    asyncio.run(run())

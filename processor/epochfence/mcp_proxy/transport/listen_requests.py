@@ -1,0 +1,330 @@
+"""Requests on HTTP without a session (protocol 2026-07-28). Those with the same token share a connection to the keeper.
+
+The SDK's transport for this protocol only serves the SDK's own server, so only its checks are used here. Needs
+`epochfence[mcp]`.
+"""
+
+import asyncio
+import secrets
+import time
+from collections.abc import AsyncGenerator, AsyncIterator
+from contextlib import aclosing, suppress
+from typing import Any, Final, NamedTuple
+
+from pydantic import ValidationError
+
+from epochfence.errors import EpochfenceError, extra
+from epochfence.logger import Log
+from epochfence.mcp_proxy.transport.listen_link import (
+    Challenge,
+    Connect,
+    Link,
+    Receive,
+    User,
+    event_of,
+    json_response,
+    refusal,
+    servers_refusal,
+)
+from epochfence.mcp_proxy.transport.listen_sessions import named_request
+from epochfence.mcp_proxy.transport.messages import (
+    INVALID_REQUEST,
+    PARSE_ERROR,
+    TRANSPORT_ERROR,
+    Message,
+    fault_of,
+    name_parameter,
+    object_in,
+    protocol_error,
+    sender_in,
+)
+from epochfence.system.asyncio_compat import timeout
+
+with extra("mcp"):
+    from mcp.shared.inbound import (
+        ERROR_CODE_HTTP_STATUS,
+        MCP_PARAM_HEADER_PREFIX,
+        MCP_PROTOCOL_VERSION_HEADER,
+        InboundLadderRejection,
+        classify_inbound_request,
+        find_duplicated_routing_header,
+        unsupported_protocol_version_rejection,
+        validate_mcp_param_headers,
+    )
+    from mcp_types import HEADER_MISMATCH, INVALID_PARAMS, JSONRPCRequest, methods
+    from starlette.requests import Request
+    from starlette.responses import Response, StreamingResponse
+
+log = Log()
+
+IDLE_S = 1800.0
+"""After this time without a request, a connection to the keeper is closed, and its server ends."""
+LINKS = 200
+"""The largest number of tokens that are served at a time."""
+PING_S = 15.0
+"""A silent stream gets a comment this often. A proxy in front would close it, and so cancel the call."""
+_SCHEMAS_S = 30.0
+"""The time for which the list of tools is trusted, and the longest wait for it."""
+_SWEEP_S = 1.0
+_PAGES = 100
+_SUBSCRIPTION: Final = "io.modelcontextprotocol/subscriptionId"
+_LOG_LEVEL: Final = "io.modelcontextprotocol/logLevel"
+_STREAM_HEADERS: Final = {"Cache-Control": "no-cache, no-transform", "X-Accel-Buffering": "no"}
+
+
+class _Open(NamedTuple):
+    said: "asyncio.Queue[Message | None]"
+    wants_logs: bool
+
+
+class _Shared:
+    """A connection to the keeper for many requests. Each request gets a new id for the server."""
+
+    def __init__(self, connect: Connect, user: User | None) -> None:
+        self._connect, self._user = connect, user
+        self._link: Link | None = None
+        self._opening = asyncio.Lock()
+        self._open: dict[str, _Open] = {}
+        self._schemas: dict[str, Any] = {}
+        self._listed_s: float | None = None
+        self._active_s = time.monotonic()
+        self._has_answered = False
+
+    @property
+    def idle_s(self) -> float:
+        """The time since the last request has ended."""
+        return 0 if self._open or self._opening.locked() else time.monotonic() - self._active_s
+
+    async def _open_link(self) -> Link:
+        async with self._opening:
+            if self._link is None:
+                self._link = await self._connect(self._user)
+                self._reading = asyncio.create_task(self._read(self._link))
+            return self._link
+
+    async def _read(self, link: Link) -> None:
+        try:
+            async for said in link.messages():
+                self._has_answered = True
+                if said.get("method") == "notifications/tools/list_changed":
+                    self._listed_s = None
+                if isinstance(ours := self._request_of(said), str) and ours in self._open:
+                    self._open[ours].said.put_nowait(said)
+        finally:
+            self._link = self._listed_s = None
+            self._has_answered = False
+            link.close()
+            for one in self._open.values():
+                one.said.put_nowait(None)
+
+    def _request_of(self, said: Message) -> object:
+        """The id of the request that a message belongs to.
+
+        Over stdio a log message does not say it. If several open requests want logs, none of them gets the message.
+        """
+        if "method" not in said:
+            return said.get("id")
+        params = object_in(said, "params")
+        named = named_request(said) or params.get("progressToken") or object_in(params, "_meta").get(_SUBSCRIPTION)
+        if named is None and said["method"] == "notifications/message":
+            wanting = [ours for ours, one in self._open.items() if one.wants_logs]
+            return wanting[0] if len(wanting) == 1 else None
+        return named
+
+    async def answers(self, request: Message) -> AsyncGenerator[Message | None, None]:
+        """Yield the server's messages about a request, and None after each silence. The answer comes last.
+
+        If the caller stops earlier, the request is cancelled. Raises EpochfenceError if there is no keeper.
+        """
+        # A ping begins a stream, after which the client cannot get a 401. So wait longer while the keeper starts.
+        silence_s = PING_S if self._has_answered else 3 * PING_S
+        link = await self._open_link()
+        ours, theirs = f"http-{secrets.token_hex(8)}", request["id"]
+        meta = dict(request["params"]["_meta"])
+        token = meta.get("progressToken")
+        if token is not None:
+            meta["progressToken"] = ours
+        queue: asyncio.Queue[Message | None] = asyncio.Queue()
+        self._open[ours] = _Open(queue, _LOG_LEVEL in meta and request["method"] != "subscriptions/listen")
+        is_answered = False
+        try:
+            await link.send({**request, "id": ours, "params": {**request["params"], "_meta": meta}})
+            while not is_answered:
+                try:
+                    async with timeout(silence_s):
+                        said = await queue.get() or protocol_error(ours, TRANSPORT_ERROR, link.why)
+                except TimeoutError:
+                    yield None
+                    continue
+                is_answered = "method" not in said
+                yield _given_back(said, ours, theirs, token)
+        finally:
+            del self._open[ours]
+            self._active_s = time.monotonic()
+            if not is_answered:
+                await link.send({"jsonrpc": "2.0", "method": "notifications/cancelled", "params": {"requestId": ours}})
+
+    async def wrong_header(self, request: Message, headers: Any) -> InboundLadderRejection | None:
+        """Compare the headers `Mcp-Param-*` of a call with the arguments that the tool's schema names for them."""
+        params = request["params"]
+        name, arguments = params.get("name"), object_in(params, "arguments")
+        if request["method"] == "tools/list":
+            self._listed_s = None  # the client may see a newer list than ours
+        has_header = any(header.startswith(MCP_PARAM_HEADER_PREFIX.lower()) for header in headers)
+        if request["method"] != "tools/call" or not isinstance(name, str) or not (arguments or has_header):
+            return None
+        is_fresh = self._listed_s is not None and time.monotonic() - self._listed_s < _SCHEMAS_S
+        if not is_fresh or validate_mcp_param_headers(self._schemas.get(name), arguments, headers):
+            with suppress(TimeoutError):
+                async with timeout(_SCHEMAS_S):
+                    self._schemas = await self._list(sender_in(params["_meta"]))
+            self._listed_s = time.monotonic()
+        return validate_mcp_param_headers(self._schemas.get(name), arguments, headers)
+
+    async def _list(self, meta: dict[str, Any]) -> dict[str, Any]:
+        schemas: dict[str, Any] = {}
+        params: dict[str, Any] = {"_meta": meta}
+        for _ in range(_PAGES):
+            said = [
+                one async for one in self.answers({"jsonrpc": "2.0", "id": 0, "method": "tools/list", "params": params})
+            ]
+            result = object_in(said[-1] or {}, "result")
+            tools = result["tools"] if isinstance(result.get("tools"), list) else []
+            schemas |= {str(one.get("name")): one.get("inputSchema") for one in tools if isinstance(one, dict)}
+            if not result.get("nextCursor"):
+                break
+            params = {"_meta": meta, "cursor": result["nextCursor"]}
+        return schemas
+
+    def close(self) -> None:
+        """Close the connection."""
+        if self._link is not None:
+            self._link.close()
+
+
+def _given_back(said: Message, ours: str, theirs: Any, token: Any) -> Message:
+    """Put the client's own ids back into a message."""
+    part = "params" if "method" in said else "result"
+    values = dict(object_in(said, part))
+    if values.get("progressToken") == ours:
+        values["progressToken"] = token
+    if object_in(values, "_meta").get(_SUBSCRIPTION) == ours:
+        values["_meta"] = {**values["_meta"], _SUBSCRIPTION: theirs}
+    return said | ({part: values} if values else {}) | ({} if "method" in said else {"id": theirs})
+
+
+class Requests:
+    """All requests without a session of one address."""
+
+    def __init__(self, connect: Connect) -> None:
+        self._connect = connect
+        self._shared: dict[User | None, _Shared] = {}
+        self._sweeping: asyncio.Task[None] | None = None
+
+    async def answer(self, request: Request, body: Message, user: User | None, challenge: Challenge | None) -> Response:
+        """The response to one HTTP request. `body`: its message, which is empty if it has none."""
+        if (early := _without_the_server(request, body)) is not None:
+            return early
+        if (shared := self._shared_of(user)) is None:
+            return refusal(503, TRANSPORT_ERROR, "too many clients have open requests", body["id"])
+        try:
+            if (wrong := await shared.wrong_header(body, request.headers)) is not None:
+                return _rejected(wrong, body["id"])
+            answers = shared.answers(body)
+            first = await _first_of(answers, request.receive)
+        except EpochfenceError as error:
+            log.warning("a client was not served", why=str(error))
+            return refusal(200, TRANSPORT_ERROR, str(error), body["id"])
+        except ConnectionAbortedError:
+            return Response(status_code=400)
+        if first is None or "method" in first:
+            return StreamingResponse(_events(first, answers), headers=_STREAM_HEADERS, media_type="text/event-stream")
+        await answers.aclose()
+        return servers_refusal(first, challenge) or json_response(first, _status_of(first, body))
+
+    def _shared_of(self, user: User | None) -> _Shared | None:
+        if user not in self._shared:
+            if len(self._shared) >= LINKS:
+                idlest = max(self._shared, key=lambda one: self._shared[one].idle_s)
+                if not self._shared[idlest].idle_s:
+                    return None
+                self._shared.pop(idlest).close()
+            self._shared[user] = _Shared(self._connect, user)
+            if self._sweeping is None or self._sweeping.done():
+                self._sweeping = asyncio.create_task(self._sweep())
+        return self._shared[user]
+
+    async def _sweep(self) -> None:
+        while self._shared:
+            await asyncio.sleep(_SWEEP_S)
+            for user in [user for user, one in self._shared.items() if one.idle_s > IDLE_S]:
+                self._shared.pop(user).close()
+
+    def close(self) -> None:
+        """Close all connections."""
+        for one in self._shared.values():
+            one.close()
+        if self._sweeping is not None:
+            self._sweeping.cancel()
+
+
+def _without_the_server(request: Request, body: Message) -> Response | None:
+    """The response to anything but a valid request, or None."""
+    if request.method != "POST":
+        return Response(status_code=405, headers={"Allow": "POST"})
+    if "id" not in body and isinstance(body.get("method"), str):
+        # A client cancels by closing the connection, and there are no other notifications.
+        unknown = unsupported_protocol_version_rejection(request.headers.get(MCP_PROTOCOL_VERSION_HEADER, ""))
+        return Response(status_code=202) if unknown is None else _rejected(unknown, None)
+    try:
+        JSONRPCRequest.model_validate(body)
+    except ValidationError:
+        return refusal(400, INVALID_REQUEST, "the body must be one request or notification")
+    if (twice := find_duplicated_routing_header(request.headers.items())) is not None:
+        return refusal(400, HEADER_MISMATCH, f"the header {twice} is there more than once", body["id"])
+    route = classify_inbound_request(body, headers=request.headers, name_param=name_parameter(body["method"]))
+    return _rejected(route, body["id"]) if isinstance(route, InboundLadderRejection) else None
+
+
+def _rejected(why: InboundLadderRejection, number: Any) -> Response:
+    answer = protocol_error(number, why.code, why.message)
+    answer["error"] |= {} if why.data is None else {"data": why.data}
+    return json_response(answer, ERROR_CODE_HTTP_STATUS.get(why.code, 400))
+
+
+def _status_of(answer: Message, request: Message) -> int:
+    """The HTTP status of a server's answer. The general codes mean 400 only if the request's `_meta` is malformed."""
+    code = object_in(answer, "error").get("code")
+    if not isinstance(code, int) or fault_of(answer) is not None:
+        return 200
+    if code in (PARSE_ERROR, INVALID_REQUEST, INVALID_PARAMS):
+        with suppress(ValidationError):
+            methods.validate_client_request("server/discover", "2026-07-28", {"_meta": request["params"]["_meta"]})
+            return 200
+    return int(ERROR_CODE_HTTP_STATUS.get(code, 200))
+
+
+async def _first_of(answers: AsyncIterator[Message | None], receive: Receive) -> Message | None:
+    """The first item. If the client disconnects first, cancels the request and raises ConnectionAbortedError."""
+
+    async def hang_up() -> None:
+        while (await receive())["type"] != "http.disconnect":
+            pass
+
+    answer, leaving = asyncio.ensure_future(anext(answers)), asyncio.create_task(hang_up())
+    try:
+        await asyncio.wait([answer, leaving], return_when=asyncio.FIRST_COMPLETED)
+        if not answer.done():
+            raise ConnectionAbortedError
+        return answer.result()
+    finally:
+        leaving.cancel()
+        if answer.cancel():
+            await asyncio.wait([answer])
+
+
+async def _events(first: Message | None, others: AsyncGenerator[Message | None, None]) -> AsyncIterator[bytes]:
+    async with aclosing(others):
+        yield b": ping\n\n" if first is None else event_of(first)
+        async for one in others:
+            yield b": ping\n\n" if one is None else event_of(one)

@@ -1,0 +1,463 @@
+"""Clients on HTTP with a session (up to protocol 2025-11-25), served by the SDK's transport.
+
+Each session has its own connection to the keeper, and so its own server. Needs `epochfence[mcp]`.
+"""
+
+import asyncio
+import secrets
+import time
+from collections import deque
+from contextlib import suppress
+from itertools import count
+from typing import Any, Final, NamedTuple
+
+from pydantic import ValidationError
+
+from epochfence.errors import EpochfenceError, extra
+from epochfence.logger import Log
+from epochfence.mcp_proxy.transport.credentials import NEW_TOKEN
+from epochfence.mcp_proxy.transport.listen_link import Challenge, Connect, Link, Send, User, refusal, servers_refusal
+from epochfence.mcp_proxy.transport.messages import (
+    INVALID_REQUEST,
+    REQUEST_KEY,
+    TRANSPORT_ERROR,
+    Message,
+    object_in,
+    protocol_error,
+)
+from epochfence.system.asyncio_compat import timeout
+
+with extra("mcp"):
+    from mcp.server.streamable_http import EventCallback, EventMessage, EventStore, StreamableHTTPServerTransport
+    from mcp.shared.inbound import MCP_PROTOCOL_VERSION_HEADER
+    from mcp.shared.message import ServerMessageMetadata, SessionMessage
+    from mcp_types import JSONRPCError, JSONRPCMessage, JSONRPCRequest, JSONRPCResponse, jsonrpc_message_adapter
+    from starlette.requests import Request
+
+log = Log()
+
+SESSION_HEADER: Final = "mcp-session-id"
+SESSIONS = 200
+"""The largest number of sessions."""
+IDLE_S = 1800.0
+"""A session ends after this time without a request."""
+LEFT_S = 60.0
+"""A session ends after this time if its client has closed its stream. Many clients leave without a DELETE."""
+IDLE_KEPT, LEFT_KEPT = 16, 4
+"""The numbers of sessions that are kept at most: those that were silent for LEFT_S, and those whose client has left."""
+_RECONNECT_S = 5.0
+"""A client that has only lost its stream is back within this time."""
+_SWEEP_S = 1.0
+_GREETING_S = 45.0
+"""The longest wait for the answer to `initialize`, which includes the start of the keeper."""
+_HEAD_S = 5.0
+"""The longest time for which the head of a response waits for the server's 401."""
+_LAST_WORDS_S = 5.0
+"""The longest time in which clients read their last answers after the server has ended."""
+_POLL_S = 0.02
+_RETRY_MS = 1_000
+_STREAMS, _EVENTS, _EVENT_BYTES = 100, 100, 16 << 20
+_CANCELLED, _INTERNAL, _NO_SESSION = -32800, -32603, -32001
+
+
+class _Event(NamedTuple):
+    number: int
+    json: bytes
+    is_answer: bool
+
+
+class _Stream:
+    def __init__(self, name: str) -> None:
+        self.name, self.key = name, secrets.token_hex(4)
+        self.events: deque[_Event] = deque(maxlen=_EVENTS)
+        self.size_bytes = 0
+
+    @property
+    def is_over(self) -> bool:
+        return bool(self.events) and self.events[-1].is_answer
+
+
+class Events(EventStore):
+    """The last events of a session's streams, for a client that resumes one with `Last-Event-ID`."""
+
+    def __init__(self) -> None:
+        self._streams: dict[str, _Stream] = {}
+        self._numbers = count(1)
+        self._size_bytes = 0
+
+    def forget(self, name: str) -> None:
+        """Forget a stream. The SDK names a stream by its request's id, and a client may use an id again."""
+        if (stream := self._streams.pop(name, None)) is not None:
+            self._size_bytes -= stream.size_bytes
+
+    def stream_of(self, event_id: str) -> _Stream | None:
+        """The stream of an event, if it is still known."""
+        key, _, number = event_id.partition("-")
+        is_number = number.isdecimal() and len(number) < 20
+        return next((one for one in self._streams.values() if one.key == key and is_number), None)
+
+    async def store_event(self, stream_id: str, message: JSONRPCMessage | None) -> str:
+        """See EventStore."""
+        stream = self._streams.get(stream_id) or self._streams.setdefault(stream_id, _Stream(stream_id))
+        number = next(self._numbers)
+        if message is not None:
+            text = message.model_dump_json(by_alias=True, exclude_unset=True).encode()
+            grown_bytes = len(text) - (len(stream.events[0].json) if len(stream.events) == _EVENTS else 0)
+            stream.events.append(_Event(number, text, isinstance(message, JSONRPCResponse | JSONRPCError)))
+            stream.size_bytes += grown_bytes
+            self._size_bytes += grown_bytes
+        while len(self._streams) > _STREAMS or self._size_bytes > _EVENT_BYTES:
+            oldest = next((one for one in self._streams.values() if one.is_over and one is not stream), None)
+            if oldest is None:
+                break
+            self.forget(oldest.name)
+        return f"{stream.key}-{number}"
+
+    async def replay_events_after(self, last_event_id: str, send_callback: EventCallback) -> str | None:
+        """See EventStore. Events that come during the replay are replayed too."""
+        stream = self.stream_of(last_event_id)
+        if stream is None:
+            return None
+        last = int(last_event_id.partition("-")[2])
+        while event := next((one for one in stream.events if one.number > last), None):
+            last = event.number
+            message = jsonrpc_message_adapter.validate_json(event.json, by_name=False)
+            await send_callback(EventMessage(message, f"{stream.key}-{last}"))
+        return None if stream.is_over else stream.name
+
+
+class _Open(NamedTuple):
+    """A request without an answer, with its client's id and progress token."""
+
+    number: Any
+    token: Any
+    method: str
+
+
+class _Session:
+    """A client with a session."""
+
+    def __init__(self, number: str, user: User | None, connect: Connect) -> None:
+        self._connect, self._events = connect, Events()
+        self.transport = StreamableHTTPServerTransport(number, event_store=self._events, retry_interval=_RETRY_MS)
+        self.user, self.ready = user, asyncio.Event()
+        self.why: str | None = None
+        """Why it could not begin, or has ended."""
+        self.has_left = True
+        """Whether the client has closed its stream, or has never finished its greeting."""
+        self._link: Link | None = None
+        self._greeting: Message = {}
+        self._renewing = asyncio.Lock()
+        self._open: dict[str, _Open] = {}
+        """Requests without an answer, by the ids that the server gets. Some clients give every request the id 1. If a
+        client uses an id again while its call runs, the new request would get the old answer. So the server gets new
+        ids."""
+        self._number = self._served = 0
+        self._active_s = time.monotonic()
+        self._first: dict[str, asyncio.Future[Message]] = {}
+        """The first message for each request whose response is being sent."""
+        self._turn = asyncio.Condition()
+
+    @property
+    def idle_s(self) -> float:
+        """The time since the last request. It is 0 while the client is connected, or while one of its calls runs."""
+        is_running = self._open and time.monotonic() - self._active_s < IDLE_S
+        return 0 if self._served or is_running else time.monotonic() - self._active_s
+
+    async def renew(self, user: User | None) -> bool:
+        """Take the token of a request. Returns False if it belongs to another user than the session."""
+        if user is None or self.user is None:
+            return user is self.user
+        async with self._renewing:
+            if user.authorization == self.user.authorization:
+                return True
+            is_comparable = self.user.authorization is not None and (user.is_named or self.user.is_named)
+            if self._link is None or (is_comparable and user.user != self.user.user):
+                return False
+            if self.user.authorization is not None:
+                params = {"authorization": user.authorization}
+                await self._link.send({"jsonrpc": "2.0", "method": NEW_TOKEN, "params": params})
+            elif not await self._begin_again(user):
+                return False
+            self.user = user
+        return True
+
+    async def _begin_again(self, user: User) -> bool:
+        """Move to a new connection, because the client has signed in. A connection belongs to one user.
+
+        Some servers ask for a token only when a tool is called. Returns whether the session can go on.
+        """
+        link, has_moved = None, False
+        with suppress(TimeoutError, EpochfenceError):
+            async with timeout(_GREETING_S):
+                while self._open:
+                    await asyncio.sleep(_POLL_S)
+                link = await self._connect(user)
+                await link.send(self._greeting)
+                answer: Message = await anext((one async for one in link.messages() if "method" not in one), {})
+                if "result" in answer and self.why is None and not self.transport.is_terminated:
+                    await link.send({"jsonrpc": "2.0", "method": "notifications/initialized"})
+                    link, self._link, has_moved = self._link, link, True
+        if link is not None:
+            link.close()
+        return has_moved
+
+    async def handle(self, request: Request, send: Send, body: Message, challenge: Challenge | None) -> None:
+        """Handle one HTTP request."""
+        self._served += 1
+        try:
+            if self.why is not None:
+                await refusal(200, TRANSPORT_ERROR, self.why, body.get("id"))(request.scope, request.receive, send)
+            elif "method" in body and "id" in body:
+                self.has_left = body["method"] == "initialize"
+                await self._answer(request, send, str(body["id"]), challenge)
+            elif request.method == "GET" and "last-event-id" in request.headers:
+                await self._resume(request, send)
+            else:
+                await self.transport.handle_request(request.scope, request.receive, send)
+                self.has_left = request.method == "GET"
+        finally:
+            self._served -= 1
+            self._active_s = time.monotonic()
+
+    async def _answer(self, request: Request, send: Send, number: str, challenge: Challenge | None) -> None:
+        """The transport finds answers by their ids, so a request waits while its id is in use."""
+        async with self._turn:
+            await self._turn.wait_for(lambda: number not in self._first)
+            first = self._first[number] = asyncio.get_running_loop().create_future()
+        try:
+            self._events.forget(number)
+            head_s = _HEAD_S if self._greeting else _GREETING_S
+            held = send if challenge is None else _held_back(request, send, first, challenge, head_s)
+            await self.transport.handle_request(request.scope, request.receive, held)
+        finally:
+            del self._first[number]
+            async with self._turn:
+                self._turn.notify_all()
+
+    async def _resume(self, request: Request, send: Send) -> None:
+        stream = self._events.stream_of(request.headers["last-event-id"])
+        if stream is None:
+            gone = refusal(400, INVALID_REQUEST, "the stream of this Last-Event-ID is not kept any more")
+            await gone(request.scope, request.receive, send)
+            return
+        # The old connection may be dead without our knowledge. It would keep getting the stream's events.
+        self.transport.close_sse_stream(stream.name)
+        with suppress(TimeoutError):
+            async with timeout(_LAST_WORDS_S), self._turn:
+                await self._turn.wait_for(lambda: stream.name not in self._first)
+        # With a version, the SDK sends an empty event after the replay, and loses an event that comes meanwhile.
+        headers = [one for one in request.scope["headers"] if one[0] != MCP_PROTOCOL_VERSION_HEADER.encode()]
+        await self.transport.handle_request({**request.scope, "headers": headers}, request.receive, send)
+        self.has_left = not stream.is_over
+
+    async def run(self) -> None:
+        """Pass on messages in both directions until one side ends."""
+        self._link = await self._connect(self.user)
+        try:
+            async with self.transport.connect() as (incoming, outgoing):
+                self.ready.set()
+                ways = [
+                    asyncio.create_task(self._up(incoming, outgoing)),
+                    asyncio.create_task(self._down(outgoing)),
+                ]
+                try:
+                    await asyncio.wait(ways, return_when=asyncio.FIRST_COMPLETED)
+                finally:
+                    for way in ways:
+                        way.cancel()
+                await self.transport.terminate()
+        finally:
+            self._link.close()
+
+    async def _up(self, incoming: Any, outgoing: Any) -> None:
+        async for found in incoming:
+            if isinstance(found, SessionMessage):
+                message = found.message.model_dump(mode="json", by_alias=True, exclude_unset=True)
+                params = object_in(message, "params")
+                cancelled: _Open | None = None
+                if isinstance(found.message, JSONRPCRequest):
+                    theirs, self._number = message["id"], self._number + 1
+                    self._open = {ours: one for ours, one in self._open.items() if one.number != theirs}
+                    message["id"] = f"http-{self._number}"
+                    token = object_in(params, "_meta").get("progressToken")
+                    self._open[message["id"]] = _Open(theirs, token, message["method"])
+                    self._greeting = message if message["method"] == "initialize" else self._greeting
+                elif message.get("method") == "notifications/cancelled":
+                    known = [ours for ours, one in self._open.items() if one.number == params.get("requestId")]
+                    if known:
+                        params["requestId"], cancelled = known[0], self._open.pop(known[0])
+                assert self._link is not None, "the session runs"
+                await self._link.send(message)
+                if cancelled is not None:  # in this protocol only an answer ends a request's stream
+                    await outgoing.send(_error(cancelled.number, _CANCELLED, "the request was cancelled"))
+
+    async def _down(self, outgoing: Any) -> None:
+        link = None
+        while link is not self._link:  # it changes when a client signs in
+            link = self._link
+            assert link is not None, "the session runs"
+            await self._read(link, outgoing)
+        assert link is not None
+        self.why = link.why
+        with suppress(TimeoutError):
+            async with timeout(_LAST_WORDS_S):
+                while self._first:  # some may be on their way to us
+                    while self._open:
+                        await outgoing.send(_error(self._open.popitem()[1].number, TRANSPORT_ERROR, link.why))
+                    await asyncio.sleep(_POLL_S)
+
+    async def _read(self, link: Link, outgoing: Any) -> None:
+        async for said in link.messages():
+            is_answer = "method" not in said
+            request = self._open.pop(str(said.get("id")), None) if is_answer else self._request_of(said)
+            if is_answer and request is None:
+                continue  # the client has used this id for another request
+            if request is not None:
+                said |= {"id": request.number} if is_answer else {}
+                self._active_s = time.monotonic()
+                if (first := self._first.get(str(request.number))) is not None and not first.done():
+                    first.set_result(said)
+            await self._pass_on(said, request, outgoing)
+            if request is not None and request.method == "initialize" and "error" in said:
+                link.why = "the server has refused the session"
+                return
+
+    async def _pass_on(self, said: Message, request: _Open | None, outgoing: Any) -> None:
+        try:
+            message = jsonrpc_message_adapter.validate_python(said, by_name=False)
+        except ValidationError:  # it may hold anything: many servers print their log there
+            log.warning("the server said something that is no message", is_answer="method" not in said)
+            if request is not None and "method" not in said:
+                await outgoing.send(_error(request.number, _INTERNAL, "the server's answer is no message"))
+            return
+        related = None if request is None else request.number
+        await outgoing.send(SessionMessage(message, ServerMessageMetadata(related_request_id=related)))
+
+    def _request_of(self, said: Message) -> _Open | None:
+        """The request whose stream gets this message. Most messages do not say it.
+
+        A client need not have a stream of its own. So a question or a log message goes with the newest request.
+        """
+        params = object_in(said, "params")
+        if (named := named_request(said)) is not None:
+            return self._open.get(named)
+        if (token := params.get("progressToken")) is not None:
+            return next((one for one in self._open.values() if one.token == token), None)
+        connected = [one for one in self._open.values() if str(one.number) in self._first] or list(self._open.values())
+        is_about_a_request = "id" in said or said["method"] == "notifications/message"
+        return connected[-1] if connected and (is_about_a_request or len(self._open) == 1) else None
+
+
+def named_request(said: Message) -> str | None:
+    """Take the id of its request out of a log message, if the transport has put it there."""
+    params = object_in(said, "params")
+    meta = object_in(params, "_meta")
+    if REQUEST_KEY not in meta:
+        return None
+    named = str(meta.pop(REQUEST_KEY))
+    if not meta:
+        del params["_meta"]
+    return named
+
+
+def _error(number: Any, code: int, message: str) -> SessionMessage:
+    return SessionMessage(jsonrpc_message_adapter.validate_python(protocol_error(number, code, message)))
+
+
+def _held_back(
+    request: Request, send: Send, first: "asyncio.Future[Message]", challenge: Challenge, head_s: float
+) -> Send:
+    """A `send` that puts the server's 401 in place of the stream, which the SDK begins before the server is asked."""
+    is_replaced = False
+
+    async def held(part: Any) -> None:
+        nonlocal is_replaced
+        if part["type"] == "http.response.start" and part["status"] == 200:
+            await asyncio.wait([first], timeout=head_s)
+            if first.done() and (refused := servers_refusal(first.result(), challenge)) is not None:
+                is_replaced = True
+                await refused(request.scope, request.receive, send)
+        if not is_replaced:
+            await send(part)
+
+    return held
+
+
+class Sessions:
+    """All sessions of one address."""
+
+    def __init__(self, connect: Connect) -> None:
+        self._connect = connect
+        self._sessions: dict[str, _Session] = {}
+        self._running: set[asyncio.Task[None]] = set()
+        self._sweeping: asyncio.Task[None] | None = None
+
+    async def handle(
+        self, request: Request, send: Send, body: Message, user: User | None, challenge: Challenge | None
+    ) -> None:
+        """Handle one HTTP request. `body`: its message, which is empty if it has none."""
+        if number := request.headers.get(SESSION_HEADER):
+            session = self._sessions.get(number)
+            if session and session.user and session.user.authorization and user and not user.authorization:
+                unsigned = refusal(401, TRANSPORT_ERROR, "this session needs its token", body.get("id"))
+                unsigned.headers["WWW-Authenticate"] = challenge("") if challenge else "Bearer"
+                await unsigned(request.scope, request.receive, send)
+                return
+            if session is None or not await session.renew(user):
+                await refusal(404, _NO_SESSION, "Session not found")(request.scope, request.receive, send)
+                return
+        elif body.get("method") != "initialize":  # a server is started only for a client that sends this
+            status = 400 if request.method == "POST" else 405
+            refused = refusal(status, INVALID_REQUEST, "a session begins with initialize", body.get("id"))
+            refused.headers.update({"Allow": "POST"} if status == 405 else {})
+            await refused(request.scope, request.receive, send)
+            return
+        elif len(self._sessions) >= SESSIONS:
+            full = refusal(503, _INTERNAL, "too many sessions are open", body.get("id"))
+            await full(request.scope, request.receive, send)
+            return
+        else:
+            session = self._begin(user)
+        await session.ready.wait()
+        await session.handle(request, send, body, challenge)
+
+    def _begin(self, user: User | None) -> _Session:
+        number = secrets.token_hex(16)
+        session = self._sessions[number] = _Session(number, user, self._connect)
+
+        async def run() -> None:
+            try:
+                await session.run()
+            except EpochfenceError as error:
+                session.why = str(error)
+                log.warning("a client was not served", why=session.why)
+            finally:
+                session.ready.set()
+                del self._sessions[number]
+
+        task = asyncio.create_task(run())
+        self._running.add(task)
+        task.add_done_callback(self._running.discard)
+        if self._sweeping is None or self._sweeping.done():
+            self._sweeping = asyncio.create_task(self._sweep())
+        return session
+
+    async def _sweep(self) -> None:
+        """End the sessions of clients that have left, and so their servers. A client that comes back gets a 404."""
+        while self._sessions:
+            await asyncio.sleep(_SWEEP_S)
+            ready = (one for one in self._sessions.values() if one.ready.is_set())
+            newest_first = sorted(ready, key=lambda one: one.idle_s)
+            left = [one for one in newest_first if one.has_left and one.idle_s > _RECONNECT_S]
+            silent = [one for one in newest_first if not one.has_left and one.idle_s > LEFT_S]
+            too_old = [one for one in newest_first if one.idle_s > (LEFT_S if one.has_left else IDLE_S)]
+            for session in {*left[LEFT_KEPT:], *silent[IDLE_KEPT:], *too_old}:
+                await session.transport.terminate()
+
+    def close(self) -> None:
+        """End every session."""
+        for task in self._running:
+            task.cancel()
+        if self._sweeping is not None:
+            self._sweeping.cancel()

@@ -1,0 +1,79 @@
+"""`epochfence mcp login` and `logout`: OAuth for a server behind a URL, by the SDK's client.
+
+Needs `epochfence[mcp]`.
+"""
+
+import os
+import shutil
+from pathlib import Path
+
+from epochfence.errors import EpochfenceError, UsageError, extra
+from epochfence.mcp_proxy.config import ServerConfig, read_config
+from epochfence.mcp_proxy.transport.credentials import claims_of, has_own_authorization, login_of, user_in
+from epochfence.mcp_proxy.transport.servers import Greeting, secret_for
+from epochfence.mcp_proxy.transport.url_exchange import REDIRECT_URI, auth_of
+from epochfence.text.input import at_home
+
+with extra("mcp"):
+    import httpx2
+    from mcp.client.oauth import (
+        OAuthError,
+        PreRegistrationRequiredError,
+        UserAuth,
+        authorize_in_browser,
+    )
+
+
+def _auth_here(server: ServerConfig) -> UserAuth:
+    return auth_of(server, secret_for(server, Greeting(dict(os.environ), ".")))
+
+
+def server_named(target: str) -> ServerConfig:
+    """The server in a config file, or the server at a URL. Raises UsageError if it cannot have a login."""
+    if target.startswith(("http://", "https://")):
+        try:
+            return ServerConfig(name="server", url=target)
+        except ValueError:
+            raise UsageError("the URL has no valid host and port: write it as https://mcp.example.com/mcp") from None
+    server = read_config(at_home(Path(target))).server
+    if server.url is None:
+        raise UsageError(f"{target} starts its server with `command`: only a server with a `url` has a login")
+    return server
+
+
+async def sign_in(server: ServerConfig) -> str:
+    """Let the user sign in with a browser, and store the tokens. Returns the user. Raises EpochfenceError."""
+    if has_own_authorization(server):
+        raise UsageError("`headers` has `Authorization`, so a login would not be used: remove that header first")
+    login, auth = login_of(server), _auth_here(server)
+    try:
+        login.folder.mkdir(parents=True, exist_ok=True, mode=0o700)
+        await authorize_in_browser(auth)
+        tokens = await auth.get_tokens()
+        assert tokens is not None, "they were stored a moment ago"
+        claims = claims_of(f"Bearer {tokens.access_token}")
+        user = user_in(claims) if claims else f"the user of the login {server.oauth.account}".strip()
+        login.belongs_to(user)
+    except PreRegistrationRequiredError as error:
+        raise UsageError(
+            f"{error.issuer} registers no clients by itself. Register one there with the redirect URI {REDIRECT_URI}, "
+            f'and put its `client_id` and issuer = "{error.issuer}" into [server.oauth] of the config'
+        ) from None
+    except (OAuthError, httpx2.HTTPError) as error:
+        raise EpochfenceError(f"the login has failed: {error}") from None
+    except OSError as error:
+        raise UsageError(f"the tokens cannot be stored in {login.folder}: {error.strerror}") from None
+    return user
+
+
+async def sign_out(server: ServerConfig) -> bool | None:
+    """Delete the stored tokens. Returns whether the provider has also revoked them, or None if there were none."""
+    login = login_of(server)
+    if not login.user:
+        return None
+    try:
+        is_revoked: bool = await _auth_here(server).delete_tokens()
+    except (OAuthError, EpochfenceError):
+        is_revoked = False
+    shutil.rmtree(login.folder)
+    return is_revoked

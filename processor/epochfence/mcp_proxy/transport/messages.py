@@ -1,0 +1,214 @@
+"""MCP's messages as lines of JSON: how they are read and written, their size limit, and the transports' own errors.
+
+The fence must tell these errors from a server's answers. After a refusal nothing has happened. After a lost answer the
+tool may have had its effect.
+"""
+
+import asyncio
+import json
+import re
+from collections.abc import AsyncIterator
+from contextlib import suppress
+from enum import StrEnum
+from typing import Any, Final, NamedTuple, Protocol
+
+Message = dict[str, Any]
+OURSELVES = {"name": "epochfence", "version": "1"}
+OWN_ID = "epochfence-"
+"""The first part of the ids of our own requests."""
+METHOD_NOT_FOUND: Final = -32601
+INVALID_REQUEST: Final = -32600
+PARSE_ERROR: Final = -32700
+MESSAGE_MAX_BYTES = 256 << 20
+"""The longest message, in each direction."""
+VERSION_KEY: Final = "io.modelcontextprotocol/protocolVersion"
+"""A key in `_meta` of each request of protocol 2026-07-28."""
+SENDER_KEYS: Final = (VERSION_KEY, "io.modelcontextprotocol/clientCapabilities", "io.modelcontextprotocol/clientInfo")
+"""The keys in `_meta` that describe the sender of a request, in that protocol."""
+REQUEST_KEY: Final = "epochfence/request"
+"""A key in `_meta` of a log message on its way to `--listen`: the id of its request."""
+TRANSPORT_ERROR: Final = -32000
+
+_FAULT_KEY: Final = "epochfence/transport"
+_EDGE_BYTES: Final = 1_024
+_ID: Final = rb'"id"\s*:\s*(-?\d{1,20}|"[^"\\]*")'
+_OTHER: Final = rb'"(?:jsonrpc|method)"\s*:\s*"[^"\\]*"'
+_ID_AT_START: Final = re.compile(rb"\A\s*\{\s*(?:%s\s*,\s*)*%s\s*," % (_OTHER, _ID))
+_ID_AT_END: Final = re.compile(rb",\s*%s\s*(?:,\s*%s\s*)*\}\s*\Z" % (_ID, _OTHER))
+_PARAMS_FIRST: Final = re.compile(rb'\A\s*\{\s*(?:(?:%s|%s)\s*,\s*)*"params"' % (_OTHER, _ID))
+
+
+class RealServer(Protocol):
+    """A real server."""
+
+    async def start(self) -> None:
+        """Start the server. Raises ServerNotStartedError."""
+
+    async def send(self, line: bytes) -> None:
+        """Send a message to the server. If it has ended, the message is dropped."""
+
+    def lines(self) -> AsyncIterator[bytes]:
+        """The server's messages, until it ends."""
+
+    def end_input(self) -> None:
+        """Say that no more messages will come. The server may finish its work and end."""
+
+    async def close(self) -> None:
+        """End the server, and wait for its end."""
+
+
+class Fault(StrEnum):
+    """The reason why a request has no answer of the server."""
+
+    SIGN_IN = "sign-in"
+    """The server wants a token, or another one. The request did not run."""
+    REFUSED = "refused"
+    """The request did not run."""
+    LOST = "lost"
+    """The request may have run."""
+
+
+def fault_error(number: object, fault: Fault, text: str, code: int = TRANSPORT_ERROR, **data: Any) -> dict[str, Any]:
+    """A transport's error as the answer to a request."""
+    error = {"code": code, "message": text, "data": {**data, _FAULT_KEY: fault.value}}
+    return {"jsonrpc": "2.0", "id": number, "error": error}
+
+
+def fault_of(message: dict[str, Any]) -> Fault | None:
+    """The fault in an answer. None if the answer is the server's own."""
+    named = object_in(object_in(message, "error"), "data").get(_FAULT_KEY)
+    return next((fault for fault in Fault if fault == named), None)
+
+
+class ServerAnswer(NamedTuple):
+    """The real server's answer to a request, and the line that contained it."""
+
+    message: Message
+    line: bytes
+
+    @property
+    def result(self) -> dict[str, Any]:
+        """The result. Empty for a protocol error."""
+        result = self.message.get("result")
+        return result if isinstance(result, dict) else {}
+
+    @property
+    def never_ran(self) -> bool:
+        """Whether the transport knows that the request did not run."""
+        return fault_of(self.message) in (Fault.SIGN_IN, Fault.REFUSED)
+
+    @property
+    def is_lost(self) -> bool:
+        """Whether the transport has made this error, because the server's answer was lost. The request may have run."""
+        return fault_of(self.message) is Fault.LOST
+
+
+def to_line(message: object) -> bytes:
+    """A message as one line of JSON."""
+    return json.dumps(message, separators=(",", ":")).encode() + b"\n"
+
+
+def protocol_error(number: object, code: int, message: str) -> Message:
+    """A protocol error as the answer to a request."""
+    return {"jsonrpc": "2.0", "id": number, "error": {"code": code, "message": message}}
+
+
+def message_in(line: bytes) -> Message | None:
+    """The message in a server's line, or None. Some servers also print log lines."""
+    with suppress(ValueError, RecursionError):
+        message = parse_line(line)
+        return message if isinstance(message, dict) else None
+    return None
+
+
+def parse_line(line: bytes) -> Any:
+    """Parse a message. Raises ValueError and RecursionError.
+
+    Many servers and clients accept more than Python's parser: invalid UTF-8, control characters, and numbers with
+    thousands of digits. A fenced call must not bypass the fence because of these.
+    """
+    try:
+        return json.loads(line)
+    except ValueError:
+        return json.loads(line.decode("utf-8", "replace"), strict=False, parse_int=_number)
+
+
+def _number(digits: str) -> float:
+    try:
+        return int(digits)
+    except ValueError:
+        return float(digits)
+
+
+def is_id(value: object) -> bool:
+    """Whether a value can be the id of a request, or a progress token."""
+    return isinstance(value, str | int | float)
+
+
+def id_text(number: object) -> str:
+    """The text of an id, for comparisons. Some servers answer request 1 with "1" or 1.0, and the SDKs' clients accept
+    this."""
+    return str(int(number)) if isinstance(number, float) and number.is_integer() else str(number)
+
+
+def object_in(parent: dict[str, Any], name: str) -> dict[str, Any]:
+    """The JSON object with this name. Empty if there is none."""
+    value = parent.get(name)
+    return value if isinstance(value, dict) else {}
+
+
+def sender_in(meta: dict[str, Any]) -> dict[str, Any]:
+    """The part of a request's `_meta` that describes its sender."""
+    return {name: meta[name] for name in SENDER_KEYS if name in meta}
+
+
+def name_parameter(method: str) -> str | None:
+    """The parameter that the header `Mcp-Name` repeats for a method of tasks. The SDK knows the other methods."""
+    return "taskId" if method in ("tasks/get", "tasks/update", "tasks/cancel") else None
+
+
+def too_long(what: str) -> str:
+    """The text for a message over the limit."""
+    return f"{what} is longer than the limit of {MESSAGE_MAX_BYTES >> 20} MiB"
+
+
+class LongLine(NamedTuple):
+    """A line over the limit. `number`: its id, if that stands at one of its ends, as in the messages of all SDKs."""
+
+    number: object
+    is_answer: bool
+
+    def errors(self, sender: str) -> tuple[bytes | None, bytes | None]:
+        """The line that its sender gets back, and the line that its receiver gets in its place."""
+        if self.is_answer and self.number is not None:
+            error = fault_error(self.number, Fault.LOST, too_long(f"the answer of the {sender}"))
+            return None, json.dumps(error).encode() + b"\n"
+        error = fault_error(self.number, Fault.REFUSED, too_long("the message"))
+        return json.dumps(error).encode() + b"\n", None
+
+
+async def lines_of(reader: asyncio.StreamReader) -> AsyncIterator[bytes | LongLine]:
+    """The lines of a stream. A line over the reader's limit is skipped without being parsed or kept."""
+    start = end = b""
+    while True:
+        try:
+            line = await reader.readuntil(b"\n")
+        except asyncio.LimitOverrunError as error:
+            part = await reader.readexactly(error.consumed)
+            start, end = start or part[:_EDGE_BYTES], (end + part[-_EDGE_BYTES:])[-_EDGE_BYTES:]
+            del part
+            continue
+        except asyncio.IncompleteReadError as error:
+            if not (line := error.partial) and not start:
+                return
+        yield long_line(start, end + line[-_EDGE_BYTES:]) if start else line
+        start = end = b""
+
+
+def long_line(start: bytes, end: bytes) -> LongLine:
+    """The facts about a long line that its two ends show."""
+    number = None
+    if found := _ID_AT_START.search(start) or _ID_AT_END.search(end):
+        with suppress(ValueError):
+            number = json.loads(found[1])
+    return LongLine(number, is_answer=_PARAMS_FIRST.search(start) is None)

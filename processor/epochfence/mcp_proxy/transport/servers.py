@@ -1,0 +1,234 @@
+"""The real server: a process that starts as the client would have started it, or a URL. It gets and sends lines."""
+
+import asyncio
+import os
+import re
+import secrets
+import signal
+import threading
+from collections.abc import AsyncIterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, BinaryIO, NamedTuple
+
+from epochfence.errors import EpochfenceError
+from epochfence.logger import Log
+from epochfence.mcp_proxy.config import ServerConfig
+from epochfence.mcp_proxy.transport.credentials import Passed, has_own_authorization, login_of
+from epochfence.mcp_proxy.transport.messages import MESSAGE_MAX_BYTES, RealServer, lines_of
+from epochfence.system.asyncio_compat import timeout
+from epochfence.system.locks import try_lock, wait_for_lock
+
+log = Log()
+
+_PATIENCE_S = 2.0
+"""Time to wait after each way of stopping a server."""
+_POLL_S = 0.05
+_CHUNK_BYTES = 1 << 16
+
+
+class Greeting(NamedTuple):
+    """The first message of a client's pipe: the data to start the real server with."""
+
+    environment: dict[str, str]
+    directory: str
+    errors: BinaryIO | None = None
+    """The file for the real server's errors, while the client reads them."""
+    notes: Path | None = None
+    """A directory with a file for each server, so that the next keeper can end the servers of a killed one."""
+    user: str = ""
+    """The owner of the token that a server behind a URL gets, in words that are no secret. Empty without a token."""
+    passed: Passed | None = None
+    """Set if the client's own token passes through `--listen`."""
+    over_http: bool = False
+    """Whether the client is behind `--listen`."""
+
+
+class ServerNotStartedError(EpochfenceError):
+    """The real server could not be started."""
+
+
+def server_of(config: ServerConfig, greeting: Greeting) -> RealServer:
+    """The server in a config. It is not started yet."""
+    if config.command is not None:
+        command = [_at_home(word, greeting) for word in config.command]
+        return ServerProcess(command, greeting._replace(environment=environment_for(config, greeting)))
+    try:
+        from epochfence.mcp_proxy.transport.url_server import url_server_of
+    except ModuleNotFoundError as error:
+        raise ServerNotStartedError(f"the server is behind a URL: {error}") from None
+    access = (headers_for(config, greeting), secret_for(config, greeting), greeting.user, greeting.passed)
+    return url_server_of(config, *access, names_requests=greeting.over_http)
+
+
+def headers_for(config: ServerConfig, greeting: Greeting) -> dict[str, str]:
+    """The headers for a client's requests. Raises ServerNotStartedError."""
+    return {name: _filled(value, greeting) for name, value in config.headers.items()}
+
+
+def environment_for(config: ServerConfig, greeting: Greeting) -> dict[str, str]:
+    """The environment of a client's server. Raises ServerNotStartedError."""
+    ours = {name: _filled(_at_home(value, greeting), greeting) for name, value in config.env.items()}
+    return greeting.environment | ours
+
+
+def _at_home(word: str, greeting: Greeting) -> str:
+    """Expand `~` at the start of a word, or of an option's value. No shell starts the server."""
+    home = greeting.environment.get("HOME") or str(Path.home())
+    return re.sub(r"^(--?[\w-]+=)?~(?=/|$)", lambda found: (found[1] or "") + home, word)
+
+
+def secret_for(config: ServerConfig, greeting: Greeting) -> str | None:
+    """The secret of the OAuth client, if a login needs it. Raises ServerNotStartedError."""
+    secret = config.oauth.client_secret
+    return None if secret is None or greeting.passed is not None else _filled(secret, greeting)
+
+
+def with_user(config: ServerConfig, greeting: Greeting, passed: dict[str, Any] | None = None) -> Greeting:
+    """Add the user to a greeting. `passed`: the user and the token of a client behind `--listen`."""
+    if config.url is None or has_own_authorization(config):
+        return greeting
+    if passed is None:
+        return greeting._replace(user=login_of(config).user)
+    return greeting._replace(user=passed["user"], passed=Passed(config.url, passed["user"], passed["authorization"]))
+
+
+def _filled(value: str, greeting: Greeting) -> str:
+    """Fill in variables from the client's environment, so that the config contains no secrets."""
+
+    def variable(found: re.Match[str]) -> str:
+        if found[1] not in greeting.environment:
+            raise ServerNotStartedError(f"the client's environment has no ${found[1]}, which the config needs")
+        return greeting.environment[found[1]]
+
+    return re.sub(r"\$\{(\w+)\}", variable, value)
+
+
+class ServerProcess:
+    """A server that speaks over its standard input and output."""
+
+    def __init__(self, command: list[str], greeting: Greeting) -> None:
+        self._command, self._greeting = command, greeting
+
+    async def start(self) -> None:
+        """See RealServer."""
+        lock = _LockFile(self._greeting.notes) if self._greeting.notes is not None else None
+        try:
+            self._process = await asyncio.create_subprocess_exec(
+                *self._command,
+                stdin=asyncio.subprocess.PIPE,
+                stdout=asyncio.subprocess.PIPE,
+                stderr=asyncio.subprocess.DEVNULL if self._greeting.errors is None else self._errors(),
+                env=self._greeting.environment,
+                cwd=self._greeting.directory,
+                limit=MESSAGE_MAX_BYTES,
+                start_new_session=True,
+                pass_fds=[lock.file] if lock is not None else [],
+            )
+            if lock is not None:
+                lock.belongs_to(self._process.pid)
+        except (OSError, ValueError) as error:
+            why = error.strerror if isinstance(error, OSError) else error
+            raise ServerNotStartedError(f"the server {self._command[0]!r} cannot be started: {why}") from None
+        finally:
+            if lock is not None:
+                os.close(lock.file)
+            if self._greeting.errors is not None:
+                os.close(self._theirs)
+
+    def _errors(self) -> int:
+        """The file descriptor for the server's errors.
+
+        A thread copies them to the client. If the client does not read them, only the server waits. If the client has
+        gone, the server can still write; otherwise its next line would end it.
+        """
+        ours, self._theirs = os.pipe()
+        assert self._greeting.errors is not None
+        threading.Thread(target=_copy, args=[ours, self._greeting.errors], daemon=True).start()
+        return self._theirs
+
+    async def send(self, line: bytes) -> None:
+        """See RealServer."""
+        assert self._process.stdin is not None
+        with suppress(ConnectionError, RuntimeError):
+            self._process.stdin.write(line)
+            await self._process.stdin.drain()
+
+    async def lines(self) -> AsyncIterator[bytes]:
+        """See RealServer."""
+        assert self._process.stdout is not None
+        async for line in lines_of(self._process.stdout):
+            if isinstance(line, bytes):
+                yield line
+            elif line.number is not None:
+                back, onward = line.errors("server")
+                if back is not None:
+                    await self.send(back)
+                if onward is not None:
+                    yield onward
+            else:
+                log.warning("a line of the server is over the limit, and is dropped")
+
+    def end_input(self) -> None:
+        """See RealServer."""
+        assert self._process.stdin is not None
+        self._process.stdin.close()
+
+    async def close(self) -> None:
+        """Close its input, then send SIGTERM, then kill its process group."""
+        self.end_input()
+        for sent in (None, signal.SIGTERM, signal.SIGKILL):
+            if sent is not None:
+                with suppress(ProcessLookupError):
+                    os.killpg(self._process.pid, sent)
+            with suppress(TimeoutError):
+                async with timeout(_PATIENCE_S):
+                    await self._process.wait()
+                    return
+
+
+class _LockFile:
+    """A file that the server keeps locked while it lives, through an inherited descriptor. It contains the server's
+    pid."""
+
+    def __init__(self, folder: Path) -> None:
+        folder.mkdir(exist_ok=True, mode=0o700)
+        self.file = os.open(folder / secrets.token_hex(8), os.O_CREAT | os.O_RDWR | os.O_CLOEXEC, 0o600)
+        wait_for_lock(self.file)
+
+    def belongs_to(self, pid: int) -> None:
+        """Write the server's pid."""
+        os.write(self.file, str(pid).encode())
+
+
+async def end_left_behind(notes: list[Path]) -> None:
+    """End the servers that a killed keeper has left. Many servers do not end with their input."""
+    await asyncio.gather(*(_end_left_behind(note) for note in notes))
+
+
+async def _end_left_behind(note: Path) -> None:
+    """If the lock is free, the server has ended, and another process may have its pid."""
+    with note.open() as file:
+        for sent in (None, signal.SIGTERM, signal.SIGKILL):
+            if sent is not None and (pid := file.read().strip()):
+                log.info("a server of an earlier keeper is ended", pid=int(pid))
+                with suppress(ProcessLookupError):
+                    os.killpg(int(pid), sent)
+            file.seek(0)
+            for _ in range(int(_PATIENCE_S / _POLL_S)):
+                if try_lock(file):
+                    note.unlink()
+                    return
+                await asyncio.sleep(_POLL_S)
+
+
+def _copy(from_: int, to: BinaryIO) -> None:
+    is_read = True
+    with os.fdopen(from_, "rb", buffering=0) as errors, to:
+        while chunk := errors.read(_CHUNK_BYTES):
+            if is_read:
+                try:
+                    to.write(chunk)
+                    to.flush()
+                except OSError:
+                    is_read = False

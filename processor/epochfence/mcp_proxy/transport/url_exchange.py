@@ -1,0 +1,227 @@
+"""The HTTP requests to a server behind a URL: their tokens, and the meaning of each way in which they fail.
+
+The SDK's transport turns every failure into an error of the protocol, and drops the HTTP status. The fence needs it to
+know whether a tool may have run. Needs `epochfence[mcp]`.
+"""
+
+import logging
+from collections.abc import AsyncGenerator, Mapping
+from contextlib import suppress
+from contextvars import ContextVar
+from functools import cache
+from ssl import SSLContext
+from typing import Any, Final
+
+from epochfence.errors import UsageError, extra
+from epochfence.mcp_proxy.config import ServerConfig
+from epochfence.mcp_proxy.transport import messages
+from epochfence.mcp_proxy.transport.credentials import Login, Passed, login_of
+from epochfence.mcp_proxy.transport.messages import OWN_ID, Fault, Message, fault_error, too_long
+from epochfence.system.asyncio_compat import timeout
+
+with extra("mcp"):
+    import httpx2
+    from mcp.client.oauth import (
+        AuthorizationRequiredError,
+        FileOAuthStore,
+        OAuthApp,
+        OAuthError,
+        RegisteredClient,
+        ServerSettings,
+        UserAuth,
+    )
+    from mcp_types import JSONRPCError, JSONRPCRequest
+
+# The SDK logs messages that it cannot parse, with their arguments and answers.
+logging.getLogger("mcp.client").setLevel(logging.CRITICAL + 1)
+
+_CONNECT_S: Final = 30.0
+_OLD_TRANSPORT_S: Final = 5.0
+_NEVER_SENT: Final = (httpx2.ConnectError, httpx2.ConnectTimeout, httpx2.PoolTimeout, httpx2.LocalProtocolError)
+_MAY_HAVE_RUN: Final = (303, 408, 499)
+"""303 points to a result. With the others, a gateway says that it has stopped waiting."""
+_SDK_NO_ANSWER: Final = ("Failed to parse ", "SSE stream ", "Unexpected content type", "server answered a request with")
+_SDK_NO_BODY: Final = ("Server returned an error response", "Session terminated", "Not Found")
+"""The beginnings of the errors that the SDK makes up: for an answer that it cannot read, and for a bare status."""
+_LOGIN: Final = "run `epochfence mcp login` with the config or the server's URL"
+REDIRECT_URI: Final = "http://127.0.0.1:8766/callback"
+"""The default for a registered client. A provider compares it with the registration, so its port is fixed."""
+OLD_TRANSPORT: Final = (
+    "the URL speaks only HTTP+SSE, the transport of MCP 2024-11-05, which epochfence does not. "
+    "Use the server's URL for streamable HTTP, which often ends in /mcp"
+)
+
+
+class Exchange:
+    """A request, and the head of the server's last HTTP response to it. `status` is None until there is one."""
+
+    def __init__(self, request: JSONRPCRequest) -> None:
+        self.request = request
+        self.status: int | None = None
+        self.headers: Mapping[str, str] = {}
+        self.is_too_long = False
+
+    @property
+    def is_own(self) -> bool:
+        """Whether epochfence has made the request, and not a client."""
+        return str(self.request.id).startswith(OWN_ID)
+
+
+EXCHANGE: Final[ContextVar[Exchange | None]] = ContextVar("exchange", default=None)
+"""The SDK sends a message in the context of its sender, and hands on the server's messages about it in the same one."""
+
+
+Token = tuple[Login, UserAuth] | Passed | None
+
+
+class Access:
+    """The rights with which a server is called: headers of the config, and a login or a client's own token."""
+
+    def __init__(self, headers: Mapping[str, str], user: str, token: Token) -> None:
+        self._headers, self._user = headers, user
+        self.passed = token if isinstance(token, Passed) else None
+        self._auth: httpx2.Auth | None = None
+        if token is not None:
+            self._auth = _PassedAuth(token) if isinstance(token, Passed) else _LoginAuth(user, *token)
+
+    def client(self) -> httpx2.AsyncClient:
+        """A new HTTP client with these rights."""
+        return httpx2.AsyncClient(
+            headers=dict(self._headers),
+            auth=self._auth,
+            verify=certificates(),
+            timeout=httpx2.Timeout(_CONNECT_S, read=None),  # the server may ask a person before it answers
+            event_hooks={"request": [_note_request], "response": [_note_response]},
+        )
+
+    def who_must_sign_in(self) -> str:
+        """A sentence for a person, after the server has asked for a token."""
+        if self.passed is not None:
+            return f"{self._user if self.passed.authorization else 'the user'} must sign in, in their MCP client"
+        if self._auth is not None:
+            return f"{self._user} must sign in again: {_LOGIN}"
+        if any(name.lower() == "authorization" for name in self._headers):
+            return "renew the token in `headers` of the config, and start the client again"
+        return f"sign in with OAuth: {_LOGIN}. Or put a token into `headers` of the config. Then start the client again"
+
+
+def auth_of(server: ServerConfig, secret: str | None) -> UserAuth:
+    """The SDK's object that sends the stored token and renews it. It never opens a browser. Raises EpochfenceError."""
+    assert server.url is not None, "only a server behind a URL has a login"
+    oauth, client = server.oauth, None
+    redirect_uri = oauth.redirect_uri or (REDIRECT_URI if oauth.client_id else None)
+    try:
+        if oauth.client_id is not None and oauth.issuer is not None:
+            client = RegisteredClient(issuer=oauth.issuer, client_id=oauth.client_id, client_secret=secret)
+        settings = ServerSettings(
+            client=client,
+            scopes=oauth.scopes,
+            redirect_uri=redirect_uri,
+            allow_fixed_redirect_uri=client is not None,  # this client is only used with its issuer
+        )
+        store = FileOAuthStore(login_of(server).folder, encryption_key=None)
+        app = OAuthApp("epochfence", store=store, server_settings={server.url: settings})
+        return app.auth(server.url, user_id="owner")
+    except (ValueError, OAuthError) as error:
+        raise UsageError(f"the URL or [server.oauth] cannot be used: {str(error).splitlines()[0]}") from None
+
+
+@cache
+def certificates() -> SSLContext:
+    """The trusted certificates. Loading them takes longer than a call, so all clients share them."""
+    context: SSLContext = httpx2.create_ssl_context()
+    return context
+
+
+async def _note_request(request: httpx2.Request) -> None:
+    if request.method == "POST" and (exchange := EXCHANGE.get()) is not None:
+        exchange.status = None  # after a 401 the request is sent again, and may then run
+
+
+async def _note_response(response: httpx2.Response) -> None:
+    if response.request.method == "POST" and (exchange := EXCHANGE.get()) is not None:
+        exchange.status, exchange.headers = response.status_code, response.headers
+        length = response.headers.get("content-length", "")
+        if length.isdecimal() and int(length) > messages.MESSAGE_MAX_BYTES:
+            exchange.is_too_long = True
+            raise httpx2.ReadError("too long")
+
+
+class _PassedAuth(httpx2.Auth):
+    """Sends a client's own token. If the server refuses it for an undo, the newest token of its user is tried."""
+
+    requires_request_body = True
+
+    def __init__(self, passed: Passed) -> None:
+        self._passed = passed
+
+    async def async_auth_flow(self, request: httpx2.Request) -> AsyncGenerator[httpx2.Request, httpx2.Response]:
+        """See httpx2.Auth."""
+        if (sent := self._passed.authorization) is not None:
+            request.headers["Authorization"] = sent
+        response = yield request
+        exchange, newest = EXCHANGE.get(), self._passed.newest
+        is_ours = exchange is None or exchange.is_own  # a notification or the end of a session changes nothing
+        if response.status_code == 401 and is_ours and newest is not None and newest != sent:
+            request.headers["Authorization"] = newest
+            yield request
+
+
+class _LoginAuth(httpx2.Auth):
+    """Sends the token of a login, as long as the login belongs to the user with whom the session began."""
+
+    def __init__(self, user: str, login: Login, auth: UserAuth) -> None:
+        self._user, self._login, self._auth = user, login, auth
+
+    def async_auth_flow(self, request: httpx2.Request) -> AsyncGenerator[httpx2.Request, httpx2.Response]:
+        """See httpx2.Auth."""
+        if self._login.user != self._user:
+            raise AuthorizationRequiredError
+        flow: AsyncGenerator[httpx2.Request, httpx2.Response] = self._auth.async_auth_flow(request)
+        return flow
+
+
+def fault_in(exchange: Exchange, said: JSONRPCError, cause: Exception | None, access: Access) -> Message | None:
+    """The error for the client, if the transport has failed. None if `said` is the server's own answer.
+
+    `cause`: the exception that the SDK has caught.
+    """
+    number, status, text = exchange.request.id, exchange.status, said.error.message
+    challenge = exchange.headers.get("www-authenticate", "")
+    if exchange.is_too_long:
+        return fault_error(number, Fault.LOST, too_long("the answer of the server"))
+    if status is not None and 200 <= status < 300:
+        is_lost = cause is not None or text.startswith(_SDK_NO_ANSWER)
+        # The SDK's text may quote the answer.
+        return fault_error(number, Fault.LOST, "the server's answer broke off or is no message") if is_lost else None
+    if isinstance(cause, OAuthError) and not isinstance(cause, AuthorizationRequiredError) and status != 403:
+        return fault_error(number, Fault.SIGN_IN, f"the token of the login cannot be used or renewed now: {cause}")
+    if isinstance(cause, OAuthError) or status == 401 or (status == 403 and "insufficient_scope" in challenge):
+        wants = "a token with more scopes (HTTP 403)" if status == 403 else "a valid token (HTTP 401)"
+        text = f"the server wants {wants}: {access.who_must_sign_in()}"
+        return fault_error(number, Fault.SIGN_IN, text, status=status or 401, challenge=challenge)
+    if status is None and isinstance(cause, _NEVER_SENT):
+        return fault_error(number, Fault.REFUSED, f"the server cannot be reached ({type(cause).__name__})")
+    if status is None:
+        return fault_error(number, Fault.LOST, "the connection to the server broke before its answer")
+    has_words = cause is None and text not in _SDK_NO_BODY
+    if has_words and status in (400, 404):  # the statuses of the protocol's own errors
+        return None
+    more: dict[str, Any] = {"retry_after": wait} if (wait := exchange.headers.get("retry-after")) else {}
+    text = f"the server answers with HTTP {status}" + (f": {text}" if has_words else "")
+    fault = Fault.LOST if status >= 500 or status in _MAY_HAVE_RUN else Fault.REFUSED
+    return fault_error(number, fault, text, said.error.code, status=status, **more)
+
+
+async def speaks_old_transport(url: str, access: Access) -> bool:
+    """Whether the URL is a stream of HTTP+SSE. Its first event names the address for messages."""
+    EXCHANGE.set(None)
+    with suppress(httpx2.HTTPError, httpx2.SSEError, OAuthError, TimeoutError):
+        async with (
+            timeout(_OLD_TRANSPORT_S),
+            access.client() as http,
+            http.stream("GET", url, headers={"Accept": "text/event-stream"}) as response,
+        ):
+            async for event in httpx2.EventSource(response):
+                return bool(event.event == "endpoint")
+    return False

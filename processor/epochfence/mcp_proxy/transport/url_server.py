@@ -1,0 +1,430 @@
+"""A real server behind a URL. It gets and sends lines like a server process. Needs `epochfence[mcp]`."""
+
+import asyncio
+import json
+from collections.abc import AsyncIterator, Mapping
+from contextlib import suppress
+from typing import Any, Final, NamedTuple, TypeGuard
+
+from pydantic import ValidationError
+
+from epochfence.errors import extra
+from epochfence.logger import Log
+from epochfence.mcp_proxy.config import ServerConfig
+from epochfence.mcp_proxy.transport import messages
+from epochfence.mcp_proxy.transport.credentials import NEW_TOKEN, Passed, login_of
+from epochfence.mcp_proxy.transport.messages import (
+    OWN_ID,
+    PARSE_ERROR,
+    REQUEST_KEY,
+    VERSION_KEY,
+    Fault,
+    Message,
+    fault_error,
+    object_in,
+    protocol_error,
+    to_line,
+    too_long,
+)
+from epochfence.mcp_proxy.transport.url_exchange import (
+    EXCHANGE,
+    OLD_TRANSPORT,
+    Access,
+    Exchange,
+    Token,
+    auth_of,
+    fault_in,
+    speaks_old_transport,
+)
+
+with extra("mcp"):
+    from mcp.client.streamable_http import streamable_http_client
+    from mcp.shared.exceptions import SessionNotFoundError
+    from mcp.shared.inbound import (
+        MCP_METHOD_HEADER,
+        MCP_NAME_HEADER,
+        MCP_PROTOCOL_VERSION_HEADER,
+        NAME_BEARING_METHODS,
+        encode_header_value,
+        mcp_param_headers,
+        x_mcp_header_map,
+    )
+    from mcp.shared.message import ClientMessageMetadata, SessionMessage
+    from mcp_types import (
+        HEADER_MISMATCH,
+        JSONRPCError,
+        JSONRPCRequest,
+        JSONRPCResponse,
+        jsonrpc_message_adapter,
+    )
+
+log = Log()
+
+_LEAVE_S = 5.0
+_GREETING_S = 60.0
+_PAGES = 100
+_LISTING_ID: Final = f"{OWN_ID}tools"
+_REPEATED_ID: Final = f"{OWN_ID}again"
+"""The id of a repeated `initialize`."""
+_READY: Final = {"jsonrpc": "2.0", "method": "notifications/initialized"}
+
+
+class _Said(NamedTuple):
+    """A message and its link. Without a message, the link has ended. Without a link, all have ended."""
+
+    link: "_Link | None"
+    message: SessionMessage | None
+    about: Exchange | None = None
+    """The request on whose stream the message came."""
+
+
+class _Link:
+    """One session with the server. It has its own task, because the SDK's transport must end in the task that began
+    it.
+
+    `open`: the requests without an answer, by their ids.
+    """
+
+    def __init__(self, url: str, access: Access, said: "asyncio.Queue[_Said]") -> None:
+        self._url, self._access, self._said = url, access, said
+        self.open: dict[str, Exchange] = {}
+        self._leaving, self._begun = asyncio.Event(), asyncio.Event()
+        self.task = asyncio.create_task(self._run())
+
+    async def _run(self) -> None:
+        EXCHANGE.set(None)
+        try:
+            async with (
+                self._access.client() as http,
+                streamable_http_client(
+                    self._url,
+                    http_client=http,
+                    max_sse_event_size=messages.MESSAGE_MAX_BYTES,
+                    keep_open_on_network_error=True,
+                ) as (incoming, self._outgoing),
+            ):
+                self._begun.set()
+                reading = asyncio.create_task(self._read(incoming))
+                leaving = asyncio.create_task(self._leaving.wait())
+                await asyncio.wait([reading, leaving], return_when=asyncio.FIRST_COMPLETED)
+                reading.cancel()
+                leaving.cancel()
+        except* Exception as errors:  # noqa: BLE001 - an error of the library ends only this session
+            kinds = [type(one).__name__ for one in errors.exceptions]
+            log.warning("the session with the server has ended", kinds=kinds)
+        finally:
+            self._begun.set()
+            if not self._leaving.is_set():
+                self._said.put_nowait(_Said(self, None))
+
+    async def _read(self, incoming: Any) -> None:
+        async for found in incoming:
+            if isinstance(found, SessionMessage):
+                self._said.put_nowait(_Said(self, found, incoming.last_context.get(EXCHANGE)))
+            else:
+                log.warning("the server sent something that is not a message", kind=type(found).__name__)
+
+    async def send(self, message: SessionMessage) -> None:
+        """Send a message. If the session has ended, the message is dropped."""
+        exchange = Exchange(message.message) if isinstance(message.message, JSONRPCRequest) else None
+        if exchange is not None:
+            self.open[str(exchange.request.id)] = exchange
+        EXCHANGE.set(exchange)
+        await self._begun.wait()
+        if not self.task.done():
+            with suppress(Exception):
+                await self._outgoing.send(message)
+
+    async def leave(self) -> None:
+        """End the session, also at the server."""
+        self._leaving.set()
+        await asyncio.wait([self.task], timeout=_LEAVE_S)
+        self.task.cancel()
+
+
+class UrlServer:
+    """A real server behind a URL. See RealServer.
+
+    After a restart, a server does not know its sessions any more. A client over stdio has no sessions and cannot react.
+    So after the first refused request:
+
+    1. A new link sends the client's `initialize` again. The client's messages wait for the answer.
+    2. The old link stays until each of its requests has an answer, because some may still run. Only refused requests
+       are sent again.
+    3. If the server does not begin a session, each waiting request gets an error. The next request tries again.
+
+    `names_requests`: a log message names the request on whose stream it came, because clients share this connection.
+    """
+
+    def __init__(
+        self, url: str, headers: Mapping[str, str], *, user: str = "", token: Token = None, names_requests: bool = False
+    ) -> None:
+        self._url, self._access, self._names_requests = url, Access(headers, user, token), names_requests
+        self._said: asyncio.Queue[_Said] = asyncio.Queue()
+        self._version: str | None = None
+        self._initialize: JSONRPCRequest | None = None
+        self._parameter_headers: dict[str, dict[tuple[str, ...], str]] = {}
+        self._is_greeted = True
+        """False after the server has forgotten the session, until it has begun another."""
+        self._waiting: list[Any] = []
+        """Messages of the client for the next session."""
+        self._repeated: set[str] = set()
+        """Requests that were repeated once. They are not repeated again."""
+        self._without_headers: list[JSONRPCRequest] = []
+        """Calls that wait for the list of tools, which says the arguments that must also be headers."""
+        self._pages = 0
+        self._leaving: set[asyncio.Task[None]] = set()
+        self._input_has_ended = False
+
+    async def start(self) -> None:
+        """See RealServer. If the server does not answer, each request gets an error."""
+        self._links = [_Link(self._url, self._access, self._said)]
+
+    async def send(self, line: bytes) -> None:
+        """See RealServer."""
+        try:
+            message = jsonrpc_message_adapter.validate_json(line, by_name=False)
+        except ValidationError:
+            await self._refuse(line)
+            return
+        method, params = getattr(message, "method", None), getattr(message, "params", None) or {}
+        if method == NEW_TOKEN:
+            if self._access.passed is not None:
+                self._access.passed.renew(params.get("authorization"))
+            return
+        if method == "notifications/cancelled" and self._version is None:
+            # Without a session, the SDK cancels by closing the request's stream, so no answer will come.
+            self._links[-1].open.pop(str(params.get("requestId")), None)
+        if _begins_a_session(message):
+            self._initialize, self._version, self._is_greeted = message, None, True
+        if self._is_greeted:
+            await self._send(message)
+            return
+        self._waiting.append(message)
+        if isinstance(message, JSONRPCRequest) and _REPEATED_ID not in self._links[-1].open:
+            await self._renew_session()
+
+    async def _refuse(self, line: bytes) -> None:
+        """Send the messages of a batch one by one, because protocols after 2025-03-26 have no batches. Refuse other
+        values."""
+        try:
+            several = json.loads(line)
+        except (ValueError, RecursionError):
+            several = None
+        if isinstance(several, list) and several:
+            for one in several:
+                await self.send(to_line(one))
+            return
+        refusal = protocol_error(None, PARSE_ERROR, "this is not a message of the protocol")
+        self._said.put_nowait(_Said(self._links[-1], SessionMessage(jsonrpc_message_adapter.validate_python(refusal))))
+
+    async def _send(self, message: Any) -> None:
+        headers = None if _begins_a_session(message) else self._headers_of(message)
+        await self._links[-1].send(SessionMessage(message, ClientMessageMetadata(headers=headers)))
+
+    def _headers_of(self, message: Any) -> dict[str, str] | None:
+        """The HTTP headers that the protocol requires for a message."""
+        params: dict[str, Any] = getattr(message, "params", None) or {}
+        meta = params.get("_meta")
+        version = meta.get(VERSION_KEY) if isinstance(meta, dict) else None
+        if version is None:
+            return {MCP_PROTOCOL_VERSION_HEADER: self._version} if self._version else None
+        headers = {MCP_PROTOCOL_VERSION_HEADER: version, MCP_METHOD_HEADER: message.method}
+        name = params.get(messages.name_parameter(message.method) or NAME_BEARING_METHODS.get(message.method, ""))
+        if isinstance(name, str):
+            headers[MCP_NAME_HEADER] = encode_header_value(name)
+        if isinstance(name, str) and message.method == "tools/call":
+            headers |= mcp_param_headers(self._parameter_headers.get(name, {}), object_in(params, "arguments"))
+        return headers
+
+    async def lines(self) -> AsyncIterator[bytes]:
+        """See RealServer."""
+        while True:
+            link, found, about = await self._said.get()
+            if link is None or (found is None and link is self._links[-1]):
+                return
+            for message in self._lost_with(link) if found is None else await self._for_client(link, found, about):
+                yield _line_of(message)
+            if self._input_has_ended and not self._is_asked:
+                return
+
+    @property
+    def _is_asked(self) -> bool:
+        """Whether a request has no answer yet."""
+        return any(link.open for link in self._links) or any(isinstance(one, JSONRPCRequest) for one in self._waiting)
+
+    def _lost_with(self, link: _Link) -> list[Any]:
+        """Answers for the requests that were still open when their session ended."""
+        lost, link.open = list(link.open.values()), {}
+        if link in self._links:
+            self._links.remove(link)
+        return [fault_error(one.request.id, Fault.LOST, "the session has ended") for one in lost]
+
+    async def _for_client(self, link: _Link, found: SessionMessage, about: Exchange | None) -> list[Any]:
+        """The messages for the client that follow from a message of the server."""
+        message = found.message
+        if not isinstance(message, JSONRPCResponse | JSONRPCError):
+            if self._names_requests and about is not None and message.method == "notifications/message":
+                params = message.params or {}
+                message.params = {**params, "_meta": {**object_in(params, "_meta"), REQUEST_KEY: about.request.id}}
+            return [message]
+        number = str(message.id)
+        exchange = link.open.pop(number, None)
+        request = exchange.request if exchange is not None else None
+        if exchange is not None and isinstance(message, JSONRPCError):
+            message = await self._explained(exchange, message, getattr(found.metadata, "cause", None))
+        is_forgotten = getattr(found.metadata, "error_type", None) is SessionNotFoundError
+        told: list[Any] = []
+        if request is not None and is_forgotten and self._initialize is not None and number not in self._repeated:
+            await self._repeat(link, request)
+        elif request is not None and _lacks_headers(request, message) and number not in self._repeated:
+            await self._repeat_with_headers(request)
+        elif request is not None and number == _LISTING_ID:
+            await self._go_on_listing(request, message)
+        elif number == _REPEATED_ID:
+            told = await self._begin(message) if link is self._links[-1] and not self._is_greeted else []
+        else:
+            self._repeated.discard(number)
+            if isinstance(message, JSONRPCResponse):
+                self._learn(message.result)
+            told = [message]
+        self._leave_former()
+        return told
+
+    async def _explained(self, exchange: Exchange, said: JSONRPCError, cause: Exception | None) -> JSONRPCError:
+        """The server's own error, or an error that says how the transport has failed."""
+        fault = fault_in(exchange, said, cause, self._access)
+        is_first = _begins_a_session(exchange.request) and exchange.status in (400, 404, 405)
+        if is_first and await speaks_old_transport(self._url, self._access):
+            fault = fault_error(exchange.request.id, Fault.REFUSED, OLD_TRANSPORT)
+        return said if fault is None else JSONRPCError.model_validate(fault)
+
+    async def _repeat_with_headers(self, refused: JSONRPCRequest) -> None:
+        """List the tools, and then send a call again. An undo, for one, comes on a link that has seen no list."""
+        self._repeated.add(str(refused.id))
+        self._without_headers.append(refused)
+        if len(self._without_headers) == 1:
+            self._pages = 0
+            meta = messages.sender_in(object_in(refused.params or {}, "_meta"))
+            await self._send(JSONRPCRequest(jsonrpc="2.0", id=_LISTING_ID, method="tools/list", params={"_meta": meta}))
+
+    async def _go_on_listing(self, request: JSONRPCRequest, answer: JSONRPCResponse | JSONRPCError) -> None:
+        result = answer.result if isinstance(answer, JSONRPCResponse) else {}
+        self._learn(result)
+        self._pages += 1
+        if result.get("nextCursor") and self._pages < _PAGES:
+            params = {**(request.params or {}), "cursor": result["nextCursor"]}
+            await self._send(request.model_copy(update={"params": params}))
+            return
+        waiting, self._without_headers = self._without_headers, []
+        for call in waiting:
+            await self._send(call)
+
+    def _learn(self, result: dict[str, Any]) -> None:
+        if isinstance(result.get("protocolVersion"), str):
+            self._version = result["protocolVersion"]
+        tools = result.get("tools")
+        for tool in tools if isinstance(tools, list) else []:
+            if isinstance(tool, dict) and isinstance(tool.get("name"), str):
+                self._parameter_headers[tool["name"]] = x_mcp_header_map(tool.get("inputSchema"))
+
+    async def _repeat(self, link: _Link, refused: JSONRPCRequest) -> None:
+        """Send a request again that the server has refused, because it did not know the session."""
+        self._repeated.add(str(refused.id))
+        if self._is_greeted and link is not self._links[-1]:  # the session was renewed for another request
+            await self._send(refused)
+            return
+        self._waiting.append(refused)
+        if self._is_greeted:
+            self._is_greeted = False
+            await self._renew_session()
+
+    async def _renew_session(self) -> None:
+        assert self._initialize is not None, "only a session can be forgotten"
+        log.info("the server has forgotten the session, and a new one is begun")
+        link = _Link(self._url, self._access, self._said)
+        self._links.append(link)
+        self._leave_former()
+        self._version = None
+        asyncio.get_running_loop().call_later(_GREETING_S, self._wait_no_longer, link)
+        await self._send(self._initialize.model_copy(update={"id": _REPEATED_ID}))
+
+    def _wait_no_longer(self, link: _Link) -> None:
+        if _REPEATED_ID in link.open:
+            del link.open[_REPEATED_ID]
+            error = fault_error(_REPEATED_ID, Fault.REFUSED, "the server does not begin a session")
+            self._said.put_nowait(_Said(link, SessionMessage(JSONRPCError.model_validate(error))))
+
+    async def _begin(self, answer: JSONRPCResponse | JSONRPCError) -> list[Any]:
+        """Continue in the new session, or answer the requests that wait for it."""
+        if isinstance(answer, JSONRPCError):
+            waiting, self._waiting = self._waiting, []
+            self._repeated.clear()
+            return [_not_sent(one, answer) for one in waiting if isinstance(one, JSONRPCRequest)]
+        self._learn(answer.result)
+        self._is_greeted = True
+        await self._send(jsonrpc_message_adapter.validate_python(_READY))
+        while self._waiting:
+            await self._send(self._waiting.pop(0))
+        return []
+
+    def _leave_former(self) -> None:
+        """End the former sessions without open requests."""
+        for link in [one for one in self._links[:-1] if not one.open]:
+            self._links.remove(link)
+            task = asyncio.create_task(link.leave())
+            self._leaving.add(task)
+            task.add_done_callback(self._leaving.discard)
+
+    def end_input(self) -> None:
+        """See RealServer."""
+        self._input_has_ended = True
+        if not self._is_asked:
+            self._said.put_nowait(_Said(None, None))
+
+    async def close(self) -> None:
+        """See RealServer."""
+        self._said.put_nowait(_Said(None, None))
+        await asyncio.gather(*(link.leave() for link in self._links), *self._leaving)
+
+
+def url_server_of(
+    config: ServerConfig,
+    headers: Mapping[str, str],
+    secret: str | None,
+    user: str,
+    passed: Passed | None,
+    *,
+    names_requests: bool,
+) -> UrlServer:
+    """The server behind the URL of a config, with the rights of one client. Raises EpochfenceError."""
+    assert config.url is not None, "the config was checked"
+    token = (login_of(config), auth_of(config, secret)) if user and passed is None else passed
+    return UrlServer(config.url, headers, user=user, token=token, names_requests=names_requests)
+
+
+def _begins_a_session(message: Any) -> TypeGuard[JSONRPCRequest]:
+    """In protocol 2026-07-28, `initialize` is only an unknown method."""
+    is_named = isinstance(message, JSONRPCRequest) and message.method == "initialize"
+    return is_named and VERSION_KEY not in object_in(message.params or {}, "_meta")
+
+
+def _lacks_headers(request: JSONRPCRequest, answer: JSONRPCResponse | JSONRPCError) -> bool:
+    return request.method == "tools/call" and isinstance(answer, JSONRPCError) and answer.error.code == HEADER_MISMATCH
+
+
+def _not_sent(request: JSONRPCRequest, refusal: JSONRPCError) -> Message:
+    """The error for a request that has waited in vain for a session."""
+    said = refusal.model_dump(mode="json", exclude_unset=True)
+    if messages.fault_of(said) is Fault.SIGN_IN:
+        return {**said, "id": request.id}
+    return fault_error(request.id, Fault.REFUSED, refusal.error.message, refusal.error.code)
+
+
+def _line_of(message: Any) -> bytes:
+    if isinstance(message, dict):
+        return to_line(message)
+    line: bytes = message.model_dump_json(by_alias=True, exclude_unset=True).encode() + b"\n"
+    if len(line) > messages.MESSAGE_MAX_BYTES and isinstance(message, JSONRPCResponse | JSONRPCError):
+        return to_line(fault_error(message.id, Fault.LOST, too_long("the answer of the server")))
+    return line
