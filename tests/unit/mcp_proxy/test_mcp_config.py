@@ -10,7 +10,7 @@ from epochfence.mcp_proxy.authoring.misfits import in_itself, with_the_server
 from epochfence.mcp_proxy.config import ToolConfig, config_of
 from epochfence.mcp_proxy.fence.undo_plan import NeedsPersonError, undo_request
 from epochfence.mcp_proxy.paths import MISSING, fill
-from epochfence.mcp_proxy.transport.tool_list import Tool
+from epochfence.mcp_proxy.transport.tool_list import ListedTool
 
 SERVER = '[server]\nname = "seats"\ncommand = ["seats"]\n'
 
@@ -111,7 +111,10 @@ def test_an_optional_path_is_left_out_and_a_pattern_takes_a_part_of_a_text() -> 
 )
 def test_a_value_that_cannot_be_meant_is_told(value: str, why: str) -> None:
     takes = {"properties": {"seat": {}, "row": {}}, "required": ["seat"]}
-    tools = {"book": Tool("book", takes, {"properties": {"seats": {"type": "array"}}}), "free": Tool("free")}
+    tools = {
+        "book": ListedTool("book", takes, {"properties": {"seats": {"type": "array"}}}),
+        "free": ListedTool("free"),
+    }
 
     def told(value: str) -> str:
         fenced = ToolConfig(undo="free", undo_arguments={"id": value})
