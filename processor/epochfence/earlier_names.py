@@ -140,6 +140,9 @@ MOVED = {
     "sqlite_side_files": "log.file.sqlite_side_files",
     "text_input": "text.input",
     # Names of release 0.3.0.
+    "calls.by_a_person": "calls.taking_back.by_a_person",
+    "calls.rollbacks": "calls.taking_back.rollbacks",
+    "calls.sharing": "calls.taking_back.holding",
     "clients.asyncio_compat": "system.asyncio_compat",
     "clients.threads": "system.threads",
     "log.clock": "system.clock",

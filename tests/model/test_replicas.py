@@ -7,7 +7,7 @@ from unittest import mock
 
 import pytest
 
-from epochfence.calls.taking_back import TakingBack
+from epochfence.calls.taking_back.planning import Planning
 from tests.support.mutants.catalogue import LEDGER
 from tests.support.mutants.swap import in_place
 from tests.support.replicas.explore import explore, play
@@ -45,6 +45,10 @@ def test_the_explorer_notices_a_faulty_ledger(mutant, scene):
 
 
 def test_the_audit_notices_a_rollback_from_the_oldest_call():
-    in_order = TakingBack.all
-    with mock.patch.object(TakingBack, "all", lambda self, calls, group: in_order(self, list(calls)[::-1], group)):
+    newest_first = Planning.steps
+
+    async def oldest_first(planning):
+        return (await newest_first(planning))[::-1]
+
+    with mock.patch.object(Planning, "steps", oldest_first):
         assert any("UNDONE_EARLY" in fault for fault in play("rollback").wrong)

@@ -13,8 +13,7 @@ from typing import Literal, get_args
 from epochfence.agents.adapter import ListedCall, Missed, MissedCall
 from epochfence.agents.fence import Fence
 from epochfence.calls.call_log import TRANSACTION, kind_of
-from epochfence.calls.rollbacks import UnknownConversationError
-from epochfence.calls.taking_back import NotUndone, TakenBack
+from epochfence.calls.taking_back import NotUndone, TakenBack, UnknownConversationError
 from epochfence.errors import UsageError
 
 Restore = Literal["calls", "notes", "nothing"]

@@ -84,6 +84,8 @@ class TransactionBlock:
             self._raise_unless_committed(ended)
         elif isinstance(ended.outcome, Escalated):
             error.add_note(f"A person has been asked to look at {self._label}: {'' if left is None else left.reason}")
+        elif left is not None:
+            error.add_note(f"The calls of {self._label} have been released. {left}")
         else:
             are = "have been" if isinstance(ended.outcome, Compensated) else "are being"
             error.add_note(f"The calls of {self._label} {are} undone.")

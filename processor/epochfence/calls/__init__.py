@@ -8,9 +8,8 @@ from epochfence.calls.call import TAKEN_BACK, Ended, OuterCallEndedError, Reques
 from epochfence.calls.core import Calls
 from epochfence.calls.identity import Identity, Key
 from epochfence.calls.resources import BusyError
-from epochfence.calls.rollbacks import UnknownConversationError
 from epochfence.calls.runs import RunningCall
-from epochfence.calls.taking_back import NotUndone, TakenBack, Undone
+from epochfence.calls.taking_back import NotUndone, TakenBack, Undone, UnknownConversationError
 from epochfence.calls.tools import Effect, PersonNeeded, Tool
 
 __all__ = [

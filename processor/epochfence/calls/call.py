@@ -19,8 +19,7 @@ from epochfence.calls.identity import Identity, newest_run, raise_newest_run
 from epochfence.calls.labels import CLAIMS, KEY, KEY_RUN, LINEAGE
 from epochfence.calls.resources import BusyError, Free, Resources, Turn
 from epochfence.calls.runs import Happened, Lineage, Phase, Run, RunningCall
-from epochfence.calls.sharing import TakenBackInPartError, may_share
-from epochfence.calls.taking_back import TakingBack
+from epochfence.calls.taking_back import TakenBackInPartError, TakingBack
 from epochfence.calls.tools import EPOCHS_WITHOUT_UNDO, Effect, Tool
 from epochfence.calls.unfinished import Unfinished, as_target, target_of
 from epochfence.clients import spans
@@ -170,6 +169,8 @@ class Call:
                 outcome = await self._follow(state)
             finally:
                 self._let_go()
+            if self.request.outer is not None:
+                await self._shared.taking_back.note_end(self.request.outer, self._tool.name, outcome)
             if self._refusal is not None:
                 raise self._refusal
             if run is not None and (run.phase is not Phase.NOT_STARTED or not isinstance(outcome, Failed)):
@@ -501,9 +502,9 @@ class Call:
 
     async def _take_back_inner_calls(self, run: Run) -> None:
         """A call without an effect must not leave the effects of its inner calls."""
-        report = await self._shared.taking_back.inner_calls(str(run.lineage), run.inner, keep_ms=0)
-        if report is not None and report.not_undone:
-            raise InnerCallsStandError(f"its inner call {report.not_undone[0]}")
+        inner = await self._shared.taking_back.inner_calls(str(run.lineage), run.inner)
+        if inner.refusal is not None:
+            raise InnerCallsStandError(inner.refusal.reason)
 
     async def _look_up(
         self, given: ToolRun, before: bytes | None, deadline_s: float, is_late: Callable[[], bool]
@@ -615,8 +616,9 @@ class Call:
 
     async def _is_answer_given(self, success: Committed) -> bool:
         """Enter this request as a repetition of a keyed call. Returns False if an undo has withheld the answer."""
-        outer = None if self.request.outer is None else self.request.outer.lineage.call_id
-        return not self._identity.is_key or await may_share(self._calls, success, self.request.conversation, outer)
+        if not self._identity.is_key:
+            return True
+        return await self._shared.taking_back.hold(success, self.request.conversation, self.request.outer)
 
     async def _until_undo_opens(self, success: Committed) -> None:
         """Wait for the undo of a call whose answer is withheld. It never comes if only an inner call was undone."""

@@ -28,10 +28,10 @@ from epochfence.clients.outcomes import (
 )
 from epochfence.clients.planner import Planner
 from epochfence.clients.round_trip import NoSuchCallError, question
-from epochfence.errors import ClusterError
+from epochfence.errors import ClusterError, LogError
 from epochfence.protocol.admission import ARCHIVED_AFTER_MS, UNTIL_ARCHIVED_MS
 from epochfence.protocol.conventions import ledgers
-from epochfence.protocol.conventions.ledgers import CallRef, EntryType, Ledger, UndoTurn
+from epochfence.protocol.conventions.ledgers import KEEP_FOR_OPEN_WORK_MS, CallRef, EntryType, Ledger, UndoTurn
 from epochfence.protocol.conventions.ledgers import as_label as as_label
 from epochfence.protocol.events import ToolCall
 from epochfence.stories.relations import ROLLBACK as ROLLBACK
@@ -46,7 +46,7 @@ Standing = Opened | Cancelled
 
 NOBODY = "nobody"
 """The runner of a call that is opened only to be undone: the undo of a succeeded call, and a rollback."""
-KEEP_WHILE_UNDONE_MS = 30 * 24 * 3600 * 1000
+KEEP_WHILE_UNDONE_MS = KEEP_FOR_OPEN_WORK_MS
 """A call's ledgers are kept for this long after each try of its undo, because a person may need days."""
 _ASK_FOR_LEDGERS_AGAIN_S = 10.0
 _as_json = json.JSONEncoder(separators=(",", ":")).encode
@@ -128,6 +128,16 @@ class CallLog:
         """The log has forgotten nothing that is younger than this."""
         return ARCHIVED_AFTER_MS if self.retention_ms == UNTIL_ARCHIVED_MS else self.retention_ms or 0
 
+    @property
+    def forgets_by_time(self) -> bool:
+        """False if the log is known to remember each call until an archive takes it, or has no ledgers to note one."""
+        return self.retention_ms != UNTIL_ARCHIVED_MS and self.has_ledgers
+
+    @property
+    def keep_for_open_work_ms(self) -> int:
+        """The time beyond `retention_ms` for which a ledger must be kept if an undo may need it."""
+        return KEEP_FOR_OPEN_WORK_MS if self.forgets_by_time else 0
+
     def now_ms(self) -> int:
         """The log's clock, as of the last answer of a ledger. It errs towards the past."""
         return self.connection.now_ms() + self._ahead_ms
@@ -145,6 +155,21 @@ class CallLog:
             return known(await history.ask(asked, self.answer_timeout_ms))
         except NoSuchCallError:
             return None
+
+    async def state_at(self, call_id: str, seq: int) -> Standing | None:
+        """The state of a call after the decision `seq`, also if it is forgotten. None if the log lacks the decision."""
+        partition = partition_of(call_id.encode(), self.connection.partition_count)
+        try:
+            async with timeout(self.answer_timeout_ms / 1000):
+                found = await self.connection.decision(partition, seq)
+                if found.decision.call_id != call_id or found.decision.status is None:
+                    return None
+                with CallHistory(self.connection, call_id, with_reason=False) as history:
+                    return known(await history.standing(found))
+        except LogError:
+            return None
+        except TimeoutError:
+            raise ClusterError(f"call {call_id!r} could not be read in time") from None
 
     async def tool_call(self, call_id: str, incarnation: int) -> ToolCall:
         """The event that has opened a call."""
@@ -176,20 +201,24 @@ class CallLog:
                 yield known(await history.standing(found))
 
     async def refusal(self, state: Opened) -> str | None:
-        """The reason if the call's undo was refused, and another try cannot help."""
+        """The reason if the call's undo was refused in the epoch of `state`. An earlier refusal may not hold now."""
         turn = await self.ledger(ledgers.undos(ref_of(state))).read_newest()
-        return None if turn is None else turn.refused
+        if turn is None or (turn.refused_epoch is not None and turn.refused_epoch < state.epoch):
+            return None
+        return turn.refused
 
     async def record_refusal(self, compensated: CallRef, epoch: int, reason: str) -> None:
         """Record that the compensation was refused in this epoch, and that another try cannot help."""
         turns = self.ledger(ledgers.undos(compensated))
-        head = await turns.head()
-        if head is None:
-            return
-        newest = await turns.newest(head)
-        turn = UndoTurn() if newest is None else newest.entry
-        refused = replace(turn, refused=reason, refused_epoch=epoch)
-        await turns.append(refused, expect=head.count, keep_ms=KEEP_WHILE_UNDONE_MS)
+        while (head := await turns.head()) is not None:
+            newest = await turns.newest(head)
+            turn = UndoTurn() if newest is None else newest.entry
+            if turn.refused_epoch is not None and turn.refused_epoch >= epoch:
+                return
+            refused = replace(turn, refused=reason, refused_epoch=epoch)
+            entered = await turns.append(refused, expect=head.count, keep_ms=KEEP_WHILE_UNDONE_MS)
+            if entered is None or entered.accepted or entered.closed:
+                return
 
     async def with_undo(self, state: Standing | None) -> tuple[Standing | None, Opened | None]:
         """The state of a call, and that of the call which takes back its success.
@@ -289,6 +318,8 @@ class TypedLedger(Generic[EntryType]):
 
     async def append(self, entry: EntryType, *, expect: int | None = None, keep_ms: int = 0) -> Head | None:
         """Add an entry. It is not accepted if the ledger is closed, or if its count is not `expect`."""
+        if self._ledger.serves_open_work:
+            keep_ms += self._calls.keep_for_open_work_ms
         return await self._calls.append(self._ledger.name, entry.to_fields(), expect=expect, keep_ms=keep_ms)
 
     async def head(self, *, keep_ms: int = 0) -> Head | None:

@@ -16,7 +16,7 @@ from typing import Any, NoReturn
 from epochfence.calls.call_log import NOBODY, CallLog
 from epochfence.calls.runs import HEARTBEATS_APART_MS
 from epochfence.calls.unfinished import Unfinished, UnfinishedCall
-from epochfence.clients.attention import AttentionFunction
+from epochfence.clients.attention import Attention, AttentionFunction
 from epochfence.clients.compensator import OTHERS_FIRST_MS, CompensationRun, Compensator, NoAnswer
 from epochfence.clients.connections.interface import Batch
 from epochfence.clients.journal.interfaces import Journal
@@ -61,6 +61,7 @@ class Caretaker(Compensator):
             on_attention=on_attention,
         )
         self._calls, self._unfinished = calls, unfinished
+        self._attention = Attention(calls.connection, on_attention, self._raises_alarms_for, self._moved.set)
         self._grace_ms = CLOSING_MS
         self.has_read_the_log = asyncio.Event()
         self._looking_after: asyncio.Task[None] | None = None
@@ -71,6 +72,9 @@ class Caretaker(Compensator):
         """The calls that are undone before this process ends."""
         self._left: set[str] = set()
         self._has_told_of_waiting = False
+
+    def _raises_alarms_for(self, tool: str) -> bool:
+        return self._has_function(tool) or tool in self._unfinished.lacking_tools
 
     def _is_made_here(self, call_id: str) -> bool:
         return call_id in self._unfinished.runs or call_id in self._unfinished.followed or call_id in self._adopted

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 from epochfence.calls.call_log import CallLog, Numbered, Opened, as_label, is_absent, is_over
 from epochfence.calls.identity import Identity
-from epochfence.calls.rollbacks import first_entries, of_conversation
+from epochfence.calls.taking_back import first_entries, of_conversation
 from epochfence.clients.ledgers import Head
 from epochfence.clients.outcomes import Cancelled, Committed, Compensated, Compensating, Escalated, Kept, Permit
 from epochfence.protocol.conventions import ledgers

@@ -11,9 +11,8 @@ from epochfence.calls.call_log import ROLLBACK, TRANSACTION, CallLog, known
 from epochfence.calls.caretaker import Caretaker
 from epochfence.calls.labels import require_fit
 from epochfence.calls.resources import Resources
-from epochfence.calls.rollbacks import Rollbacks
 from epochfence.calls.runs import Happened, Run
-from epochfence.calls.taking_back import Entered, TakenBack, TakingBack
+from epochfence.calls.taking_back import Rollbacks, TakenBack, TakingBack
 from epochfence.calls.tools import Effect, Tool
 from epochfence.calls.transactions import Transaction
 from epochfence.calls.undoing import Undoing
@@ -210,8 +209,10 @@ class Calls:
                 return None
             request = request.task.result()
         outcome, run = request
-        if isinstance(outcome, Committed) and run is not None and (await self.undo(run.call_id, wait=False)).undone:
-            outcome = Compensating(outcome.call_id, outcome.incarnation, outcome.epoch, TAKEN_BACK)
+        if isinstance(outcome, Committed) and run is not None:
+            report = await self.undo(run.call_id, wait=False, asking=[around.call_id for around in run.chain])
+            if report.undone:
+                outcome = Compensating(outcome.call_id, outcome.incarnation, outcome.epoch, TAKEN_BACK)
         return Ended(outcome, run)
 
     def _leave(self, started: Started) -> None:
@@ -306,10 +307,7 @@ class Calls:
 
         `asking`: the calls whose tools ask for this undo. A tool that undoes its own inner call keeps its answer.
         """
-        taking_back, report = self._shared.taking_back, TakenBack()
-        entered = Entered(await taking_back.newest_run(call_id))
-        report.add(await taking_back.one(entered, wait=wait, group=taking_back.alone(set(asking))))
-        return report
+        return await self._shared.taking_back.undo(call_id, wait=wait, asking=set(asking))
 
     async def rollback(
         self, conversation: str, *, after: str | None = None, bookmark: str | None = None, asking: Iterable[str] = ()
@@ -322,8 +320,7 @@ class Calls:
         if bookmark is not None:
             head = await self.log.ledger(ledgers.conversation(conversation)).require_head("a rollback")
             seen = conversations.entries_before(bookmark, head)
-        plan = await self._rollbacks.plan(conversation, after, seen)
-        return await self._rollbacks.run(plan | {"asking": list(asking)})
+        return await self._rollbacks.run(await self._rollbacks.choose(conversation, after, seen, asking))
 
     async def calls_of(self, conversation: str) -> list[conversations.Seen]:
         """The calls that this agent has made in a conversation, oldest first."""

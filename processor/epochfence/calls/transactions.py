@@ -12,7 +12,7 @@ from epochfence.calls.call import Ended, Request, Shared
 from epochfence.calls.call_log import TRANSACTION
 from epochfence.calls.identity import Key
 from epochfence.calls.runs import Run, RunningCall
-from epochfence.calls.taking_back import Entered, NotUndone
+from epochfence.calls.taking_back import NotUndone
 from epochfence.calls.tools import Tool
 from epochfence.clients import call_ids
 from epochfence.clients.outcomes import Committed, Compensated, Compensating, Escalated
@@ -100,10 +100,11 @@ class Transaction:
             return ended, None
         with suppress(TimeoutError):
             async with timeout(self._shared.wait_timeout_ms / 1000):
-                left = await self._shared.taking_back.one(Entered(state.call_id))
-            kind = Escalated if isinstance(left, NotUndone) else Compensated
+                report = await self._shared.taking_back.until_undone(state)
+            left = next(iter(report.not_undone), None)
+            kind = Escalated if left is not None and left.call_id == state.call_id else Compensated
             now = kind(state.call_id, state.incarnation, state.epoch, reason=state.reason)
-            return Ended(now, ended.run), left if isinstance(left, NotUndone) else None
+            return Ended(now, ended.run), left
         return ended, None
 
 

@@ -21,23 +21,22 @@ from epochfence.calls.caretaker import Caretaker
 from epochfence.calls.identity import raise_newest_run
 from epochfence.calls.labels import CLAIMS, KEY, KEY_RUN, LINEAGE, of_user
 from epochfence.calls.resources import Resources
-from epochfence.calls.rollbacks import Rollbacks
 from epochfence.calls.runs import Happened, Phase
-from epochfence.calls.taking_back import FORGOTTEN, TakingBack
+from epochfence.calls.taking_back import Reason, Rollbacks, TakingBack
 from epochfence.calls.tools import CannotUndoNow, Effect, PersonNeeded, Tool
 from epochfence.calls.unfinished import Unfinished, UnfinishedCall, target_of
 from epochfence.clients import spans
 from epochfence.clients.call_state import HOLD_MAX_MS
 from epochfence.clients.compensator import CompensationRun, NoAnswer, NotCompensated
 from epochfence.clients.handlers import NoEffect
-from epochfence.clients.outcomes import Committed, Escalated
+from epochfence.clients.outcomes import Escalated
 from epochfence.clients.round_trip import again_and_again, pauses_s
 from epochfence.clients.token import FenceToken
 from epochfence.errors import LogError
 from epochfence.logger import Log
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import CallRef, Position, UndoTurn
-from epochfence.stories.relations import is_undo, undone_by
+from epochfence.stories.relations import is_undo
 from epochfence.stories.remarks import NO_UNDO
 from epochfence.system.asyncio_compat import timeout
 
@@ -117,7 +116,7 @@ class Undoing:
             raise failed.args[0] from None
         except PersonNeeded as error:
             call = self._caretaker.live(run)
-            if not call.is_refused and error.reason != NO_UNDO:
+            if error.reason != NO_UNDO:
                 compensated = CallRef(run.call_id, run.token.incarnation)
                 await again_and_again(partial(self._calls.record_refusal, compensated, run.token.epoch, error.reason))
             call.is_refused = True
@@ -135,7 +134,7 @@ class Undoing:
         kind, why_not = kind_of(case.effect.call_id), None
         has_started = await self._close_start(case) and (ours is None or ours.phase is not Phase.NOT_STARTED)
         if kind == ROLLBACK:
-            await self._rollbacks.finish(run.call_id, run.arguments)
+            await self._rollbacks.compensate(run.call_id, run.arguments)
         elif case.may_have_inner_calls and (has_started or LINEAGE in case.labels):
             why_not = await self._take_back_inner_calls(case, [] if ours is None else ours.inner)
         if has_started and kind not in (ROLLBACK, TRANSACTION):
@@ -143,23 +142,18 @@ class Undoing:
         if why_not is not None:
             if case.last_turn is not None:
                 await asyncio.shield(case.last_turn)  # the refusal is the next entry of the same ledger
-            raise PersonNeeded(why_not)
+            raise why_not
         await self._finish(case)
 
     async def _case_of(self, run: CompensationRun) -> _Case:
         labels, occurred_ms = await self._opening(run.call_id, run.token.incarnation)
         shown, may_have_inner_calls = run, True
         if is_undo(run.call_id):
-            undone = undone_by(run.call_id, labels) or run.call_id
-            success = self._taking_back.successes.get(undone)
-            state = await self._calls.state(undone) if success is None else success.state
-            if not isinstance(state, Committed):
-                raise PersonNeeded(FORGOTTEN)
+            success = await self._taking_back.success_undone_by(CallRef(run.call_id, run.token.incarnation))
             if success is None:
-                labels, occurred_ms = await self._opening(state.call_id, state.incarnation)
-            else:
-                labels, occurred_ms = success.call.labels, success.call.occurred_at_ms
-                may_have_inner_calls = success.may_have_inner_calls
+                raise PersonNeeded(Reason.FORGOTTEN.value)
+            state, call, may_have_inner_calls = success
+            labels, occurred_ms = call.labels, call.occurred_at_ms
             # A fence guard compares the tokens of one call_id. The undo's token must be above that of the success.
             token = FenceToken(state.incarnation, state.epoch + run.token.epoch)
             shown = replace(run, call_id=state.call_id, token=token, evidence=state.payload)
@@ -197,19 +191,15 @@ class Undoing:
         case.effect = replace(case.effect, before=start.entry.before)
         return True
 
-    async def _take_back_inner_calls(self, case: _Case, known_here: list[str]) -> str | None:
-        """Returns the reason if an inner call still has its effect."""
+    async def _take_back_inner_calls(self, case: _Case, known_here: list[str]) -> PersonNeeded | None:
+        """Returns the refusal if an inner call still has its effect."""
         lineage, call = case.labels.get(LINEAGE, str(case.undone)), self._unfinished.calls.get(case.run.call_id)
         # The first try may have removed the reason of a refusal. More tries would only repeat the alarms.
         asks_again = call is None or not call.is_refused or call.failures <= 1
-        report = await self._taking_back.inner_calls(
-            lineage, known_here, keep_ms=KEEP_WHILE_UNDONE_MS, asks_again=asks_again
-        )
-        if report is None:
-            is_transaction = kind_of(case.effect.call_id) == TRANSACTION
-            return "the log has forgotten its calls" if is_transaction and self._may_be_forgotten(case) else None
-        left = report.not_undone
-        return f"its inner call {left[0]}{f', and {len(left) - 1} more' if left[1:] else ''}" if left else None
+        inner = await self._taking_back.inner_calls(lineage, known_here, asks_again=asks_again)
+        if inner.is_empty and kind_of(case.effect.call_id) == TRANSACTION and self._may_be_forgotten(case):
+            return PersonNeeded("the log has forgotten its calls")
+        return inner.refusal
 
     async def _finish(self, case: _Case) -> None:
         """Wait for what is left before the OK, and let one process send it."""

@@ -80,6 +80,8 @@ class Unfinished:
         """The runs of this process, until their calls are over and their tools have answered."""
         self.followed: Counter[str] = Counter()
         """The calls that a task of this process opens, follows or takes back."""
+        self.lacking_tools: set[str] = set()
+        """The tools that this process lacks, and for whose calls it has asked a person."""
         self._with_target: dict[Target, set[str]] = {}
         self._targets: dict[str, Target] = {}
         self._silent: OrderedDict[Target, list[tuple[int, str]]] = OrderedDict()

@@ -6,7 +6,8 @@ from typing import Annotated, NamedTuple
 
 import typer
 
-from epochfence.calls.by_a_person import (
+from epochfence.calls.call_log import CallLog, read
+from epochfence.calls.taking_back.by_a_person import (
     CANNOT,
     NEEDS_A_PERSON,
     NO_PROCESS,
@@ -16,7 +17,6 @@ from epochfence.calls.by_a_person import (
     Line,
     PersonsUndo,
 )
-from epochfence.calls.call_log import CallLog, read
 from epochfence.cli._archive import log_options
 from epochfence.cli._lines import Lines
 from epochfence.cli._options import BootstrapServers, Prefix

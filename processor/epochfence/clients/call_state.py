@@ -183,10 +183,10 @@ class CallHistory:
             return Compensated(call_id, incarnation, epoch, decision.unsettled, await self._why_given_up())
         payload = await self._committed_payload(found)
         if decision.committed_outcome is Outcome.FAILURE:
-            return Failed(call_id, incarnation, epoch, payload, decision.unsettled)
+            return Failed(call_id, incarnation, epoch, payload, decision.unsettled, seq=decision.commit_seq or 0)
         if payload is None:
             raise LogError(f"call {call_id!r}: the decision that commits its success carries no payload")
-        return Committed(call_id, incarnation, epoch, payload, decision.unsettled)
+        return Committed(call_id, incarnation, epoch, payload, decision.unsettled, seq=decision.commit_seq or 0)
 
     async def _closed_view(self, found: CommittedDecision) -> CallView | None:
         """The view of a committed call that includes the OK of its live epoch. None if the call cannot have one.

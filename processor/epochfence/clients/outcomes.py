@@ -47,6 +47,8 @@ class Committed:
     epoch: int
     payload: bytes
     unsettled: bool = False
+    seq: int = field(default=0, compare=False, repr=False, kw_only=True)
+    """The number of the decision with this answer in the call's partition."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,6 +60,8 @@ class Failed:
     epoch: int
     payload: bytes | None
     unsettled: bool = False
+    seq: int = field(default=0, compare=False, repr=False, kw_only=True)
+    """The number of the decision with this answer in the call's partition."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,13 +5,14 @@ import asyncio
 import pytest
 
 from epochfence.agents import fenced
-from epochfence.calls.by_a_person import LEFT_OUT, UNFINISHED, PersonsUndo
 from epochfence.calls.call_log import CallLog
-from epochfence.calls.sharing import RELIED_ON
-from epochfence.calls.taking_back import KEPT_BY_A_PERSON
+from epochfence.calls.taking_back import Reason
+from epochfence.calls.taking_back.by_a_person import NO_TOOL, UNFINISHED, PersonsUndo
 from epochfence.clients.operator import Operator
 from epochfence.stories.relations import undo_id
 from tests.support.logs.shop import scene
+
+HELD = "another call or transaction has got its answer by its key"
 
 
 async def person(shop):
@@ -85,10 +86,10 @@ async def with_a_tool_that_has_gone(shop):
 
 
 @scene
-async def test_calls_that_the_rollback_has_left_out_are_not_said_to_be_on_record(shop):
+async def test_calls_whose_tool_no_agent_has_need_a_person(shop):
     await with_a_tool_that_has_gone(shop)
-    assert await applied(shop) == [("cannot be undone", LEFT_OUT)] * 2 + [("undone", "")]
-    assert shop.changed == {"b": 1, "c": 1}
+    assert await applied(shop) == [("cannot be undone", NO_TOOL)] * 2 + [("undone", "")]
+    assert (shop.changed, len(shop.for_a_person())) == ({"b": 1, "c": 1}, 2)
 
 
 @scene
@@ -97,19 +98,17 @@ async def test_a_rollback_that_waits_for_an_earlier_call_names_the_calls_that_it
     shop.undo_fails = lambda undo: True
     for _ in ("opens the rollback", "joins it"):
         *left_out, (state, _) = await applied(shop)
-        assert (left_out, state in UNFINISHED) == ([("cannot be undone", LEFT_OUT)] * 2, True)
+        assert (left_out, state in UNFINISHED) == ([("cannot be undone", NO_TOOL)] * 2, True)
     assert shop.changed == {"a": 1, "b": 1, "c": 1}
 
 
 @scene
-async def test_a_call_that_was_left_out_is_undone_alone_by_an_agent_with_its_tool(shop):
+async def test_a_call_that_was_left_out_is_undone_by_the_next_agent_with_its_tool(shop):
     await with_a_tool_that_has_gone(shop)
     await applied(shop)
-    asked = await person(shop)
-    await asked.choose_call(shop.ids[-1])
     await shop.open(shop.tool(name="old"))
-    assert [line.state async for line in asked.apply(await asked.lines(), 300)] == ["undone"]
-    assert shop.changed == {"b": 1}
+    await asyncio.sleep(60)
+    assert (shop.changed, shop.for_a_person()) == ({}, [])
 
 
 @scene
@@ -120,7 +119,7 @@ async def test_the_preview_names_a_call_whose_answer_a_transaction_has_got_by_it
         await add("a")
     assert [(line.state, line.reason) for line in await (await chosen(shop)).lines()] == await applied(shop)
     ((state, reason),) = await applied(shop)
-    assert (state, reason.startswith(RELIED_ON), shop.changed) == ("cannot be undone", True, {"a": 1})
+    assert (state, reason.startswith(HELD), shop.changed) == ("cannot be undone", True, {"a": 1})
     assert "`epochfence undo`" in reason
 
 
@@ -149,10 +148,29 @@ async def with_a_shared_inner_call(shop):
 async def test_the_preview_of_a_transaction_with_a_call_that_stays_is_what_happens(shop):
     await with_a_shared_inner_call(shop)
     shown = await (await chosen(shop)).lines()
+    assert [line.state for line in shown] == ["to undo", "cannot be undone", "to undo"]
+    assert [state for state, _ in await applied(shop)] == ["undone", "cannot be undone", "undone"]
+    assert (shop.changed, shop.for_a_person()) == ({"a": 1}, [])
+
+
+async def with_a_changed_inner_call(shop):
+    """The transaction `trip` has booked rows a and b. Another conversation has changed a since."""
+    fence, add = await shop.replica()
+    async with fence.transaction("trip"):
+        await add("a")
+        await add("b")
+    await shop.ask(fence, add, "a", conversation="other")
+    return fence
+
+
+@scene
+async def test_the_preview_of_a_transaction_with_a_call_that_will_be_refused_is_what_happens(shop):
+    await with_a_changed_inner_call(shop)
+    shown = await (await chosen(shop)).lines()
     assert [line.state for line in shown] == ["to undo", "cannot be undone", "cannot be undone"]
     assert "needs a person" in shown[-1].reason
     assert [state for state, _ in await applied(shop)] == ["undone", "cannot be undone", "cannot be undone"]
-    assert (shop.changed, len(shop.for_a_person())) == ({"a": 1}, 1)
+    assert (shop.changed, len(shop.for_a_person())) == ({"a": 2}, 2)
 
 
 @scene
@@ -171,7 +189,7 @@ async def test_the_preview_of_one_call_warns_that_another_relies_on_it(shop):
     asked = await person(shop)
     await asked.choose_call(shop.ids[0])
     ((state, reason),) = [(line.state, line.reason) for line in await asked.lines()]
-    assert (state, reason.startswith(RELIED_ON)) == ("to undo", True)
+    assert (state, reason.startswith(HELD)) == ("to undo", True)
 
 
 @scene
@@ -183,7 +201,7 @@ async def test_a_success_that_a_person_has_kept_after_its_undo_failed_is_shown_a
         await applied(shop)
     operator = Operator(await shop.stack.enter_async_context(shop.cluster.connect()), "ada")
     assert [found async for found in operator.keep(undo_id(shop.ids[0]))]
-    kept = [("cannot be undone", KEPT_BY_A_PERSON)]
+    kept = [("cannot be undone", Reason.KEPT_BY_A_PERSON.value)]
     assert [(line.state, line.reason) for line in await (await chosen(shop)).lines()] == kept
     assert (await applied(shop), shop.changed) == (kept, {"a": 1})
 
@@ -201,19 +219,19 @@ async def test_a_late_call_without_an_undo_is_said_to_need_a_person(shop):
 
 @scene
 async def test_the_refusal_of_an_earlier_rollback_is_not_the_result_of_this_one(shop):
-    fence = await with_a_shared_inner_call(shop)
+    fence = await with_a_changed_inner_call(shop)
     await fence.rollback("trip")
-    await fence.undo(shop.ids[0])
+    await fence.rollback("other")
     assert (set(await applied(shop)), shop.for_a_person(), shop.changed) == ({("undone", "")}, [], {})
 
 
 @scene
 async def test_a_refusal_that_holds_again_is_reported_again(shop):
-    await with_a_shared_inner_call(shop)
+    await with_a_changed_inner_call(shop)
     first = await applied(shop)
     while await (await chosen(shop)).is_asked_for():
         await asyncio.sleep(1)
-    assert (await applied(shop), shop.changed) == (first, {"a": 1})
+    assert (await applied(shop), shop.changed) == (first, {"a": 2})
     assert first[-1][1].startswith("its inner call add")
 
 
@@ -240,7 +258,7 @@ async def test_a_shared_call_that_goes_with_its_own_transaction_later_is_reporte
 
 
 @scene
-async def test_a_call_that_stays_for_a_left_out_tool_is_not_said_to_lack_its_own(shop):
+async def test_a_tool_that_no_agent_has_releases_its_hold_and_needs_a_person(shop):
     add = shop.tool(key=lambda args: args["row"])
 
     @fenced(undo=lambda undo: None, timeout=3)
@@ -253,7 +271,7 @@ async def test_a_call_that_stays_for_a_left_out_tool_is_not_said_to_lack_its_own
     kill()
     await shop.replica(key=lambda args: args["row"])
     (_, of_outer), (_, of_shared) = await applied(shop)
-    assert (of_outer, of_shared.startswith(RELIED_ON), shop.changed) == (LEFT_OUT, True, {"a": 1})
+    assert (of_outer, of_shared, shop.changed, len(shop.for_a_person())) == (NO_TOOL, "", {}, 1)
 
 
 @scene

@@ -422,7 +422,7 @@ async def test_every_conversation_that_has_the_answer_of_a_key_is_told_of_its_un
 
 
 @scene
-async def test_a_transaction_leaves_a_keyed_call_on_which_another_has_committed_to_a_person(shop):
+async def test_a_transaction_leaves_a_keyed_call_to_the_other_transaction_that_holds_it(shop):
     fence, add = await shop.replica(key=lambda args: args["row"])
 
     async def block(name, wait, fails):
@@ -434,4 +434,7 @@ async def test_a_transaction_leaves_a_keyed_call_on_which_another_has_committed_
                 raise KeyError
 
     ended = await asyncio.gather(block("first", 0, True), block("second", 1, False), return_exceptions=True)
-    assert ("A person has been asked" in ended[0].__notes__[0], ended[1], shop.changed) == (True, None, {"a": 1})
+    assert "add (key/add/a) was not undone" in ended[0].__notes__[0]
+    assert (ended[1], shop.changed, shop.for_a_person()) == (None, {"a": 1}, [])
+    await fence.rollback("second")
+    assert shop.changed == {}

@@ -1,4 +1,4 @@
-"""A keyed call whose answer several outer calls have got. Its effect stays as long as one of them stands."""
+"""A keyed call whose answer several outer calls have got. It goes with its last holder."""
 
 import asyncio
 import random
@@ -8,12 +8,14 @@ from contextvars import Context
 import pytest
 
 from epochfence.agents import NotDone, fenced
-from epochfence.calls.by_a_person import PersonsUndo
 from epochfence.calls.call_log import CallLog
-from epochfence.calls.sharing import RELIED_ON, Sharing
 from epochfence.calls.taking_back import TakingBack
+from epochfence.calls.taking_back.by_a_person import PersonsUndo
+from epochfence.calls.taking_back.holding import HoldsLedger
 from epochfence.clients import NoEffect, Planner
 from tests.support.logs.shop import scene
+
+HELD = "another call or transaction has got its answer by its key, and still holds it"
 
 
 def by_row(args):
@@ -73,7 +75,7 @@ async def test_a_call_stays_while_the_transaction_around_it_stands(shop):
     await book(fence, add, [["a"], "a"])
     outer, nested, *_ = await fence.calls_of("trip")
     (left,) = (await fence.undo(nested.call_id)).not_undone
-    assert (RELIED_ON in left.reason, shop.changed) == (True, {"a": 1})
+    assert (HELD in left.reason, shop.changed) == (True, {"a": 1})
     assert (await fence.undo(outer.call_id)).not_undone == []
     assert (shop.changed, shop.for_a_person()) == ({}, [])
 
@@ -119,8 +121,8 @@ async def test_a_keyed_tool_that_stays_for_another_transaction_keeps_its_inner_c
     assert ({left.tool for left in report.not_undone}, shop.changed) == ({"add", "around"}, {"a": 1})
     log = CallLog(await shop.stack.enter_async_context(shop.cluster.connect()), "reader", 30_000)
     assert not [one for one in await log.entries(await log.head("conversation/trip")) if "taken_back" in one.fields]
-    await fence.rollback("other")
-    assert ((await fence.rollback("trip")).not_undone, shop.changed, shop.undone) == ([], {}, ["a"])
+    assert ((await fence.rollback("other")).not_undone, shop.changed) == ([], {})
+    assert ((await fence.rollback("trip")).not_undone, shop.undone) == ([], ["a"])
 
 
 @pytest.mark.parametrize("asks", [False, True])
@@ -131,21 +133,23 @@ async def test_a_call_stays_for_a_tool_of_another_conversation_until_that_is_und
     await shop.ask(fence, add, "a")
     await answered(shop, fence, around, "other")
     (left,) = (await fence.rollback("trip")).not_undone
-    assert (left.reason, shop.changed) == (RELIED_ON, {"a": 1})
-    await fence.rollback("other")
-    assert ((await fence.rollback("trip")).not_undone, shop.changed) == ([], {})
+    assert (left.reason, shop.changed) == (f"{HELD} (step/other/1/a/0)", {"a": 1})
+    report = await fence.rollback("other")
+    assert ((shop.ids[0], "add") in report.undone, report.not_undone, shop.changed) == (True, [], {})
 
 
-@pytest.mark.parametrize(("is_shared", "state"), [(True, "cannot be undone"), (False, "to undo")])
+@pytest.mark.parametrize("is_shared", [True, False])
 @scene
-async def test_the_preview_of_one_transaction_looks_at_its_inner_calls(shop, is_shared, state):
+async def test_the_preview_of_one_transaction_names_the_inner_call_that_stays(shop, is_shared):
     fence, add = await shop.replica(key=by_row)
     await book(fence, add, [["a"], "b", "a"])
     await book(fence, add, ["a" if is_shared else "c"], "other")
-    asked, (shown,) = await previewed(shop, (await fence.calls_of("trip"))[0].call_id)
-    assert (shown.state, shop.ids[0] in shown.reason) == (state, is_shared)
-    ends = [line.state async for line in asked.apply([shown], 300)]
-    assert (ends, shop.changed) == (([state], {"a": 1}) if is_shared else (["undone"], {"c": 1}))
+    asked, shown = await previewed(shop, (await fence.calls_of("trip"))[0].call_id)
+    held = [(shop.ids[0], "cannot be undone")] * is_shared
+    assert [(line.call_id, line.state) for line in shown] == [("transaction/trip/0", "to undo"), *held]
+    ends = [(line.call_id, line.state) async for line in asked.apply(shown, 300)]
+    assert ends == [("transaction/trip/0", "undone"), *held]
+    assert (shop.changed, shop.for_a_person()) == ({"a" if is_shared else "c": 1}, [])
 
 
 async def with_a_keyed_trip(shop, **options):
@@ -178,14 +182,14 @@ async def test_a_key_gives_no_old_answer_while_a_rollback_undoes_the_inner_calls
 
 @pytest.mark.parametrize("way", ["rollback", "undo"])
 @scene
-async def test_a_key_gives_no_old_answer_after_an_inner_call_was_undone(shop, way):
+async def test_an_inner_call_of_a_keyed_call_is_not_undone_alone(shop, way):
     fence, trip = await with_a_keyed_trip(shop)
-    await (fence.rollback("trip", after=shop.ids[0]) if way == "rollback" else fence.undo(shop.ids[1]))
-    with pytest.raises(NotDone, match="key is free after the undo of the whole call"):
-        await trip("Rome")
-    assert shop.changed == {"a": 1}
-    await fence.undo((await fence.calls_of("trip"))[0].call_id)
+    report = await (fence.rollback("trip", after=shop.ids[0]) if way == "rollback" else fence.undo(shop.ids[1]))
+    whole = "its outer call key/trip/Rome has a key, and is taken back only as a whole"
+    assert (report.undone, report.not_undone) == ([], [(shop.ids[1], "add", whole)])
     assert (await trip("Rome"), shop.changed) == (2, {"a": 1, "b": 1})
+    await fence.undo("key/trip/Rome")
+    assert (shop.changed, await trip("Rome"), shop.started) == ({}, 2, list("abab"))
 
 
 @scene
@@ -210,10 +214,10 @@ async def test_a_keyed_tool_that_undoes_its_own_inner_call_keeps_its_answer(shop
 @pytest.mark.parametrize("moment", ["before", "after"])
 @scene
 async def test_a_transaction_that_asks_just_as_the_undo_begins_has_the_effect(shop, monkeypatch, moment):
-    """It asks when the rollback has found no sharer, or at the last step before the undo opens."""
+    """It asks when the rollback has found no other holder, or at the last step before the undo opens."""
     fence, add = await shop.replica(key=by_row)
     await shop.ask(fence, add, "a")
-    owner, name = (Sharing, "why_it_stays") if moment == "before" else (TakingBack, "_tell_conversations")
+    owner, name = (HoldsLedger, "_read") if moment == "before" else (TakingBack, "_tell_conversations")
     step, asked = getattr(owner, name), []
 
     async def then_ask(*arguments):
@@ -257,7 +261,7 @@ async def test_a_repeated_transaction_learns_of_an_undo_from_the_inner_call_itse
 
 
 @scene
-async def test_a_key_gives_no_old_answer_if_an_inner_call_was_undone_from_outside_while_its_tool_ran(shop):
+async def test_an_inner_call_of_a_keyed_tool_that_runs_is_not_undone_from_outside(shop):
     add = shop.tool()
 
     @fenced(undo=lambda undo: None, timeout=30, key=lambda args: args["name"])
@@ -267,24 +271,20 @@ async def test_a_key_gives_no_old_answer_if_an_inner_call_was_undone_from_outsid
     fence = await shop.open(add, trip)
     running = asyncio.create_task(trip("Rome"))
     await asyncio.sleep(1)
-    await fence.undo(shop.ids[0])
-    await running
-    with pytest.raises(NotDone, match="an inner call"):
-        await trip("Rome")
+    assert "key/trip/Rome" in (await fence.undo(shop.ids[0])).not_undone[0].reason
+    assert (await running, await trip("Rome"), shop.changed) == (1, 1, {"a": 1})
 
 
 @scene
-async def test_a_keyed_tool_without_an_undo_refuses_at_once_when_its_inner_calls_are_gone(shop):
+async def test_a_keyed_tool_without_an_undo_keeps_its_inner_calls_and_its_answer(shop):
     fence, trip = await with_a_keyed_trip(shop, undo=None)
-    await fence.rollback("trip")
-    async with asyncio.timeout(1):
-        with pytest.raises(NotDone, match="no undo, so the key stays taken"):
-            await trip("Rome")
-    assert shop.changed == {}
+    report = await fence.rollback("trip")
+    assert (report.undone, len(report.not_undone)) == ([], 3)
+    assert (await trip("Rome"), shop.changed) == (2, {"a": 1, "b": 1})
 
 
 @scene
-async def test_a_call_that_succeeds_just_before_its_cancellation_is_checked_for_sharers(shop, monkeypatch):
+async def test_a_transaction_gets_no_answer_from_a_call_that_succeeds_after_its_last_release(shop, monkeypatch):
     fence, add = await shop.replica(key=by_row)
     first = asyncio.create_task(shop.ask(fence, add, "a", takes=1))
     await asyncio.sleep(0.1)
@@ -292,24 +292,25 @@ async def test_a_call_that_succeeds_just_before_its_cancellation_is_checked_for_
     cancel = Planner.cancel
 
     async def too_late(*arguments):
-        await other
+        await first
         return await cancel(*arguments)
 
     monkeypatch.setattr(Planner, "cancel", too_late)
-    (left,) = (await fence.rollback("trip")).not_undone
-    assert (left.reason, await first, shop.changed) == (RELIED_ON, 1, {"a": 1})
+    assert (await fence.rollback("trip")).not_undone == []
+    await other
+    assert (shop.started, shop.undone, shop.changed) == (["a", "a"], ["a"], {"a": 1})
 
 
+@pytest.mark.parametrize(("obstacle", "for_a_person"), [("a holder", 0), ("a later change", 4)])
 @scene
-async def test_the_tries_of_a_refused_transaction_do_not_multiply_the_alarms(shop):
-    alarms, add = [], shop.tool(key=by_row)
+async def test_nested_transactions_do_not_multiply_the_alarms_for_an_inner_call(shop, obstacle, for_a_person):
+    alarms, add = [], shop.tool(key=by_row if obstacle == "a holder" else None)
     fence = await shop.open(add, on_attention=alarms.append)
     await book(fence, add, [[["a"]]])
     await book(fence, add, ["a"], "other")
-    await fence.undo((await fence.calls_of("trip"))[0].call_id)
+    await fence.undo("transaction/trip/0")
     await asyncio.sleep(600)
-    assert (shop.changed, len(shop.for_a_person())) == ({"a": 1}, 3)
-    assert 3 <= len(alarms) <= 1 + 2 + 4, "each transaction asks twice for its inner one"
+    assert (shop.undone, len(shop.for_a_person()), len(alarms)) == ([], for_a_person, for_a_person)
 
 
 @scene
@@ -330,28 +331,71 @@ async def test_a_transaction_ends_whose_older_part_has_repeated_a_call_of_its_ne
     assert (shop.changed, shop.for_a_person()) == ({}, [])
 
 
-@pytest.mark.parametrize("asks_again", [False, True])
+@pytest.mark.parametrize("first", ["trip", "other"])
+@pytest.mark.parametrize("replicas", [1, 2])
 @scene
-async def test_a_sharer_goes_just_after_the_rollback_has_kept_a_continued_tool(shop, monkeypatch, asks_again):
-    """The run that continues a question is newer than its inner calls, so the rollback meets it first."""
-    around = tool_around(add := shop.tool(), asks=True, key=by_row)
-    fence = await shop.open(add, around)
-    await answered(shop, fence, around, "trip")
-    await book(fence, around, ["a"], "other")
-    release, has_kept = Sharing.release, asyncio.Event()
+async def test_a_shared_call_is_undone_by_the_rollback_of_its_last_holder(shop, first, replicas):
+    fences = [await shop.replica(key=by_row) for _ in range(replicas)]
+    await book(*fences[0], [["a"], "b"])
+    await book(*fences[-1], ["a"], "other")
+    report = await fences[0][0].rollback(first)
+    assert [left.call_id for left in report.not_undone] == [shop.ids[0]] * (first == "trip")
+    assert shop.rows["a"] == 1
+    report = await fences[-1][0].rollback("other" if first == "trip" else "trip")
+    assert ((shop.ids[0], "add") in report.undone, report.not_undone) == (True, [])
+    assert (shop.changed, shop.for_a_person()) == ({}, [])
+    assert "taken back" in (await fences[0][0].missed("trip", is_known=lambda *_: True)).text
 
-    async def slowly(*arguments):
-        if (reason := await release(*arguments)) == RELIED_ON and not has_kept.is_set():
-            has_kept.set()
-            await asyncio.sleep(5)
-        return reason
 
-    monkeypatch.setattr(Sharing, "release", slowly)
-    first = asyncio.create_task(fence.rollback("trip"))
-    await has_kept.wait()
+@scene
+async def test_the_undo_of_the_last_holder_names_the_call_that_goes_with_it(shop):
+    fence, add = await shop.replica(key=by_row)
+    await book(fence, add, ["a"])
+    await book(fence, add, ["a"], "other")
+    await fence.undo("transaction/trip/0")
+    _, shown = await previewed(shop, "transaction/other/0")
+    both = ["transaction/other/0", shop.ids[0]]
+    assert [(line.call_id, line.state) for line in shown] == [(call_id, "to undo") for call_id in both]
+    assert ([undone.call_id for undone in (await fence.undo(both[0])).undone], shop.changed) == (both, {})
+
+
+@scene
+async def test_a_held_call_is_undone_after_the_later_calls_on_its_resource(shop):
+    keyed, plain = shop.tool(key=by_row, name="keyed"), shop.tool()
+    fence = await shop.open(keyed, plain)
+    await shop.ask(fence, keyed, "a", conversation="other")
+    await shop.ask(fence, plain, "a", amount=10)
+    await book(fence, keyed, ["a"])
     await fence.rollback("other")
-    if asks_again:
-        assert ((await fence.rollback("trip")).not_undone, shop.changed) == ([], {})
-    else:
-        assert (len((await first).not_undone), shop.changed) == (2, {"a": 1})
-    await first
+    assert ((await fence.rollback("trip")).not_undone, shop.changed, shop.for_a_person()) == ([], {}, [])
+
+
+@scene
+async def test_a_tool_that_repeats_a_call_and_then_has_no_effect_releases_it(shop):
+    add = shop.tool(key=by_row)
+
+    @fenced(undo=lambda undo: None, timeout=30, no_effect=LookupError)
+    async def declined() -> None:
+        await add("a")
+        await asyncio.sleep(5)
+        raise LookupError
+
+    fence = await shop.open(add, declined)
+    await shop.ask(fence, add, "a")
+    running = asyncio.create_task(shop.ask(fence, declined, conversation="other"))
+    await asyncio.sleep(1)
+    assert len((await fence.rollback("trip")).not_undone) == 1
+    with pytest.raises(LookupError):
+        await running
+    assert shop.changed == {}
+
+
+@scene
+async def test_a_repetition_finishes_an_undo_by_id_whose_process_has_died_after_the_override(shop, monkeypatch):
+    fence, add = await shop.replica(key=by_row)
+    await shop.ask(fence, add, "a")
+    with monkeypatch.context() as patch:
+        patch.setattr(TakingBack, "_take_back", lambda *_: give_up())
+        with pytest.raises(LookupError):
+            await fence.undo(shop.ids[0])
+    assert (await add("a"), shop.undone, shop.started) == (1, ["a"], ["a", "a"])

@@ -14,19 +14,27 @@ and it skips an entry that has none of the ledger's types.
 | `equal` | the calls that came after the undo of an equal call |
 | `heartbeats` | the heartbeats of a call |
 | `undos` | the turns to run the undo of a call |
+| `reach` | where the log has the calls of a rollback |
+| `undo_opened` | none. The undo of a success closes the ledger |
+
+The holds of a keyed call are in `holds.py`, with their rules.
 """
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from hashlib import sha256
-from typing import Any, Generic, NamedTuple, Protocol, Self, TypeVar
+from typing import Any, Final, Generic, NamedTuple, Protocol, Self, TypeVar
 
 from epochfence.protocol.events import MAX_LABEL_BYTES
 
 Fields = Mapping[str, Any]
 
-RESOURCE_PREFIX = "resource/"
-KEY_PREFIX = "key/"
+RESOURCE_PREFIX: Final = "resource/"
+KEY_PREFIX: Final = "key/"
+KEEP_FOR_OPEN_WORK_MS: Final = 30 * 24 * 3600 * 1000
+"""Open work may wait this long beyond `retention_ms` for an agent or a person, and lose none of its ledgers."""
+NOTHING_TO_UNDO: Final = 0
+"""The note of a call that leaves no effect once it is closed. Any other note is the seq of a decision with its end."""
 
 
 class Writable(Protocol):
@@ -45,6 +53,8 @@ class Ledger(Generic[EntryType]):
 
     name: str
     _from_fields: Callable[[Fields], EntryType]
+    serves_open_work: bool = False
+    """Whether an undo needs the entries. Each append then keeps the ledger for KEEP_FOR_OPEN_WORK_MS more."""
 
     def parse(self, fields: Fields) -> EntryType | None:
         """The entry with these fields. None if another program has written something else."""
@@ -62,6 +72,20 @@ class CallRef(NamedTuple):
 
     def __str__(self) -> str:
         return f"{self.call_id}@{self.incarnation}"
+
+
+@dataclass(frozen=True, slots=True)
+class NoFields:
+    """The type for a ledger that has no entries. Its one fact is whether it is closed."""
+
+    def to_fields(self) -> dict[str, Any]:
+        """The JSON object that is stored."""
+        return {}
+
+    @classmethod
+    def from_fields(cls, fields: Fields) -> Self:
+        """Read a stored entry."""
+        return cls()
 
 
 def as_label(text: str) -> str:
@@ -189,25 +213,26 @@ def added(agent: str, name: str) -> Ledger[Addition]:
 
 @dataclass(frozen=True, slots=True)
 class InnerCall:
-    """A request for a call within the call `outer`."""
+    """A request for a call within the call `outer`. A second entry has a `note` of the call's end."""
 
     call_id: str
     tool: str
     outer: str
+    note: int | None = None
 
     def to_fields(self) -> dict[str, Any]:
         """The JSON object that is stored."""
-        return {"call": self.call_id, "tool": self.tool, "outer": self.outer}
+        return _present(call=self.call_id, tool=self.tool, outer=self.outer, note=self.note)
 
     @classmethod
     def from_fields(cls, fields: Fields) -> Self:
         """Read a stored entry."""
-        return cls(fields["call"], fields["tool"], fields["outer"])
+        return cls(fields["call"], fields["tool"], fields["outer"], fields.get("note"))
 
 
 def inner(lineage: str) -> Ledger[InnerCall]:
     """The ledger of a call's inner calls. `lineage` is the call's label `~lineage`, or else its CallRef."""
-    return Ledger(f"inner/{as_label(lineage)}", InnerCall.from_fields)
+    return Ledger(f"inner/{as_label(lineage)}", InnerCall.from_fields, serves_open_work=True)
 
 
 # ---- resource and start ---------------------------------------------------------------------------------------------
@@ -256,7 +281,7 @@ class Claim:
 
 def resource(name: str) -> Ledger[Claim]:
     """The ledger of a resource. Each claim is appended with an expected count."""
-    return Ledger(RESOURCE_PREFIX + name, Claim.from_fields)
+    return Ledger(RESOURCE_PREFIX + name, Claim.from_fields, serves_open_work=True)
 
 
 @dataclass(frozen=True, slots=True)
@@ -283,7 +308,7 @@ class Start:
 
 def start(call: CallRef) -> Ledger[Start]:
     """The ledger with the start of a call. The tool does not start after the undo has closed it."""
-    return Ledger(f"start/{call}", Start.from_fields)
+    return Ledger(f"start/{call}", Start.from_fields, serves_open_work=True)
 
 
 # ---- undos ----------------------------------------------------------------------------------------------------------
@@ -333,6 +358,30 @@ class UndoTurn:
 def undos(compensated: CallRef) -> Ledger[UndoTurn]:
     """The ledger of a compensation's turns. Each entry is appended with an expected count."""
     return Ledger(f"undos/{compensated}", UndoTurn.from_fields)
+
+
+# ---- reach and undo_opened ------------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True)
+class Reach:
+    """Notes of a rollback's calls, by their call_ids. A later note of a call replaces an earlier one."""
+
+    notes: Mapping[str, int]
+
+    def to_fields(self) -> dict[str, Any]:
+        """The JSON object that is stored."""
+        return {"notes": self.notes}
+
+
+def reach(rollback: str) -> Ledger[Reach]:
+    """The ledger by which a rollback finds the calls that the log forgets while it waits."""
+    return Ledger(f"reach/{rollback}", lambda fields: Reach(dict(fields["notes"])), serves_open_work=True)
+
+
+def undo_opened(success: CallRef) -> Ledger[NoFields]:
+    """A ledger that is closed after the undo of a success has opened, and that outlives the undo."""
+    return Ledger(f"undo-opened/{success}", NoFields.from_fields)
 
 
 # ---- key, equal and heartbeats --------------------------------------------------------------------------------------

@@ -15,8 +15,12 @@ ORDER = "~order"
 """The label of an undo call by which `audit verify` checks it. Its text is an `Order`."""
 FINISH = "~finish"
 """The label of a call that a fence finishes when it is in doubt. Its text is a `finishing.FinishLabel`."""
+SUCCESS = "~success"
+"""The label of an undo call with the seq of a decision that shows the success, which the log may forget."""
 TRACE_ID, SPAN_ID = "trace_id", "span_id"
-OWN_LABELS = frozenset({ORDER, CONVERSATION, OUTER, UNDOES, CLAIMS, KEY, KEY_RUN, LINEAGE, FINISH, TRACE_ID, SPAN_ID})
+OWN_LABELS = frozenset(
+    {ORDER, CONVERSATION, OUTER, UNDOES, CLAIMS, KEY, KEY_RUN, LINEAGE, FINISH, SUCCESS, TRACE_ID, SPAN_ID}
+)
 """The labels that epochfence sets. All others are the user's."""
 TRANSACTION, ROLLBACK = "transaction", "rollback"
 """The tools of epochfence itself. The call_ids of their calls begin with the same word."""

@@ -1,0 +1,433 @@
+"""Undoes the steps of a plan, one after another. An undo that fails lets the older calls wait.
+
+An open call is given up. A succeeded call is never changed: its undo is a call of its own, with one id for all
+processes. That call is opened and cancelled at once, so that its compensation is durable and any replica runs it.
+
+The undo of an outer call makes a plan for its inner calls. So a request for one call writes nothing but that call's
+undo, and no release is ever without a durable owner.
+"""
+
+import asyncio
+from collections.abc import AsyncGenerator, Callable, Collection, Sequence
+from contextlib import aclosing, suppress
+from dataclasses import dataclass, field, replace
+from functools import partial
+from typing import NamedTuple
+
+from epochfence.calls.call_log import NOBODY, CallLog, Opened, Standing, is_absent, is_over, known, ref_of
+from epochfence.calls.giving_up import give_up
+from epochfence.calls.identity import again_id
+from epochfence.calls.labels import of_user
+from epochfence.calls.resources import Resources
+from epochfence.calls.runs import Run
+from epochfence.calls.taking_back import holding
+from epochfence.calls.taking_back.holding import HoldsLedger
+from epochfence.calls.taking_back.memory import for_each, note_inner_call, note_undo
+from epochfence.calls.taking_back.plan import Found, Gone, Kind, Listed, Scope, Step
+from epochfence.calls.taking_back.planning import Planning
+from epochfence.calls.taking_back.reports import Obstacle, Reason, Result, TakenBack, report_of
+from epochfence.calls.tools import PersonNeeded
+from epochfence.calls.unfinished import Unfinished
+from epochfence.clients.call_state import CallHistory
+from epochfence.clients.operator import NothingToResolveError, Operator
+from epochfence.clients.outcomes import Cancelled, Committed, Compensated, Compensating, Escalated, Failed, Kept, Permit
+from epochfence.clients.planner import Terms
+from epochfence.clients.round_trip import CallConflictError, again_and_again, end_tasks, new_id
+from epochfence.errors import LogError, UsageError
+from epochfence.protocol.conventions import ledgers
+from epochfence.protocol.conventions.failed_undos import has_no_undo
+from epochfence.protocol.conventions.ledgers import CallRef, CallTakenBack, as_label
+from epochfence.protocol.conventions.relations import (
+    CLAIMS,
+    CONVERSATION,
+    ORDER,
+    SUCCESS,
+    UNDOES,
+    order_of,
+    undo_id,
+    undone_by,
+)
+from epochfence.protocol.conventions.remarks import Why
+from epochfence.protocol.events import Timeout, ToolCall
+from epochfence.protocol.vocabulary import Cause
+
+_TOLD_AHEAD = 32
+"""The conversations of this many steps are told together."""
+_TOLD_FOR_S = 10.0
+"""After this time they are told again. A conversation looks for the undo only for a minute after its entry."""
+_OTHERS_BEGIN_WITHIN_S = 10.0
+"""If no process begins an undo within this time, none has the tool."""
+
+
+class Success(NamedTuple):
+    """A succeeded call that an undo call takes back."""
+
+    state: Committed
+    call: ToolCall
+    may_have_inner_calls: bool = True
+
+
+class InnerCalls(NamedTuple):
+    """The end of taking back the inner calls of a call. An inner call that another call holds causes no refusal."""
+
+    is_empty: bool
+    refusal: PersonNeeded | None
+
+
+@dataclass
+class _Work:
+    """A plan that is being carried out."""
+
+    planning: Planning
+    wait: bool = True
+    asks_again: bool = True
+    """Whether an undo that was refused gets another try."""
+    told_until_s: dict[str, float] = field(default_factory=dict)
+    """By call_id: until when its conversations count as told."""
+    with_calls_left: set[str | None] = field(default_factory=set)
+    """The lineages of which an inner call was not undone."""
+    tools_of_nobody: set[str] = field(default_factory=set)
+
+
+class TakingBack:
+    """Takes calls back for one process.
+
+    `agent` begins the names of the agent's tools. `has_tool` says whether a tool's undo can run in this process.
+    """
+
+    def __init__(self, calls: CallLog, agent: str, unfinished: Unfinished, has_tool: Callable[[str], bool]) -> None:
+        self._calls = calls
+        self._agent = agent
+        self._unfinished = unfinished
+        self._has_tool = has_tool
+        self._resources = Resources(calls)
+        self._successes: dict[str, Success] = {}
+        """By the call_id of the undo, while this process waits for it."""
+
+    # ---- for a call and its undo ------------------------------------------------------------------------------------
+
+    async def hold(self, success: Committed, conversation: str | None, outer: Run | None) -> bool:
+        """Enter a repetition of a keyed call. Returns whether it gets the answer. If so, `outer` holds the call."""
+        holds = await holding.enter_repetition(self._calls, success, conversation, outer)
+        if holds.is_overridden and await self._calls.with_undo(success) == (success, None):
+            await self.undo(success.call_id, wait=False)  # the process that has asked for the undo may have died
+        return not holds.is_withheld
+
+    async def note_end(self, outer: Run, tool: str, ended: Standing) -> None:
+        """Let the undo of an outer call find this inner call, also after the log has forgotten it."""
+        await note_inner_call(self._calls, outer, tool, ended)
+
+    async def success_undone_by(self, undo: CallRef) -> Success | None:
+        """The success that an undo call takes back. None if the log does not have it any more."""
+        if undo.call_id in self._successes:
+            return self._successes[undo.call_id]
+        with suppress(LogError):
+            labels = (await self._calls.tool_call(*undo)).labels
+            call_id = undone_by(undo.call_id, labels) or undo.call_id
+            if labels.get(SUCCESS, "").isdecimal():
+                state = await self._calls.state_at(call_id, int(labels[SUCCESS]))
+            else:
+                state = await self._calls.state(call_id)
+            order = order_of(labels)
+            if isinstance(state, Committed) and (order is None or order.incarnation == state.incarnation):
+                return Success(state, await self._calls.tool_call(call_id, state.incarnation))
+        return None
+
+    # ---- the three requests -----------------------------------------------------------------------------------------
+
+    async def newest_run(self, call_id: str) -> str:
+        """The call_id of the run that took the place of one without an effect."""
+        first_id = call_id
+        number = 1
+        state = await self._calls.state(call_id)
+        while isinstance(state, Failed) and (state := await self._calls.state(again_id(first_id, number))) is not None:
+            call_id = state.call_id
+            number += 1
+        return call_id
+
+    async def undo(self, call_id: str, *, wait: bool = True, asking: Collection[str] = ()) -> TakenBack:
+        """Take back one call, whoever holds it. Without `wait`, it counts as undone when its undo is durable.
+
+        The report also lists the keyed calls that it has released: those that stay, and those that others had opened.
+        """
+        listed = Listed(await self.newest_run(call_id))
+        planning = Planning(self._calls, Scope(Kind.ONE_CALL, listed=[listed], asking=asking), is_preview=True)
+        step = next((step for step in await planning.steps() if step.listed.call_id == listed.call_id), None)
+        if step is None:
+            return TakenBack()
+        found = step.found
+        if found is not None and step.obstacle is None:
+            if not self._has_tool(found.call.tool):
+                step = step._replace(obstacle=Obstacle(Reason.OTHER_TOOL))
+            elif found.is_keyed:
+                ledger = HoldsLedger(self._calls, found, is_preview=False)
+                planning.facts.holds[listed.call_id] = await ledger.changed(holding.override)
+        result = await self._take_back(step, _Work(planning, wait))
+        if result is None:
+            return TakenBack()
+        if not wait or found is None or step.obstacle is not None:
+            return report_of([result])
+        return report_of([result, *await self._released_by(found.lineage)])
+
+    async def until_undone(self, given_up: Compensating | Escalated) -> TakenBack:
+        """Wait for the undo of a transaction that is given up. The report is that of `undo`."""
+        call = await self._calls.tool_call(given_up.call_id, given_up.incarnation)
+        result = Result(call.call_id, call.tool, await self._end(self._calls.states(call.call_id), call))
+        return report_of([result, *await self._released_by(Found(given_up, call).lineage)])
+
+    async def _released_by(self, lineage: str) -> list[Result]:
+        """The keyed calls that the ended undo of an outer call has left to their holders, or has undone for others."""
+        results = []
+        for step in await Planning(self._calls, Scope(Kind.INNER_CALLS, lineage), is_preview=True).steps():
+            if step.found is None:
+                continue
+            call = step.found.call
+            if step.obstacle is not None and step.obstacle.reason is Reason.HELD:
+                results.append(Result(call.call_id, call.tool, step.obstacle))
+            elif step.within is None:
+                undo = await self._calls.state(undo_id(call.call_id))
+                if isinstance(undo, Escalated | Compensated):
+                    obstacle = await self._end(self._calls.states(undo_id(call.call_id)), call)
+                    results.append(Result(call.call_id, call.tool, obstacle))
+        return results
+
+    async def inner_calls(self, lineage: str, known_here: Sequence[str], *, asks_again: bool = True) -> InnerCalls:
+        """Refuse further inner calls of a call, and release those that it has."""
+        lineage = as_label(lineage)
+        planning = Planning(self._calls, Scope(Kind.INNER_CALLS, lineage), is_preview=False, known_here=known_here)
+        ends = await self.carry_out(planning, asks_again=asks_again)
+        return InnerCalls(not planning.facts.inner_calls[lineage], _refusal(lineage, ends))
+
+    async def carry_out(self, planning: Planning, *, asks_again: bool = True) -> list[tuple[Step, Result]]:
+        """Make a plan, and undo its steps. This waits while the log does not answer."""
+        steps = await again_and_again(planning.steps)
+        if not steps:
+            return []
+        await again_and_again(partial(planning.memory.renew, planning.facts))
+        renewing = asyncio.create_task(planning.memory.renew_while_waiting(planning.facts))
+        work = _Work(planning, asks_again=asks_again)
+        ends = []
+        try:
+            for index, step in enumerate(steps):
+                if index % _TOLD_AHEAD == 0:
+                    await again_and_again(partial(self._tell_ahead, steps[index : index + _TOLD_AHEAD], work))
+                result = await again_and_again(partial(self._take_back, step, work))
+                if result is None:
+                    continue
+                ends.append((step, result))
+                if _is_left(result):
+                    work.with_calls_left.add(step.within)
+        finally:
+            await end_tasks([renewing])
+        return ends
+
+    # ---- one step ---------------------------------------------------------------------------------------------------
+
+    async def _take_back(self, step: Step, work: _Work) -> Result | None:
+        """Wait until the effect is gone or a person is needed. Returns None if the call has had no effect."""
+        call_id = step.listed.call_id
+        if step.found is None:
+            return Result(call_id, step.listed.tool, step.obstacle)
+        tool = step.found.call.tool
+        if step.obstacle is not None:
+            return Result(call_id, tool, step.obstacle)
+        for followed in (call_id, undo_id(call_id)):
+            self._unfinished.follow(followed)
+        try:
+            found = await self._present_fact(step.found, work.planning)
+            if found is Gone.FORGOTTEN:
+                return Result(call_id, tool, Obstacle(Reason.FORGOTTEN))
+            if found is Gone.ABSENT and isinstance(step.found.state, Committed | Compensating | Escalated):
+                return Result(call_id, tool)
+            if found is Gone.ABSENT or found.has_asked:
+                return None
+            state = await give_up(self._calls, found.state, found.call)
+            if isinstance(state, Failed | Cancelled) and is_absent(state):
+                return None
+            assert not isinstance(state, Cancelled)
+            return Result(call_id, tool, await self._undo(step._replace(found=Found(state, found.call)), work))
+        finally:
+            self._successes.pop(undo_id(call_id), None)
+            for followed in (call_id, undo_id(call_id)):
+                self._unfinished.leave(followed)
+
+    async def _present_fact(self, found: Found, planning: Planning) -> Found | Gone:
+        """A success does not change, but the log may forget it and its undo."""
+        if isinstance(found.state, Committed) and planning.is_surely_remembered(found.call.occurred_at_ms):
+            return found
+        return await planning.read_call(Listed(found.call.call_id))
+
+    async def _undo(self, step: Step, work: _Work) -> Obstacle | None:
+        assert step.found is not None
+        found = step.found
+        if isinstance(found.state, Committed) and has_no_undo(found.call):
+            return Obstacle(Reason.NO_UNDO)
+        with CallHistory(self._calls.connection, undo_id(found.call.call_id), with_reason=False) as history:
+            compensated: Standing = found.state
+            if isinstance(found.state, Committed):
+                compensated = await self._open_undo(step, found.state, work, history)
+            if isinstance(compensated, Escalated) and await self._may_succeed_now(found, compensated, work):
+                await self._ask_again(compensated)
+            if not work.wait:
+                return None
+            if not self._has_tool(found.call.tool) and not await self._is_begun_elsewhere(compensated, found, work):
+                await self._ask_a_person(compensated.call_id, found.call.tool)
+                return Obstacle(Reason.NO_PROCESS_HAS_THE_TOOL)
+            if isinstance(found.state, Committed) and isinstance(compensated, Compensating):
+                return await self._end(self._calls.changes(history), found.call)
+        return await self._end(self._calls.states(compensated.call_id), found.call)
+
+    async def _open_undo(self, step: Step, success: Committed, work: _Work, history: CallHistory) -> Standing:
+        """Make the undo of a success durable, and return its state."""
+        assert step.found is not None
+        call = step.found.call
+        if asyncio.get_running_loop().time() >= work.told_until_s.pop(call.call_id, 0):
+            await self._tell_conversations(call, work)
+        labels = of_user(call.labels)
+        if CONVERSATION in call.labels:
+            labels[CONVERSATION] = call.labels[CONVERSATION]
+        labels[UNDOES] = call.call_id
+        labels[ORDER] = as_label(str(step.order))
+        if success.seq:
+            labels[SUCCESS] = str(success.seq)
+        is_known_empty = work.planning.facts.inner_calls.get(step.found.lineage) == [] and self._calls.has_ledgers
+        is_closed = work.planning.scope.kind is not Kind.ONE_CALL
+        self._successes[undo_id(call.call_id)] = Success(success, call, not (is_closed and is_known_empty))
+        key = call.idempotency_key or str(ref_of(success))
+        undo = replace(call, call_id=undo_id(call.call_id), idempotency_key=key, labels=labels)
+        state = await self.open_for_nobody(undo, history)
+        if not self._calls.forgets_by_time:
+            return await self.cancel(state, history)
+        state, _ = await asyncio.gather(self.cancel(state, history), note_undo(self._calls, ref_of(success)))
+        return state
+
+    async def open_for_nobody(self, call: ToolCall, history: CallHistory) -> Standing:
+        """Open a call that no process runs. Its work is its compensation, which `cancel` releases."""
+        terms = Terms()
+        call = replace(
+            call,
+            event_id=new_id(),
+            runner=NOBODY,
+            source=self._calls.source,
+            occurred_at_ms=self._calls.connection.now_ms(),
+            policy=terms.policy,
+            orphans=terms.orphans,
+            max_epochs=terms.max_epochs,
+        )
+        try:
+            return known(await history.ask(call, self._calls.answer_timeout_ms))
+        except CallConflictError:
+            raise UsageError(f"{call.call_id!r} is the undo of an earlier call that had the same id") from None
+
+    async def cancel(self, state: Standing, history: CallHistory) -> Standing:
+        """Cancel a call that `open_for_nobody` has opened, unless another process has done so."""
+        if not isinstance(state, Permit):
+            return state
+        return await self._fence(state, Cause.CANCELLED, history)
+
+    async def _fence(self, state: Opened, cause: Cause, history: CallHistory) -> Standing:
+        now_ms = self._calls.connection.now_ms()
+        fence = Timeout(new_id(), state.call_id, state.epoch, state.incarnation, cause, self._calls.source, now_ms)
+        return known(await history.ask(fence, self._calls.answer_timeout_ms))
+
+    async def _end(self, states: AsyncGenerator[Standing | None, None], call: ToolCall) -> Obstacle | None:
+        """Wait for the end of a compensation. Returns the obstacle if the effect may stand."""
+        async with aclosing(states):
+            async for state in states:
+                if state is None:
+                    return Obstacle(Reason.FORGOTTEN)
+                if isinstance(state, Cancelled) or is_absent(state):
+                    return None
+                if isinstance(state, Kept):
+                    return Obstacle(Reason.KEPT_BY_A_PERSON)
+                if isinstance(state, Escalated) or getattr(state, "unsettled", False):
+                    if (refusal := await self._calls.refusal(state)) is not None:
+                        return Obstacle(Reason.REFUSED, refusal)
+                    if has_no_undo(call):
+                        return Obstacle(Reason.NO_UNDO)
+        raise AssertionError("the states of a call do not end")
+
+    # ---- conversations ----------------------------------------------------------------------------------------------
+
+    async def _tell_ahead(self, steps: Sequence[Step], work: _Work) -> None:
+        until_s = asyncio.get_running_loop().time() + _TOLD_FOR_S
+        going = [step.found for step in steps if step.found is not None and step.obstacle is None]
+        succeeded = [found.call for found in going if isinstance(found.state, Committed)]
+        await for_each(succeeded, lambda call: self._tell_conversations(call, work))
+        work.told_until_s = dict.fromkeys((call.call_id for call in succeeded), until_s)
+
+    async def _tell_conversations(self, call: ToolCall, work: _Work) -> None:
+        """This comes before the undo, so that no crash leaves an undo of which a model is never told."""
+        agent = f"{call.runner}/" if call.tool.startswith(f"{call.runner}/") else self._agent
+        conversations = set()
+        if CONVERSATION in call.labels:
+            conversations.add(call.labels[CONVERSATION])
+        if (holds := work.planning.facts.holds.get(call.call_id)) is not None:
+            conversations |= holds.conversations
+        entry = CallTakenBack(call.call_id, call.tool, agent)
+        for conversation in sorted(conversations):
+            await self._calls.ledger(ledgers.conversation(conversation)).append(entry)
+
+    # ---- an undo that needs a person --------------------------------------------------------------------------------
+
+    async def _may_succeed_now(self, found: Found, undo: Escalated, work: _Work) -> bool:
+        """Whether the undo waits for a new request, and its obstacle may be gone. Each try could raise an alarm."""
+        if isinstance(undo, Kept) or not work.asks_again or not self._has_tool(found.call.tool):
+            return False
+        turn = await self._calls.ledger(ledgers.undos(ref_of(undo))).read_newest()
+        if turn is None:
+            return not has_no_undo(found.call)  # no process had the tool
+        if turn.refused is None or found.lineage in work.with_calls_left:
+            return False
+        if CLAIMS not in found.call.labels:
+            return True
+        return not await self._resources.is_changed_since(ref_of(found.state), ())
+
+    async def _ask_again(self, undo: Escalated) -> None:
+        with suppress(NothingToResolveError):
+            async for _ in Operator(self._calls.connection, self._calls.source).compensate_again(undo.call_id):
+                pass
+
+    async def _is_begun_elsewhere(self, compensated: Standing, found: Found, work: _Work) -> bool:
+        """Wait for a sign that another process has the tool. A plan waits in vain only once for each tool."""
+        if isinstance(compensated, Cancelled) or is_over(compensated):
+            return True
+        until_s = asyncio.get_running_loop().time()
+        if found.call.tool not in work.tools_of_nobody:
+            until_s += _OTHERS_BEGIN_WITHIN_S
+        async with aclosing(self._calls.states(compensated.call_id, until_s)) as states:
+            async for state in states:
+                if is_over(state):
+                    return True
+        if await self._calls.ledger(ledgers.undos(ref_of(compensated))).read_newest() is not None:
+            return True
+        work.tools_of_nobody.add(found.call.tool)
+        return False
+
+    async def _ask_a_person(self, call_id: str, tool: str) -> None:
+        """Use up the epochs of a compensation, as the watchdog would. A process with the tool may still run it."""
+        self._unfinished.lacking_tools.add(tool)
+        state = await self._calls.state(call_id)
+        with CallHistory(self._calls.connection, call_id, with_reason=False) as history:
+            while isinstance(state, Compensating):
+                state = await self._fence(state, Cause.WATCHDOG, history)
+
+
+def _is_left(result: Result) -> bool:
+    """Whether a call should have gone, and has not. A call that another call holds is released, which is all."""
+    return result.obstacle is not None and result.obstacle.reason is not Reason.HELD
+
+
+def _refusal(lineage: str, ends: Sequence[tuple[Step, Result]]) -> PersonNeeded | None:
+    """The refusal of an outer call's undo, if one of its own inner calls is left."""
+    left = [(step, result) for step, result in ends if _is_left(result) and step.within is not None]
+    own = [result for step, result in left if step.within == lineage]
+    if not own:
+        return None
+    more = f", and {len(own) - 1} more" if own[1:] else ""
+    refusal = PersonNeeded(f"its inner call {own[0].in_words()}{more}")
+    outer_calls = {step.within for step, _ in left}
+    causes = [result for step, result in left if step.found is None or step.found.lineage not in outer_calls]
+    if all(result.obstacle == Obstacle(Reason.NO_UNDO) for result in causes):
+        refusal.remark = Why.INNER_NO_UNDO
+    return refusal

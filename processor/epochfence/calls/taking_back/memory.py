@@ -1,0 +1,180 @@
+"""Keeps what open work needs beyond `retention_ms`.
+
+The processor forgets a closed call by time alone, and no request can keep it. But its decision and its ToolCall stay in
+the topics, and a ledger can be kept. So open work notes where these records are:
+
+| the work | needs | the note |
+|---|---|---|
+| an open outer call | its inner calls | an entry in its ledger `inner`, after each of them has ended |
+| a begun rollback | the calls that it has not reached | its ledger `reach` |
+| the undo of a success | that success | its label `~success` |
+
+A success that is read from a note may have been undone since, by an undo that is forgotten too. So each undo closes
+the ledger `undo-opened` of its success, which is kept longer than any note.
+
+Notes and ledgers last 30 days without a running agent. A plan that waits renews them.
+
+A log that remembers calls until they are archived needs no notes, because an archive stops before open work.
+"""
+
+import asyncio
+import json
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
+from typing import TypeVar
+
+from epochfence.calls.call_log import CallLog, Standing, is_absent, ref_of
+from epochfence.calls.runs import Run
+from epochfence.calls.taking_back.plan import Facts, Found, Gone
+from epochfence.clients.outcomes import Cancelled, Committed, Failed
+from epochfence.clients.round_trip import again_and_again
+from epochfence.errors import ClusterError
+from epochfence.protocol.conventions import holds, ledgers
+from epochfence.protocol.conventions.ledgers import KEEP_FOR_OPEN_WORK_MS, NOTHING_TO_UNDO, CallRef, InnerCall, Reach
+from epochfence.protocol.conventions.relations import CLAIMS, undo_id
+
+_KEEP_UNDO_OPENED_MS = 3 * KEEP_FOR_OPEN_WORK_MS
+"""A transaction may be open for 30 days, and its notes are kept for 30 days more."""
+_AT_ONCE = 64
+
+Item = TypeVar("Item")
+
+
+async def for_each(items: Iterable[Item], action: Callable[[Item], Awaitable[object]]) -> None:
+    """Run an action for several items at a time. An error is raised after the actions that run beside it have ended."""
+    every = list(items)
+    for begin in range(0, len(every), _AT_ONCE):
+        ends = await asyncio.gather(*map(action, every[begin : begin + _AT_ONCE]), return_exceptions=True)
+        for end in ends:
+            if isinstance(end, BaseException):
+                raise end
+
+
+def _note_of(state: Standing) -> int | None:
+    """A call that has not succeeded or failed is forgotten only after its undo, or after a person has closed it."""
+    if isinstance(state, Committed | Failed):
+        return state.seq or None
+    return NOTHING_TO_UNDO
+
+
+async def note_inner_call(calls: CallLog, outer: Run, tool: str, ended: Standing) -> None:
+    """Note the end of an inner call. Without the note, a forgotten inner call needs a person."""
+    if calls.forgets_by_time:
+        entry = InnerCall(ended.call_id, tool, outer.lineage.call_id, _note_of(ended))
+        with suppress(ClusterError):
+            await calls.ledger(ledgers.inner(str(outer.lineage))).append(entry)
+
+
+async def note_undo(calls: CallLog, success: CallRef) -> None:
+    """Note that the undo of a success has been opened."""
+    if calls.forgets_by_time:
+        await calls.ledger(ledgers.undo_opened(success)).close(keep_ms=_KEEP_UNDO_OPENED_MS)
+
+
+class Memory:
+    """The notes of one plan. `rollback` is the call_id of its rollback, which has a ledger for them."""
+
+    def __init__(self, calls: CallLog, rollback: str | None) -> None:
+        self._calls = calls
+        self._reach = None if rollback is None else calls.ledger(ledgers.reach(rollback))
+        self.notes: dict[str, int] = {}
+        """By call_id: the seq of the decision with its end, or NOTHING_TO_UNDO."""
+        self._stored: dict[str, int] = {}
+        self._ended_undos: list[CallRef] = []
+
+    async def load(self) -> None:
+        """Read the notes that the rollback has made before."""
+        if self._reach is not None and self._calls.forgets_by_time:
+            for numbered in await self._reach.entries(await self._reach.head()):
+                self._stored.update(numbered.entry.notes)
+            self.notes.update(self._stored)
+
+    async def state(self, call_id: str) -> Standing | Gone | None:
+        """The state of a call, from the log or else from its note. None if neither knows the call."""
+        state = await self._calls.state(call_id)
+        note = self.notes.get(call_id)
+        if note is None:
+            return state
+        if note == NOTHING_TO_UNDO:
+            return state or Gone.ABSENT
+        if isinstance(state, Committed | Failed) and state.seq == note:
+            return await self._unless_undone_long_ago(state)
+        noted = await self._calls.state_at(call_id, note)
+        if noted is None or isinstance(noted, Cancelled):
+            return Gone.FORGOTTEN
+        if state is not None and not isinstance(state, Cancelled):
+            # The undo of a success has its call_id. So it cannot be told from that of a newer call with this id.
+            return state if state.incarnation == noted.incarnation else Gone.FORGOTTEN
+        return await self._unless_undone_long_ago(noted)
+
+    async def _unless_undone_long_ago(self, state: Standing) -> Standing | Gone:
+        if not isinstance(state, Committed) or await self._calls.state(undo_id(state.call_id)) is not None:
+            return state
+        if not await self._calls.ledger(ledgers.undo_opened(ref_of(state))).is_closed():
+            return state
+        if await self._calls.state(undo_id(state.call_id)) is not None:
+            return state  # it was opened between the two questions
+        self._ended_undos.append(ref_of(state))
+        return Gone.ABSENT
+
+    async def renew_while_waiting(self, facts: Facts) -> None:
+        """Renew until this is cancelled. A call that ends meanwhile gets its note before it can be forgotten."""
+        while self._calls.forgets_by_time:
+            await asyncio.sleep(max(1_000, min(self._calls.surely_remembered_ms, KEEP_FOR_OPEN_WORK_MS) / 2) / 1000)
+            await again_and_again(lambda: self.renew(facts))
+
+    async def renew(self, facts: Facts) -> None:
+        """Note the calls of a plan, and keep their ledgers."""
+        if not self._calls.forgets_by_time:
+            return
+        await for_each([fact for fact in facts.calls.values() if isinstance(fact, Found)], self._keep_call)
+        await for_each([lineage for lineage, inner in facts.inner_calls.items() if inner], self._keep_inner_calls)
+        await for_each(self._ended_undos, lambda success: note_undo(self._calls, success))
+        for call_id, fact in facts.calls.items():
+            if fact is Gone.ABSENT:
+                self.notes.setdefault(call_id, NOTHING_TO_UNDO)
+        await self._store()
+
+    async def _keep_call(self, found: Found) -> None:
+        call = ref_of(found.state)
+        state = found.state if isinstance(found.state, Committed) else await self._calls.state(call.call_id)
+        if isinstance(state, Committed) and await self._calls.state(undo_id(call.call_id)) is not None:
+            await note_undo(self._calls, call)  # version 0.3.0 does not note its undos
+        has_ended = isinstance(state, Committed | Failed) or is_absent(state)
+        if state is not None and has_ended and (note := _note_of(state)) is not None:
+            self.notes[call.call_id] = note
+        if found.is_keyed:
+            await self._calls.ledger(holds.ledger(call)).head(keep_ms=KEEP_FOR_OPEN_WORK_MS)
+        if CLAIMS in found.call.labels:
+            starts = self._calls.ledger(ledgers.start(call))
+            start = await starts.newest(await starts.head(keep_ms=KEEP_FOR_OPEN_WORK_MS))
+            for name in () if start is None else start.entry.claims:
+                await self._calls.ledger(ledgers.resource(name)).head(keep_ms=KEEP_FOR_OPEN_WORK_MS)
+
+    async def _keep_inner_calls(self, lineage: str) -> None:
+        await self._calls.ledger(ledgers.inner(lineage)).head(keep_ms=KEEP_FOR_OPEN_WORK_MS)
+
+    async def _store(self) -> None:
+        if self._reach is None:
+            return
+        head = await self._reach.head(keep_ms=KEEP_FOR_OPEN_WORK_MS)
+        if head is None:
+            return
+        new = {call_id: note for call_id, note in self.notes.items() if self._stored.get(call_id) != note}
+        for part in _parts(new, head.max_body_bytes // 2):
+            await self._reach.append(Reach(part))
+            self._stored.update(part)
+
+
+def _parts(notes: Mapping[str, int], most_bytes: int) -> Iterator[dict[str, int]]:
+    part: dict[str, int] = {}
+    size = 0
+    for call_id, note in notes.items():
+        part[call_id] = note
+        size += len(json.dumps([call_id, note]))
+        if size >= most_bytes:
+            yield part
+            part = {}
+            size = 0
+    if part:
+        yield part

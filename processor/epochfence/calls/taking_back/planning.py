@@ -1,0 +1,149 @@
+"""Does what a plan has pending, until its steps count: it reads facts, closes ledgers, and writes releases.
+
+A preview is the same loop. It only reads, and adds to the facts what the writes would give.
+"""
+
+from collections.abc import Sequence
+from functools import partial
+
+from epochfence.calls.call_log import CallLog, Standing, is_absent, known
+from epochfence.calls.identity import again_id
+from epochfence.calls.taking_back import holding
+from epochfence.calls.taking_back.holding import Change, HoldsLedger
+from epochfence.calls.taking_back.memory import Memory, for_each
+from epochfence.calls.taking_back.plan import Facts, Found, Gone, Kind, Listed, Pending, Scope, Step, decide
+from epochfence.clients.outcomes import Cancelled, Committed, Failed
+from epochfence.errors import LogError
+from epochfence.protocol.conventions import holds, ledgers
+from epochfence.protocol.conventions.ledgers import KEEP_FOR_OPEN_WORK_MS
+from epochfence.protocol.conventions.no_effect import NoEffectKind, no_effect_reason
+from epochfence.protocol.conventions.relations import KEY, KEY_RUN, LINEAGE, OUTER
+from epochfence.protocol.events import ToolCall
+
+
+class Planning:
+    """The facts for one request. After a ClusterError, `steps` may be called again and goes on.
+
+    `known_here`: the inner calls that this process has seen, for rules without ledgers.
+    """
+
+    def __init__(self, calls: CallLog, scope: Scope, *, is_preview: bool, known_here: Sequence[str] = ()) -> None:
+        self._calls = calls
+        self._is_preview = is_preview
+        self._known_here = known_here
+        self._holds: dict[str, HoldsLedger] = {}
+        self.scope = scope
+        self.facts = Facts()
+        self.memory = Memory(calls, scope.group if scope.kind is Kind.ROLLBACK and scope.group else None)
+
+    async def steps(self) -> list[Step]:
+        """The steps of the plan, newest call first."""
+        await self.memory.load()
+        while True:
+            plan = decide(self.scope, self.facts)
+            if not plan.pending:
+                return plan.steps
+            await self._do(plan.pending)
+
+    async def _do(self, pending: Pending) -> None:
+        await for_each(pending.calls.values(), self._add_call)
+        await for_each(pending.ledgers_to_close, self._close_inner_calls)
+        await for_each(pending.ledgers_to_read.keys() - pending.ledgers_to_close.keys(), self._read_is_closed)
+        await for_each(pending.releases.items(), self._release)
+        if pending.override is not None:
+            await self._change_holds(pending.override, holding.override)
+
+    # ---- calls ------------------------------------------------------------------------------------------------------
+
+    async def _add_call(self, listed: Listed) -> None:
+        fact = await self.read_call(listed)
+        if isinstance(fact, Found):
+            run: Found | Gone = fact
+            while isinstance(run, Found) and run.has_asked and KEY in run.call.labels:
+                run = await self._next_run(run)
+            if isinstance(run, Found) and not run.has_asked and LINEAGE in run.call.labels:
+                self.facts.continued_by[run.lineage] = run
+        self.facts.calls[listed.call_id] = fact
+
+    async def _next_run(self, asked: Found) -> Found | Gone:
+        """The run of a key that has gone on after a question. Another conversation may have made it."""
+        first_id, number = asked.call.labels[KEY], int(asked.call.labels[KEY_RUN]) + 1
+        while _has_not_started(await self._calls.state(again_id(first_id, number))):
+            number += 1
+        return await self.read_call(Listed(again_id(first_id, number)))
+
+    async def read_call(self, listed: Listed) -> Found | Gone:
+        """The present fact about a call. If its ToolCall may still be on its way, the call is ended first."""
+        state = await self.memory.state(listed.call_id)
+        if state is None and self.is_surely_remembered(listed.at_ms):
+            if self._is_preview:
+                return Gone.ABSENT
+            state = known(await self._calls.planner.cancel(listed.call_id))
+        if state is None or isinstance(state, Gone):
+            return state or Gone.FORGOTTEN
+        if isinstance(state, Cancelled) or (is_absent(state) and not _has_asked(state)):
+            return Gone.ABSENT
+        try:
+            call = await self._calls.tool_call(state.call_id, state.incarnation)
+        except LogError:  # an archive, or a retention of the topic, has deleted the event
+            return Gone.FORGOTTEN
+        if isinstance(state, Committed) and listed.call_id not in self.memory.notes:
+            is_old = not self.is_surely_remembered(call.occurred_at_ms)
+            if is_old and (await self._calls.with_undo(state))[0] is None:
+                return Gone.FORGOTTEN
+        return Found(state, call)
+
+    def is_surely_remembered(self, at_ms: int | None) -> bool:
+        """Whether the log cannot have forgotten anything that has happened at this time or later."""
+        return at_ms is not None and self._calls.now_ms() - at_ms < self._calls.surely_remembered_ms
+
+    # ---- inner calls ------------------------------------------------------------------------------------------------
+
+    async def _read_is_closed(self, lineage: str) -> None:
+        self.facts.is_closed[lineage] = await self._calls.ledger(ledgers.inner(lineage)).is_closed()
+
+    async def _close_inner_calls(self, lineage: str) -> None:
+        ledger = self._calls.ledger(ledgers.inner(lineage))
+        head = await (ledger.head() if self._is_preview else ledger.close(keep_ms=KEEP_FOR_OPEN_WORK_MS))
+        first: dict[str, Listed] = {}
+        if head is None and lineage == self.scope.group:
+            first = {call_id: Listed(call_id, number=number) for number, call_id in enumerate(self._known_here, 1)}
+        for numbered in await ledger.entries(head):
+            inner = numbered.entry
+            belongs = partial(_is_within, inner.outer)
+            first.setdefault(inner.call_id, Listed(inner.call_id, inner.tool, numbered.at_ms, belongs, numbered.number))
+            if inner.note is not None:
+                self._take_note(inner.call_id, inner.note)
+        self.facts.inner_calls[lineage] = list(first.values())
+        self.facts.is_closed[lineage] = True
+
+    def _take_note(self, call_id: str, note: int) -> None:
+        if call_id not in self.memory.notes and self.facts.calls.get(call_id, Gone.FORGOTTEN) is Gone.FORGOTTEN:
+            self.memory.notes[call_id] = note
+            self.facts.calls.pop(call_id, None)
+
+    # ---- holds ------------------------------------------------------------------------------------------------------
+
+    async def _release(self, released: tuple[str, list[holds.Holder]]) -> None:
+        call_id, holders = released
+        changes = [partial(holds.release, holder=holder, group=self.scope.group) for holder in holders]
+        await self._change_holds(call_id, *changes)
+
+    async def _change_holds(self, call_id: str, *changes: Change) -> None:
+        if call_id not in self._holds:
+            found = self.facts.calls[call_id]
+            assert isinstance(found, Found), "only a known call has holds"
+            self._holds[call_id] = HoldsLedger(self._calls, found, is_preview=self._is_preview)
+        self.facts.holds[call_id] = await self._holds[call_id].changed(*changes)
+
+
+def _has_asked(state: Standing) -> bool:
+    return isinstance(state, Failed) and no_effect_reason(state.payload).kind is NoEffectKind.ASKED
+
+
+def _has_not_started(state: Standing | None) -> bool:
+    return isinstance(state, Failed) and no_effect_reason(state.payload).kind is NoEffectKind.NOT_STARTED
+
+
+def _is_within(outer: str, call: ToolCall) -> bool:
+    return call.labels.get(OUTER) == outer

@@ -1,0 +1,92 @@
+"""The reasons why a call is not undone, and the report that a caller gets. The words are made here, and last."""
+
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from enum import Enum
+from typing import NamedTuple
+
+
+class Reason(Enum):
+    """Why the effect of a call may stand. The value is its text, with `{}` for a detail."""
+
+    NO_UNDO = "no undo"
+    HELD = "another call or transaction has got its answer by its key, and still holds it ({})"
+    PART_OF_A_KEYED_CALL = "its outer call {} has a key, and is taken back only as a whole"
+    KEPT_BY_A_PERSON = "a person has decided that its effect stays"
+    OTHER_TOOL = "this fence does not have its tool"
+    NO_PROCESS_HAS_THE_TOOL = "this fence does not have its tool, and no other has begun the undo. It needs a person"
+    FORGOTTEN = "the log has forgotten the call, or never knew it"
+    REFUSED = "{}"
+    """The undo has run and was refused. The detail is the text of its refusal."""
+
+
+class Obstacle(NamedTuple):
+    """A reason with its detail."""
+
+    reason: Reason
+    detail: str = ""
+
+    def __str__(self) -> str:
+        return self.reason.value.format(self.detail)
+
+
+class Undone(NamedTuple):
+    """A call whose effect is gone."""
+
+    call_id: str
+    tool: str
+
+    def __str__(self) -> str:
+        return f"{self.tool} ({self.call_id}) was undone"
+
+
+class NotUndone(NamedTuple):
+    """A call whose effect may stand, and the reason."""
+
+    call_id: str
+    tool: str
+    reason: str
+
+    def __str__(self) -> str:
+        named = f"{self.tool} ({self.call_id})" if self.tool else self.call_id
+        return f"{named} was not undone: {self.reason}"
+
+
+@dataclass
+class TakenBack:
+    """The result of an undo or a rollback, newest call first. Calls that never had an effect are not listed."""
+
+    undone: list[Undone] = field(default_factory=list)
+    not_undone: list[NotUndone] = field(default_factory=list)
+
+    def add(self, one: Undone | NotUndone | None) -> None:
+        """Add the result of a call."""
+        if isinstance(one, NotUndone):
+            self.not_undone.append(one)
+        elif one is not None:
+            self.undone.append(one)
+
+    def __str__(self) -> str:
+        return "\n".join(map(str, (*self.not_undone, *self.undone))) or "No call had an effect to undo."
+
+
+class Result(NamedTuple):
+    """The end of taking back a call that has or had an effect. Without an obstacle it is undone."""
+
+    call_id: str
+    tool: str
+    obstacle: Obstacle | None = None
+
+    def in_words(self) -> Undone | NotUndone:
+        """The line of a report."""
+        if self.obstacle is None:
+            return Undone(self.call_id, self.tool)
+        return NotUndone(self.call_id, self.tool, str(self.obstacle))
+
+
+def report_of(results: Iterable[Result]) -> TakenBack:
+    """The report with these results, in their order."""
+    report = TakenBack()
+    for result in results:
+        report.add(result.in_words())
+    return report

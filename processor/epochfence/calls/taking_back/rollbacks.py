@@ -1,0 +1,285 @@
+"""Takes back the calls of a conversation.
+
+A rollback is a call that is opened and cancelled at once. Its compensation does the work, so any replica finishes it.
+"""
+
+import asyncio
+import json
+from collections.abc import Iterable
+from dataclasses import asdict, dataclass, replace
+from typing import NamedTuple
+
+from epochfence.calls.call_log import ROLLBACK, CallLog, Numbered, read
+from epochfence.calls.taking_back.acting import TakingBack
+from epochfence.calls.taking_back.plan import Kind, Listed, Scope
+from epochfence.calls.taking_back.planning import Planning
+from epochfence.calls.taking_back.reports import Obstacle, Reason, Result, TakenBack, report_of
+from epochfence.calls.tools import PersonNeeded
+from epochfence.calls.unfinished import Unfinished
+from epochfence.clients import call_ids
+from epochfence.clients.call_state import CallHistory
+from epochfence.clients.outcomes import Compensating
+from epochfence.clients.round_trip import again_and_again, end_tasks
+from epochfence.errors import UsageError
+from epochfence.logger import Log
+from epochfence.protocol.conventions import ledgers
+from epochfence.protocol.conventions.ledgers import (
+    KEEP_FOR_OPEN_WORK_MS,
+    CallRequested,
+    CallWaits,
+    ConversationEntry,
+    RollbackBegun,
+    as_label,
+)
+from epochfence.protocol.conventions.relations import CONVERSATION
+from epochfence.protocol.events import ToolCall
+from epochfence.protocol.vocabulary import Orphans, Policy
+
+log = Log()
+
+_ROLLBACK_EPOCH_MS = 3_600_000
+_KEEP_CONVERSATION_EVERY_S = 24 * 3600
+_FORGOTTEN = Obstacle(Reason.FORGOTTEN)
+
+
+class UnknownConversationError(UsageError):
+    """The log knows no call of the conversation. Its name may be wrong, or the log has forgotten it."""
+
+
+@dataclass(frozen=True)
+class Chosen:
+    """The arguments of a rollback: a range of entries in one incarnation of the conversation's ledger.
+
+    The call `after` keeps its later runs and its inner calls. `asking`: the calls whose tools wait for the rollback.
+    """
+
+    conversation: str
+    after: str | None
+    incarnation: int | None
+    after_entry: int
+    until_entry: int
+    asking: tuple[str, ...] = ()
+
+    @classmethod
+    def from_arguments(cls, arguments: bytes | None) -> "Chosen":
+        """Read the arguments of a rollback's ToolCall."""
+        fields = read(arguments)
+        return cls(
+            fields["conversation"],
+            fields["after"],
+            fields["incarnation"],
+            fields["after_entry"],
+            fields["until_entry"],
+            tuple(fields.get("asking", ())),
+        )
+
+
+class Begun(NamedTuple):
+    """A rollback that is durable."""
+
+    call_id: str
+    chosen: Chosen
+
+
+class _Ended(NamedTuple):
+    """The results of a rollback. `lost`: the calls that the log has forgotten after the rollback began."""
+
+    results: list[Result]
+    lost: list[Result]
+
+
+def first_entries(entries: Iterable[Numbered[ConversationEntry]], agent: str) -> list[Numbered[CallRequested]]:
+    """The first entry of each call of an agent. A repeated call makes another entry."""
+    first: dict[str, Numbered[CallRequested]] = {}
+    for numbered in entries:
+        entry = numbered.entry
+        if isinstance(entry, CallRequested) and entry.agent == agent:
+            first.setdefault(entry.call_id, Numbered(numbered.number, numbered.at_ms, entry))
+    return list(first.values())
+
+
+def of_conversation(requested: Numbered[CallRequested], conversation: str) -> Listed:
+    """The call of an entry in a conversation."""
+    label = as_label(conversation)
+    entry = requested.entry
+
+    def belongs(call: ToolCall) -> bool:
+        if call.tool != entry.tool:
+            return False
+        if CONVERSATION in call.labels:
+            return call.labels[CONVERSATION] == label
+        return call.call_id.startswith("step")  # a call of version 0.2.0 has no labels
+
+    return Listed(entry.call_id, entry.tool, requested.at_ms, belongs, requested.number)
+
+
+class Rollbacks:
+    """The rollbacks of one process. `agent` begins the names of the agent's tools."""
+
+    def __init__(self, calls: CallLog, agent: str, unfinished: Unfinished, taking_back: TakingBack) -> None:
+        self._calls = calls
+        self._agent = agent
+        self._unfinished = unfinished
+        self._taking_back = taking_back
+        self._running: dict[str, asyncio.Task[_Ended]] = {}
+
+    @property
+    def tasks(self) -> list["asyncio.Task[_Ended]"]:
+        """The rollbacks that run."""
+        return list(self._running.values())
+
+    # ---- the calls of a rollback ------------------------------------------------------------------------------------
+
+    async def choose(
+        self, conversation: str, after: str | None, after_entry: int = 0, asking: Iterable[str] = ()
+    ) -> Chosen:
+        """Choose all calls, or those after a call or an entry. Raises UnknownConversationError."""
+        ledger = self._calls.ledger(ledgers.conversation(conversation))
+        head = await ledger.require_head("a rollback")
+        entries = await ledger.entries(head)
+        if not any(self._is_of_a_call(numbered.entry) for numbered in entries):
+            raise UnknownConversationError(
+                f"the log knows no call of the conversation {conversation!r:.300}: its name is wrong, another agent "
+                "has made its calls, or they are forgotten. Nothing was undone"
+            )
+        if after is not None:
+            numbers = {first.entry.call_id: first.number for first in first_entries(entries, self._agent)}
+            if after not in numbers:
+                raise UsageError(f"{after!r:.300} is no call of the conversation {conversation!r:.300}")
+            after_entry = numbers[after]
+        return Chosen(conversation, after, head.incarnation, after_entry, head.count, tuple(asking))
+
+    def _is_of_a_call(self, entry: ConversationEntry) -> bool:
+        return isinstance(entry, CallRequested | CallWaits) and entry.agent == self._agent
+
+    async def scope_of(self, chosen: Chosen, call_id: str = "") -> Scope | None:
+        """The calls of a rollback. None if the log has forgotten the conversation."""
+        ledger = self._calls.ledger(ledgers.conversation(chosen.conversation))
+        head = await ledger.require_head("a rollback")
+        if head.incarnation != chosen.incarnation:
+            return None
+        spared = {chosen.after} - {None}
+        listed = []
+        for first in first_entries(await ledger.entries(head), self._agent):
+            requested = first.entry
+            if requested.outer in spared or requested.first_run in spared:
+                spared.add(requested.call_id)
+            elif chosen.after_entry < first.number <= chosen.until_entry and requested.call_id not in chosen.asking:
+                listed.append(of_conversation(first, chosen.conversation))
+        return Scope(Kind.ROLLBACK, call_id, listed, chosen.asking)
+
+    # ---- making it durable ------------------------------------------------------------------------------------------
+
+    async def open_one_like(self, chosen: Chosen) -> Begun | None:
+        """An open rollback of the same calls. Callers ask again after a crash, and each rollback would read all."""
+        ledger = self._calls.ledger(ledgers.conversation(chosen.conversation))
+        async for numbered in ledger.newest_first(await ledger.head()):
+            entry = numbered.entry
+            if self._is_of_a_call(entry):
+                return None
+            if not isinstance(entry, RollbackBegun) or entry.agent != self._agent:
+                continue
+            state = await self._calls.state(entry.call_id)
+            if not isinstance(state, Compensating):
+                return None
+            its_calls = Chosen.from_arguments((await self._calls.tool_call(entry.call_id, state.incarnation)).arguments)
+            return (
+                Begun(entry.call_id, its_calls) if its_calls == replace(chosen, until_entry=numbered.number) else None
+            )
+        return None
+
+    async def open(self, chosen: Chosen, call_id: str) -> Begun:
+        """Make a rollback durable."""
+        # Calls that entered before this entry are taken back. A call that still waits sees it, and does not start.
+        ledger = self._calls.ledger(ledgers.conversation(chosen.conversation))
+        mark = await ledger.append(RollbackBegun(call_id, self._agent), keep_ms=self._calls.keep_for_open_work_ms)
+        if mark is not None:
+            chosen = replace(chosen, until_entry=mark.count)
+        call = ToolCall(
+            event_id="",
+            call_id=call_id,
+            tool=self._agent + ROLLBACK,
+            arguments=json.dumps(asdict(chosen)).encode(),
+            idempotency_key="",
+            timeout_ms=_ROLLBACK_EPOCH_MS,
+            policy=Policy.COMPENSATE,
+            orphans=Orphans.COMPENSATE,
+            max_epochs=0,
+            runner="",
+            source="",
+            occurred_at_ms=0,
+            labels={CONVERSATION: as_label(chosen.conversation)},
+        )
+        with CallHistory(self._calls.connection, call_id) as history:
+            await self._taking_back.cancel(await self._taking_back.open_for_nobody(call, history), history)
+        return Begun(call_id, chosen)
+
+    # ---- the work ---------------------------------------------------------------------------------------------------
+
+    async def run(self, chosen: Chosen) -> TakenBack:
+        """Take back the calls of a conversation. If this is cancelled, the rollback goes on.
+
+        A report that leaves a call comes from a plan that was made after this request.
+        """
+        same = await self.open_one_like(chosen)
+        call_id = rollback_id() if same is None else same.call_id
+        self._unfinished.follow(call_id)
+        try:
+            begun = same or await self.open(chosen, call_id)
+            has_older_plan = same is not None and call_id in self._running
+            report = report_of((await self._ended(begun)).results)
+            if has_older_plan and report.not_undone:
+                report = report_of((await self._ended(begun)).results)
+            return report
+        finally:
+            self._unfinished.leave(call_id)
+
+    async def compensate(self, call_id: str, arguments: bytes | None) -> None:
+        """Do the work of a rollback as its compensation. Raises PersonNeeded if the log has lost some of its calls."""
+        lost = (await self._ended(Begun(call_id, Chosen.from_arguments(arguments)))).lost
+        if lost:
+            more = f", and {len(lost) - 1} more" if lost[1:] else ""
+            raise PersonNeeded(f"{lost[0].in_words()}{more}")
+
+    async def _ended(self, begun: Begun) -> _Ended:
+        """The caller of a rollback and its compensation share one task."""
+        if begun.call_id not in self._running:
+            task = self._running[begun.call_id] = asyncio.create_task(self._carry_out(begun))
+            task.add_done_callback(lambda _: self._running.pop(begun.call_id))
+        return await asyncio.shield(self._running[begun.call_id])
+
+    async def _carry_out(self, begun: Begun) -> _Ended:
+        scope = await again_and_again(lambda: self.scope_of(begun.chosen, begun.call_id))
+        if scope is None:
+            everything = [Result(f"conversation {begun.chosen.conversation}", "", _FORGOTTEN)]
+            return _Ended(everything, everything)
+        keeping = asyncio.create_task(self._keep_conversation(begun.chosen.conversation))
+        try:
+            ends = await self._taking_back.carry_out(Planning(self._calls, scope, is_preview=False))
+        finally:
+            await end_tasks([keeping])
+        forgotten = [(step, result) for step, result in ends if result.obstacle == _FORGOTTEN]
+        lost = []
+        if forgotten:
+            since_ms = await again_and_again(lambda: self._begin_ms(begun)) - self._calls.surely_remembered_ms
+            lost = [result for step, result in forgotten if (step.listed.at_ms or 0) > since_ms]
+        for left in report_of(result for _, result in ends).not_undone:
+            log.warning("a rollback has left an effect", rollback=begun.call_id, call_id=left.call_id, why=left.reason)
+        return _Ended([result for _, result in ends], lost)
+
+    async def _keep_conversation(self, conversation: str) -> None:
+        ledger = self._calls.ledger(ledgers.conversation(conversation))
+        while self._calls.forgets_by_time:
+            await asyncio.sleep(_KEEP_CONVERSATION_EVERY_S)
+            await again_and_again(lambda: ledger.head(keep_ms=KEEP_FOR_OPEN_WORK_MS))
+
+    async def _begin_ms(self, begun: Begun) -> int:
+        """The log's time of the rollback's entry in its conversation."""
+        ledger = self._calls.ledger(ledgers.conversation(begun.chosen.conversation))
+        entries = await ledger.entries(await ledger.head(), begun.chosen.until_entry - 1)
+        return entries[0].at_ms if entries else 0
+
+
+def rollback_id() -> str:
+    """The call_id of a new rollback."""
+    return f"{ROLLBACK}/{call_ids.mint()}"
