@@ -1,6 +1,6 @@
 """The calls that need a person now. The epoch table gives them at the start, and new decisions keep them current."""
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import replace
 
@@ -11,6 +11,7 @@ from epochfence.errors import EpochfenceError, LogError
 from epochfence.log.interface import Bounds, LiveHistory, LogRecord, SearchableHistory
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.records import CallRecord
+from epochfence.protocol.vocabulary import Outcome
 from epochfence.stories import State, Story, state_after, state_of_record
 from epochfence.wire.codec import CHECKPOINT_KEY, OutputDecoder, is_ledger_row
 from epochfence.wire.errors import DecodeError
@@ -73,23 +74,30 @@ class Waiting:
         history, topic = archive.partition(number), archive.facts.decisions_topic
         return max(history.bounds(topic).earliest, offset_at(history, topic, max(0, written_ms - _TABLE_BEHIND_MS)))
 
-    def refresh(self) -> None:
-        """Read the new decisions."""
+    def refresh(self, on_ok: Callable[[str], None] = lambda call_id: None) -> None:
+        """Read the new decisions. `on_ok` gets the id of each call whose compensation was answered with OK."""
         for decision in self._new.read():
-            if not self._continues(decision) and state_after(decision) is State.NEEDS_A_PERSON:
+            if decision.outcome is Outcome.OK:
+                on_ok(decision.call_id)
+            if not self._continue_story(decision) and state_after(decision) is State.NEEDS_A_PERSON:
                 self._changed.setdefault(decision.call_id, decision.input.timestamp_ms)
         if not self._changed:
             return
-        since_ms = max(0, min(self._changed.values()) - CLOCKS_DIFFER_MS)
-        for story in read_stories(self._archive, self._changed, since_ms):
+        for story in self.read_stories(self._changed, min(self._changed.values())):
             self._stories.pop(story.undo_call_id or story.call_id, None)
             if story.state is State.NEEDS_A_PERSON:
                 self._stories[story.undo_call_id or story.call_id] = story
         self._changed.clear()
 
-    def _continues(self, decision: Decision) -> bool:
-        """Add a decision to the story of a waiting call, if there is one. A fence tries an undo for days, and each try
-        must not cause a reading of these days."""
+    def read_stories(self, call_ids: Collection[str], since_ms: int) -> list[Story]:
+        """The present stories of calls that had a decision at `since_ms` or later. They need not be waiting."""
+        return read_stories(self._archive, call_ids, max(0, since_ms - CLOCKS_DIFFER_MS))
+
+    def _continue_story(self, decision: Decision) -> bool:
+        """Add a decision to the story of a waiting call. Returns whether there is such a call, and it still waits.
+
+        A fence tries an undo for days, and each try must not cause a reading of these days.
+        """
         story = self._stories.get(decision.call_id)
         if story is None:
             return False

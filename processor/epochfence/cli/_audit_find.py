@@ -39,7 +39,8 @@ def find(
     tool: ToolOption = None,
     outcome: OutcomeOption = None,
     unanswered: Annotated[
-        bool, typer.Option("--unanswered", help="Only calls whose tool has not said how it ended.")
+        bool,
+        typer.Option("--unanswered", help="Only calls whose tool has not said how it ended, and no person has closed."),
     ] = False,
     anywhere: Annotated[bool, typer.Option("--anywhere", help="Also find TEXT inside longer words.")] = False,
     limit: Annotated[
@@ -49,6 +50,9 @@ def find(
     from_dir: FromDir = None,
     bootstrap_servers: BootstrapServers = None,
     prefix: Prefix = None,
+    finished: Annotated[
+        bool, typer.Option("--finished", help="Only calls that were in doubt, and that a fence has finished or kept.")
+    ] = False,
 ) -> None:
     """Find calls by a text, and say what became of each.
 
@@ -58,12 +62,14 @@ def find(
 
     If no call fits, the exit code is 1.
     """
-    wanted = Wanted(tool, None if outcome is None else state_named(outcome), unanswered)
+    wanted = Wanted(tool, None if outcome is None else state_named(outcome), unanswered, finished)
     within = time_range(since, until)
     if text is not None and not text.strip():
         raise UsageError("TEXT is empty")
     if text is None and wanted == Wanted() and within == ALL_TIME:
-        raise UsageError("give a text, or choose calls by --tool, --outcome, --unanswered, --since or --until")
+        raise UsageError(
+            "give a text, or choose calls by --tool, --outcome, --unanswered, --finished, --since or --until"
+        )
     archive = _archive.open_archive(bootstrap_servers, prefix, from_dir)
     found = search.find(archive, (text or "").strip(), wanted, within, most=limit, anywhere=anywhere)
     print_stories(found.stories, log_options(bootstrap_servers, prefix), as_json=as_json)

@@ -111,7 +111,7 @@ def timeline_lines(timeline: Timeline) -> Iterator[Text]:
     story = timeline.story
     if story is not None:
         yield Text(story.sentence, "bold")
-        yield Text(f"  {'outcome':<13}").append(story.state, STATE_STYLES[story.state])
+        yield Text(f"  {'outcome':<13}").append(story.headline, STATE_STYLES[story.state])
         yield from (*fact_lines(story, whole=True), *step_lines(story), Text(""))
     last = timeline.standing
     stands = "no record" if last is None else f"{last.status} in epoch {last.live_epoch}"

@@ -24,7 +24,7 @@ def print_stories(stories: Iterable[Story], log_options: str, *, as_json: bool, 
         if as_json:
             lines.json(json.dumps({"type": "story", **story.to_json(bodies=True)}, ensure_ascii=False).encode() + b"\n")
             continue
-        head = Text(f"{moment(story.began_ms)}  ").append(story.state, STATE_STYLES[story.state])
+        head = Text(f"{moment(story.began_ms)}  ").append(story.headline, STATE_STYLES[story.state])
         for line in (head, Text(f"  {story.sentence}"), _fact("call", story.call_id)):
             lines.text(line)
         for line in (*fact_lines(story, conversation=conversation), *step_lines(story), Text("")):

@@ -12,9 +12,9 @@ from epochfence.cli._lines import Lines, to_copy
 from epochfence.cli._options import BootstrapServers, Prefix
 from epochfence.cli._streams import Loss, end_if_reader_left, notify, output_loss
 from epochfence.engine.process.supervisor import StopFlag
-from epochfence.errors import ClusterError, EpochfenceError
+from epochfence.errors import ClusterError, EpochfenceError, UsageError
 from epochfence.operations.alarms import Alarms
-from epochfence.operations.receivers import Command, Receiver, Webhook, alarm_json
+from epochfence.operations.receivers import Command, Receiver, Webhook, alarm_json, alarm_text
 from epochfence.stories import Story
 
 _LOOK_EVERY_S = 0.5
@@ -46,6 +46,9 @@ def watch(
     as_json: Annotated[bool, typer.Option("--json", help="Print each call as one line of JSON.")] = False,
     bootstrap_servers: BootstrapServers = None,
     prefix: Prefix = None,
+    all_clear: Annotated[
+        bool, typer.Option("--all-clear", help="Tell a call again when it is undone or kept after its alarm.")
+    ] = False,
 ) -> None:
     """Tell each call that needs a person, with its tool, conversation, cause and command.
 
@@ -57,22 +60,33 @@ def watch(
     Mattermost show. For Discord, add `/slack` to the address. A command or webhook that fails or takes more than 30
     seconds is tried again. So each call is told at least once.
 
+    An all-clear goes the same ways. Its field `type` and the variable `CALL_TYPE` are `all_clear`, and those of an
+    alarm are `attention`. With --state, a call that has ended while no watcher ran gets its all-clear too.
+
     With --once, the exit code is 1 if a call could not be told.
     """
-    receivers: list[Receiver] = [] if command is None else [Command(command)]
-    receivers += [] if webhook is None else [Webhook(webhook)]
+    if all_clear and once and state is None:
+        raise UsageError("--all-clear with --once needs --state, which remembers the alarms of earlier runs")
+    receivers: list[Receiver] = []
+    if command is not None:
+        receivers.append(Command(command))
+    if webhook is not None:
+        receivers.append(Webhook(webhook))
     only_prints = not receivers
     output_loss(Loss.ENDS_IT if only_prints else Loss.IS_IGNORED)
-    lines, stopping, options = Lines(), StopFlag(), log_options_for_any_folder(bootstrap_servers, prefix)
+    lines = Lines()
+    stopping = StopFlag()
+    options = log_options_for_any_folder(bootstrap_servers, prefix)
 
     def print_line(story: Story) -> None:
         if as_json:
             lines.json(alarm_json(story))
         else:
-            lines.text(to_copy(str(story)))
+            lines.text(to_copy(alarm_text(story)))
         lines.flush()
 
-    alarms = Alarms(Waiting(open_cluster(bootstrap_servers, prefix)), [print_line, *receivers], state, notify)
+    waiting = Waiting(open_cluster(bootstrap_servers, prefix))
+    alarms = Alarms(waiting, [print_line, *receivers], state, notify, all_clear=all_clear)
     if once:
         untold = alarms.tell(options, stopping)
         if untold:

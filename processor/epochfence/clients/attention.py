@@ -5,20 +5,27 @@ Each call is told at least once, through a crash at any line:
 1. The decision after which a call needs a person waits here, until the function has returned for it.
 2. Meanwhile the position where the next start begins to read stays at that decision.
 3. Nothing is told before all committed decisions were read, because a later one may have closed the call.
+
+An *all-clear* says that such a call has ended. It takes the same three steps, and is only sent if the program asks for
+it with `with_all_clear`: a function of an earlier release would take it for an alarm.
 """
 
 import asyncio
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from dataclasses import dataclass
 from itertools import islice
 
+from epochfence.call_view import CallView, State, state_after
 from epochfence.clients.connections.interface import Connection, LooksBack
 from epochfence.clients.handlers import call_function
 from epochfence.clients.round_trip import end_tasks
-from epochfence.errors import EpochfenceError
+from epochfence.errors import EpochfenceError, must_be_function
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.logger import Log
-from epochfence.stories import State, Story, state_after
+from epochfence.protocol.decisions import Decision
+from epochfence.protocol.vocabulary import Action, EventType
+from epochfence.stories import Story
 from epochfence.stories.commands import command
 from epochfence.system.asyncio_compat import timeout
 
@@ -33,6 +40,40 @@ _FUNCTION_S = 60.0
 _RETRY_FIRST_S, _RETRY_MAX_S = 1.0, 60.0
 
 
+@dataclass(frozen=True, slots=True)
+class _WithAllClear:
+    on_attention: AttentionFunction
+    on_all_clear: AttentionFunction
+
+    async def __call__(self, story: Story) -> None:
+        await call_function(self.on_attention if story.state.is_open else self.on_all_clear, story)
+
+
+def with_all_clear(on_attention: AttentionFunction, on_all_clear: AttentionFunction) -> AttentionFunction:
+    """A value for the option `on_attention` that also tells when a call needs no person any more.
+
+    `on_all_clear` gets the `Story` of a call that has needed a person, when the call is undone or kept. If it raises,
+    it is called again later. Raises UsageError if one of the two is no function.
+
+    Example:
+
+        from epochfence import Fence
+        from epochfence.clients.attention import with_all_clear
+
+        def open_ticket(story):
+            print("open", story.call_id, story.cause)
+
+        def close_ticket(story):
+            print("close", story.call_id, story.headline)
+
+        with Fence.start([], on_attention=with_all_clear(open_ticket, close_ticket)):
+            pass
+    """
+    must_be_function(on_attention, "on_attention")
+    must_be_function(on_all_clear, "on_all_clear")
+    return _WithAllClear(on_attention, on_all_clear)
+
+
 class Attention:
     """The calls that need a person, of the tools for which `is_ours` is true. `moved` is called when one was told."""
 
@@ -43,35 +84,85 @@ class Attention:
         is_ours: Callable[[str], bool],
         moved: Callable[[], None],
     ) -> None:
-        self._connection, self._function, self._is_ours, self._moved = connection, function, is_ours, moved
-        self._known: set[str] = set()
-        """The calls that need a person now."""
+        self._connection = connection
+        self._function = function
+        self._is_ours = is_ours
+        self._moved = moved
+        self._gives_all_clear = isinstance(function, _WithAllClear)
+        self._is_resumed = False
+        self._has_caught_up = False
+        self._troubled: dict[str, CallView] = {}
+        """The calls that have needed a person, until they end."""
+        self._alarmed: set[str] = set()
+        """The calls whose alarm may have reached a person, until their all-clear has."""
+        self._given_up: set[str] = set()
+        """The open calls whose giving up this start has read. No earlier start has raised an alarm for them."""
         self._unlogged: dict[str, str] = {}
         """call_id -> tool."""
         self._untold: dict[str, CommittedDecision] = {}
+        """The decision that raises the alarm of each call, or that ends the call."""
         self._untried: set[str] = set()
-        self._wake, self._tried = asyncio.Event(), asyncio.Event()
+        self._wake = asyncio.Event()
+        self._tried = asyncio.Event()
         self._telling: asyncio.Task[None] | None = None
+
+    def begin_at(self, positions: Mapping[int, int]) -> None:
+        """Note the positions that an earlier start has stored. That start may have raised alarms."""
+        self._is_resumed = bool(positions)
 
     def take(self, found: CommittedDecision) -> None:
         """Take the next decision of its partition."""
-        state, call_id, tool = state_after(found.decision), found.decision.call_id, found.decision.tool or ""
-        if state is None or (state is State.NEEDS_A_PERSON) == (call_id in self._known):
+        decision = found.decision
+        call = self._troubled.get(decision.call_id)
+        if call is None or not call.is_continued_by(decision):
+            self._take_untroubled(found)
+        elif call.take(decision):
+            self._follow_change(call, found)
+
+    def _take_untroubled(self, found: CommittedDecision) -> None:
+        decision = found.decision
+        state = state_after(decision)
+        if state is State.NEEDS_A_PERSON and self._is_ours(decision.tool or ""):
+            call = self._troubled[decision.call_id] = CallView.of(decision.call_id, [decision])
+            self._follow_change(call, found)
+        elif state is not None and self._gives_all_clear and self._is_resumed and self._is_ours(decision.tool or ""):
+            if _gives_up(decision):
+                self._given_up.add(decision.call_id)
+            elif decision.event is EventType.COMPENSATION and not state.is_open:
+                if decision.call_id not in self._given_up:
+                    self._queue(found)  # its story will show whether it has needed a person
+                self._given_up.discard(decision.call_id)
+
+    def _follow_change(self, call: CallView, found: CommittedDecision) -> None:
+        call_id = call.call_id
+        if call.state is State.NEEDS_A_PERSON:
+            self._unlogged[call_id] = call.tool
+            if self._is_resumed and not self._has_caught_up:
+                self._note_alarm(call_id)
+            self._queue(found)
             return
-        if call_id in self._known:
-            self._known.discard(call_id)
-            self._untried.discard(call_id)
-            self._unlogged.pop(call_id, None)
-            self._untold.pop(call_id, None)
-        elif self._is_ours(tool):
-            self._known.add(call_id)
-            self._unlogged[call_id] = tool
-            if self._function is not None:
-                self._untold[call_id] = found
-                self._untried.add(call_id)
+        self._unlogged.pop(call_id, None)
+        self._untold.pop(call_id, None)
+        self._untried.discard(call_id)
+        if call.state.is_open:
+            return
+        del self._troubled[call_id]
+        self._given_up.discard(call_id)
+        if call_id in self._alarmed:
+            self._queue(found)
+
+    def _note_alarm(self, call_id: str) -> None:
+        if self._gives_all_clear:
+            self._alarmed.add(call_id)
+
+    def _queue(self, found: CommittedDecision) -> None:
+        if self._function is not None:
+            self._untold[found.decision.call_id] = found
+            self._untried.add(found.decision.call_id)
 
     def tell(self) -> None:
         """Begin to tell the calls. Call this when `take` has got all committed decisions."""
+        self._has_caught_up = True
         for call_id, tool in self._unlogged.items():
             see = command("audit timeline", call_id, log_options(self._connection))
             log.error("a call needs a person", tool=tool, call_id=call_id, see=see)
@@ -120,12 +211,10 @@ class Attention:
         return not self._untried or found.decision.call_id in self._untried
 
     async def _tell_one(self, found: CommittedDecision) -> bool:
-        assert self._function is not None
-        call_id, is_told = found.decision.call_id, True
+        call_id = found.decision.call_id
+        is_told = True
         try:
-            story = await story_up_to(self._connection, found)
-            async with timeout(_FUNCTION_S):
-                await call_function(self._function, story)
+            await self._call_function(found)
         except Exception as error:  # noqa: BLE001 - the function is the user's
             log.error("on_attention raised, and is called again later", call_id=call_id, error=type(error).__name__)
             is_told = False
@@ -138,6 +227,27 @@ class Attention:
                 self._untold[call_id] = found  # behind the others
         return is_told
 
+    async def _call_function(self, found: CommittedDecision) -> None:
+        assert self._function is not None
+        call_id = found.decision.call_id
+        if self._untold.get(call_id) is not found:
+            return  # a newer decision has come since the batch was chosen
+        is_alarm = call_id in self._troubled
+        if is_alarm:
+            self._note_alarm(call_id)
+        story = await story_up_to(self._connection, found)
+        has_had_alarm = call_id in self._alarmed or story.has_needed_a_person
+        if is_alarm or (has_had_alarm and not story.state.is_open):
+            async with timeout(_FUNCTION_S):
+                await call_function(self._function, story)
+        if not is_alarm and call_id not in self._troubled:
+            self._alarmed.discard(call_id)
+
+
+def _gives_up(decision: Decision) -> bool:
+    dispatch = decision.dispatch
+    return dispatch is not None and dispatch.action is Action.COMPENSATE and dispatch.attempt == 1
+
 
 def log_options(connection: Connection) -> str:
     """The options by which a command finds the connection's log. Empty if they are not known."""
@@ -146,7 +256,8 @@ def log_options(connection: Connection) -> str:
 
 async def story_up_to(connection: Connection, found: CommittedDecision) -> Story:
     """The story of a call up to this decision. If earlier records cannot be read in time, it lacks their facts."""
-    story, incarnation = Story(found.decision.call_id, log_options=log_options(connection)), found.decision.incarnation
+    story = Story(found.decision.call_id, log_options=log_options(connection))
+    incarnation = found.decision.incarnation
     with suppress(EpochfenceError, TimeoutError):
         async with timeout(_LOOK_BACK_S):
             if incarnation is not None:

@@ -60,10 +60,11 @@ class Pages:
         return self._list("Calls that need a person", self._live.view().waiting)
 
     def find(self, archive: Archive, query: Query) -> str:
-        """See `epochfence audit find`."""
+        """The result of the search box, as `epochfence audit find` prints it."""
         text, outcome, since = (query.get(name, "").strip() for name in ("text", "outcome", "since"))
         tool = query.get("tool", "").strip() or None
-        wanted = Wanted(tool, state_named(outcome) if outcome else None, bool(query.get("unanswered")))
+        state = state_named(outcome) if outcome else None
+        wanted = Wanted(tool, state, bool(query.get("unanswered")), bool(query.get("finished")))
         within = TimeRange(parse_time_ms(since)) if since else ALL_TIME
         if not text and wanted == Wanted() and not since:
             raise UsageError("give a text, or choose calls by tool, outcome or time")
@@ -79,7 +80,7 @@ class Pages:
         )
 
     def conversation(self, archive: Archive, query: Query) -> str:
-        """See `epochfence audit conversation`."""
+        """The calls of one conversation. Raises NotFoundError."""
         name = query.get("id", "")
         stories = read_conversation(archive, name, ALL_TIME)
         if not stories:
@@ -87,7 +88,7 @@ class Pages:
         return self._list(f"Conversation {name}", stories, is_conversation=True)
 
     def call(self, archive: Archive, query: Query) -> str:
-        """See `epochfence audit timeline`."""
+        """The timeline of one call. Raises NotFoundError."""
         call_id = query.get("id", "")
         found = read_timeline(archive, call_id)
         if found is None:

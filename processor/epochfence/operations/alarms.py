@@ -2,16 +2,21 @@
 
 A start tells all calls that need a person at that moment, so nothing is lost while no watcher runs. A state file only
 prevents repetitions. A call enters it after all receivers have taken the call.
+
+An *all-clear* says that a call has ended after its alarm. A receiver of an earlier release would take it for an alarm,
+so it is only sent on request. The state file remembers the alarms that still lack their all-clear.
 """
 
 import json
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
+from typing import NamedTuple
 
 from epochfence.audit.waiting import Waiting
 from epochfence.errors import UsageError
 from epochfence.operations.receivers import NotTakenError, Receiver
+from epochfence.protocol.conventions.relations import undo_id
 from epochfence.stories import Story
 from epochfence.system.files import replace_file
 
@@ -20,80 +25,190 @@ _FAILURES_IN_A_ROW = 3
 """After this many a receiver counts as away, and the other calls wait for its next turn."""
 
 
-class _Queue:
-    """The calls that one receiver has taken, and its pause after a failure."""
+class _Alarm(NamedTuple):
+    """Names an alarm. A call that needs a person again has a new alarm, with a later time."""
 
-    def __init__(self, receiver: Receiver, told: set[str]) -> None:
-        self.receiver, self.told = receiver, set(told)
-        self.failed: dict[str, float] = {}
-        """When each call was last refused. It is tried after the others, so that it cannot hold them up."""
-        self.pause_s = self.next_at_s = 0.0
+    incarnation: int | None
+    since_ms: int
+    call_id: str
+
+    @classmethod
+    def of(cls, story: Story) -> "_Alarm":
+        return cls(story.incarnation, story.changed_at_ms, story.call_id)
+
+    @classmethod
+    def parse(cls, text: str) -> "_Alarm":
+        incarnation, since_ms, call_id = text.split(" ", 2)
+        return cls(None if incarnation == "None" else int(incarnation), int(since_ms), call_id)
+
+    def __str__(self) -> str:
+        return f"{self.incarnation} {self.since_ms} {self.call_id}"
+
+    @property
+    def call(self) -> tuple[str, int | None]:
+        return self.call_id, self.incarnation
+
+
+class _Memory(NamedTuple):
+    """The content of the state file."""
+
+    told: set[_Alarm]
+    """The present alarms that all receivers have taken."""
+    uncleared: set[_Alarm]
+    """The alarms that a receiver has taken without their all-clear."""
+
+
+class _Queue:
+    """The alarms that one receiver has taken, and its pause after a failure."""
+
+    def __init__(self, receiver: Receiver, memory: _Memory) -> None:
+        self.receiver = receiver
+        self.told = set(memory.told)
+        self.uncleared = {alarm.call: alarm for alarm in memory.told | memory.uncleared}
+        self.failed: dict[_Alarm, float] = {}
+        """When each message was last refused. It is tried after the others, so that it cannot hold them up."""
+        self.pause_s = 0.0
+        self.next_at_s = 0.0
+
+    def due(self, waiting: Mapping[_Alarm, Story], ended: Mapping[_Alarm, Story]) -> dict[_Alarm, Story]:
+        """The messages that the receiver has not taken. All-clears come first, because a later call may have the id."""
+        all_clears = {alarm: ended[alarm] for alarm in self.uncleared.values() if alarm in ended}
+        return all_clears | {alarm: story for alarm, story in waiting.items() if alarm not in self.told}
+
+    def note_taken(self, alarm: _Alarm, story: Story) -> None:
+        if story.state.is_open:
+            self.told.add(alarm)
+            self.uncleared[alarm.call] = alarm
+        else:
+            self.uncleared.pop(alarm.call, None)
 
 
 class Alarms:
     """Gives each waiting call to each receiver. `notify` gets a line about a receiver that fails.
 
-    Raises UsageError if the state file cannot be read or written.
+    With `all_clear`, a receiver gets the call again when it has ended. Raises UsageError if the state file cannot be
+    read or written.
     """
 
     def __init__(
-        self, waiting: Waiting, receivers: Sequence[Receiver], state_file: Path | None, notify: Callable[[str], None]
+        self,
+        waiting: Waiting,
+        receivers: Sequence[Receiver],
+        state_file: Path | None,
+        notify: Callable[[str], None],
+        *,
+        all_clear: bool = False,
     ) -> None:
-        self._waiting, self._file, self._notify = waiting, state_file, notify
-        self._saved = set() if state_file is None else _read(state_file)
+        self._waiting = waiting
+        self._file = state_file
+        self._notify = notify
+        self._gives_all_clear = all_clear
+        self._saved = _Memory(set(), set()) if state_file is None else _read(state_file)
         self._queues = [_Queue(receiver, self._saved) for receiver in receivers]
+        self._ended: dict[_Alarm, Story] = {}
+        self._seen_open: set[_Alarm] = set()
+        """Earlier alarms whose calls were being undone again at the last look. Only an OK can end them."""
         self._save(self._saved)  # a file that cannot be written is refused before the first alarm
 
     def tell(self, log_options: str = "", stopping: Callable[[], bool] = lambda: False) -> int:
         """Read the new decisions, and tell the calls that are due. Returns the number of calls that are not told."""
-        self._waiting.refresh()
-        stories = {f"{one.incarnation} {one.changed_at_ms} {one.call_id}": one for one in self._waiting.stories}
-        for story in stories.values():
+        self._waiting.refresh(self._look_again_at)
+        waiting = {_Alarm.of(story): story for story in self._waiting.stories}
+        if self._gives_all_clear:
+            self._find_ended(waiting)
+        for story in (*waiting.values(), *self._ended.values()):
             story.log_options = log_options
         for queue in self._queues:
-            queue.told &= stories.keys()
+            queue.told &= waiting.keys()
             if time.monotonic() >= queue.next_at_s:
-                self._give(queue, stories, stopping)
-        told = set(stories).intersection(*(queue.told for queue in self._queues))
-        if told != self._saved:
-            self._save(told)
-        return len(stories) - len(told)
+                self._give(queue, queue.due(waiting, self._ended), stopping)
+            if not self._gives_all_clear:
+                queue.uncleared.clear()
+        memory = _Memory(set(waiting).intersection(*(queue.told for queue in self._queues)), self._uncleared())
+        if memory != self._saved:
+            self._save(memory)
+        return len(waiting) - len(memory.told) + len(memory.uncleared & self._ended.keys())
 
-    def _give(self, queue: _Queue, stories: dict[str, Story], stopping: Callable[[], bool]) -> None:
-        queue.failed = {key: at_s for key, at_s in queue.failed.items() if key in stories}
-        in_a_row, why = 0, ""
-        for key in sorted((key for key in stories if key not in queue.told), key=lambda key: queue.failed.get(key, 0)):
+    def _uncleared(self) -> set[_Alarm]:
+        return {alarm for queue in self._queues for alarm in queue.uncleared.values()}
+
+    def _look_again_at(self, call_id: str) -> None:
+        self._seen_open -= {alarm for alarm in self._seen_open if call_id in (alarm.call_id, undo_id(alarm.call_id))}
+
+    def _find_ended(self, waiting: Mapping[_Alarm, Story]) -> None:
+        """Read what has become of the calls that had an alarm and do not wait any more."""
+        still_waiting = {alarm.call for alarm in waiting}
+        left = {alarm for alarm in self._uncleared() if alarm.call not in still_waiting}
+        self._ended = {alarm: story for alarm, story in self._ended.items() if alarm in left}
+        self._seen_open &= left
+        unknown = left - self._ended.keys() - self._seen_open
+        if not unknown:
+            return
+        read = self._waiting.read_stories({alarm.call_id for alarm in unknown}, min(a.since_ms for a in unknown))
+        stories = {(story.call_id, story.incarnation): story for story in read}
+        for alarm in unknown:
+            story = stories.get(alarm.call)
+            if story is None:
+                self._drop(alarm)
+            elif story.state.is_open:
+                self._seen_open.add(alarm)
+            else:
+                self._ended[alarm] = story
+
+    def _drop(self, alarm: _Alarm) -> None:
+        self._notify(f"call {alarm.call_id!r} gets no all-clear: its decisions are not in the log any more")
+        for queue in self._queues:
+            queue.uncleared.pop(alarm.call, None)
+
+    def _give(self, queue: _Queue, due: Mapping[_Alarm, Story], stopping: Callable[[], bool]) -> None:
+        queue.failed = {alarm: at_s for alarm, at_s in queue.failed.items() if alarm in due}
+        in_a_row = 0
+        taken = 0
+        why = ""
+        for alarm in sorted(due, key=lambda alarm: queue.failed.get(alarm, 0)):
             if in_a_row >= _FAILURES_IN_A_ROW or stopping():
                 break
             try:
-                queue.receiver(stories[key])
+                queue.receiver(due[alarm])
             except NotTakenError as error:
-                in_a_row, why, queue.failed[key] = in_a_row + 1, str(error), time.monotonic()
+                in_a_row += 1
+                why = str(error)
+                queue.failed[alarm] = time.monotonic()
             else:
-                in_a_row, queue.pause_s = 0, 0.0
-                queue.told.add(key)
+                in_a_row = 0
+                taken += 1
+                queue.pause_s = 0.0
+                queue.note_taken(alarm, due[alarm])
         queue.pause_s = min(max(2 * queue.pause_s, _RETRY_FIRST_S), _RETRY_MAX_S) if why else 0.0
         queue.next_at_s = time.monotonic() + queue.pause_s
         if why:
-            self._notify(f"{why}. Calls that it has not taken yet: {len(stories) - len(queue.told):,}")
+            self._notify(f"{why}. Calls that it has not taken yet: {len(due) - taken:,}")
 
-    def _save(self, told: set[str]) -> None:
+    def _save(self, memory: _Memory) -> None:
         if self._file is not None:
             try:
-                replace_file(self._file, json.dumps({"told": sorted(told)}), durable=True)
+                replace_file(self._file, json.dumps(_as_json(memory)), durable=True)
             except OSError as error:
                 raise UsageError(f"cannot write {self._file}: {error.strerror}") from None
-        self._saved = told
+        self._saved = memory
 
 
-def _read(path: Path) -> set[str]:
+def _as_json(memory: _Memory) -> dict[str, list[str]]:
+    content = {"told": sorted(map(str, memory.told))}
+    if memory.uncleared - memory.told:
+        content["uncleared"] = sorted(map(str, memory.uncleared - memory.told))
+    return content
+
+
+def _read(path: Path) -> _Memory:
     if path.exists() and not path.is_file():
         raise UsageError(f"{path} is no plain file: name another one with --state")
     try:
-        return set(json.loads(path.read_bytes() or b'{"told": []}')["told"])
+        content = json.loads(path.read_bytes() or b'{"told": []}')
+        return _Memory(set(map(_Alarm.parse, content["told"])), set(map(_Alarm.parse, content.get("uncleared", ()))))
     except FileNotFoundError:
-        return set()
+        return _Memory(set(), set())
     except OSError as error:
         raise UsageError(f"cannot read {path}: {error.strerror}") from None
-    except (ValueError, KeyError, TypeError, RecursionError):
+    except (ValueError, KeyError, TypeError, AttributeError, RecursionError):
         raise UsageError(f"{path} is no state file of `epochfence watch`: name another file, or delete it") from None

@@ -27,10 +27,20 @@ class NotTakenError(EpochfenceError):
     """A receiver has not taken an alarm. The message has no address, because a webhook's address is its password."""
 
 
+def alarm_type(story: Story) -> str:
+    """`attention` for an alarm, and `all_clear` for a call that has ended since its alarm."""
+    return "attention" if story.state.is_open else "all_clear"
+
+
+def alarm_text(story: Story) -> str:
+    """The alarm or the all-clear in one line."""
+    return str(story) if story.state.is_open else f"All clear. {story}"
+
+
 def alarm_json(story: Story) -> bytes:
-    """The alarm as a line of JSON. It has no arguments and no answer."""
+    """The alarm or the all-clear as a line of JSON. It has no arguments and no answer."""
     # Chat programs show `text`, and take <…> in it for a mention or a link.
-    fields = {"type": "attention", "text": str(story).replace("<", "&lt;"), **story.to_json()}
+    fields = {"type": alarm_type(story), "text": alarm_text(story).replace("<", "&lt;"), **story.to_json()}
     return json.dumps(fields, ensure_ascii=False).encode() + b"\n"
 
 
@@ -43,9 +53,16 @@ class Command:
         self._command = command
 
     def __call__(self, story: Story) -> None:
-        """See Receiver."""
-        texts = {"ID": story.call_id, "TOOL": story.tool, "CONVERSATION": story.conversation or ""}
-        texts |= {"CAUSE": story.cause, "COMMAND": story.command or "", "TEXT": str(story)}
+        """Run the command for a call. Raises NotTakenError unless it ends with 0 in time."""
+        texts = {
+            "TYPE": alarm_type(story),
+            "ID": story.call_id,
+            "TOOL": story.tool,
+            "CONVERSATION": story.conversation or "",
+            "CAUSE": story.cause,
+            "COMMAND": story.command or "",
+            "TEXT": alarm_text(story),
+        }
         variables = os.environ | {f"CALL_{name}": printable(text)[:10_000] for name, text in texts.items()}
         try:
             running = subprocess.Popen(
@@ -86,7 +103,7 @@ class Webhook:
         self._opener = urllib.request.build_opener(_NoRedirect)
 
     def __call__(self, story: Story) -> None:
-        """See Receiver."""
+        """Post a call. Raises NotTakenError."""
         headers = {"Content-Type": "application/json", "User-Agent": "epochfence"}
         try:
             self._opener.open(urllib.request.Request(self._url, alarm_json(story), headers), timeout=RECEIVER_S).close()

@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager
 import pytest
 
 from epochfence.clients import Compensated, Escalated, Kept, MemoryJournal, NotCompensated, Planner, Terms
-from epochfence.clients.attention import story_up_to
+from epochfence.clients.attention import story_up_to, with_all_clear
 from epochfence.clients.operator import NothingToResolveError, Operator
 from epochfence.errors import UsageError
 from epochfence.protocol.vocabulary import Orphans
@@ -183,3 +183,63 @@ def test_only_a_call_that_needs_a_person_is_kept_and_a_note_is_never_cut():
                 await anext(Operator(connection, "ada").keep("7", "x" * 500))
 
     run(scene())
+
+
+class Pager:
+    """Notes alarms and all-clears. The undo fails until `is_mended`."""
+
+    def __init__(self):
+        self.got, self.is_mended = [], False
+
+    async def undo(self, given):
+        if not self.is_mended:
+            raise NotCompensated
+
+    async def alarm(self, story):
+        self.got.append(("alarm", story.call_id))
+
+    async def all_clear(self, story):
+        self.got.append((story.headline, story.call_id))
+
+    def on(self, connection, **more):
+        tell = with_all_clear(self.alarm, self.all_clear)
+        return compensator(connection, "charge", self.undo, on_attention=tell, **more)
+
+
+async def said(decisions):
+    async for _ in decisions:
+        pass
+    await asyncio.sleep(60)
+
+
+def test_an_alarm_gets_one_all_clear_when_its_call_ends_and_not_when_the_undo_is_only_asked_for():
+    pager = Pager()
+
+    async def scene():
+        async with shop() as (_, connection, planner), pager.on(connection):
+            operator = Operator(connection, "ada")
+            await give_up(planner, "7")
+            await asyncio.sleep(600)
+            await said(operator.compensate_again("7"))
+            pager.is_mended = True
+            await give_up(planner, "never needs a person")
+            await said(operator.compensate_again("7"))
+
+    run(scene())
+    assert pager.got == [("alarm", "7"), ("alarm", "7"), ("undone", "7")]
+
+
+def test_a_plain_function_gets_no_all_clear():
+    pager = Pager()
+
+    async def scene():
+        async with (
+            shop() as (_, connection, planner),
+            compensator(connection, "charge", pager.undo, on_attention=pager.alarm),
+        ):
+            await give_up(planner)
+            await asyncio.sleep(600)
+            await said(Operator(connection, "ada").keep("7"))
+
+    run(scene())
+    assert pager.got == [("alarm", "7")]

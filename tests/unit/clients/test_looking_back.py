@@ -2,9 +2,12 @@
 
 import asyncio
 
-from epochfence.clients import Kept, Planner, Unknown
+import pytest
+
+from epochfence.clients import Compensated, Kept, Planner, Unknown
 from epochfence.clients.operator import Operator
 from epochfence.errors import ClusterError
+from epochfence.testing import MemoryCluster, run
 from epochfence.testing.memory import MemoryConnection
 from tests.support.contract.planner import answer_ok
 from tests.support.logs.shop import scene
@@ -54,3 +57,27 @@ async def test_a_late_effect_that_a_person_has_kept_is_not_known_while_the_searc
             broken.setattr(MemoryConnection, "decisions_before", too_slow)
             assert isinstance(await Planner(connection).resume("7"), Unknown)
         assert isinstance(await Planner(connection).resume("7"), Kept)
+
+
+@pytest.mark.parametrize("search", ["is missing", "ends short"])
+@pytest.mark.parametrize("way", ["keep", "done"])
+def test_a_late_effect_reads_right_on_a_connection_whose_search(search, way, monkeypatch):
+    async def nothing(*_):
+        return []
+
+    async def play():
+        cluster = MemoryCluster()
+        async with cluster.connect() as connection:
+            planner = Planner(connection, compensated_elsewhere=True)
+            permit = await planner.open("charge", call_id="7", timeout_ms=60_000)
+            await planner.cancel("7")
+            await answer_ok(connection, cluster.decisions()[-1].decision)
+            await planner.complete(permit, b"charged")
+            [_ async for _ in getattr(Operator(connection, "ada"), way)("7")]
+            if search == "is missing":
+                monkeypatch.setattr("epochfence.clients.call_state.LooksBack", type("Nothing", (), {}))
+            else:
+                monkeypatch.setattr(MemoryConnection, "decisions_before", nothing)
+            return await Planner(connection).resume("7")
+
+    assert type(run(play())) is (Kept if way == "keep" else Compensated)

@@ -79,3 +79,15 @@ def test_a_record_fits_its_topic_whatever_the_sender_wrote():
 def test_an_answer_that_other_parsers_refuse_or_change_is_published_as_text(text, stays_a_value):
     record = json.loads(OutcomeRecords(1_000_000).value(Story("7", state=State.DONE, answer=text.encode())))
     assert record["answer"] == (json.loads(text) if stays_a_value else text)
+
+
+def test_the_file_of_release_0_3_0_goes_on_and_another_schema_only_writes_its_calls_again(tmp_path):
+    path = tmp_path / "state"
+    with OutcomeStore(path, "topics", keeps_answers=False, schema_id=1) as store:
+        store.take(decided(call(), result(1)), {0: 2})
+        due(store)
+    with closing(sqlite3.connect(path)) as database, database:
+        database.execute("UPDATE purpose SET text = ?", ("topics 1 False ['call_id', 'incarnation']",))
+    for schema_id, again in ((1, {}), (2, {"7": State.DONE}), (2, {})):
+        with OutcomeStore(path, "topics", keeps_answers=False, schema_id=schema_id) as store:
+            assert (store.positions(), due(store)) == ({0: 2}, again)

@@ -3,7 +3,7 @@
 from collections.abc import Collection, Mapping, Sequence
 from html import escape
 
-from epochfence.protocol.conventions.closings import prepares_keeping
+from epochfence.protocol.conventions.closings import Closer, closing_of, prepares_keeping
 from epochfence.protocol.conventions.relations import TRANSACTION
 from epochfence.protocol.decisions import Decision, Dispatch
 from epochfence.protocol.vocabulary import Reason, Status, Verdict
@@ -107,6 +107,10 @@ _QUESTIONS = {
     Reason.WRONG_INCARNATION: "A client asked how the call stands. This changes nothing.",
     Reason.UNKNOWN_CALL: "A client asked how the call stands, and there is no such call.",
 }
+_KEPT = {
+    Closer.PERSON: "Kept: a person has decided that the effect stays. Epoch {live} closes the call.",
+    Closer.FENCE: "Kept: the fence has taken the late success as the answer. Epoch {live} closes the call.",
+}
 
 
 def sentence(decision: Decision) -> str:
@@ -117,9 +121,9 @@ def sentence(decision: Decision) -> str:
     if decision.is_question:
         template = _QUESTIONS[decision.reason]
     elif state_after(decision) is State.KEPT:
-        template = "Kept: a person has decided that the effect stays. Epoch {live} closes the call."
+        template = _KEPT[closing_of(decision).by]
     elif decision.verdict is Verdict.FENCE and prepares_keeping(decision):
-        return f"Fenced: epoch {decision.live_epoch} is live now, so that a person can keep the effect. No undo runs."
+        return f"Fenced: epoch {decision.live_epoch} is live now, so that the effect can be kept. No undo runs."
     sentences = [
         template.format(
             live=decision.live_epoch,

@@ -154,8 +154,11 @@ class _Publisher:
         self._records = OutcomeRecords(limit - _FRAMING_BYTES, schema_id)
         source = self._archive.facts.decisions_topic_id
         name = f"{settings.topic_prefix}{hashlib.sha256(source.encode()).hexdigest()[:12]}.db"
-        path, purpose = options.state or options.state_folder / name, f"{source} {described.topic_id} {schema_id}"
-        self._store = stack.enter_context(OutcomeStore(path, purpose, keeps_answers=options.with_answers))
+        path = options.state or options.state_folder / name
+        store = OutcomeStore(
+            path, f"{source} {described.topic_id}", keeps_answers=options.with_answers, schema_id=schema_id
+        )
+        self._store = stack.enter_context(store)
         log.info("publishing", topic=self._topic, state=str(path))
 
     def _registered(self) -> int:

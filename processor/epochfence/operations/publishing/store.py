@@ -9,6 +9,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
+from typing import NamedTuple
 
 from pydantic import TypeAdapter
 
@@ -32,15 +33,31 @@ _TABLES = {
 }
 
 
+class _Purpose(NamedTuple):
+    """What the file was made for. It is stored as one text, with spaces between the parts."""
+
+    topics: str
+    schema_id: str
+    keeps_answers: str
+
+    @classmethod
+    def parse(cls, text: str) -> "_Purpose | None":
+        # Release 0.3.0 added the list of a story's fields. The fields that have come since have defaults.
+        parts = text.partition(" [")[0].rsplit(" ", 2)
+        return cls(*parts) if len(parts) == len(cls._fields) else None
+
+
 class OutcomeStore:
     """A SQLite file that one process has at a time. A context manager.
 
-    `purpose` names the topics and the format. If the file was made for another purpose, it begins again. Raises
-    UsageError if the file is in use or is another file, and StoreError if it cannot be read or written.
+    `purpose` names the topics. If the file was made for other topics, it begins again. If it was made for another
+    `schema_id`, all of its calls are due again. Raises UsageError if the file is in use or is another file, and
+    StoreError if it cannot be read or written.
     """
 
-    def __init__(self, path: Path, purpose: str, *, keeps_answers: bool) -> None:
-        self._path, self._keeps_answers = path, keeps_answers
+    def __init__(self, path: Path, purpose: str, *, keeps_answers: bool, schema_id: int | None = None) -> None:
+        self._path = path
+        self._keeps_answers = keeps_answers
         try:
             path.parent.mkdir(parents=True, exist_ok=True)
             if not path.exists():  # closing a descriptor would end the locks that this process has on the file
@@ -49,7 +66,7 @@ class OutcomeStore:
         except (OSError, sqlite3.Error) as error:
             raise UsageError(f"cannot open {path}: {error}. Name another file with --state") from None
         try:
-            self._prepare(f"{purpose} {keeps_answers}")
+            self._prepare(_Purpose(purpose, str(schema_id), str(keeps_answers)))
         except BaseException:
             self._database.close()
             raise
@@ -60,7 +77,7 @@ class OutcomeStore:
     def __exit__(self, *_: object) -> None:
         self._database.close()
 
-    def _prepare(self, purpose: str) -> None:
+    def _prepare(self, purpose: _Purpose) -> None:
         with self._transaction() as run:
             run.execute("PRAGMA locking_mode = EXCLUSIVE")
             is_ours = run.execute("PRAGMA application_id").fetchone() == (_APPLICATION_ID,)
@@ -70,15 +87,17 @@ class OutcomeStore:
             run.execute(f"PRAGMA application_id = {_APPLICATION_ID}")
             for name, columns in _TABLES.items():
                 run.execute(f"CREATE TABLE IF NOT EXISTS {name} ({columns})")
-            stored = run.execute("SELECT text FROM purpose").fetchone()
-            # Release 0.3.0 wrote the names of a story's fields behind the purpose. Newer fields have defaults.
-            if stored is not None and stored[0].startswith(f"{purpose} ["):
-                run.execute("UPDATE purpose SET text = ?", (purpose,))
-            elif stored != (purpose,):
-                log.info("every call will be published", state=str(self._path))
+            row = run.execute("SELECT text FROM purpose").fetchone()
+            earlier = None if row is None else _Purpose.parse(row[0])
+            if earlier is None or earlier._replace(schema_id=purpose.schema_id) != purpose:
                 for name in _TABLES:
                     run.execute(f"DELETE FROM {name}")
-                run.execute("INSERT INTO purpose VALUES (?)", (purpose,))
+            if earlier != purpose:
+                log.info("every call will be published", state=str(self._path))
+                call_ids = (key.decode() for (key,) in run.execute("SELECT call_id FROM stories"))
+                run.executemany("REPLACE INTO due VALUES (?)", ((c.encode(),) for c in call_ids if not is_undo(c)))
+            run.execute("DELETE FROM purpose")
+            run.execute("INSERT INTO purpose VALUES (?)", (" ".join(purpose),))
 
     @contextmanager
     def _transaction(self) -> Iterator[sqlite3.Connection]:

@@ -12,9 +12,11 @@
 from collections.abc import Mapping
 from enum import StrEnum
 
+from epochfence.protocol.conventions.closings import Closer, closing_of
 from epochfence.protocol.conventions.relations import FINISH
 from epochfence.protocol.conventions.remarks import Why, remark_of
 from epochfence.protocol.decisions import Decision
+from epochfence.protocol.vocabulary import Outcome, Verdict
 
 FINISH_DETAIL = "finish"
 """The DETAIL in the id of a finishing call's ToolCall."""
@@ -35,6 +37,14 @@ class FinishedBy(StrEnum):
     LATE_ANSWER = "late answer"
     ANOTHER_TRY = "another try"
     LOOKUP = "lookup"
+
+
+class DoubtEnd(StrEnum):
+    """The ways in which a doubt ends and the effect stays. The values are labels of a metric."""
+
+    FINISHED = "finished"
+    KEPT_BY_FENCE = "kept_by_fence"
+    KEPT_BY_PERSON = "kept_by_person"
 
 
 def is_finishing(labels: Mapping[str, str]) -> bool:
@@ -71,3 +81,17 @@ def kept_answer_seq(ok: Decision) -> int | None:
     if why != Why.KEPT_BY_THE_FENCE or not (detail.isascii() and detail.isdigit()):
         return None
     return int(detail)
+
+
+def doubt_end_of(decision: Decision) -> DoubtEnd | None:
+    """How this decision ends a doubt with an effect that stays. None for all other decisions."""
+    if decision.verdict is not Verdict.COMMIT and decision.verdict is not Verdict.SETTLE:
+        return None
+    if decision.outcome is Outcome.SUCCESS:
+        return None if finished_by(decision) is None else DoubtEnd.FINISHED
+    if decision.outcome is not Outcome.OK:
+        return None
+    closing = closing_of(decision)
+    if not closing.effect_stays:
+        return None
+    return DoubtEnd.KEPT_BY_FENCE if closing.by is Closer.FENCE else DoubtEnd.KEPT_BY_PERSON

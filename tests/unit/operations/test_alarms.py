@@ -1,0 +1,81 @@
+"""The alarms and all-clears of `epochfence watch`, on a log in memory."""
+
+import json
+
+import pytest
+
+from epochfence.audit.waiting import Waiting
+from epochfence.errors import UsageError
+from epochfence.operations import alarms
+from epochfence.operations.alarms import Alarms
+from epochfence.operations.receivers import NotTakenError, alarm_json
+from epochfence.protocol.conventions.finishing import FinishedBy
+from epochfence.protocol.conventions.relations import undo_id
+from epochfence.protocol.conventions.remarks import Why
+from epochfence.protocol.vocabulary import Cause
+from tests.support.logs.doubts import Doubt, escalated
+from tests.support.logs.memory_archive import MemoryArchive
+
+
+class Pager:
+    def __init__(self):
+        self.got, self.is_away = [], False
+
+    def __call__(self, story):
+        if self.is_away:
+            raise NotTakenError("away")
+        message = json.loads(alarm_json(story))
+        self.got.append((message["type"], message["call_id"], message["outcome"]))
+
+
+ALARM = ("attention", "7", "needs a person")
+
+
+def watcher(log, *pagers, state=None, all_clear=True):
+    return Alarms(Waiting(log), pagers, state, lambda line: None, all_clear=all_clear)
+
+
+@pytest.mark.parametrize("all_clear", [True, False])
+def test_a_late_answer_that_the_fence_keeps_gives_an_all_clear_on_request(all_clear):
+    log, pager = MemoryArchive(), Pager()
+    call, watching = escalated(log, "7", finishes=True), watcher(log, pager, all_clear=all_clear)
+    watching.tell()
+    call.succeeds(FinishedBy.LATE_ANSWER).times_out(2, Cause.OPERATOR, Why.LATE_ANSWER)
+    watching.tell()
+    assert pager.got == [ALARM]
+    call.fence_keeps(3)
+    assert (watching.tell(), watching.tell()) == (0, 0)
+    assert pager.got == [ALARM, ("all_clear", "7", "kept")][: 1 + all_clear]
+
+
+def test_two_alarms_of_a_call_that_is_taken_back_get_one_all_clear_across_restarts(tmp_path):
+    log, pager = MemoryArchive(), Pager()
+    Doubt(log, "7").succeeds()
+    undo = escalated(log, undo_id("7"))
+    steps = [lambda: undo.times_out(2, Cause.OPERATOR), lambda: undo.undo_fails(3)]
+    for step in (*steps, lambda: undo.times_out(3, Cause.OPERATOR), lambda: undo.ok(4), str, str):
+        watcher(log, pager, state=tmp_path / "state").tell()
+        step()
+    assert pager.got == [ALARM, ALARM, ("all_clear", "7", "undone")]
+    assert json.loads((tmp_path / "state").read_text()) == {"told": []}
+
+
+def test_a_receiver_that_is_away_gets_its_all_clear_later_and_the_other_gets_it_once(monkeypatch):
+    monkeypatch.setattr(alarms, "_RETRY_FIRST_S", 0)
+    log, pagers = MemoryArchive(), (Pager(), Pager())
+    call, watching = escalated(log, "7"), watcher(log, *pagers)
+    watching.tell()
+    call.person_keeps(2)
+    pagers[0].is_away = True
+    assert (watching.tell(), watching.tell()) == (1, 1)
+    pagers[0].is_away = False
+    assert watching.tell() == 0
+    assert pagers[0].got == pagers[1].got == [ALARM, ("all_clear", "7", "kept")]
+
+
+@pytest.mark.parametrize("text", ["[]", '{"told": [1]}', '{"told": ["7"]}', '{"told": [], "uncleared": 1}'])
+def test_another_file_is_no_state_file_and_stays_as_it_is(tmp_path, text):
+    (tmp_path / "state").write_text(text)
+    with pytest.raises(UsageError, match="no state file"):
+        watcher(MemoryArchive(), state=tmp_path / "state")
+    assert (tmp_path / "state").read_text() == text
