@@ -10,11 +10,13 @@ from epochfence.public import import_when_used
 
 if TYPE_CHECKING:
     from epochfence.agents.fence import Fence
+    from epochfence.agents.likeness import ToolChangedError
     from epochfence.agents.model_messages import FenceAwayError, NotDone, RepeatedCallWarning
     from epochfence.agents.tools import CallIdentity, FencedTool, Undo, fenced, this_call
 else:
     _NAMES = {
         "fence": "Fence",
+        "likeness": "ToolChangedError",
         "model_messages": "FenceAwayError NotDone RepeatedCallWarning",
         "tools": "CallIdentity FencedTool Undo fenced this_call",
     }
@@ -27,6 +29,7 @@ __all__ = [
     "FencedTool",
     "NotDone",
     "RepeatedCallWarning",
+    "ToolChangedError",
     "Undo",
     "fenced",
     "this_call",

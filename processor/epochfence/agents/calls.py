@@ -3,31 +3,29 @@
 import asyncio
 import inspect
 import sys
-import warnings
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, suppress
 from typing import Any, TypeVar
 
 from epochfence.agents import places
-from epochfence.agents.arguments import Given, texts_of
+from epochfence.agents.arguments import Given
 from epochfence.agents.core_access import Core, running_loop
 from epochfence.agents.declared import NOT_SAID, Door, FencedTool
-from epochfence.agents.keys import SECRET, key_text
+from epochfence.agents.identities import identity_of, what_of
+from epochfence.agents.keys import key_text
+from epochfence.agents.likeness import ToolChangedError
 from epochfence.agents.model_messages import (
     FenceAwayError,
     NotDone,
-    RepeatedCallWarning,
     answer_lost,
     given_up,
     no_effect,
 )
-from epochfence.agents.values import declared_error, described, json_form, lacks_parts
-from epochfence.calls import BusyError, Ended, Identity, Key, OuterCallEndedError, Request, RunningCall, Tool
+from epochfence.agents.values import StoredValue, ValueChangedError, declared_error, described, json_form, lacks_parts
+from epochfence.calls import BusyError, Ended, OuterCallEndedError, Request, RunningCall, Tool
 from epochfence.calls.call_log import read
 from epochfence.calls.core import Started
-from epochfence.calls.identity import InStep
 from epochfence.calls.runs import Phase
-from epochfence.clients import call_ids
 from epochfence.clients.bodies import as_bytes
 from epochfence.clients.handlers import NoEffect, OfLoop, end_of, hide_in_message
 from epochfence.clients.ledgers import EntryTooLargeError
@@ -35,11 +33,8 @@ from epochfence.clients.outcomes import Committed, Failed
 from epochfence.clients.round_trip import CallRefusedError
 from epochfence.errors import MisplacedError, UsageError
 from epochfence.log.interface import TooLargeError
-from epochfence.logger import Log
 from epochfence.protocol.vocabulary import Reason
 from epochfence.wire.jsonl import canonical_json
-
-log = Log()
 
 Value = TypeVar("Value")
 
@@ -47,10 +42,6 @@ _ANOTHER_THREAD = (
     "runs in another thread, so that its caller can give it up. It is outside of its caller's database transaction: "
     "call it before or after transaction.atomic()"
 )
-
-
-class NoKeyError(UsageError):
-    """The function `key` of a tool cannot make a key from the arguments."""
 
 
 class _BeforeFailedError(Exception):
@@ -64,15 +55,8 @@ def stored_answer(tool: FencedTool, returned: Any) -> dict[str, Any]:
     return {"returned": form} if shape is None else {"returned": form, "shape": shape}
 
 
-def warn_once(tool: FencedTool, message: str, **more: str) -> None:
-    """Log a warning about a tool, unless it was logged before."""
-    if message not in tool.warned:
-        tool.warned.add(message)
-        log.warning(message, tool=tool.name, **more)
-
-
 class FencedCall:
-    """See the module. Make it in the caller's context. Raises UsageError if the call has no identity.
+    """One call of a fenced function. Make it in the caller's context. Raises UsageError if the call has no identity.
 
     `only_owner`: the object of a method with which the fence was opened.
     """
@@ -99,7 +83,7 @@ class FencedCall:
         asked = None if self._model_call is None else self._model_call.arguments
         is_only = self.is_direct or owner is only_owner or tool.key is not None
         self._given = Given(tool, arguments, in_core.name, owner=owner, is_only_owner=is_only, asked=asked)
-        self._identity = self._identity_by_place() if tool.key is None else self._identity_by_key(tool.key)
+        self._identity = identity_of(fence, self._given, place, self._model_call)
         self._loop = running_loop()
         self._started: Started | Ended | None = None
         """The request, and then its end. The request refers to this object, and such a cycle is costly to free."""
@@ -110,69 +94,6 @@ class FencedCall:
         self.is_abandoned = self.has_ended = False
         if self._asked is not None:
             self._asked.inside.append(self)
-
-    # ---- identity ---------------------------------------------------------------------------------------------------
-
-    def _identity_by_place(self) -> Identity:
-        place, call = self._place, self._model_call
-        if place is None and places.IS_IN_UNDO.get():
-            raise UsageError(
-                f"{self.tool.name} is fenced, and an undo must not call it, because each run of an undo must reach the "
-                "backend. Move its work into a function without @fenced, and call that from both"
-            )
-        try:
-            if place is None:
-                raise UsageError("call it within fence.step(…), or give the fence to the agent that calls it")
-            if call is None:
-                return self._identity_in_step(place.step)
-            call_id = place.salted(call.identity()).call_id
-        except UsageError as error:
-            raise UsageError(
-                f"{self.tool.name} is fenced, and the call has no identity: {error}. A tool with a key needs nothing "
-                "else: @fenced(key=…)"
-            ) from error
-        changed_id = call_ids.for_business_key("changed", call_id, self._in_core.name, self._given.digest)
-        earlier = [] if call.earlier is None or place.salt else [one.call_id for one in call.earlier()]
-        changed = None if call.refuse_changes else changed_id
-        return Identity(call_id, is_same=self._given.is_same, changed_id=changed, earlier=earlier)
-
-    def _identity_in_step(self, step: places.Step) -> Identity:
-        slots, what, owner = step.slots(self._fence), self._what, self._given.owner
-        if step.repeats and owner is not NOT_SAID and (other := step.owners.setdefault(what, owner)) is not owner:
-            is_unsure = self._given.has_object_without_id or texts_of(other) != texts_of(owner)
-            if is_unsure and (other == owner) is not True:
-                raise UsageError("another object has made an equal call in this step. Give each its own attribute `id`")
-        if what in step.returned:
-            warnings.warn(
-                f"{self.tool.name} was called a second time with equal arguments in one step. It gets the first "
-                'answer, and does not run. Write fence.step(…, repeats="new") if each call is meant to run',
-                RepeatedCallWarning,
-                stacklevel=_level_of_caller(),
-            )
-        return InStep(slots, what, self._given.is_same, self._given.doubt_about)
-
-    @property
-    def _what(self) -> str:
-        return f"{self.tool.name} {self._given.what}"
-
-    def _identity_by_key(self, key_of: Callable[[dict[str, Any]], object]) -> Identity:
-        keys, call, name = [], self._model_call, self._in_core.name
-        for values in (self._given.values, *(() if call is None or call.arguments is None else [dict(call.arguments)])):
-            # A model's arguments may break the user's function. Version 0.2.0 gave it the model's own arguments.
-            with suppress(Exception):
-                if (key := key_of(values)) is not None and not (isinstance(key, str) and not key):
-                    keys.append(key)
-        if not keys:
-            raise NoKeyError(f"{self.tool.name}: its key= cannot make a key from these arguments")
-        text = key_text(keys[0], name, hidden := self._given.hidden_texts)
-        shown = [one for one in map(str, keys) if one and not any(part in one for part in hidden)]
-        earlier = [call_ids.for_business_key(name, one) for one in shown if not text.startswith(SECRET)]
-        step = ""
-        if self._place is not None and not self.is_direct:
-            with suppress(UsageError):
-                slots = self._place.step.slots(self._fence)
-                slots.keyed_calls, step = slots.keyed_calls + 1, slots.name
-        return Key(call_ids.for_business_key(name, text), earlier=dict.fromkeys(earlier), step=step)
 
     # ---- the request ------------------------------------------------------------------------------------------------
 
@@ -187,7 +108,7 @@ class FencedCall:
             return await self._core.do(lambda: self._in_home(request), self.tool.name)
 
     def run_blocking(self, body: Callable[[RunningCall], Any]) -> Ended:
-        """See `run`."""
+        """`run` for a thread."""
         names = self._of_arguments(self.tool.resource)
         if inspect.isawaitable(awaited := names):
             with self._without_effect("its resource="):
@@ -230,7 +151,7 @@ class FencedCall:
         if place is not None:
             request.outer = place.outer if place.outer_fence is self._fence else None
             if request.outer is not place.outer:
-                warn_once(tool, "this tool is called within a call of another fence, and is not undone with that call")
+                tool.warn_once("this tool is called within a call of another fence, and is not undone with that call")
             if place.asked:
                 request.note = {"path": place.path, "direct": self.is_direct, "inside": place.running_depth}
                 request.undo_if_cancelled = place.asked[-1].call.undo_if_cancelled
@@ -258,14 +179,13 @@ class FencedCall:
         assert before is not None
 
         def stored(value: Any) -> dict[str, Any]:
-            kept, shape = form.stored(value)
+            kept, shape, kind = form.stored_with_kind(value)
             if lacks_parts(shape):
-                warn_once(
-                    self.tool,
+                self.tool.warn_once(
                     "before= gave a secret or an excluded field, which is not stored: no undo could restore it",
                 )
                 raise UsageError("the value of before= has a secret or an excluded field, which the log does not store")
-            return {"value": kept, "shape": shape}
+            return {"value": kept, "shape": shape, "kind": kind}
 
         async def awaited(value: Awaitable[Any]) -> dict[str, Any]:
             return stored(await value)
@@ -358,8 +278,8 @@ class FencedCall:
         said = stored_answer(self.tool, returned)
         form = self.tool.forms["return"]
         if form.is_annotated and not form.is_exact(returned, said["returned"], said.get("shape")):
-            warn_once(
-                self.tool, "the annotation cannot rebuild this tool's answer, so a repeated call gets another value"
+            self.tool.warn_once(
+                "the annotation cannot rebuild this tool's answer, so a repeated call gets another value"
             )
         if self.tool.refused is not None and self.tool.refused(returned):
             raise NoEffect(said | {"refused": True})
@@ -373,8 +293,8 @@ class FencedCall:
         said = read(outcome.payload) if isinstance(outcome, Committed | Failed) else {}
         if isinstance(outcome, Committed) or "refused" in said:
             if isinstance(outcome, Committed) and self._place is not None and self._place.step.repeats:
-                self._place.step.returned.add(self._what)
-            return self._value(said, is_own=is_own and self.returned is not NOT_SAID)
+                self._place.step.returned.add(what_of(self._given))
+            return self._value(said, outcome.call_id, is_own=is_own and self.returned is not NOT_SAID)
         if "asks" in said and is_own:
             if self.error is None:
                 return self.returned
@@ -396,11 +316,17 @@ class FencedCall:
         error.__cause__ = cause
         return error
 
-    def _value(self, said: dict[str, Any], *, is_own: bool) -> Any:
+    def _value(self, said: dict[str, Any], call_id: str, *, is_own: bool) -> Any:
         if is_own and (self.is_direct or self._asked is not None or self.tool.forms["return"].is_annotated):
             return self.returned
         rebuild = None if self._asked is None else self._asked.call.rebuild
-        return value_of(self.tool, said, for_framework=self._asked is not None, rebuild=rebuild)
+        try:
+            if self.is_direct:
+                return value_of(self.tool, said, for_framework=True, rebuild=rebuild)
+            return _recovered_answer(self.tool, said, for_framework=self._asked is not None, rebuild=rebuild)
+        except ValueChangedError as error:
+            told = f"{self.tool.name} has run before ({call_id}), and did not run again. Its answer is in the log"
+            raise ToolChangedError(f"{told}, but {error}", call_id) from None
 
     def for_caller(self, error: NotDone, *, is_in_transaction: bool = False) -> BaseException:
         """The tool's own error, if the tool declares it. Otherwise NotDone."""
@@ -418,16 +344,16 @@ class FencedCall:
         django = sys.modules.get("django.db")
         with suppress(Exception):  # Django may be imported and not be configured
             if django is not None and any(one.in_atomic_block for one in django.connections.all(initialized_only=True)):
-                warn_once(self.tool, f"this tool {_ANOTHER_THREAD}")
+                self.tool.warn_once(f"this tool {_ANOTHER_THREAD}")
                 return True
         return False
 
     async def take_back(self) -> NotDone | None:
-        """See `places.CallInside`."""
+        """End the call, because its caller will not get the answer. Returns the text for a model."""
         return await self._core.do(self._take_back, self.tool.name)
 
     def take_back_blocking(self) -> NotDone | None:
-        """See `places.CallInside`."""
+        """`take_back` for a thread."""
         return self._core.wait_for(self._take_back, self.tool.name)
 
     async def _take_back(self) -> NotDone | None:
@@ -442,12 +368,22 @@ class FencedCall:
 def value_of(
     tool: FencedTool, said: dict[str, Any], *, for_framework: bool, rebuild: Callable[[Any], Any] | None = None
 ) -> Any:
-    """The value of a stored answer. Without an annotation a program gets the JSON form, as in its first run."""
+    """The value of a stored answer for a model. If today's code would change it, the model reads the stored JSON."""
+    try:
+        return _recovered_answer(tool, said, for_framework=for_framework, rebuild=rebuild)
+    except ValueChangedError:
+        return json_form(said.get("returned"), said.get("shape"))
+
+
+def _recovered_answer(
+    tool: FencedTool, said: dict[str, Any], *, for_framework: bool, rebuild: Callable[[Any], Any] | None
+) -> Any:
+    """Raises ValueChangedError. Without an annotation a program gets the JSON form, as in its first run."""
     form, returned, shape = tool.forms["return"], said.get("returned"), said.get("shape")
     if for_framework and isinstance(shape, list) and lacks_parts(shape):
         shape = shape[0]  # a model reads a secret's mask, as in the first run
     if form.is_annotated:
-        return form.rebuilt(returned, shape)
+        return form.recovered(StoredValue(returned, shape))
     if not for_framework:
         return json_form(returned, shape)
     value = form.rebuilt(returned, shape)
@@ -461,11 +397,3 @@ def _failure_of(option: str, error: BaseException, tool: FencedTool) -> str:
 
 async def _awaited(value: Awaitable[Value]) -> Value:
     return await value
-
-
-def _level_of_caller() -> int:
-    """The `stacklevel` of the first frame outside of this package."""
-    frame, level = sys._getframe(1), 1
-    while frame.f_back is not None and frame.f_globals.get("__name__", "").startswith("epochfence."):
-        frame, level = frame.f_back, level + 1
-    return level

@@ -1,12 +1,16 @@
 """A fenced function as the core knows it. Its undo and its lookup get Python values, and the core has bytes."""
 
 import inspect
+from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
+from typing import Any
 
 from epochfence.agents import places
 from epochfence.agents.arguments import target_of
 from epochfence.agents.calls import stored_answer
-from epochfence.agents.declared import FencedTool
+from epochfence.agents.declared import FencedTool, Undo
+from epochfence.agents.undo_arguments import UndoArguments
 from epochfence.calls import Effect, Tool
 from epochfence.clients.bodies import as_bytes
 from epochfence.clients.handlers import NoEffect, call_function
@@ -19,13 +23,13 @@ def tool_in_core(tool: FencedTool, agent: str) -> Tool:
     async def undo(effect: Effect) -> None:
         assert tool.undo is not None
         places.IS_IN_UNDO.set(True)  # each try has a task of its own
-        answer = await call_function(tool.undo, tool.undo_of(effect))
+        answer = await _called(tool.undo, tool.undo_of(effect))
         if inspect.isgenerator(answer) or inspect.isasyncgen(answer):
             raise UsageError("the undo has returned a generator, so nothing has run")
 
     async def lookup(effect: Effect) -> bytes | None:
         assert tool.lookup is not None
-        found = await call_function(tool.lookup, tool.undo_of(effect))
+        found = await _called(tool.lookup, tool.undo_of(effect))
         if found is not None and tool.refused is not None and tool.refused(found):
             raise NoEffect(stored_answer(tool, found) | {"refused": True})
         return None if found is None else as_bytes(stored_answer(tool, found))
@@ -40,3 +44,22 @@ def tool_in_core(tool: FencedTool, agent: str) -> Tool:
         tool.idempotent,
         target=partial(target_of, tool),
     )
+
+
+def with_earlier_names(tool: FencedTool, agent: str) -> list[Tool]:
+    """The core's tool, and a copy for each earlier name. The copies undo the calls that have those names in the log."""
+    today = tool_in_core(tool, agent)
+    return [today, *(replace(today, name=agent + name, target_scope=today.name) for name in tool.was)]
+
+
+async def _called(function: Callable[[Undo], Any], undo: Undo) -> Any:
+    """Call an undo or a lookup. If it has read a value that the fence cannot give, its own end does not count."""
+    assert isinstance(undo.args, UndoArguments)
+    try:
+        answer = await call_function(function, undo)
+    except Exception:
+        if undo.args.refusal is None:
+            raise
+    if undo.args.refusal is not None:
+        raise undo.args.refusal
+    return answer

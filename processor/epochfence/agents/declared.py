@@ -6,16 +6,19 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any, Protocol
 
-from epochfence.agents.context_parameters import declares_context, is_context
-from epochfence.agents.values import Form, json_form
+from epochfence.agents.parameters import Parameters
+from epochfence.agents.stored_arguments import StoredArguments
+from epochfence.agents.undo_arguments import Reach, undo_arguments
+from epochfence.agents.values import Form, StoredValue, ValueChangedError, json_form
 from epochfence.calls.call_log import read
-from epochfence.calls.tools import SETTLE_MS, Effect
+from epochfence.calls.tools import SETTLE_MS, Effect, PersonNeeded
 from epochfence.clients.compensator import CompensationRun
 from epochfence.errors import UsageError
+from epochfence.logger import Log
+
+log = Log()
 
 NOT_SAID: Any = object()
-SHAPES = "@types"
-"""In the arguments in the log: the shapes of those that their annotations cannot rebuild."""
 _INNER_FUNCTIONS = ("coroutine", "func", "function", "fn", "_arun", "_run", "run_async", "run")
 """Attributes in which the frameworks' tool objects keep their function."""
 
@@ -26,7 +29,8 @@ OfArguments = Callable[[dict[str, Any]], Any]
 class Undo:
     """The call to undo. When the undo returns, the effect of the call must be absent.
 
-    - `args`: the values that the tool got, with defaults, and without the `unlogged` ones.
+    - `args`: the values that the tool got, with defaults, and without the `unlogged` ones. If the tool has changed so
+      that a value is not known any more, reading it ends the undo, and a person is asked.
     - `result`: the tool's answer as JSON values, or None if it never came.
     - `key`: the `this_call().idempotency_key` of the call.
     - `before`: the value of the tool's `before`.
@@ -52,6 +56,12 @@ class Door(Protocol):
 
     def has(self, tool: "FencedTool") -> bool:
         """Whether the fence was opened with this tool, or with an earlier definition of it."""
+
+    def in_log(self, tool: str) -> str:
+        """The name of a tool in the log."""
+
+    def lacks_tool(self, name_in_log: str) -> bool:
+        """Whether a name in the log is of the fence's agent, and of none of its tools."""
 
     async def call_function(self, tool: "FencedTool", args: tuple[Any, ...], named: dict[str, Any]) -> Any:
         """Call a coroutine function behind the fence."""
@@ -86,6 +96,8 @@ class FencedTool:
     given_name: str | None = None
     warned: set[str] = field(default_factory=set, repr=False)
     """The warnings that are logged once for a tool."""
+    was: tuple[str, ...] = ()
+    """The earlier names of the tool, whose calls it takes over."""
 
     @property
     def name(self) -> str:
@@ -100,35 +112,45 @@ class FencedTool:
                 "and a person is asked about each call that is given up"
             )
 
-    @cached_property
-    def signature(self) -> inspect.Signature:
-        """The function's signature."""
-        return inspect.signature(self.function)
+    def warn_once(self, message: str, **more: str) -> None:
+        """Log a warning about the tool, unless it was logged before."""
+        if message not in self.warned:
+            self.warned.add(message)
+            log.warning(message, tool=self.name, **more)
 
     @cached_property
+    def parameters(self) -> Parameters:
+        """The parameters as the log needs them."""
+        return Parameters(self.function, self.unlogged)
+
+    @property
+    def signature(self) -> inspect.Signature:
+        """The function's signature."""
+        return self.parameters.signature
+
+    @property
     def forms(self) -> dict[str, Form]:
         """The form of each parameter, and that of `return`."""
-        return {name: Form(self.function, name) for name in (*self.signature.parameters, "return")}
+        return self.parameters.forms
 
     @cached_property
     def form_of_before(self) -> Form:
         """The form of the value of `before`."""
-        return Form(self.before or self.function, "return")
+        return Form(self.before or self.function, "return" if self.before else "")
 
-    @cached_property
+    @property
     def contexts(self) -> frozenset[str]:
         """The parameters that are declared as a framework's own."""
-        return frozenset(
-            name
-            for name, parameter in self.signature.parameters.items()
-            if is_context(parameter.default) or declares_context(self.forms[name].annotation)
-        )
+        return self.parameters.contexts
 
-    @cached_property
+    @property
     def defaults(self) -> dict[str, Any]:
         """The defaults of its parameters."""
-        parameters = self.signature.parameters.values()
-        return {each.name: each.default for each in parameters if each.default is not inspect.Parameter.empty}
+        return self.parameters.defaults
+
+    def by_name(self, logged: Mapping[str, Any]) -> dict[str, Any]:
+        """The JSON forms that the caller of a stored call gave, with each keyword under its own name."""
+        return self.parameters.flat({name: form for name, form in logged.items() if not name.startswith("@")})
 
     def arguments(self, args: tuple[Any, ...], named: dict[str, Any]) -> dict[str, Any]:
         """The arguments by name. Raises TypeError if they do not fit the function."""
@@ -145,21 +167,34 @@ class FencedTool:
         ours, theirs = inspect.unwrap(self.function), inspect.unwrap(other.function)
         if self.name != other.name or "<locals>" in ours.__qualname__ or ours.__qualname__ != theirs.__qualname__:
             return False
+        if getattr(ours, "__globals__", ours) is getattr(theirs, "__globals__", theirs):
+            return True  # each cell of a notebook has a file name of its own
         files = {getattr(getattr(one, "__code__", None), "co_filename", id(one)) for one in (ours, theirs)}
         return len(files) == 1
 
     def undo_of(self, effect: Effect) -> Undo:
-        """The call that `undo` and `lookup` get."""
-        logged, answer, before = read(effect.arguments), read(effect.answer), read(effect.before)
-        args = {name: value for name, value in self.defaults.items() if name not in self.unlogged | self.contexts}
-        for name, form in logged.items():
-            if name in self.signature.parameters:
-                args[name] = self.forms[name].rebuilt(form, logged.get(SHAPES, {}).get(name))
-            elif not name.startswith("@"):
-                args[name] = form
+        """The call that `undo` and `lookup` get. Raises PersonNeeded if today's code does not fit it."""
+        args = undo_arguments(self.parameters, StoredArguments.of(effect.arguments))
+        assumed = [name for name, misfit in args.misfits.items() if misfit.reach is Reach.ASSUMED]
+        if assumed:
+            self.warn_once(
+                "an older version of epochfence made this call, and stored no defaults. Its undo gets today's defaults",
+                parameters=", ".join(assumed),
+                what_to_do="if a default has changed since, check the undos of the older calls",
+            )
+        answer = read(effect.answer)
         result = json_form(answer.get("returned"), answer.get("shape"))
-        old = self.form_of_before.rebuilt(before["value"], before.get("shape")) if before else None
-        return Undo(args, result, effect.idempotency_key, effect.run, old, effect.labels)
+        return Undo(args, result, effect.idempotency_key, effect.run, self.old_state(effect.before), effect.labels)
+
+    def old_state(self, body: bytes | None) -> Any:
+        """The stored value of `before`. Raises PersonNeeded if today's code would change it."""
+        stored = read(body)
+        if not stored:
+            return None
+        try:
+            return self.form_of_before.recovered(StoredValue(stored["value"], stored.get("shape"), stored.get("kind")))
+        except ValueChangedError as error:
+            raise PersonNeeded(f"the value of before= is in the log, but {error}") from None
 
 
 def tool_of(given: object) -> FencedTool | None:

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, Literal, TypeAlias, TypedDict, Unpack, ca
 from epochfence.agents import missed_calls, places
 from epochfence.agents.calls import FencedCall
 from epochfence.agents.core_access import Core
-from epochfence.agents.core_tools import tool_in_core
+from epochfence.agents.core_tools import with_earlier_names
 from epochfence.agents.declared import NOT_SAID, OPEN_FENCES, FencedTool, tool_of
 from epochfence.agents.missed_calls import IsKnown, ListedCall, Missed
 from epochfence.agents.model_calls import answer_or_raise, undelivered
@@ -30,6 +30,7 @@ from epochfence.agents.transactions import TransactionBlock
 from epochfence.agents.whole_runs import WholeRuns
 from epochfence.calls import Calls, TakenBack
 from epochfence.calls.core import WAIT_TIMEOUT_MS
+from epochfence.calls.labels import is_of_agent
 from epochfence.clients.attention import AttentionFunction
 from epochfence.clients.blocking import event_loop
 from epochfence.clients.bodies import must_be_functions
@@ -84,8 +85,10 @@ class Fence(WholeRuns):
     def __init__(self, core: Core, agent: str, tools: dict[str, FencedTool], owners: Mapping[str, object]) -> None:
         self.tools = tools
         """Name -> tool."""
-        self._core, self._agent, self._owners = core, agent, owners
-        self._in_core = {name: tool_in_core(tool, agent) for name, tool in tools.items()}
+        self._core = core
+        self._agent = agent
+        self._owners = owners
+        self._in_core = {name: with_earlier_names(tool, agent)[0] for name, tool in tools.items()}
         self._close: Callable[[], None] | None = None
 
     # ---- open and close -----------------------------------------------------------------------------------------
@@ -116,9 +119,9 @@ class Fence(WholeRuns):
         At the end it waits for running tools, and for up to a minute for the undos. Raises UsageError if a function is
         not under `fenced`, or if its `undo` is missing.
         """
-        declared, owners = _declared(tools)
+        declared, owners = declared_tools(tools)
         agent = "" if name is None else f"{name}/"
-        in_core = [tool_in_core(tool, agent) for tool in declared.values()]
+        in_core = [each for tool in declared.values() for each in with_earlier_names(tool, agent)]
         async with AsyncExitStack() as stack:
             opened = await _connected(connection, stack)
             if isinstance(journal, str | os.PathLike):
@@ -241,14 +244,14 @@ class Fence(WholeRuns):
         return [missed_calls.listed(seen, tools, stands=seen.may_stand) for seen in found]
 
     def _by_name_in_log(self) -> dict[str, FencedTool]:
-        return {self.in_log(name): tool for name, tool in self.tools.items()}
+        return {self.in_log(name): tool for tool in self.tools.values() for name in (tool.name, *tool.was)}
 
     # ---- for the adapters -----------------------------------------------------------------------------------------
 
     def tool_of(self, given: object) -> FencedTool | None:
         """The fenced tool for a function, a framework's tool object or a name. None if this fence does not have it."""
         if isinstance(given, str):
-            named = (tool for tool in self.tools.values() if tool.function.__name__ == given)
+            named = (tool for tool in self.tools.values() if given in (tool.function.__name__, *tool.was))
             return self.tools.get(given) or next(named, None)
         tool = tool_of(given)
         return tool if tool is not None and self.has(tool) else None
@@ -304,14 +307,24 @@ class Fence(WholeRuns):
     # ---- for the function of a tool: see `Door` -------------------------------------------------------------------
 
     def has(self, tool: FencedTool) -> bool:
-        """See Door. A tool that was defined again takes the place of the earlier one."""
+        """Whether the fence has this tool. A tool that was defined again takes the place of the earlier one."""
         known = self.tools.get(tool.name)
         if known is None or known is tool or not known.is_defined_again_by(tool):
             return known is tool
         tool.require_undo()
-        self.tools[tool.name], self._in_core[tool.name] = tool, tool_in_core(tool, self._agent)
-        self._core.home.loop.call_soon_threadsafe(self._core.calls.register, self._in_core[tool.name])
+        self._replace_tool(tool)
         return True
+
+    def _replace_tool(self, tool: FencedTool) -> None:
+        in_core = with_earlier_names(tool, self._agent)
+        self.tools[tool.name] = tool
+        self._in_core[tool.name] = in_core[0]
+        for each in in_core:
+            self._core.home.loop.call_soon_threadsafe(self._core.calls.register, each)
+
+    def lacks_tool(self, name_in_log: str) -> bool:
+        """Whether a name in the log is of this agent, and of none of its tools."""
+        return is_of_agent(name_in_log, self._agent) and name_in_log not in self._by_name_in_log()
 
     def _call(self, tool: FencedTool, arguments: dict[str, Any]) -> FencedCall:
         self._core.require_this_process()
@@ -322,7 +335,7 @@ class Fence(WholeRuns):
             )
 
     async def call_function(self, tool: FencedTool, args: tuple[Any, ...], named: dict[str, Any]) -> Any:
-        """See Door."""
+        """Call a coroutine function behind the fence."""
         call = self._call(tool, dict(tool.signature.bind(*args, **named).arguments))
         try:
             return call.answer(await call.run(call.body_of(args, named)))
@@ -331,7 +344,7 @@ class Fence(WholeRuns):
         raise call.for_caller(not_done)
 
     def call_plain_function(self, tool: FencedTool, args: tuple[Any, ...], named: dict[str, Any]) -> Any:
-        """See Door."""
+        """Call a plain function behind the fence."""
         call = self._call(tool, dict(tool.signature.bind(*args, **named).arguments))
         is_in_transaction = call.is_in_database_transaction()
         try:
@@ -363,19 +376,23 @@ async def _hold_open(opening: AbstractAsyncContextManager[Fence], opened: "Futur
         opened.set_exception(error)
 
 
-def _declared(tools: Iterable[Callable[..., Any]]) -> tuple[dict[str, FencedTool], dict[str, object]]:
+def declared_tools(tools: Iterable[Callable[..., Any]]) -> tuple[dict[str, FencedTool], dict[str, object]]:
     """The tools by name, and the object of each method that was given for one object."""
-    found: dict[str, FencedTool] = {}
+    by_name: dict[str, FencedTool] = {}
+    by_any_name: dict[str, FencedTool] = {}
     owners: dict[str, list[object]] = {}
     for given in tools:
         tool = tool_of(given)
         if tool is None:
             raise UsageError(f"{getattr(given, '__name__', given)!r:.60} is not fenced: put @fenced(undo=…) above it")
-        if found.get(tool.name, tool) is not tool:
+        if by_name.setdefault(tool.name, tool) is not tool:
             raise UsageError(f"two tools are called {tool.name}: give one another name with @fenced(name=…)")
+        for name in (tool.name, *tool.was):
+            other = by_any_name.setdefault(name, tool)
+            if other is not tool:
+                raise UsageError(f"{other.name} and {tool.name} both claim the calls of {name}: remove it from was=")
         tool.require_undo()
-        found[tool.name] = tool
         if inspect.ismethod(given):
             owners.setdefault(tool.name, []).append(given.__self__)
-    must_be_functions({name: tool.function for name, tool in found.items()})
-    return found, {name: some[0] for name, some in owners.items() if len(some) == 1}
+    must_be_functions({name: tool.function for name, tool in by_name.items()})
+    return by_name, {name: objects[0] for name, objects in owners.items() if len(objects) == 1}

@@ -1,18 +1,25 @@
 """The text of a key, and digests of values that must not reach the log."""
 
 import hashlib
-from collections.abc import Mapping, Set
+from collections.abc import Collection, Iterator, Mapping, Sequence, Set
 from datetime import UTC, datetime
 from decimal import Decimal
 from enum import Enum
 from fractions import Fraction
+from itertools import combinations
 from typing import Any
 
-from epochfence.agents.values import is_secret, parts_of
+from epochfence.agents.classes import has_its_default, is_secret, parts_of
 from epochfence.errors import UsageError
 
 SECRET = "secret-"
 """Begins the text of a key that is a digest."""
+_MOST_IN_ANY_ORDER = 3
+_MOST_NEW_FIELDS = 16
+_THE_KEY_ITSELF = ""
+
+Field = tuple[str, str]
+"""The name of a class, and that of its field."""
 
 
 def slow_digest(text: str, salt: str) -> str:
@@ -21,43 +28,92 @@ def slow_digest(text: str, salt: str) -> str:
     return hashlib.scrypt(encoded, salt=salt.encode(), n=4096, r=8, p=1, dklen=16).hex()
 
 
-def key_text(key: Any, tool: str, hidden: tuple[str, ...] = ()) -> str:
+def key_text(key: Any, tool: str, hidden: tuple[str, ...] = (), without: Collection[Field] = ()) -> str:
     """One text for keys that are equal in Python. It is `str(key)` for texts, whole numbers and their tuples.
 
     A key with a secret, or with one of the `hidden` texts in it, gives a digest. Raises UsageError for an object whose
     text is its address.
     """
-    secrets: list[object] = []
+    writer = _Writer(without)
+    if isinstance(key, Mapping) and without:
+        key = {name: part for name, part in key.items() if (_THE_KEY_ITSELF, name) not in without}
     try:
-        text = _text(key, secrets, is_part=False)
+        text = writer.text(key, is_part=False)
     except TypeError as error:
         raise UsageError(f"{tool}: its key contains a {error}, which is different in each process") from None
-    return SECRET + slow_digest(text, tool) if secrets or any(one in text for one in hidden) else text
-
-
-def _text(key: Any, secrets: list[object], *, is_part: bool = True) -> str:
-    if is_secret(key):
-        secrets.append(key)
-        return _text(key.get_secret_value(), secrets, is_part=is_part)
-    if isinstance(key, Enum) and isinstance(key, str | int):
-        key = key.value
-    if isinstance(key, int | float | Decimal | Fraction):
-        return _number(key)
-    if isinstance(key, Mapping):
-        return "{" + ", ".join(sorted(f"{_text(name, secrets)}: {_text(key[name], secrets)}" for name in key)) + "}"
-    if isinstance(key, Set):
-        return "{" + ", ".join(sorted(_text(item, secrets) for item in key)) + "}"
-    if isinstance(key, list | tuple):
-        items = ", ".join(_text(item, secrets) for item in key)
-        return f"[{items}]" if isinstance(key, list) else f"({items}{',' if len(key) == 1 else ''})"
-    if (parts := parts_of(key)) is not None:
-        return type(key).__name__ + _text(parts, secrets)
-    if isinstance(key, datetime) and key.utcoffset() is not None:
-        key = key.astimezone(UTC)
-    text = repr(key) if is_part else str(key)
-    if not isinstance(key, str | bytes) and " at 0x" in text:
-        raise TypeError(type(key).__name__)
+    if writer.has_met_secret or any(secret in text for secret in hidden):
+        return SECRET + slow_digest(text, tool)
     return text
+
+
+def earlier_key_texts(key: Any, tool: str, hidden: tuple[str, ...], optional_names: Sequence[str]) -> list[str]:
+    """The texts that a key had before optional fields were added to it. Such a field is at its default now.
+
+    `optional_names`: such entries of a key that is a dict. Each text costs a question to the log. So with more than
+    three fields, it tries each field alone, and the last fields together.
+    """
+    is_default: dict[Field, bool] = {(_THE_KEY_ITSELF, name): True for name in optional_names}
+    for field, has_default in _fields_in(key):
+        is_default[field] = has_default and is_default.get(field, True)
+    optional = [field for field in is_default if is_default[field]][-_MOST_NEW_FIELDS:]
+    sizes = range(1, len(optional) + 1)
+    if len(optional) <= _MOST_IN_ANY_ORDER:
+        added = [fields for size in sizes for fields in combinations(optional, size)]
+    else:
+        added = [*combinations(optional, 1), *(tuple(optional[-size:]) for size in sizes[1:])]
+    return [key_text(key, tool, hidden, fields) for fields in added]
+
+
+def _fields_in(key: Any) -> Iterator[tuple[Field, bool]]:
+    """The fields of the objects in a key, and whether each has its default."""
+    if isinstance(key, Mapping):
+        key = list(key.values())
+    if isinstance(key, list | tuple | Set):
+        for item in key:
+            yield from _fields_in(item)
+        return
+    for name, part in (parts_of(key) or {}).items():
+        yield (type(key).__name__, name), has_its_default(key, name)
+        yield from _fields_in(part)
+
+
+class _Writer:
+    """Writes a key without some fields, and notes whether it has a secret."""
+
+    def __init__(self, without: Collection[Field]) -> None:
+        self._without = without
+        self.has_met_secret = False
+
+    def text(self, key: Any, *, is_part: bool = True) -> str:
+        if is_secret(key):
+            self.has_met_secret = True
+            return self.text(key.get_secret_value(), is_part=is_part)
+        if isinstance(key, Enum) and isinstance(key, str | int):
+            key = key.value
+        if isinstance(key, int | float | Decimal | Fraction):
+            return _number(key)
+        if isinstance(key, Mapping | Set | list | tuple):
+            return self._of_container(key)
+        parts = parts_of(key)
+        if parts is not None:
+            kind = type(key).__name__
+            return kind + self.text({name: part for name, part in parts.items() if (kind, name) not in self._without})
+        if isinstance(key, datetime) and key.utcoffset() is not None:
+            key = key.astimezone(UTC)
+        text = repr(key) if is_part else str(key)
+        if not isinstance(key, str | bytes) and " at 0x" in text:
+            raise TypeError(type(key).__name__)
+        return text
+
+    def _of_container(self, key: Any) -> str:
+        if isinstance(key, Mapping):
+            return "{" + ", ".join(sorted(f"{self.text(name)}: {self.text(key[name])}" for name in key)) + "}"
+        if isinstance(key, Set):
+            return "{" + ", ".join(sorted(map(self.text, key))) + "}"
+        items = ", ".join(map(self.text, key))
+        if isinstance(key, list):
+            return f"[{items}]"
+        return f"({items},)" if len(key) == 1 else f"({items})"
 
 
 def _number(number: int | float | Decimal | Fraction) -> str:

@@ -39,6 +39,7 @@ def fenced(
     labels: OfArguments | None = ...,
     unlogged: str | Iterable[str] = ...,
     name: str | None = ...,
+    was: str | Iterable[str] = ...,
 ) -> Callable[[Function], Function]: ...
 
 
@@ -60,6 +61,7 @@ def fenced(
     labels: OfArguments | None = None,
     unlogged: str | Iterable[str] = (),
     name: str | None = None,
+    was: str | Iterable[str] = (),
 ) -> Any:
     """Put a tool behind the fence. For a framework, the function keeps its name, parameters and docstring.
 
@@ -73,6 +75,7 @@ def fenced(
     - `before`: reads the old state when the call has its resources. Its value is `undo.before`.
     - `lookup`: gets what an undo gets, and returns the answer that was lost, or None.
     - `labels`: gives the labels of a call. `unlogged`: parameters that never reach the log. `name`: its name there.
+    - `was`: an earlier name of the tool, or several. The tool takes over their calls, keys and undos.
 
     Example:
 
@@ -101,7 +104,17 @@ def fenced(
     declared = no_effect if isinstance(no_effect, tuple) else (no_effect,)
     hidden = frozenset([unlogged] if isinstance(unlogged, str) else unlogged)
     options = (*times[1:], resource, before, lookup, refused, labels, hidden, name)
-    return lambda given: _behind_the_fence(FencedTool(given, undo, times[0], key, declared, idempotent, [], *options))
+    earlier_names = _earlier_names(was)
+    return lambda given: _behind_the_fence(
+        FencedTool(given, undo, times[0], key, declared, idempotent, [], *options, was=earlier_names)
+    )
+
+
+def _earlier_names(was: Any) -> tuple[str, ...]:
+    names: tuple[Any, ...] = tuple(was) if isinstance(was, Iterable) and not isinstance(was, str) else (was,)
+    if not all(isinstance(name, str) and name for name in names):
+        raise UsageError(f"was is {was!r:.60}: it must be the earlier name of the tool, or a list of such names")
+    return names
 
 
 def _ms(option: str, seconds: float) -> int:
@@ -145,7 +158,8 @@ def _behind_the_fence(tool: FencedTool) -> Any:
     function = tool.function
     if not inspect.isroutine(function):
         raise UsageError(f"{function!r:.60} is not a function: write @fenced below the framework's own decorator")
-    if tool.unlogged and (unknown := tool.unlogged - tool.signature.parameters.keys()):
+    unknown = [name for name in tool.unlogged if not tool.parameters.takes(name)]
+    if unknown:
         raise UsageError(f"unlogged names {min(unknown)!r}, and {function.__name__} has no such parameter")
     if inspect.iscoroutinefunction(function):
 

@@ -2,25 +2,32 @@
 
 A value is stored as JSON, and rebuilt from its annotation. If the annotation alone would give another value, a *shape*
 is stored beside the JSON. It names the parts that are not JSON themselves, such as bytes or a Decimal in a dict.
+
+The annotation that rebuilds a value is today's, and may not be the one under which it was stored. So `Form.recovered`
+stores the rebuilt value again, and gives it only if that leads to the same JSON.
 """
 
 import base64
 import json
 import math
-import sys
-from collections.abc import Callable, Iterator
+import zlib
+from collections import ChainMap
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
-from dataclasses import fields, is_dataclass
+from dataclasses import is_dataclass
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
 from functools import cache, cached_property, partial
 from inspect import Parameter, unwrap
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any, cast, get_type_hints
+from typing import TYPE_CHECKING, Any, NamedTuple, get_type_hints
 from uuid import UUID
-from weakref import WeakValueDictionary
 
+from epochfence.agents.classes import classes_in, fields_of, find_class, name_in_log
+from epochfence.agents.classes import is_secret as is_secret
+from epochfence.agents.classes import parts_of as parts_of
+from epochfence.agents.differences import Difference, differences
 from epochfence.clients.bodies import NoBodyError, as_bytes
 from epochfence.errors import UsageError
 
@@ -38,24 +45,23 @@ _JSON, _TYPED, _BYTES, _INT_KEYS = "json", "typed", "bytes", "int keys"
 _BY_NAME_OR_NOT: tuple[dict[str, Any], ...] = ({"by_name": True}, {})
 """The JSON has the names of the fields, not their aliases. Pydantic knows `by_name` since 2.11."""
 _CLASS, _LOST = "class ", "lost"
-_SEEN_CLASSES: "WeakValueDictionary[str, type]" = WeakValueDictionary()
+_NO_CLASSES: Mapping[str, Any] = {}
+_NOT_ACCEPTED: Any = object()
 _PLAIN = (str, int, bool, type(None))
 _SCALARS = {kind.__name__: kind for kind in (Decimal, datetime, date, time, timedelta, UUID)}
 _LISTS: dict[str, Any] = {kind.__name__: kind for kind in (list, tuple, set, frozenset)}
 
 
-def is_secret(value: object) -> bool:
-    """Whether the value is a SecretStr, or another of Pydantic's secrets."""
-    return hasattr(type(value), "get_secret_value")
+class ValueChangedError(UsageError):
+    """Today's code cannot have a stored value as it was. The message says why, and contains no value."""
 
 
-def parts_of(value: Any) -> dict[str, Any] | None:
-    """The fields of a Pydantic model or a dataclass. None for another value."""
-    if isinstance(value, getattr(sys.modules.get("pydantic.main"), "BaseModel", ())):  # slow to import
-        return dict(cast(Any, value))
-    if is_dataclass(value) and not isinstance(value, type):
-        return {field.name: getattr(value, field.name) for field in fields(value)}
-    return None
+class StoredValue(NamedTuple):
+    """A value in the log. `kind` is a digest of its Python types, empty for plain JSON, and None if it is not known."""
+
+    form: Any
+    shape: Shape
+    kind: str | None = None
 
 
 def secrets_in(value: Any) -> Iterator[Any]:
@@ -106,9 +112,7 @@ def _with_its_class(value: Any) -> tuple[Any, Shape] | None:
         return None
     excluded = {name for name, field in getattr(kind, "model_fields", {}).items() if field.exclude}
     form, shapes = _packed_parts({name: None if name in excluded else parts[name] for name in parts}, exact=True)
-    name = f"{kind.__module__}:{kind.__qualname__}"
-    _SEEN_CLASSES[name] = kind
-    return form, {_CLASS + name: shapes | dict.fromkeys(excluded, _LOST)}
+    return form, {_CLASS + name_in_log(kind): shapes | dict.fromkeys(excluded, _LOST)}
 
 
 class _NotStored:
@@ -120,28 +124,48 @@ class _NotStored:
     get_secret_value = __str__ = __bool__ = _fail
 
 
-def _of_class(name: str, parts: dict[str, Any]) -> Any:
-    """An object with these fields, without validation. The name comes from the log, so nothing is imported for it."""
-    module, _, path = name.partition(":")
-    kind: Any = sys.modules.get(module)
-    for part in path.split("."):
-        kind = getattr(kind, "__dict__", {}).get(part)
-    kind = kind or _SEEN_CLASSES.get(name)
-    if isinstance(kind, type) and issubclass(kind, Enum):
-        return kind(parts["value"])
-    if isinstance(kind, type) and hasattr(kind, "model_construct"):
-        made = kind.model_construct()
-        extra = {name: parts.pop(name) for name in list(parts) if name not in kind.model_fields}  # type: ignore[attr-defined]
-        vars(made).update(parts)
-        object.__setattr__(made, "__pydantic_fields_set__", {*parts, *extra})
-        (made.__pydantic_extra__ if made.__pydantic_extra__ is not None else {}).update(extra)
-        return made
-    if not (isinstance(kind, type) and is_dataclass(kind)):
-        raise UsageError(f"a value in the log is a {name!r:.200}, and this process has not imported that class")
-    made = object.__new__(kind)
-    for field_name, part in parts.items():
-        object.__setattr__(made, field_name, part)
+def _of_class(name: str, parts: dict[str, Any], near: Mapping[str, Any]) -> Any:
+    """An object with these fields, without validation. Raises ValueChangedError if today's class has other fields."""
+    kind: Any = find_class(name, near)
+    if kind is not None and issubclass(kind, Enum):
+        with suppress(ValueError, KeyError):
+            return kind(parts["value"])
+        raise ValueChangedError(f"today's {kind.__name__} lacks that member")
+    is_model = hasattr(kind, "model_construct")
+    if not is_model and not is_dataclass(kind):
+        raise ValueChangedError(f"it is a {name!r:.200}, and this process has not imported that class")
+    declared = fields_of(kind)
+    extra = {field: parts.pop(field) for field in parts.keys() - declared.keys()}
+    if extra and not (is_model and kind.model_config.get("extra") == "allow"):
+        raise ValueChangedError(f"today's code {Difference.REMOVED.value}")
+    added = declared.keys() - parts.keys()
+    if any(declared[field].default is not None for field in added):
+        raise ValueChangedError(f"today's code {Difference.ADDED.value}")
+    made = kind.model_construct() if is_model else object.__new__(kind)
+    for field in declared:
+        object.__setattr__(made, field, parts.get(field))
+    if is_model:
+        _finish_model(made, parts, extra)
     return made
+
+
+def _finish_model(model: Any, parts: dict[str, Any], extra: dict[str, Any]) -> None:
+    object.__setattr__(model, "__pydantic_fields_set__", {*parts, *extra})
+    if extra:
+        model.__pydantic_extra__.update(sorted(extra.items()))
+
+
+def classes_by_place(shape: Shape, place: str = "") -> dict[str, str]:
+    """The names of the classes in an exact shape, by their places in the value."""
+    if isinstance(shape, list):
+        return classes_by_place(shape[2])
+    if not isinstance(shape, dict):
+        return {}
+    ((kind, shapes),) = shape.items()
+    names = {place: kind.removeprefix(_CLASS)} if kind.startswith(_CLASS) else {}
+    for part, inner in shapes.items():
+        names |= classes_by_place(inner, f"{place}/{part}")
+    return names
 
 
 def _packed_parts(parts: dict[str, Any], *, exact: bool = False) -> tuple[dict[str, Any], dict[str, Shape]]:
@@ -149,25 +173,28 @@ def _packed_parts(parts: dict[str, Any], *, exact: bool = False) -> tuple[dict[s
     return {name: one[0] for name, one in packed.items()}, {name: one[1] for name, one in packed.items() if one[1]}
 
 
-def _unpacked(form: Any, shape: Shape, *, only_bytes: bool = False) -> Any:
-    """The value of a JSON form, as far as its shape says. Models stay dicts."""
+def _unpacked(form: Any, shape: Shape, near: Mapping[str, Any] = _NO_CLASSES) -> Any:
+    """The value of a JSON form, as far as its shape says. Without an exact shape, models stay dicts."""
     if isinstance(shape, list):
-        return _unpacked(form, shape[0], only_bytes=True) if only_bytes else _unpacked(shape[1], shape[2])
+        return _unpacked(shape[1], shape[2], near)
     if shape == _LOST:
         return _NotStored()
     if shape == _BYTES:
         return base64.b64decode(form)
     if not isinstance(shape, dict):
-        return _adapter(_SCALARS[shape]).validate_python(form) if shape in _SCALARS and not only_bytes else form
+        return _adapter(_SCALARS[shape]).validate_python(form) if shape in _SCALARS else form
     ((kind, shapes),) = shape.items()
     if kind in _LISTS:
-        items = [_unpacked(item, shapes.get(str(at)), only_bytes=only_bytes) for at, item in enumerate(form)]
+        items = [_unpacked(item, shapes.get(str(at)), near) for at, item in enumerate(form)]
         with suppress(TypeError):  # a set of models, which are dicts here
-            return items if only_bytes else _LISTS[kind](items)
+            return _LISTS[kind](items)
         return items
-    as_key = int if kind == _INT_KEYS and not only_bytes else str
-    parts = {as_key(name): _unpacked(item, shapes.get(name), only_bytes=only_bytes) for name, item in form.items()}
-    return _of_class(kind.removeprefix(_CLASS), cast(Any, parts)) if kind.startswith(_CLASS) else parts
+    parts = {name: _unpacked(item, shapes.get(name), near) for name, item in form.items()}
+    if kind == _INT_KEYS:
+        return {int(name): part for name, part in parts.items()}
+    if kind.startswith(_CLASS):
+        return _of_class(kind.removeprefix(_CLASS), parts, near)
+    return parts
 
 
 def lacks_parts(shape: Shape) -> bool:
@@ -240,21 +267,33 @@ class Form:
         written = getattr(unwrap(self._function), "__annotations__", {}).get(self._name, Any)
         return written not in (Any, object, "Any", "object", "typing.Any")
 
+    @property
+    def near(self) -> Mapping[str, Any]:
+        """Where a class that has moved is looked up by its name: in the annotation, and in the function's module."""
+        named = {kind.__name__: kind for kind in classes_in(self.annotation)}
+        return ChainMap(named, getattr(unwrap(self._function), "__globals__", {}))
+
     def stored(self, value: Any, *, exact: bool = True) -> tuple[Any, Shape]:
         """The JSON form of a value, and its shape, or None if `rebuilt` needs none. Raises NoBodyError."""
+        form, shape, _ = self.stored_with_kind(value, exact=exact)
+        return form, shape
+
+    def stored_with_kind(self, value: Any, *, exact: bool = True) -> StoredValue:
+        """The same, with the digest by which `recovered` notices an annotation that gives the JSON another type."""
         if type(value) is self.annotation and type(value) in _PLAIN:
-            return value, None
+            return StoredValue(value, None, "")
         try:
             form, shape = _packed(value)
         except RecursionError:
             raise NoBodyError(value, "it is nested too deep") from None
-        if not _has(shape, _BYTES) and _is_same(self.rebuilt(form, None), value):
-            return form, None
+        if not _has(shape, _BYTES) and _is_same(self._validated(form, form), value):
+            return StoredValue(form, None, _kind_of(shape))
         if exact and _has(shape, _TYPED) and not _is_same(self.rebuilt(form, shape), value):
             with suppress(NoBodyError, RecursionError):  # a model's own serializer may be its only way to JSON
                 whole = _packed(value, exact=True)
-                return form, shape if whole == (form, shape) else [shape, *whole]
-        return form, shape or _JSON
+                if whole != (form, shape):
+                    return StoredValue(form, [shape, *whole], "")
+        return StoredValue(form, shape or _JSON, "")
 
     def is_exact(self, value: Any, form: Any, shape: Shape) -> bool:
         """Whether `rebuilt` gives the value again."""
@@ -264,24 +303,69 @@ class Form:
 
     def rebuilt(self, form: Any, shape: Shape) -> Any:
         """The value of a JSON form. Parts that the annotation does not accept stay JSON."""
-        if shape is None and type(form) is self.annotation and type(form) in _PLAIN:
-            return form
+        if isinstance(shape, list):
+            return _unpacked(form, shape, self.near)
         value = _unpacked(form, shape)
-        if self._validator is None or isinstance(shape, list) or (shape is not None and not _has(shape, _TYPED)):
+        if shape is not None and not _has(shape, _TYPED):
+            return value
+        validated = self._validated(value, _NOT_ACCEPTED if _has(shape, _BYTES) else form)
+        return value if validated is _NOT_ACCEPTED else validated
+
+    def recovered(self, stored: StoredValue) -> Any:
+        """The value that was stored, perhaps under another annotation. Raises ValueChangedError for another value."""
+        form, shape, kind = stored
+        if shape is None and form is None:
+            return None
+        if shape is None:
+            value = self._validated(form, form)
+        elif not isinstance(shape, list) and _has(shape, _TYPED) and _has(shape, _BYTES):
+            value = self._validated(_unpacked(form, shape), _NOT_ACCEPTED)
+        else:
+            return self.rebuilt(form, shape)  # the shape says what the value is
+        if value is _NOT_ACCEPTED:
+            raise ValueChangedError("today's annotation does not accept it")
+        try:
+            form_today, shape_today = _packed(value)
+        except NoBodyError:
+            raise ValueChangedError(f"today's code {Difference.OTHER_FORM.value}") from None
+        found = set(differences(form, form_today, value)) - {Difference.ADDED_NONE}
+        if shape is None and kind is not None and kind != _kind_of(shape_today):
+            found.add(Difference.OTHER_FORM)
+        for difference in Difference:
+            if difference in found:
+                raise ValueChangedError(f"today's code {difference.value}")
+        return value
+
+    def _validated(self, value: Any, form: Any) -> Any:
+        """What the annotation makes of a value, or else of its JSON `form`. _NOT_ACCEPTED if it refuses both."""
+        if (type(value) is self.annotation and type(value) in _PLAIN) or self._validator is None:
             return value
         tries = [partial(self._validator.validate_python, value)]
-        if not _has(shape, _BYTES):
+        if form is not _NOT_ACCEPTED:
             tries.append(partial(self._validator.validate_json, json.dumps(form)))  # for a strict model
         for validate in tries:
             for more in _BY_NAME_OR_NOT:
                 with suppress(Exception):
                     return validate(**more)
-        return value
+        return _NOT_ACCEPTED
+
+
+def _kind_of(shape: Shape) -> str:
+    return "" if shape is None else f"{zlib.crc32(json.dumps(shape, sort_keys=True).encode()):08x}"
 
 
 def json_form(form: Any, shape: Shape) -> Any:
     """A stored value as JSON values, but with its bytes."""
-    return _unpacked(form, shape, only_bytes=True)
+    if isinstance(shape, list):
+        return json_form(form, shape[0])
+    if shape == _BYTES:
+        return base64.b64decode(form)
+    if not isinstance(shape, dict):
+        return form
+    ((kind, shapes),) = shape.items()
+    if kind in _LISTS:
+        return [json_form(item, shapes.get(str(at))) for at, item in enumerate(form)]
+    return {name: json_form(item, shapes.get(name)) for name, item in form.items()}
 
 
 # ---- errors ---------------------------------------------------------------------------------------------------------

@@ -14,9 +14,10 @@ from threading import Lock
 from typing import Any, cast
 
 from epochfence.agents import places
-from epochfence.agents.calls import FencedCall, NoKeyError, stored_answer
+from epochfence.agents.calls import FencedCall, stored_answer
 from epochfence.agents.core_access import Core
 from epochfence.agents.declared import NOT_SAID, Door, FencedTool
+from epochfence.agents.identities import NoKeyError
 from epochfence.agents.model_calls import plain_answer
 from epochfence.agents.model_messages import NotDone, no_effect
 from epochfence.agents.places import CallIdentity, ErrorAnswer, ModelCall

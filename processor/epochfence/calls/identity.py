@@ -25,6 +25,8 @@ KEEP_KEY_MS = 400 * 24 * 3600 * 1000
 
 IsSame = Callable[[ToolCall], bool]
 """Says whether a ToolCall with other bytes is this call."""
+DoubtAbout = Callable[[ToolCall], Exception | None]
+"""Gives an error for a ToolCall that may or may not be this call, and None for any other."""
 
 
 def again_id(first_id: str, number: int) -> str:
@@ -38,6 +40,7 @@ class Identity:
     - `is_same`: asked if the call_id exists with other bytes.
     - `changed_id`: the call_id if that is another call. None: CallConflictError is raised.
     - `earlier`: call_ids that a released version may have given the call. The first that exists is used.
+    - `doubt_about`: asked if `is_same` says no. Its error is raised, unless the other call had no effect.
     """
 
     is_key = False
@@ -51,9 +54,12 @@ class Identity:
         is_same: IsSame = lambda _: False,
         changed_id: str | None = None,
         earlier: Iterable[str] = (),
+        doubt_about: DoubtAbout = lambda _: None,
     ) -> None:
         self.first_id = call_id or call_ids.mint()
-        self._is_same, self._changed_id = is_same, changed_id
+        self._is_same = is_same
+        self._doubt_about = doubt_about
+        self._changed_id = changed_id
         self._earlier = [one for one in earlier if one != call_id]
 
     def run_id(self, number: int) -> str:
@@ -76,14 +82,29 @@ class Identity:
 
     async def is_ours(self, calls: CallLog, state: Standing) -> bool:
         """Whether the existing call `first_id` is this call. If it is not, `choose` is called again."""
-        if isinstance(state, Cancelled) or self._is_same(await calls.tool_call(self.first_id, state.incarnation)):
+        if isinstance(state, Cancelled):
+            return True
+        call = await calls.tool_call(self.first_id, state.incarnation)
+        if self._is_same(call):
             return True
         if self._changed_id is None:
             raise CallConflictError(
                 f"call {self.first_id!r} already exists with another tool or other arguments", state
             )
-        self.first_id, self._changed_id = self._changed_id, None
+        doubt = await self._first_doubt(calls, [call])
+        if doubt is not None:
+            raise doubt
+        self.first_id = self._changed_id
+        self._changed_id = None
         return False
+
+    async def _first_doubt(self, calls: CallLog, others: Iterable[ToolCall]) -> Exception | None:
+        """The error for the first call that may be this one, and that may have had an effect."""
+        for call in others:
+            doubt = self._doubt_about(call)
+            if doubt is not None and await standing_run(calls, partial(again_id, call.call_id)) is not None:
+                return doubt
+        return None
 
     @property
     def next_in_step(self) -> str | None:
@@ -106,18 +127,21 @@ class Key(Identity):
         self._run_id, self.step = run_id, step
 
     def run_id(self, number: int) -> str:
-        """See Identity."""
+        """The call_id of a run."""
         return (self._run_id or partial(again_id, self.first_id))(number)
 
     async def choose(self, calls: CallLog) -> None:
-        """See Identity. An earlier call_id counts only while one of its runs may have an effect."""
-        while self._earlier:
-            earlier = self._earlier.pop(0)
-            if await standing_run(calls, partial(again_id, earlier)) is not None:
-                self.first_id, self._earlier = earlier, []
+        """Take the first earlier call_id of which a run may have an effect."""
+        earlier_ids, self._earlier = self._earlier, []
+        if not earlier_ids:
+            return
+        runs = await asyncio.gather(*(standing_run(calls, partial(again_id, each)) for each in earlier_ids))
+        standing = [call_id for call_id, run in zip(earlier_ids, runs, strict=True) if run is not None]
+        if standing:
+            self.first_id = standing[0]
 
     async def is_ours(self, calls: CallLog, state: Standing) -> bool:
-        """See Identity."""
+        """A key is the same call, whatever its arguments are."""
         return True
 
 
@@ -190,24 +214,26 @@ class InStep(Identity):
         slots: Slots,
         what: Hashable,
         is_same: IsSame,
-        doubt_about: Callable[[ToolCall], Exception | None] = lambda _: None,
+        doubt_about: DoubtAbout = lambda _: None,
     ) -> None:
-        super().__init__(slots.slot_id(0), is_same=is_same)
-        self._slots, self._what, self._doubt_about = slots, what, doubt_about
-        self._slot, self._is_found = 0, False
+        super().__init__(slots.slot_id(0), is_same=is_same, doubt_about=doubt_about)
+        self._slots = slots
+        self._what = what
+        self._slot = 0
+        self._is_found = False
         self.step = slots.name
 
     def choosing(self) -> AbstractAsyncContextManager[object]:
-        """See Identity."""
+        """The lock of the step, because one call at a time looks for its slot."""
         return self._slots.lock
 
     async def choose(self, calls: CallLog) -> None:
-        """See Identity."""
+        """Take the slot of an equal call of an earlier try, or else the first free one."""
         slots = self._slots
         if slots.keyed_calls and not slots.is_new:
             await self._look_past_free_slots(calls)
         while (slot := self._known_slot()) is None:
-            doubt = next(filter(None, map(self._doubt_about, slots.others.values())), None)
+            doubt = await self._first_doubt(calls, list(slots.others.values()))
             if doubt is None:
                 break
             if await self._read(calls, slots.first_free) is None:
@@ -241,7 +267,7 @@ class InStep(Identity):
         slots.is_new = True
 
     def opened(self, tool: str, *, is_new: bool) -> None:
-        """See Identity."""
+        """Note that this call has its slot."""
         slots = self._slots
         slots.use(self._slot)
         slots.others.pop(self._slot, None)
@@ -251,7 +277,7 @@ class InStep(Identity):
         slots.asked[self._what] = self._slot
 
     async def is_ours(self, calls: CallLog, state: Standing) -> bool:
-        """See Identity."""
+        """Whether the slot holds this call. Another call in it is remembered for the rest of the step."""
         if not self._is_found and not isinstance(state, Cancelled):
             call = await calls.tool_call(self.first_id, state.incarnation)
             if not self._is_same(call):
@@ -262,5 +288,5 @@ class InStep(Identity):
 
     @property
     def next_in_step(self) -> str:
-        """See Identity."""
+        """The call_id of the next slot."""
         return self._slots.slot_id(self._slot + 1)

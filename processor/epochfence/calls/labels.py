@@ -6,7 +6,7 @@ from epochfence.errors import UsageError
 from epochfence.protocol.events import MAX_LABEL_BYTES, MAX_LABEL_NAME_BYTES
 from epochfence.stories.relations import CLAIMS, KEY, KEY_RUN, LINEAGE, OWN_LABELS
 
-__all__ = ["CLAIMS", "KEY", "KEY_RUN", "LINEAGE", "MOST_OF_A_USER", "of_user", "require_fit"]
+__all__ = ["CLAIMS", "KEY", "KEY_RUN", "LINEAGE", "MOST_OF_A_USER", "is_of_agent", "of_user", "require_fit"]
 
 MOST_OF_A_USER = 8
 
@@ -26,3 +26,8 @@ def require_fit(labels: Mapping[str, str], tool: str) -> None:
         if len(name.encode()) > MAX_LABEL_NAME_BYTES or len(value.encode()) > MAX_LABEL_BYTES:
             limits = f"{MAX_LABEL_NAME_BYTES} bytes, and its value {MAX_LABEL_BYTES}"
             raise UsageError(f"{tool}: the label {name!r:.70} is too long. Its name may have {limits}")
+
+
+def is_of_agent(tool: str, agent: str) -> bool:
+    """Whether a tool's name in the log is of an agent. `agent` is empty, or its name and a slash."""
+    return tool.startswith(agent) and "/" not in tool.removeprefix(agent)

@@ -1,0 +1,128 @@
+"""The models and dataclasses in a tool's values: their fields, their defaults, and their names in the log."""
+
+import sys
+from collections.abc import Iterator, Mapping
+from dataclasses import MISSING, fields, is_dataclass
+from typing import Any, NamedTuple, cast, get_args, get_type_hints
+from weakref import WeakValueDictionary
+
+NO_DEFAULT: Any = MISSING
+MADE_ANEW: Any = object()
+"""The default of a field whose factory may give another value each time."""
+
+_EMPTY = (list, dict, set, tuple, frozenset, str)
+_NAMES_OF_A_SCRIPT = ("__main__", "__mp_main__")
+"""A process that `multiprocessing` has spawned knows the script by the second name."""
+_NAMED: "WeakValueDictionary[str, type]" = WeakValueDictionary()
+
+
+class Field(NamedTuple):
+    """A field of a class. `default` may be NO_DEFAULT or MADE_ANEW."""
+
+    annotation: Any
+    default: Any
+
+
+def is_secret(value: object) -> bool:
+    """Whether the value is a SecretStr, or another of Pydantic's secrets."""
+    return hasattr(type(value), "get_secret_value")
+
+
+def _is_model(kind: type) -> bool:
+    return issubclass(kind, getattr(sys.modules.get("pydantic.main"), "BaseModel", ()))  # slow to import
+
+
+def parts_of(value: Any) -> dict[str, Any] | None:
+    """The values of the fields of a Pydantic model or a dataclass. None for another value."""
+    if _is_model(type(value)):
+        return dict(value)
+    if is_dataclass(value) and not isinstance(value, type):
+        return {field.name: getattr(value, field.name) for field in fields(value)}
+    return None
+
+
+def fields_of(kind: type) -> dict[str, Field]:
+    """The fields of a Pydantic model, a dataclass, a TypedDict or a NamedTuple. Other classes have none."""
+    if _is_model(kind):
+        declared = cast(Any, kind).model_fields
+        return {name: Field(field.annotation, _default_of_model(field)) for name, field in declared.items()}
+    if is_dataclass(kind):
+        hints = _hints_of(kind)
+        return {field.name: Field(hints.get(field.name), _default_of_dataclass(field)) for field in fields(kind)}
+    if issubclass(kind, dict | tuple):
+        defaults = getattr(kind, "_field_defaults", {})
+        return {name: Field(hint, defaults.get(name, NO_DEFAULT)) for name, hint in _hints_of(kind).items()}
+    return {}
+
+
+def _hints_of(kind: type) -> dict[str, Any]:
+    try:
+        return get_type_hints(kind)
+    except Exception:  # noqa: BLE001 - an annotation is any expression
+        return dict(getattr(kind, "__annotations__", {}))
+
+
+def _default_of_model(field: Any) -> Any:
+    if field.default_factory is not None:
+        return _made_by(field.default_factory)
+    return NO_DEFAULT if field.is_required() else field.default
+
+
+def _default_of_dataclass(field: Any) -> Any:
+    return field.default if field.default_factory is MISSING else _made_by(field.default_factory)
+
+
+def _made_by(factory: Any) -> Any:
+    return factory() if factory in _EMPTY else MADE_ANEW
+
+
+def has_its_default(value: Any, name: str) -> bool:
+    """Whether a field of a model or a dataclass has the value that it gets when the caller leaves it out."""
+    field = fields_of(type(value)).get(name)
+    if field is None or field.default is NO_DEFAULT:
+        return False
+    if _is_model(type(value)) and name not in value.model_fields_set:
+        return True
+    return (getattr(value, name) == field.default) is True
+
+
+def classes_in(annotation: Any) -> Iterator[type]:
+    """The classes that an annotation names, also through the fields of these classes. Each comes once."""
+    seen: set[type] = set()
+    waiting = [annotation]
+    while waiting:
+        part = waiting.pop(0)
+        waiting += get_args(part)
+        if isinstance(part, type) and not get_args(part) and part not in seen:
+            seen.add(part)
+            waiting += [field.annotation for field in fields_of(part).values()]
+            yield part
+
+
+def name_in_log(kind: type) -> str:
+    """`module:class`. This process remembers the class, because a class within a function has no other way to it."""
+    name = f"{kind.__module__}:{kind.__qualname__}"
+    _NAMED[name] = kind
+    return name
+
+
+def short_name(name: str) -> str:
+    """The part of a name in the log that stays when the class moves."""
+    return name.partition(":")[2].rpartition(".")[2]
+
+
+def find_class(name: str, near: Mapping[str, Any]) -> type | None:
+    """The class with a name from the log. Nothing is imported for it. A class that has moved is looked up in `near`."""
+    module, _, path = name.partition(":")
+    modules = _NAMES_OF_A_SCRIPT if module in _NAMES_OF_A_SCRIPT else (module,)
+    candidates = [_attribute_at(sys.modules.get(each), path) for each in modules]
+    if "<locals>" in path:
+        candidates.append(_NAMED.get(name))
+    candidates += [near.get(short_name(name)), _NAMED.get(name)]
+    return next((kind for kind in candidates if isinstance(kind, type)), None)
+
+
+def _attribute_at(holder: Any, path: str) -> Any:
+    for part in path.split("."):
+        holder = getattr(holder, "__dict__", {}).get(part)
+    return holder

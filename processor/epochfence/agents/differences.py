@@ -1,0 +1,103 @@
+"""How a value in the log differs from a value of today's code.
+
+Two questions rest on this: whether a repeated step makes the same call, and whether an undo would get the value that
+the tool got. Both compare JSON forms, and look at today's Python value to tell a field from a key and a default from a
+choice.
+"""
+
+from collections.abc import Iterator, Mapping, Sequence
+from enum import Enum
+from typing import Any
+
+from epochfence.agents.classes import has_its_default, parts_of
+
+_JSON_LEAVES = (str, int, float, bool, type(None))
+_NO_VALUE: Any = object()
+"""Stands for today's value where a serializer has given the JSON another structure."""
+
+
+class Difference(Enum):
+    """One difference. Its value ends the sentence "today's code …"."""
+
+    OTHER_VALUE = "gives it another value"
+    OTHER_FORM = "gives it another type"
+    OTHER_DEFAULT = "gives it a default"
+    NUMBER_TYPE = "gives the number another type"
+    REMOVED = "lacks a part of it"
+    ADDED = "needs a part that it did not have"
+    ADDED_DEFAULT = "would add a default to it"
+    ADDED_NONE = "adds an empty field to it"
+
+
+def differences(stored: Any, form: Any, value: Any, *, is_code_same: bool = False) -> Iterator[Difference]:
+    """Compare a stored JSON form with the `form` of today's `value`.
+
+    With `is_code_same`, only a class can have changed. So each difference outside of a class is another value.
+    """
+    if isinstance(stored, dict) and isinstance(form, dict):
+        if parts_of(value) is None:
+            yield from _of_dict(stored, form, value, is_code_same)
+        else:
+            yield from _of_object(stored, form, value)
+    elif isinstance(stored, list) and isinstance(form, list):
+        yield from _of_list(stored, form, value, is_code_same)
+    elif stored != form or isinstance(stored, bool) != isinstance(form, bool):
+        is_choice = is_code_same or _are_of_one_type(stored, form, value)
+        yield Difference.OTHER_VALUE if is_choice else Difference.OTHER_FORM
+    elif type(stored) is not type(form):
+        yield Difference.NUMBER_TYPE
+
+
+def _are_of_one_type(stored: Any, form: Any, value: Any) -> bool:
+    """Whether two different forms cannot be one value in two types, as "0042" and 42 can."""
+    if stored is None or form is None:
+        return True
+    if type(value) not in _JSON_LEAVES:
+        return False
+    return type(stored) is type(form) or {type(stored), type(form)} == {int, float}
+
+
+def _of_list(stored: list[Any], form: list[Any], value: Any, is_code_same: bool) -> Iterator[Difference]:
+    if len(stored) != len(form):
+        yield Difference.OTHER_VALUE
+        return
+    has_items = isinstance(value, Sequence) and len(value) == len(form)
+    items = value if has_items else [_NO_VALUE] * len(form)
+    for stored_item, item_form, item in zip(stored, form, items, strict=True):
+        yield from differences(stored_item, item_form, item, is_code_same=is_code_same)
+
+
+def _of_dict(stored: dict[str, Any], form: dict[str, Any], value: Any, is_code_same: bool) -> Iterator[Difference]:
+    if is_code_same and stored.keys() != form.keys():
+        yield Difference.OTHER_VALUE
+    if stored.keys() - form.keys():
+        yield Difference.REMOVED
+    if form.keys() - stored.keys():
+        yield Difference.ADDED
+    items = {str(key): item for key, item in value.items()} if isinstance(value, Mapping) else {}
+    for key in stored.keys() & form.keys():
+        yield from differences(stored[key], form[key], items.get(key, _NO_VALUE), is_code_same=is_code_same)
+
+
+def _of_object(stored: dict[str, Any], form: dict[str, Any], value: Any) -> Iterator[Difference]:
+    if stored.keys() - form.keys():
+        yield Difference.REMOVED
+    parts = parts_of(value) or {}
+    computed = getattr(type(value), "model_computed_fields", {})
+    for name in form.keys() - computed.keys():
+        if name not in stored:
+            yield _of_new_field(value, name, form[name])
+            continue
+        part = parts.get(name, _NO_VALUE)
+        if isinstance(stored[name], int | float) and (part == stored[name]) is True:
+            continue  # a dataclass keeps the 5 that it is given for a float or a Decimal
+        found = set(differences(stored[name], form[name], part))
+        if Difference.OTHER_VALUE in found and has_its_default(value, name):
+            found = {Difference.OTHER_DEFAULT}
+        yield from found
+
+
+def _of_new_field(value: Any, name: str, form: Any) -> Difference:
+    if not has_its_default(value, name):
+        return Difference.ADDED
+    return Difference.ADDED_NONE if form is None else Difference.ADDED_DEFAULT

@@ -1,0 +1,148 @@
+"""The identity of a call of a fenced function: its key, its model's call, or its place in a step."""
+
+import sys
+import warnings
+from contextlib import suppress
+from typing import Any
+
+from epochfence.agents import places
+from epochfence.agents.arguments import Given, Values
+from epochfence.agents.declared import NOT_SAID, Door, OfArguments
+from epochfence.agents.keys import SECRET, earlier_key_texts, key_text
+from epochfence.agents.likeness import Comparison
+from epochfence.agents.model_messages import RepeatedCallWarning
+from epochfence.agents.owners import is_by_texts, texts_of
+from epochfence.agents.places import ModelCall, Place
+from epochfence.agents.stored_arguments import OBJECT
+from epochfence.calls import Identity, Key
+from epochfence.calls.identity import InStep
+from epochfence.clients import call_ids
+from epochfence.errors import UsageError
+
+
+class NoKeyError(UsageError):
+    """The function `key` of a tool cannot make a key from the arguments."""
+
+
+def identity_of(fence: Door, given: Given, place: Place | None, model_call: ModelCall | None) -> Identity:
+    """Raises UsageError if the call has no identity. `model_call`: the model's call that is this call, if any."""
+    tool = given.tool
+    if tool.key is not None:
+        return _by_key(fence, given, tool.key, place, model_call)
+    if place is None and places.IS_IN_UNDO.get():
+        raise UsageError(
+            f"{tool.name} is fenced, and an undo must not call it, because each run of an undo must reach the "
+            "backend. Move its work into a function without @fenced, and call that from both"
+        )
+    comparison = Comparison(given, [fence.in_log(name) for name in tool.was], fence.lacks_tool)
+    try:
+        if place is None:
+            raise UsageError("call it within fence.step(…), or give the fence to the agent that calls it")
+        if model_call is None:
+            return _in_step(fence, given, place.step, comparison)
+        return _of_model(given, place, model_call, comparison)
+    except UsageError as error:
+        raise UsageError(
+            f"{tool.name} is fenced, and the call has no identity: {error}. A tool with a key needs nothing "
+            "else: @fenced(key=…)"
+        ) from error
+
+
+def what_of(given: Given) -> str:
+    """A text that is equal for equal calls within one try of a step."""
+    return f"{given.tool.name} {given.what}"
+
+
+def _of_model(given: Given, place: Place, call: ModelCall, comparison: Comparison) -> Identity:
+    call_id = place.salted(call.identity()).call_id
+    earlier = []
+    if call.earlier is not None and not place.salt:
+        earlier = [identity.call_id for identity in call.earlier()]
+    changed_id = None
+    if not call.refuse_changes:
+        changed_id = call_ids.for_business_key("changed", call_id, given.name, given.digest)
+    return Identity(
+        call_id, is_same=comparison.is_same, changed_id=changed_id, earlier=earlier, doubt_about=comparison.doubt_about
+    )
+
+
+def _in_step(fence: Door, given: Given, step: places.Step, comparison: Comparison) -> Identity:
+    slots, what = step.slots(fence), what_of(given)
+    if step.repeats and given.owner is not NOT_SAID:
+        _refuse_unknown_object(given, step.owners.setdefault(what, given.owner))
+    if what in step.returned:
+        warnings.warn(
+            f"{given.tool.name} was called a second time with equal arguments in one step. It gets the first "
+            'answer, and does not run. Write fence.step(…, repeats="new") if each call is meant to run',
+            RepeatedCallWarning,
+            stacklevel=_level_of_caller(),
+        )
+    return InStep(slots, what, comparison.is_same, comparison.doubt_about)
+
+
+def _refuse_unknown_object(given: Given, first: object) -> None:
+    """`first` is the object that has made the first equal call in this step."""
+    if first is given.owner:
+        return
+    is_unsure = is_by_texts(given.stored.digests.get(OBJECT)) or texts_of(first) != texts_of(given.owner)
+    if is_unsure and (first == given.owner) is not True:
+        raise UsageError("another object has made an equal call in this step. Give each its own attribute `id`")
+
+
+def _level_of_caller() -> int:
+    """The `stacklevel` of the first frame outside of this package."""
+    frame, level = sys._getframe(1), 1
+    while frame.f_back is not None and frame.f_globals.get("__name__", "").startswith("epochfence."):
+        frame = frame.f_back
+        level += 1
+    return level
+
+
+# ---- keys -----------------------------------------------------------------------------------------------------------
+
+
+def _by_key(fence: Door, given: Given, key_of: OfArguments, place: Place | None, call: ModelCall | None) -> Key:
+    tool, hidden = given.tool, given.hidden_texts
+    keys = _keys(given, key_of, call)
+    if not keys:
+        raise NoKeyError(f"{tool.name}: its key= cannot make a key from these arguments")
+    text = key_text(keys[0], given.name, hidden)
+    earlier = []
+    for name in (given.name, *map(fence.in_log, tool.was)):
+        texts = [text if name == given.name else key_text(keys[0], name, hidden)]
+        texts += earlier_key_texts(keys[0], name, hidden, _optional_names(given, keys[0]))
+        if tool.parameters.keywords is not None:
+            texts += [key_text(key, name, hidden) for key in keys[1:]]
+        if not text.startswith(SECRET):  # version 0.2.0 took `str` of a key
+            texts += [plain for plain in map(str, keys) if not any(secret in plain for secret in hidden)]
+        earlier += [call_ids.for_business_key(name, each) for each in texts if each]
+    step = ""
+    if place is not None and call is None:
+        with suppress(UsageError):
+            slots = place.step.slots(fence)
+            slots.keyed_calls += 1
+            step = slots.name
+    return Key(call_ids.for_business_key(given.name, text), earlier=dict.fromkeys(earlier), step=step)
+
+
+def _keys(given: Given, key_of: OfArguments, call: ModelCall | None) -> list[Any]:
+    """Today's key, and then those that released versions made, which gave the function other arguments."""
+    views: list[dict[str, Any]] = [given.values]
+    if given.tool.parameters.keywords is not None:
+        views.append(Values(given.tool.with_defaults(given.arguments), given.owner))
+    if call is not None and call.arguments is not None:
+        views.append(dict(call.arguments))
+    keys = []
+    for values in views:
+        with suppress(Exception):  # a model's arguments may break the user's function
+            key = key_of(values)
+            if key is not None and not (isinstance(key, str) and not key):
+                keys.append(key)
+    return keys
+
+
+def _optional_names(given: Given, key: Any) -> list[str]:
+    """The parameters at their defaults, if the key is the dict of all arguments."""
+    if key is not given.values:
+        return []
+    return [name for name, default in given.tool.defaults.items() if (given.values[name] == default) is True]

@@ -1,0 +1,191 @@
+"""Whether a call of an earlier try is the call that the program makes now. The tool may have changed in between.
+
+1. Equal arguments are the same call. So are equal arguments of a model, whatever its framework has made of them.
+2. If the tool has not changed, other arguments are another call.
+3. If it has changed, a new optional parameter or field does not count, nor does the module of a class. Another call
+   needs evidence: a place at which both calls have chosen a value, of one type, and the values differ.
+4. Any other difference leaves a doubt, and the call is refused.
+"""
+
+from collections.abc import Callable, Collection, Iterator
+from datetime import date, time, timedelta
+from decimal import Decimal
+from enum import Enum
+from typing import Any
+from uuid import UUID
+
+from epochfence.agents.arguments import Given, comparable, json_of
+from epochfence.agents.classes import find_class, short_name
+from epochfence.agents.differences import Difference, differences
+from epochfence.agents.owners import id_in, is_by_texts
+from epochfence.agents.stored_arguments import ASKED, OBJECT, UNLOGGED, StoredArguments
+from epochfence.agents.values import classes_by_place
+from epochfence.errors import UsageError
+from epochfence.protocol.conventions.relations import CONVERSATION
+from epochfence.protocol.events import ToolCall
+
+_SCALARS = (Decimal, date, time, timedelta, UUID)
+_KEEP_THE_MEANING = {Difference.ADDED_NONE, Difference.ADDED_DEFAULT, Difference.NUMBER_TYPE}
+
+
+class ToolChangedError(UsageError):
+    """A tool has changed since an earlier try, and the fence cannot repeat the call safely. The tool did not run again.
+
+    `call_id` is the earlier call. Its effect may stand.
+    """
+
+    def __init__(self, message: str, call_id: str = "") -> None:
+        super().__init__(message)
+        self.call_id = call_id
+
+
+class Likeness(Enum):
+    """How an earlier call relates to the present one. The value of a doubt is its explanation."""
+
+    SAME = "same"
+    OTHER = "other"
+    TOOL_CHANGED = "the tool has changed since, and the arguments may be the same. Use the code that made that call"
+    TOOL_RENAMED = "this fence lacks the tool of that call. If the tool was renamed, add @fenced(was=…)"
+    OBJECT_UNKNOWN = "it was equal, on this object or on another. Give the objects an attribute `id`, or the tool a key"
+    NEWER_VERSION = "a newer version of epochfence has made that call. Leave the step to a replica of that version"
+
+
+class Comparison:
+    """Compares calls in the log with the present call.
+
+    `earlier_names`: those of the tool in the log. `is_lost_tool` says whether a name is of this agent, and of none of
+    its tools.
+    """
+
+    def __init__(self, given: Given, earlier_names: Collection[str], is_lost_tool: Callable[[str], bool]) -> None:
+        self._by_name: dict[str, Given] = {given.name: given}
+        self._given = given
+        self._earlier_names = earlier_names
+        self._is_lost_tool = is_lost_tool
+
+    def is_same(self, call: ToolCall) -> bool:
+        """Whether a call is certainly the present one."""
+        return self._likeness(call) is Likeness.SAME
+
+    def doubt_about(self, call: ToolCall) -> Exception | None:
+        """An error for a call that may or may not be the present one. None for other calls."""
+        likeness = self._likeness(call)
+        if likeness in (Likeness.SAME, Likeness.OTHER):
+            return None
+        said = f"{self._given.tool.name} was not called, and must not be tried again. An earlier try of this step made"
+        said += f" a call that may be this one ({call.call_id}): {likeness.value}"
+        if likeness is Likeness.OBJECT_UNKNOWN:
+            return UsageError(said)
+        return ToolChangedError(said, call.call_id)
+
+    def _likeness(self, call: ToolCall) -> Likeness:
+        if call.tool == self._given.name or call.tool in self._earlier_names:
+            return likeness_of(self._under(call.tool), call)
+        if self._is_lost_tool(call.tool) and _may_be_renamed(self._under(call.tool), call):
+            return Likeness.TOOL_RENAMED
+        return Likeness.OTHER
+
+    def _under(self, name: str) -> Given:
+        if name not in self._by_name:
+            self._by_name[name] = self._given.under_name(name)
+        return self._by_name[name]
+
+
+def _may_be_renamed(given: Given, call: ToolCall) -> bool:
+    """Whether a call of an unknown tool has equal values, perhaps under other names."""
+    their_forms = StoredArguments.of(call.arguments).given.values()
+    has_equal_values = sorted(map(repr, their_forms)) == sorted(map(repr, given.stored.given.values()))
+    return has_equal_values or likeness_of(given, call) is Likeness.SAME
+
+
+def likeness_of(given: Given, call: ToolCall) -> Likeness:
+    """Apply the rules to a call of the same tool."""
+    theirs, ours = StoredArguments.of(call.arguments), given.stored
+    if theirs.is_of_a_newer_version:
+        return Likeness.NEWER_VERSION
+    if _is_equal(given, theirs) or _is_equal_as_sent(given, theirs) or _is_equal_in_0_2_0(given, theirs, call):
+        return Likeness.SAME
+    is_code_same = theirs.signature == ours.signature
+    found = {*_of_values(given, theirs, is_code_same), *_of_secrets(ours, theirs, is_code_same)} - _KEEP_THE_MEANING
+    if Difference.OTHER_VALUE in found:
+        return Likeness.OTHER
+    marks = theirs.digests.get(OBJECT), ours.digests.get(OBJECT)
+    if marks[0] == marks[1]:
+        return Likeness.TOOL_CHANGED if found else Likeness.SAME
+    if marks[0] is not None and any(map(is_by_texts, marks)):
+        return Likeness.OBJECT_UNKNOWN
+    if not is_code_same and id_in(marks[0]) == id_in(marks[1]):
+        return Likeness.TOOL_CHANGED  # the class of the object may have a new name
+    return Likeness.OTHER
+
+
+def _is_equal(given: Given, theirs: StoredArguments) -> bool:
+    return comparable(given.tool, theirs) == given.what
+
+
+def _is_equal_as_sent(given: Given, theirs: StoredArguments) -> bool:
+    ours = given.stored
+    if given.asked is None or theirs.digests.get(UNLOGGED) != ours.digests.get(UNLOGGED):
+        return False
+    if ASKED in ours.digests and theirs.digests.get(ASKED) == ours.digests[ASKED]:
+        return True
+    if theirs.sent:
+        return theirs.sent == given.sent_digest
+    return ASKED not in theirs.digests and theirs.given == given.sent_forms
+
+
+def _is_equal_in_0_2_0(given: Given, theirs: StoredArguments, call: ToolCall) -> bool:
+    """That version logged the arguments as it got them, and gave the call no label."""
+    if theirs.has_its_defaults or theirs.digests or CONVERSATION in call.labels:
+        return False
+    return theirs.given in (json_of(given.arguments), json_of(given.asked))
+
+
+def _of_secrets(ours: StoredArguments, theirs: StoredArguments, is_code_same: bool) -> Iterator[Difference]:
+    if ours.digests.get(UNLOGGED) != theirs.digests.get(UNLOGGED):
+        yield Difference.OTHER_VALUE if is_code_same else Difference.OTHER_FORM  # a digest also covers the names
+
+
+def _of_values(given: Given, theirs: StoredArguments, is_code_same: bool) -> Iterator[Difference]:
+    ours, their_forms = given.stored, theirs.forms
+    defaults = given.tool.defaults
+    for name in ours.given.keys() | theirs.given.keys():
+        is_our_default = name in defaults and (name not in ours.given or json_of(defaults[name]) == ours.given[name])
+        if name not in theirs.given and is_our_default:
+            continue
+        if name not in their_forms or name not in ours.forms:
+            yield Difference.OTHER_VALUE if is_code_same else Difference.ADDED
+            continue
+        found = _of_value(given, theirs, name, is_code_same)
+        if Difference.OTHER_VALUE in found and name not in ours.given and not is_code_same:
+            found = {Difference.OTHER_DEFAULT}  # a framework may have given the earlier default
+        yield from found
+
+
+def _of_value(given: Given, theirs: StoredArguments, name: str, is_code_same: bool) -> set[Difference]:
+    ours = given.stored
+    value: Any = given.tool.with_defaults(given.arguments)[name]
+    their_shape, our_shape = theirs.shapes.get(name), ours.shapes.get(name)
+    if isinstance(their_shape, list) and isinstance(our_shape, list):
+        # The signature may not name these classes, so its digest does not say whether they have changed.
+        found = set(differences(their_shape[1], our_shape[1], value, is_code_same=is_code_same))
+        found.update(_of_classes(classes_by_place(their_shape), classes_by_place(our_shape)))
+        has_same_types = their_shape[2] == our_shape[2]
+    else:
+        found = set(differences(theirs.forms[name], ours.forms[name], value))
+        if isinstance(their_shape, list) or isinstance(our_shape, list):  # only one is of the annotated class
+            found.add(Difference.OTHER_FORM)
+        if is_code_same and found - {Difference.NUMBER_TYPE}:
+            return {Difference.OTHER_VALUE}
+        has_same_types = isinstance(value, _SCALARS) and theirs.kinds.get(name) == ours.kinds.get(name, "")
+    if has_same_types and found == {Difference.OTHER_FORM}:
+        return {Difference.OTHER_VALUE}
+    return found
+
+
+def _of_classes(theirs: dict[str, str], ours: dict[str, str]) -> Iterator[Difference]:
+    for place in theirs.keys() & ours.keys():
+        if short_name(theirs[place]) != short_name(ours[place]):
+            their_class = find_class(theirs[place], {})
+            is_renamed = their_class is None or their_class is find_class(ours[place], {})
+            yield Difference.OTHER_FORM if is_renamed else Difference.OTHER_VALUE

@@ -1,0 +1,101 @@
+"""The parameters of a fenced function as the log needs them: which are stored, their defaults, and their digest."""
+
+import inspect
+import re
+from collections.abc import Callable, Mapping
+from enum import Enum
+from functools import cached_property
+from hashlib import sha256
+from inspect import Parameter
+from typing import Any
+
+from epochfence.agents.classes import classes_in, fields_of, is_secret
+from epochfence.agents.context_parameters import declares_context, is_context
+from epochfence.agents.values import Form, StoredValue
+from epochfence.clients.bodies import NoBodyError, as_bytes
+
+_VARIABLE = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
+_MOST_BYTES_OF_A_DEFAULT = 4096
+"""A larger list or dict as a default is shared state, like a connection, and no value of a call."""
+_OF_ONE_PROCESS = re.compile(r" at 0x[0-9a-f]+|__(mp_)?main__\.")
+
+
+class Parameters:
+    """The parameters of a function. `unlogged` names those that never reach the log.
+
+    Annotations are read at their first use, because they may name a class that is defined after the function.
+    """
+
+    def __init__(self, function: Callable[..., Any], unlogged: frozenset[str]) -> None:
+        self._function = function
+        self._unlogged = unlogged
+        self.signature = inspect.signature(function)
+        declared = self.signature.parameters.values()
+        self.forms = {name: Form(function, name) for name in (*self.signature.parameters, "return")}
+        self.untyped = Form(function, "")
+        """The form of a value without an annotation."""
+        self.forms |= {each.name: self.untyped for each in declared if each.kind in _VARIABLE}
+        self.defaults = {each.name: each.default for each in declared if each.default is not Parameter.empty}
+        self.keywords = next((each.name for each in declared if each.kind is Parameter.VAR_KEYWORD), None)
+        """The name of `**keywords`, if the function has that."""
+
+    @cached_property
+    def contexts(self) -> frozenset[str]:
+        """The parameters that are declared as a framework's own."""
+        return frozenset(
+            name
+            for name, parameter in self.signature.parameters.items()
+            if is_context(parameter.default) or declares_context(self.forms[name].annotation)
+        )
+
+    @cached_property
+    def logged(self) -> list[str]:
+        """The parameters that have a value in each call, and that the log may hold."""
+        left_out = {"self", *self._unlogged, *self.contexts}
+        declared = self.signature.parameters.values()
+        return [each.name for each in declared if each.name not in left_out and each.kind not in _VARIABLE]
+
+    def takes(self, name: str) -> bool:
+        """Whether a call may have a value with this name."""
+        return name in self.signature.parameters or self.keywords is not None
+
+    def flat(self, arguments: Mapping[str, Any]) -> dict[str, Any]:
+        """The arguments, with each entry of `**keywords` under its own name."""
+        flat = dict(arguments)
+        if self.keywords is not None and isinstance(flat.get(self.keywords), dict):
+            flat.update(flat.pop(self.keywords))
+        return flat
+
+    @cached_property
+    def stored_defaults(self) -> dict[str, StoredValue | None]:
+        """The defaults in their form for the log. None stands for a secret, or for an object that is no value."""
+        return {name: self._stored_default(name) for name in self.logged if name in self.defaults}
+
+    def _stored_default(self, name: str) -> StoredValue | None:
+        default = self.defaults[name]
+        if is_secret(default):
+            return None
+        try:
+            stored = self.forms[name].stored_with_kind(default)
+            is_large = len(as_bytes(stored)) > _MOST_BYTES_OF_A_DEFAULT
+        except NoBodyError:
+            return None
+        return None if is_large and isinstance(default, list | dict | set) else stored
+
+    @cached_property
+    def digest(self) -> str:
+        """Changes with each parameter, annotation and default, also with those of the classes in the annotations."""
+        lines = [getattr(self._function, "__qualname__", ""), *sorted(self._unlogged)]
+        for name in self.signature.parameters:
+            annotation = self.forms[name].annotation
+            if name not in self.contexts:
+                lines.append(f"{name} {annotation!r} {self.stored_defaults.get(name)}")
+                lines += map(_described, classes_in(annotation))
+        text = _OF_ONE_PROCESS.sub("", "\n".join(lines))
+        return sha256(text.encode(errors="replace")).hexdigest()[:8]
+
+
+def _described(kind: type) -> str:
+    if issubclass(kind, Enum):
+        return repr(list(kind))
+    return repr(fields_of(kind))
