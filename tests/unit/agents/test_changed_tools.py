@@ -1,0 +1,459 @@
+"""A deploy changes a tool while its calls are in the log: undos, repeated steps, keys and earlier names."""
+
+import asyncio
+import json
+import random
+import sys
+import types
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, replace
+
+import pytest
+
+from epochfence.agents import Fence, NotDone, ToolChangedError, classes, fenced, this_call
+from epochfence.agents.adapter import CallIdentity, ModelCall
+from epochfence.clients import Planner, call_ids
+from epochfence.errors import UsageError
+from tests.support.logs.shop import scene
+
+HEAD = """
+from dataclasses import dataclass
+from datetime import date
+from decimal import Decimal
+from enum import Enum
+from typing import Any
+from pydantic import BaseModel, SecretStr, field_validator
+"""
+
+
+@asynccontextmanager
+async def release(shop, source, module="app"):
+    """One release of an application with the fenced function `tool`. Gives its fence and its module."""
+    app = sys.modules[module] = types.ModuleType(module)
+    vars(app).update(fenced=fenced, this_call=this_call, ran=shop.started, undone=shop.undone, asyncio=asyncio)
+    try:
+        exec(HEAD + source, vars(app))
+        async with Fence.open([app.tool], connection=shop.cluster.connect()) as fence:
+            yield fence, app
+    finally:
+        del sys.modules[module]
+        classes._NAMED.clear()  # the next release is another process
+
+
+def source(parameters, classes="", undo="undone.append(dict(undo.args))", options="", answer="str", returns="'ok'"):
+    return f"""
+{classes}
+@fenced(undo=lambda undo: {undo}, {options})
+async def tool({parameters}) -> {answer}:
+    ran.append(dict(locals()))
+    return {returns}
+"""
+
+
+async def call(shop, code, *calls, module="app"):
+    """Make calls in one step of a release, and return the answer or the refusal of the last."""
+    async with release(shop, code, module) as (fence, app):
+        with fence.step("trip", step=1, tool_call_id="a"):
+            for text in calls:
+                try:
+                    answer = await eval(text, vars(app))
+                except ToolChangedError as refusal:
+                    answer = refusal
+    return answer
+
+
+async def roll_back(shop, code, module="app"):
+    async with release(shop, code, module) as (fence, _):
+        return await asyncio.wait_for(fence.rollback("trip"), 60)
+
+
+def invoice(more="", kind="class Invoice(BaseModel):"):
+    return f"{kind}\n    number: int\n    {more}"
+
+
+def plain(more=""):
+    return invoice(more, "@dataclass\nclass Invoice:")
+
+
+# ---- the undo --------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("before", "given", "after", "values"),
+    [
+        (source("a: str, depot: str = 'north'"), "'x'", source("a: str, depot: str = 'south'"), "'depot': 'north'"),
+        (source("a: Decimal = Decimal('1.50')"), "", source("a: Decimal = Decimal(2)"), "Decimal('1.50')"),
+        (source("a: str"), "'x'", source("a: str, new: int = 3"), "{'a': 'x'}"),
+        (source("a: int"), "1", source("a: int | None"), "{'a': 1}"),
+        (source("a: int, b: int"), "1, 2", source("a: int, **more"), "{'a': 1, 'b': 2}"),
+        (
+            source("a: Invoice", invoice()),
+            "Invoice(number=1)",
+            source("a: Invoice", invoice("m: Any = None")),
+            "m=None",
+        ),
+        (source("a: list", plain()), "[Invoice(1)]", source("a: list", plain("m: Any = None")), "number=1, m=None"),
+    ],
+)
+@scene
+async def test_the_undo_gets_what_the_tool_got(shop, before, given, after, values):
+    await call(shop, before, f"tool({given})")
+    report = await roll_back(shop, after, module="moved")
+    assert (len(report.undone), report.not_undone) == (1, [])
+    assert values in repr(shop.undone)
+
+
+TIMES_100 = "@field_validator('number')\n    def cents(cls, number): return number * 100"
+SWALLOWS = "def quiet(undo):\n    try:\n        undone.append(undo.args['a'])\n    except Exception:\n        pass"
+
+
+@pytest.mark.parametrize(
+    ("before", "given", "after"),
+    [
+        (source("a: str"), "'0042'", source("a: int")),
+        (source("a: str"), "'12'", source("a: Decimal")),
+        (source("a: int"), "5", source("a: float")),
+        (source("a: date"), "date(2026, 1, 2)", source("a")),
+        (source("a: str"), "'0042'", source("a: int", SWALLOWS, undo="quiet(undo)")),
+        (source("a: str"), "'0042'", source("a: int", undo="undone.append(undo.args.get('a'))")),
+        (source("a: str"), "'0042'", source("a: int", undo="(lambda a: undone.append(a))(**undo.args)")),
+        (source("level: str = 'reader'"), "'admin'", source("role: str = 'reader'")),
+        (source("a: str, depot: str = 'north'"), "'x'", source("a: str")),
+        (source("a: str"), "'x'", source("a: str, new: int = 3", undo="undone.append(undo.args['new'])")),
+        (source("a: list = [1]"), "", source("a: list = [2]")),
+        (source("a: Invoice", invoice()), "Invoice(number=1)", source("a: Invoice", invoice("tax: int = 19"))),
+        (source("a: Invoice", invoice()), "Invoice(number=1)", source("a: Invoice", invoice("tax: int"))),
+        (source("a: Invoice", invoice()), "Invoice(number=1)", source("a: Invoice", invoice(TIMES_100))),
+        (source("a: Invoice", invoice("tax: int")), "Invoice(number=1, tax=7)", source("a: Invoice", invoice())),
+        (source("a: list", plain()), "[Invoice(1)]", source("a: list", plain("tax: int = 19"))),
+        (source("a: list", plain()), "[Invoice(1)]", source("a: list")),
+    ],
+)
+@scene
+async def test_a_person_is_asked_if_the_undo_would_get_another_value(shop, before, given, after):
+    await call(shop, before, f"tool({given})")
+    report = await roll_back(shop, after, module="moved")
+    assert (report.undone, shop.undone) == ([], [])
+    assert "0042" not in report.not_undone[0].reason
+    await asyncio.sleep(60)
+    assert shop.for_a_person()
+
+
+@scene
+async def test_an_undo_that_reads_no_changed_value_runs(shop):
+    await call(shop, source("a: str, b: int"), "tool('0042', 7)")
+    undo = "undone.append((undo.args['b'], undo.args.get('new', 'north')))"
+    await roll_back(shop, source("a: int, b: int, new: str = 'south'", undo=undo))
+    assert shop.undone == [(7, "north")]
+
+
+@scene
+async def test_an_old_state_that_today_s_annotation_would_change_is_left_to_a_person(shop):
+    def code(kind):
+        reader = f"def read(args) -> {kind}: return '0042'"
+        return source("", reader, "undone.append(undo.before)", "resource=lambda args: 'r', before=read")
+
+    await call(shop, code("str"), "tool()")
+    assert "before=" in (await roll_back(shop, code("int"))).not_undone[0].reason
+    assert shop.undone == []
+
+
+@scene
+async def test_a_mutable_default_reaches_the_undo_as_the_object_itself(shop):
+    code = source("seats: list = SEATS", "SEATS = []", "undo.args['seats'].clear()", returns="seats.append(1) or 'ok'")
+    async with release(shop, code) as (fence, app):
+        await shop.ask(fence, app.tool)
+        await fence.rollback("trip")
+        assert app.SEATS == []
+
+
+async def given_up_with(shop, arguments):
+    """Leave a call with these stored arguments that is owed an undo."""
+    async with shop.cluster.connect() as connection:
+        planner = Planner(connection, "agent")
+        await planner.give_up(await planner.open("tool", json.dumps(arguments), runner="agent"))
+
+
+@scene
+async def test_the_calls_of_an_older_version_get_today_s_defaults_and_the_fence_says_so_once(shop, caplog):
+    for article in "xy":
+        await given_up_with(shop, {"a": article})
+    async with release(shop, source("a: str, depot: str = 'north'")):
+        await asyncio.sleep(60)
+    assert {"a": "x", "depot": "north"} in shop.undone
+    assert caplog.text.count("stored no defaults") == 1
+
+
+@scene
+async def test_a_call_of_a_newer_version_is_neither_undone_nor_repeated(shop):
+    newer = {"a": "x", "@types": {"@format": 5, "@defaults": "in a form of its own"}}
+    await given_up_with(shop, newer)
+    async with shop.cluster.connect() as connection:
+        planner, call_id = Planner(connection, "agent"), call_ids.for_step("trip", 1, "a")
+        await planner.complete(await planner.open("tool", json.dumps(newer), runner="agent", call_id=call_id), b"{}")
+    assert "newer version" in str(await call(shop, source("a: str"), "tool('x')"))
+    assert (shop.started, shop.undone) == ([], [])
+
+
+@scene
+async def test_keywords_stand_under_their_own_names_and_may_be_unlogged(shop):
+    options = "unlogged='card', key=lambda args: (args['seat'], args['more']['seat'])"
+    undo = "undone.append((dict(undo.args), undo.args['more'], undo.args.get('more')))"
+    code = source("**more: int", undo=undo, options=options)
+    await call(shop, code, "tool(seat=12, card='4242 4242')", "tool(seat=12)")
+    await roll_back(shop, code)
+    assert (len(shop.started), shop.undone) == (1, [({"seat": 12},) * 3])
+    assert "4242 4242" not in repr(shop.cluster.decisions())
+
+
+# ---- a repeated step -------------------------------------------------------------------------------------------------
+
+ONE = "tool(Invoice(number=1))"
+BY_INVOICE, BY_ALL = "key=lambda args: args['a']", "key=lambda args: args"
+THREE_MORE = "b: int = 1\n    c: int = 2\n    d: int = 3\n    e: Any = None"
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "text"),
+    [
+        (source("a: Invoice", invoice()), source("a: Invoice", invoice("memo: str | None = None")), ONE),
+        (source("a: Invoice", invoice()), source("a: Invoice", invoice("tax: int = 19")), ONE),
+        (source("a: list[Invoice]", plain()), source("a: list[Invoice]", plain("tax: int = 19")), "tool([Invoice(1)])"),
+        (source("a: list", plain()), source("a: list", plain()), "tool([Invoice(1)])"),
+        (source("a: list", plain()), source("a: list", plain("tax: int = 19")), "tool([Invoice(1)])"),
+        (source("a: int"), source("a: int, b: int = 2"), "tool(1)"),
+        (source("a: int, b: int = 1"), source("a: int, b: int = 2"), "tool(1)"),
+        (source("a: int, b: int = 1"), source("a: int, b: int = 2"), "tool(1, 1)"),
+        (source("a: int, b: int = 1"), source("a: int"), "tool(1)"),
+        (source("a", invoice(), options=BY_INVOICE), source("a", invoice("m: int = 0"), options=BY_INVOICE), ONE),
+        (source("a", invoice(), options=BY_INVOICE), source("a", invoice(THREE_MORE), options=BY_INVOICE), ONE),
+        (source("a: int", options=BY_ALL), source("a: int, b: int = 2", options=BY_ALL), "tool(1)"),
+    ],
+)
+@scene
+async def test_a_change_that_keeps_the_meaning_keeps_the_call(shop, before, after, text):
+    await call(shop, before, text)
+    assert (await call(shop, after, text, module="moved"), len(shop.started)) == ("ok", 1)
+
+
+@pytest.mark.parametrize(
+    ("before", "first", "after", "second"),
+    [
+        (source("level: str"), "tool('admin')", source("role: str"), "tool('admin')"),
+        (source("a: str"), "tool('0042')", source("a: int"), "tool(42)"),
+        (source("a: int"), "tool(1)", source("a: int, b: int"), "tool(1, 2)"),
+        (source("a: int, b: int"), "tool(1, 2)", source("a: int"), "tool(1)"),
+        (source("a: Invoice", invoice("tax: int = 7")), ONE, source("a: Invoice", invoice("tax: int = 19")), ONE),
+        (source("a: list", plain("t: int = 7")), "tool([Invoice(1)])", source("a: list", plain("t: int = 9")), None),
+        (source("a: str"), "tool('4242')", source("a: str", options="unlogged='a'"), "tool('4242')"),
+        (source("a: int", options="name='old'"), "tool(1)", source("b: int"), "tool(1)"),
+    ],
+)
+@scene
+async def test_a_step_that_may_be_the_same_call_is_refused(shop, before, first, after, second):
+    await call(shop, before, first)
+    refusal = await call(shop, after, second or first)
+    assert (refusal.call_id, len(shop.started)) == ("step/trip/1/a/0", 1)
+
+
+TAXED = source("a: Invoice", invoice("tax: int = 7\n    day: date | None = None"))
+
+
+@pytest.mark.parametrize(
+    ("before", "first", "after", "second"),
+    [
+        (source("a: int"), "tool(1)", source("a: int, b: int = 2"), "tool(2)"),
+        (source("a: Decimal"), "tool(Decimal(1))", source("a: Decimal, b: int = 2"), "tool(Decimal(2))"),
+        (source("a: Invoice", invoice()), "tool(Invoice(number=2))", source("a: Invoice", invoice("m: int = 0")), ONE),
+        (source("a: list", plain()), "tool([Invoice(Decimal(1))])", None, "tool([Invoice(Decimal(2))])"),
+        (TAXED, "tool(Invoice(number=1, tax=19))", None, ONE),
+        (TAXED, "tool(Invoice(number=1, day='2026-01-01'))", None, "tool(Invoice(number=1, day='2026-01-02'))"),
+        (source("a"), "tool({'x': 1})", None, "tool({'x': 1, 'y': None})"),
+        (source("a: int, b: int = 1"), "tool(1)", None, "tool(1, 2)"),
+    ],
+)
+@scene
+async def test_a_call_with_other_values_still_runs(shop, before, first, after, second):
+    await call(shop, before, first)
+    assert (await call(shop, after or before, second), len(shop.started)) == ("ok", 2)
+
+
+@scene
+async def test_an_earlier_call_without_an_effect_leaves_no_doubt(shop):
+    await call(shop, source("level: str", options="refused=lambda answer: True"), "tool('admin')")
+    assert await call(shop, source("role: str"), "tool('admin')") == "ok"
+
+
+async def as_model(shop, code, sent, **filled):
+    async with release(shop, code) as (fence, app):
+        asked = ModelCall(lambda: CallIdentity("trip", "1", "a"), "tool", "a", sent, fence.tool_of(app.tool))
+        return await fence.around(asked, lambda: app.tool(**sent | filled))
+
+
+@scene
+async def test_a_model_s_call_stays_one_whatever_its_framework_fills_in_or_converts(shop):
+    await as_model(shop, source("a: str, depot: str = 'north'"), {"a": "0042"}, depot="north")
+    assert await as_model(shop, source("a: int, depot: str = 'south'"), {"a": "0042"}, a=42, depot="south") == "ok"
+    assert len(shop.started) == 1
+
+
+def paying(more):
+    return source("", invoice(more), answer="Invoice", returns="Invoice(number=5, tax=7)")
+
+
+@pytest.mark.parametrize("more", ["tax: int", "tax: int = 19", TIMES_100])
+@scene
+async def test_a_repeated_caller_gets_no_other_answer_and_a_model_reads_the_stored_one(shop, more):
+    await call(shop, paying(""), "tool()")
+    assert isinstance(await call(shop, paying(more), "tool()"), ToolChangedError)
+    assert repr(await call(shop, paying("memo: Any = None"), "tool()")) == "Invoice(number=5, memo=None)"
+    assert (await as_model(shop, paying(more), {}), len(shop.started)) == ({"number": 5}, 1)
+
+
+# ---- earlier names ---------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("key", ["", BY_INVOICE, "key=lambda args: args['card']"])
+@scene
+async def test_a_tool_takes_over_the_calls_and_keys_of_its_earlier_names(shop, key):
+    def code(option):
+        return source("a: int, card: SecretStr", options=f"{option}, {key}")
+
+    await call(shop, code("name='old'"), "tool(1, SecretStr('4242'))")
+    assert await call(shop, code("was=['older', 'old']"), "tool(1, SecretStr('4242'))") == "ok"
+    report = await roll_back(shop, code("was='old'"))
+    assert (len(shop.started), len(report.undone), shop.undone) == (1, 1, [{"a": 1}])
+
+
+@scene
+async def test_a_fence_names_the_undos_that_it_cannot_run_and_an_earlier_name_runs_them(shop, caplog):
+    await given_up_with(shop, {"a": 1})
+    async with release(shop, source("a: int", options="name='new'")):
+        await asyncio.sleep(1)
+    assert "was=" in caplog.text
+    assert shop.undone == []
+    async with release(shop, source("a: int", options="name='new', was='tool'")):
+        await asyncio.sleep(60)
+    assert shop.undone[0] == {"a": 1}
+
+
+@scene
+async def test_a_name_belongs_to_one_tool(shop):
+    with pytest.raises(UsageError, match="both claim the calls of add"):
+        await shop.open(shop.tool(), shop.tool(name="put", was="add"))
+    with pytest.raises(UsageError, match="was is"):
+        shop.tool(was=[shop.tool()])
+
+
+# ---- any change ------------------------------------------------------------------------------------------------------
+
+LITERALS = {
+    "str": ["'0042'", "'12'", "'north'", "'1.50'", "'2026-01-02'"],
+    "int": ["42", "12", "0"],
+    "float": ["12.0", "1.5"],
+    "bool": ["True", "False"],
+    "Decimal": ["Decimal('1.50')", "Decimal(12)"],
+    "date": ["date(2026, 1, 2)"],
+    "Item": ["Item()"],
+    "list": ["[Item()]", "[1, 'a']"],
+    "list[Item]": ["[Item(), Item()]"],
+    "Any": ["Item()", "'0042'", "Decimal(12)", "(1, 2)"],
+}
+OF_A_FIELD = ["str", "int", "float", "bool"]
+
+
+@dataclass(frozen=True)
+class Parameter:
+    """A parameter of the tool, or a field of its class `Item`. `given` is the caller's value, if it gives one."""
+
+    name: str
+    annotation: str
+    default: str | None
+    given: str | None
+
+    def __str__(self):
+        return f"{self.name}: {self.annotation}" + ("" if self.default is None else f" = {self.default}")
+
+
+def drawn(chance, name, annotations):
+    annotation = chance.choice(annotations)
+    values = [value for value in LITERALS[annotation] if "Item" not in value]
+    default = chance.choice([None, None, "None", *values[:2]])
+    is_given = default is None or chance.random() < 0.4
+    return Parameter(name, annotation, default, chance.choice(LITERALS[annotation]) if is_given else None)
+
+
+def changed(chance, parameters, annotations):
+    """One change. The caller goes on meaning the same, but may have to say it in another way."""
+    number = chance.randrange(len(parameters))
+    old, others = parameters[number], parameters[:number] + parameters[number + 1 :]
+    new = drawn(chance, f"n{chance.randrange(10**6)}", annotations)
+    return chance.choice(
+        [
+            [*parameters, new],
+            others or parameters,
+            [*others, replace(old, name=new.name)],
+            [*others, replace(old, default=chance.choice(["None", "'south'", "7"]))],
+            [*others, replace(old, annotation=new.annotation)],
+        ]
+    )
+
+
+def program(parameters, fields, is_model):
+    head = "class Item(BaseModel):" if is_model else "@dataclass(kw_only=True)\nclass Item:"
+    classes = "\n    ".join([head, *map(str, fields)])
+
+    def given(some):
+        return ", ".join(f"{one.name}={one.given}" for one in some if one.given is not None)
+
+    text = f"tool({given(parameters)})".replace("Item()", f"Item({given(fields)})")
+    answer = parameters[0]
+    listed = ", ".join(map(str, parameters))
+    return source(f"*, {listed}", classes, answer=answer.annotation, returns=answer.name), text
+
+
+def as_plain(value, *, exact):
+    """A value without the modules of its classes, and without empty fields. Without `exact`, in its JSON form."""
+    if type(value).__name__ == "Item":
+        return {name: as_plain(part, exact=exact) for name, part in vars(value).items() if part is not None}
+    if isinstance(value, dict):
+        return {name: as_plain(part, exact=exact) for name, part in value.items() if part is not None}
+    if isinstance(value, list | tuple):
+        return [as_plain(item, exact=exact) for item in value]
+    if type(value) in (str, int, float, bool, type(None)):
+        return value
+    return repr(value) if exact else str(value)
+
+
+@pytest.mark.parametrize("first_seed", [0, 1000])
+@scene
+async def test_any_change_gives_the_right_value_a_refusal_or_a_person(shop, first_seed):
+    ends = {"answer": 0, "refusal": 0, "undo": 0, "person": 0}
+    for seed in range(first_seed, first_seed + 75):
+        chance, shop = random.Random(seed), type(shop)()
+        is_model = chance.random() < 0.5
+        parameters = [drawn(chance, f"p{number}", list(LITERALS)) for number in range(chance.randint(1, 3))]
+        fields = [drawn(chance, f"f{number}", OF_A_FIELD) for number in range(chance.randint(1, 2))]
+        first = await call(shop, *program(parameters, fields, is_model))
+        for _ in range(chance.randint(1, 2)):
+            if chance.random() < 0.6:
+                parameters = changed(chance, parameters, list(LITERALS))
+            else:
+                fields = changed(chance, fields, OF_A_FIELD)
+        code, text = program(parameters, fields, is_model)
+        module = chance.choice(["app", "moved"])
+        try:
+            second = await call(shop, code, text, module=module)
+        except (ValueError, NotDone):  # today's class refuses the caller's own value
+            second = ToolChangedError("")
+        assert len(shop.started) == 1, (seed, shop.started)
+        is_refused = isinstance(second, ToolChangedError)
+        assert is_refused or as_plain(second, exact=False) == as_plain(first, exact=False), seed
+        ends["refusal" if is_refused else "answer"] += 1
+        report = await roll_back(shop, code, module)
+        assert len(report.undone) == len(shop.undone) == 1 - len(report.not_undone), seed
+        for values in shop.undone:
+            assert as_plain(values, exact=True) == as_plain(shop.started[0], exact=True), seed
+            assert all(type(values[name]).__name__ == type(shop.started[0][name]).__name__ for name in values), seed
+        ends["undo" if shop.undone else "person"] += 1
+    assert min(ends.values()) >= 15, ends
