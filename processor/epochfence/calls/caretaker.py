@@ -9,11 +9,14 @@ Beyond a Compensator, it
 
 import asyncio
 import math
+from collections import Counter
 from collections.abc import Coroutine, Mapping
 from contextlib import suppress
 from typing import Any, NoReturn
 
 from epochfence.calls.call_log import NOBODY, CallLog
+from epochfence.calls.labels import is_of_agent
+from epochfence.calls.older_replicas import closed_early, reopen
 from epochfence.calls.runs import HEARTBEATS_APART_MS
 from epochfence.calls.unfinished import Unfinished, UnfinishedCall
 from epochfence.clients.attention import Attention, AttentionFunction
@@ -30,6 +33,7 @@ from epochfence.protocol.conventions.ledgers import CallRef
 from epochfence.protocol.events import Timeout
 from epochfence.protocol.vocabulary import Cause, EventType, Verdict
 from epochfence.system.asyncio_compat import timeout
+from epochfence.system.threads import in_thread
 
 log = Log()
 
@@ -49,7 +53,12 @@ class Caretaker(Compensator):
     """See the module. `register` gives it the function for each tool."""
 
     def __init__(
-        self, calls: CallLog, unfinished: Unfinished, journal: Journal, on_attention: AttentionFunction | None
+        self,
+        calls: CallLog,
+        unfinished: Unfinished,
+        journal: Journal,
+        on_attention: AttentionFunction | None,
+        agent: str = "",
     ) -> None:
         super().__init__(
             calls.connection,
@@ -62,6 +71,7 @@ class Caretaker(Compensator):
         )
         self._calls, self._unfinished = calls, unfinished
         self._attention = Attention(calls.connection, on_attention, self._raises_alarms_for, self._moved.set)
+        self._agent = agent
         self._grace_ms = CLOSING_MS
         self.has_read_the_log = asyncio.Event()
         self._looking_after: asyncio.Task[None] | None = None
@@ -94,6 +104,9 @@ class Caretaker(Compensator):
 
     def _read_back(self, found: CommittedDecision) -> None:
         super()._read_back(found)
+        early = closed_early(self._unfinished, found)
+        if early is not None:
+            self.beside_the_undos(reopen(self._calls, self._unfinished, *early))
         call, decision = self._unfinished.take(found), found.decision
         if call is not None and decision.verdict is Verdict.ESCALATE and decision.event is EventType.COMPENSATION:
             if call.is_refused or (call.tool.undo is None and call.tool.lookup is None) or call.released is None:
@@ -102,6 +115,25 @@ class Caretaker(Compensator):
                 self._open.take(call.released)
         if self._adopted and decision.call_id not in self._unfinished.calls:
             self._adopted.discard(decision.call_id)
+
+    async def _begin(self) -> Mapping[int, int]:
+        """Keep positions apart from those of version 0.2.0, which moved past the undos that had raised an alarm."""
+        await super()._begin()
+        self._keys = await in_thread(self._journal.done_keys, self._connection.decisions_topic_id, f"{self.name} 4")
+        return await in_thread(self._keys.positions)
+
+    async def _settle_earlier_starts(self) -> None:
+        """Also name the undos that this agent owes, and that none of its tools can run."""
+        await super()._settle_earlier_starts()
+        ours = [opened for opened in self._open if is_of_agent(opened.tool, self._agent)]
+        debts = [opened for opened in ours if not self._has_function(opened.tool)]
+        if debts:
+            log.warning(
+                "calls of this agent wait for their undo, and it has no tool with their name",
+                calls=dict(Counter(opened.tool for opened in debts)),
+                first=debts[0].call_id,
+                what_to_do="give the fence that tool, or add @fenced(was=…) to the tool that has replaced it",
+            )
 
     async def _save(self, positions: Mapping[int, int]) -> None:
         """The next start must see every unfinished call from its first decision."""

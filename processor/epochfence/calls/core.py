@@ -129,7 +129,7 @@ class Calls:
         unfinished, running = Unfinished(known_tools), RunningTools(connection, name, compensated_elsewhere=True)
         taking_back = TakingBack(calls, agent, unfinished, known_tools.__contains__)
         shared = Shared(calls, agent, unfinished, Resources(calls), taking_back, running, wait_timeout_ms)
-        caretaker = Caretaker(calls, unfinished, journal or MemoryJournal(), on_attention)
+        caretaker = Caretaker(calls, unfinished, journal or MemoryJournal(), on_attention, agent)
         opened = cls(shared, known_tools, caretaker)
         for tool in (*opened._own_tools.values(), *tools):
             opened.register(tool)
