@@ -47,6 +47,7 @@ HOT = (
     "engine/process/call_counts.py",
     # What an audit does to each of millions of decisions.
     "log/kafka/reader.py",
+    "log/sealed_range.py",
     "audit/verify.py",
     "audit/call_rules.py",
     "audit/archive.py",

@@ -12,8 +12,7 @@ from epochfence.audit import export_files, open_cluster, open_export
 from epochfence.audit.archive import FileArchive
 from epochfence.audit.verify import prove
 from epochfence.clients import Compensator, MemoryJournal, Planner, connect
-from epochfence.clients.connections import file as file_connection
-from epochfence.clients.connections.file import _decisions_from
+from epochfence.clients.connections import file_reading
 from epochfence.clients.ledgers import Ledgers
 from epochfence.errors import LogError, UsageError
 from epochfence.log.file import archived, records
@@ -134,7 +133,7 @@ def test_kept_records_leave_when_their_call_is_archived(path, tmp_path):
         with LogFile(path) as file:
             assert len(list(file.of_key("tool-calls", slow.input.partition, b"slow"))) == 1
             with pytest.raises(LogError, match="is archived, and this program has not read it"):
-                _decisions_from({slow.input.partition: 0}, file, is_new=False)
+                file_reading.read_decisions_from({slow.input.partition: 0}, file, is_new=False)
             log.send(log.result(slow))
             log.now_ms += 10 * DAY_MS
             assert is_remembered(log, "slow")  # a question does not hold the archive back
@@ -222,7 +221,7 @@ def test_a_resource_in_use_keeps_only_its_newest_entry(path, tmp_path):
 
 
 def test_a_compensator_without_a_journal_skips_finished_calls(path, monkeypatch):
-    monkeypatch.setattr(file_connection, "_READ_IN_FULL", 2)
+    monkeypatch.setattr(file_reading, "_READ_IN_FULL", 2)
     with FastLog(path, 100) as log:
         give_up(log, *log.send(log.tool_call("owed", b"seat 12")))
         personal_calls(log, "undone")

@@ -17,16 +17,16 @@ from epochfence.log.file.archived import FOLDER_NOTE, checkpoint_note
 from epochfence.log.file.database import LogFile
 from epochfence.log.file.history import FileHistory, FileSchemaLookup
 from epochfence.log.file.paths import is_file, path_of
-from epochfence.log.interface import LOOK_BACK, Bounds, History, LogRecord, SearchableHistory, TopicFacts
+from epochfence.log.interface import Bounds, History, LogRecord, SearchableHistory, TopicFacts
 from epochfence.log.kafka.archive_note import noted_folder
 from epochfence.log.kafka.first_connection import open_admin
 from epochfence.log.kafka.options import reader_config
 from epochfence.log.kafka.reader import KafkaHistory
 from epochfence.log.kafka.schemas import TopicSchemaLookup
 from epochfence.log.kafka.topic_facts import topic_facts
+from epochfence.log.sealed_range import SealedRange
 from epochfence.protocol.decisions import Checkpoint, Decision
 from epochfence.protocol.events import Event
-from epochfence.protocol.seal import Seal
 from epochfence.protocol.vocabulary import RULES_VERSION
 from epochfence.replay.sealed_runs import DecisionReader, LoggedDecision, logged_decision
 from epochfence.settings import Settings
@@ -138,29 +138,9 @@ def decision_reader(archive: Archive, number: int) -> DecisionReader:
     return DecisionReader(archive.partition(number), archive.facts.decisions_topic, OutputDecoder(archive.lookup))
 
 
-def read_sealed(archive: Archive, number: int, bounds: Bounds, seal: Seal[LogRecord]) -> Iterator[LogRecord]:
-    """The records of `decisions` in these offsets that count, in order. Few of them are decoded for that.
-
-    A record that is no decision is given at once. Pass a new `seal`; afterwards it says whether the end was cut off.
-    Holds a transaction in memory.
-    """
-    history, topic, decoder = archive.partition(number), archive.facts.decisions_topic, OutputDecoder(archive.lookup)
-    if bounds.earliest >= bounds.high_watermark:
-        return
-    first, end = history.bounds(topic)
-    start = min(bounds.earliest, max(first, bounds.earliest - LOOK_BACK))
-    for begin, stop in ((start, bounds.high_watermark), (bounds.high_watermark, end)):
-        for record in history.read(topic, begin, stop) if begin == start or seal.unsealed else ():
-            try:
-                seq, checkpoint = decoder.glance(record.value)
-                sealed = seal.take(record, seq, checkpoint)
-            except DecodeError:
-                sealed = [record]
-            for one in sealed:
-                if bounds.earliest <= one.offset < bounds.high_watermark:
-                    yield one
-            if begin != start and not seal.unsealed:
-                break
+def read_sealed(archive: Archive, number: int, bounds: Bounds) -> SealedRange:
+    """The records of a partition's `decisions` in these offsets that count. A record that is no decision counts too."""
+    return SealedRange(archive.partition(number), archive.facts.decisions_topic, OutputDecoder(archive.lookup), bounds)
 
 
 def read_to_checkpoint(archive: Archive, number: int, start: int) -> Iterator[LoggedDecision]:
@@ -300,8 +280,9 @@ def read_decisions_in(archive: Archive, partition: int, bounds: Bounds) -> Itera
     topic = archive.facts.decisions_topic
     ends = known_ends(archive, partition, bounds)
     previous = None if ends.first is None else ends.first - 1
-    decoder, seal = OutputDecoder(archive.lookup), Seal[LogRecord]()
-    for record in read_sealed(archive, partition, bounds, seal):
+    decoder = OutputDecoder(archive.lookup)
+    sealed = read_sealed(archive, partition, bounds)
+    for record in sealed:
         logged = logged_decision(record, decoder)
         decision = believed(logged, topic, partition)
         if previous is not None and decision.seq != previous + 1:
@@ -311,10 +292,10 @@ def read_decisions_in(archive: Archive, partition: int, bounds: Bounds) -> Itera
             )
         previous = decision.seq
         yield Decided(partition, logged.offset, logged.timestamp_ms, decision)
-    if seal.cut_off is not None:
+    if sealed.cut_off is not None:
         raise LogError(
-            f"{topic}[{partition}]: seq {seal.cut_off} is missing, and nothing after it counts: the log is not whole. "
-            "`epochfence audit verify` lists all faults"
+            f"{topic}[{partition}]: seq {sealed.cut_off} is missing, and nothing after it counts: the log is not "
+            "whole. `epochfence audit verify` lists all faults"
         )
     if None not in (previous, ends.last) and previous != ends.last:
         raise LogError(

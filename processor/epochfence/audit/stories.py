@@ -10,11 +10,10 @@ from urllib.parse import quote
 from epochfence.audit.archive import Archive, believed, read_records_at, read_sealed
 from epochfence.audit.times import TimeRange, bounds_in
 from epochfence.errors import AccessError
-from epochfence.log.interface import LogRecord, SearchableHistory
+from epochfence.log.interface import SearchableHistory
 from epochfence.protocol.conventions.relations import conversation_of, is_undo, undo_id
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Event, ToolCall
-from epochfence.protocol.seal import Seal
 from epochfence.protocol.vocabulary import EventType, Outcome, Verdict
 from epochfence.replay.sealed_runs import logged_decision
 from epochfence.stories import State, Story
@@ -115,7 +114,7 @@ def _decisions(archive: Archive, number: int, keys: set[bytes], since_ms: int | 
     if isinstance(history, SearchableHistory):
         records = history.with_keys(topic, *bounds, keys)
     else:
-        records = read_sealed(archive, number, bounds, Seal[LogRecord]())
+        records = iter(read_sealed(archive, number, bounds))
     for record in records:
         if record.key in keys:
             yield believed(logged_decision(record, decoder), topic, number)

@@ -20,7 +20,6 @@ from epochfence.protocol.conventions.relations import undo_id
 from epochfence.protocol.conventions.remarks import remark_of
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Event, ToolCall
-from epochfence.protocol.seal import Seal
 from epochfence.protocol.vocabulary import Cause, EventType
 from epochfence.replay.sealed_runs import logged_decision
 from epochfence.stories import Story
@@ -272,13 +271,15 @@ def _decisions(
     """The decisions with these keys, and the last gap in the range."""
     history, topic = archive.partition(number), archive.facts.decisions_topic
     bounds = bounds_in(history, topic, within.checked())
-    decoder, last_gap, seal = OutputDecoder(archive.lookup), LastGap(archive, number, bounds), Seal[LogRecord]()
+    decoder = OutputDecoder(archive.lookup)
+    last_gap = LastGap(archive, number, bounds)
+    sealed = read_sealed(archive, number, bounds)
     found = []
-    for record in read_sealed(archive, number, bounds, seal):
+    for record in sealed:
         last_gap.see(record)
         if record.key in keys:
             found.append((record, believed(logged_decision(record, decoder), topic, number)))
-    last_gap.end(seal.cut_off)
+    last_gap.end(sealed.cut_off)
     return found, last_gap.found
 
 

@@ -19,11 +19,10 @@ from typing import Any, ClassVar, Generic, NamedTuple, Self, TypeVar
 from epochfence.clients.connections.interface import (
     Batch,
     Connection,
-    KnowsArchive,
-    SkipsFinishedCalls,
     home_of,
     require_right_to_write,
 )
+from epochfence.clients.connections.log_reader import reader_of
 from epochfence.clients.journal.file import JournalError
 from epochfence.clients.open_dispatches import OpenDispatch, OpenDispatches
 from epochfence.clients.round_trip import again_and_again, end_tasks, pauses_s
@@ -336,8 +335,9 @@ class DispatchLoop(ABC):
         pauses, is_first = pauses_s(), True
         while True:
             try:
-                if self.skips_finished_calls and is_first and isinstance(self._connection, SkipsFinishedCalls):
-                    self._take(batch := await self._connection.skip_finished(positions))
+                if self.skips_finished_calls and is_first:
+                    batch = await reader_of(self._connection).skip_finished(positions)
+                    self._take(batch)
                     positions |= batch.next_offsets
                 is_first = False
                 async for batch in self._connection.read(positions):
@@ -354,9 +354,7 @@ class DispatchLoop(ABC):
 
     async def _skip_archived(self, positions: dict[int, int]) -> bool:
         """Move the positions past archived decisions, which have no open dispatch. Returns whether one has moved."""
-        if not isinstance(self._connection, KnowsArchive):
-            return False
-        begins = await again_and_again(self._connection.archived_to)
+        begins = await again_and_again(reader_of(self._connection).archived_to)
         moved = {number: begin for number, begin in begins.items() if positions.get(number, 0) < begin}
         self._open.drop_before(moved)
         positions |= moved

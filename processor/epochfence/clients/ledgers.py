@@ -9,7 +9,8 @@ from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from epochfence.clients.connections.interface import Connection, ReadsNearby, Watch
+from epochfence.clients.connections.interface import Connection, Watch
+from epochfence.clients.connections.log_reader import reader_of
 from epochfence.clients.round_trip import UnansweredError, ask, new_id
 from epochfence.errors import LogError, UsageError, must_be
 from epochfence.log.committed_decision import CommittedDecision
@@ -189,8 +190,10 @@ class Ledgers:
                 if linked is None or more < 2 or self._known.get(head.partition, linked.previous_seq) is not None:
                     return linked
                 apart = seq - linked.previous_seq
-                if apart <= _NEARBY_APART and isinstance(connection, ReadsNearby):
-                    for earlier in await connection.decisions_near(found, min(_NEARBY_MOST, 4 * apart * more)):
+                if apart <= _NEARBY_APART:
+                    for earlier in await reader_of(connection).decisions_near(
+                        found, min(_NEARBY_MOST, 4 * apart * more)
+                    ):
                         self._known.note(earlier)
                 return linked
         except TimeoutError:

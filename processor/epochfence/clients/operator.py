@@ -5,7 +5,8 @@ from collections.abc import AsyncIterator, Iterable
 from itertools import islice
 from typing import NamedTuple
 
-from epochfence.clients.connections.interface import Connection, ListsCalls, Watch
+from epochfence.clients.connections.interface import Connection, Watch
+from epochfence.clients.connections.log_reader import reader_of
 from epochfence.clients.round_trip import NoSuchCallError, ask, end_tasks, new_id, question
 from epochfence.errors import EpochfenceError, UsageError
 from epochfence.log.committed_decision import CommittedDecision
@@ -93,9 +94,6 @@ class Operator:
         `since_ms`, `until_ms`: only calls whose last epoch began in this range, or whose late success came in it, by
         the brokers' clocks. The list includes calls with `has_flagged_effect`, which cannot be compensated again.
         """
-        if not isinstance(self._connection, ListsCalls):
-            raise UsageError("this connection cannot list calls")
-
         exact: set[str] = set()
 
         def wanted(record: CallRecord) -> bool:
@@ -107,7 +105,7 @@ class Operator:
             )
             return in_range and (record.may_stand or record.has_flagged_effect)
 
-        calls = sorted(await self._connection.calls(wanted), key=_stands_since_ms)
+        calls = sorted(await reader_of(self._connection).calls(wanted), key=_stands_since_ms)
         return [record for record in calls if record.tool in exact or not exact]
 
     async def compensate_again(self, call_id: str) -> AsyncIterator[CommittedDecision]:

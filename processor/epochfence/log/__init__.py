@@ -1,7 +1,8 @@
 """The log of events and decisions, which the processor, the clients and the audit use.
 
 `interface.py` defines a log. There are three: `kafka/` is on a cluster, `file/` is in a SQLite file, and `memory.py` is
-for tests. `choice.py` chooses one by the settings. `sealed_records.py` finds the decisions that count.
+for tests. `choice.py` chooses one by the settings. Only decisions that a checkpoint seals count:
+`sealed_records.py` finds them for a reader that follows the log, and `sealed_range.py` in the log's past.
 """
 
 

@@ -40,6 +40,14 @@ _FIRST_STEP_BACK = 64
 _STEP_GROWTH = 8
 
 
+def look_back_from(start: int, earliest: int) -> int:
+    """The offset of `decisions` at which a reader begins if it wants the decisions from `start` on.
+
+    A `start` before the partition's `earliest` offset stays as it is, so that the reading reports the missing records.
+    """
+    return min(start, max(earliest, start - LOOK_BACK))
+
+
 def further_back(bounds: Bounds) -> Iterator[int]:
     """The offsets at which to begin a search near the end, each further back than the one before.
 

@@ -45,7 +45,9 @@ class SealedRecords:
     """
 
     def __init__(self, topic: str, decoder: OutputDecoder, start: Mapping[int, int] | None = None) -> None:
-        self._topic, self._decoder, self._start = topic, decoder, start or {}
+        self._topic = topic
+        self._decoder = decoder
+        self._start = start or {}
         self._seals: dict[int, Seal[CommittedRecord]] = {}
         self._held_bytes: dict[int, int] = {}
         self._void: set[int] = set()
@@ -68,7 +70,7 @@ class SealedRecords:
         sealed = seal.take(record, seq, checkpoint)
         void = seal.take_void()
         if void:
-            self._tell(number, void)
+            self._note_void(number, void)
         if sealed and seal.missing is not None:
             raise lost_decisions(self._topic, number, seal.missing)
         if sealed:
@@ -79,7 +81,9 @@ class SealedRecords:
         else:
             self._held_bytes.pop(number, None)
         start = self._start.get(number, 0)
-        return sealed if not sealed or sealed[0].offset >= start else [one for one in sealed if one.offset >= start]
+        if sealed and sealed[0].offset < start:
+            return [counting for counting in sealed if counting.offset >= start]
+        return sealed
 
     def of(self, fetched: Fetched) -> Sealed:
         """The records that a fetch seals."""
@@ -101,7 +105,7 @@ class SealedRecords:
                 next_offsets[number] = offset
         return Sealed(records, next_offsets, read_to)
 
-    def _tell(self, number: int, void: list[CommittedRecord]) -> None:
+    def _note_void(self, number: int, void: list[CommittedRecord]) -> None:
         self._void.add(number)
         log.info(
             "void decisions are skipped",

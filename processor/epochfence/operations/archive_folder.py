@@ -29,7 +29,6 @@ from epochfence.errors import LogError, UsageError
 from epochfence.log.interface import Bounds, History, LogRecord
 from epochfence.protocol.admission import ARCHIVED_AFTER_MS
 from epochfence.protocol.decisions import Checkpoint
-from epochfence.protocol.seal import Seal
 from epochfence.system.files import sync_to_disk
 from epochfence.system.locks import try_lock
 from epochfence.wire.codec import OutputDecoder
@@ -72,7 +71,7 @@ def require_age(older_than_ms: int) -> None:
 def checkpoints_in(archive: Archive, number: int, start: int, end: int) -> Iterator[tuple[int, Checkpoint]]:
     """The checkpoints that count in a range of decisions, each with the offset after its decision."""
     decoder = OutputDecoder(archive.lookup)
-    for record in read_sealed(archive, number, Bounds(start, end), Seal[LogRecord]()):
+    for record in read_sealed(archive, number, Bounds(start, end)):
         try:
             checkpoint = decoder.glance(record.value).checkpoint
         except DecodeError:

@@ -18,7 +18,6 @@ from epochfence.log.interface import LogRecord, TopicFacts
 from epochfence.log.topics import DECISIONS, EPOCH_TABLE, SCHEMAS
 from epochfence.protocol.decisions import Checkpoint, Decision
 from epochfence.protocol.events import Timeout
-from epochfence.protocol.seal import Seal
 from epochfence.protocol.vocabulary import Cause, Status
 from epochfence.wire.codec import CHECKPOINT_KEY, FRAME_BYTES, OutputDecoder, encode_checkpoint, encode_event
 from epochfence.wire.own_codecs import checkpoint_encoders
@@ -90,7 +89,7 @@ class ImportSource:
 
     def _sealed(self, number: int) -> Iterator[LogRecord]:
         bounds = self._archive.partition(number).bounds(self.facts.decisions_topic)
-        return read_sealed(self._archive, number, bounds, Seal[LogRecord]())
+        return iter(read_sealed(self._archive, number, bounds))
 
     def records(self, topic: str, number: int, facts: TopicFacts) -> Iterator[LogRecord]:
         """The records of a topic, without its prefix, for a log with these facts. Void decisions are left out."""

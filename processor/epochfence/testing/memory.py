@@ -13,6 +13,7 @@ from epochfence.audit.archive import all_partitions
 from epochfence.audit.findings import Proof
 from epochfence.audit.verify import prove
 from epochfence.clients.connections.interface import Appended, Batch, ConnectionClosedError, Home
+from epochfence.clients.connections.log_reader import LogReader
 from epochfence.clients.reading.call_watches import CallWatch, Watches
 from epochfence.errors import ClusterError, LogError
 from epochfence.log.committed_decision import CommittedDecision
@@ -197,8 +198,8 @@ class MemoryCluster:
         self._look_at(None if due_s is None else due_s + _LOOK_AFTER_S)
 
 
-class MemoryConnection:
-    """See `epochfence.clients.connections.interface.Connection`."""
+class MemoryConnection(LogReader):
+    """A Connection to a MemoryCluster."""
 
     def __init__(self, cluster: MemoryCluster) -> None:
         self.home = Home()
@@ -210,30 +211,30 @@ class MemoryConnection:
 
     @property
     def prefix(self) -> str:
-        """See Connection."""
+        """The first part of the name of every topic."""
         return self._cluster.prefix
 
     @property
     def partition_count(self) -> int:
-        """See Connection."""
+        """The number of partitions of each topic."""
         return self._cluster.facts.partition_count
 
     @property
     def decisions_topic_id(self) -> str:
-        """See Connection."""
+        """The id of the topic `decisions`."""
         return self._cluster.facts.decisions_topic_id
 
     @property
     def written(self) -> Mapping[tuple[str, int], int]:
-        """See Connection."""
+        """(input topic, partition) -> offset of the last event that was written over this connection."""
         return self._written
 
     def now_ms(self) -> int:
-        """See Connection."""
+        """The cluster's clock, in ms since 1970."""
         return self._cluster.now_ms()
 
     async def append(self, event: Event) -> Appended:
-        """See Connection."""
+        """Write an event, and return its place."""
         if self._closed:
             raise ConnectionClosedError()
         await asyncio.sleep(0)  # other tasks run meanwhile, as on a network
@@ -242,11 +243,11 @@ class MemoryConnection:
         return place
 
     def watch(self, call_id: str) -> CallWatch:
-        """See Connection."""
+        """Watch the decisions about a call that are committed from now on."""
         return self._watches.watch(call_id)
 
     async def read(self, start: Mapping[int, int]) -> AsyncIterator[Batch]:
-        """See Connection."""
+        """Yield the decisions from the offsets in `start` on, in batches and without end."""
         positions = {number: start.get(number, 0) for number in range(self.partition_count)}
         while True:
             self._decided.clear()
@@ -263,7 +264,7 @@ class MemoryConnection:
                 raise ConnectionClosedError()
 
     async def decision(self, partition: int, seq: int) -> CommittedDecision:
-        """See Connection."""
+        """The decision with this `seq`. Raises LogError if there is none."""
         for found in self._cluster.decisions_from(partition, seq - 1):  # no decision has a lower offset
             if found.decision.seq == seq:
                 return found
@@ -272,7 +273,7 @@ class MemoryConnection:
     async def decisions_before(
         self, found: CommittedDecision, enough: Callable[[CommittedDecision], bool]
     ) -> list[CommittedDecision]:
-        """See LooksBack."""
+        """The decisions about the same call before `found`: from the opening, up to the first that is `enough`."""
         before: list[CommittedDecision] = []
         for other in self._cluster.decisions_from(found.partition, 0):
             if other.offset >= found.offset or (before and enough(before[-1])):
@@ -282,15 +283,15 @@ class MemoryConnection:
         return before
 
     async def max_body_bytes(self) -> int:
-        """See LooksBack."""
+        """The cluster's limit for arguments and payloads."""
         return self._cluster.parameters.max_body_bytes
 
     async def calls(self, wanted: Callable[[CallRecord], bool]) -> list[CallRecord]:
-        """See ListsCalls."""
+        """The calls that the cluster remembers and that are `wanted`."""
         return list(filter(wanted, self._cluster.records()))
 
     async def tool_call(self, partition: int, offset: int) -> ToolCall:
-        """See Connection."""
+        """The ToolCall at this offset. Raises LogError if there is none."""
         topic = self._cluster.facts.input_topics[INPUT_TOPICS.index("tool-calls")]
         for record in self._cluster.partition(partition).read(topic, offset, offset + 1):
             event = EventDecoder("tool-calls", self._cluster.lookup)(record.key, record.value)

@@ -6,31 +6,33 @@ import os
 import socket
 import weakref
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Iterator, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
+from epochfence.clients.connections import file_reading
+from epochfence.clients.connections.file_reading import SentEvent
 from epochfence.clients.connections.file_searches import Searches
 from epochfence.clients.connections.interface import Appended, Batch, ConnectionClosedError, Home, LogConnection
 from epochfence.clients.round_trip import RETRY_FIRST_S, RETRY_MAX_S
 from epochfence.errors import ClusterError, EpochfenceError, LogError
-from epochfence.log.committed_decision import CommittedDecision, decision_of, newest_of_key
+from epochfence.log.committed_decision import CommittedDecision, decision_of
 from epochfence.log.file import messages
 from epochfence.log.file.database import LogFile, Row, errors_named
 from epochfence.log.file.history import FileSchemaLookup
 from epochfence.log.file.messages import Decided, Messages, Refused, Said, Taken
 from epochfence.log.file.options import ProcessorOptions
 from epochfence.log.file.starting import connect_to_processor
-from epochfence.log.interface import INPUT_MESSAGE_MAX_BYTES, CommittedRecord, TooLargeError, TopicFacts
-from epochfence.log.recent_records import RecentRecords, bodies_of
+from epochfence.log.interface import INPUT_MESSAGE_MAX_BYTES, CommittedRecord, TooLargeError
+from epochfence.log.recent_records import RecentRecords
 from epochfence.logger import Log
 from epochfence.protocol.decisions import Checkpoint
 from epochfence.protocol.events import Event, ToolCall
 from epochfence.protocol.records import CallRecord
 from epochfence.settings import Settings
 from epochfence.system.threads import in_thread
-from epochfence.wire.codec import CHECKPOINT_KEY, EventDecoder, OutputDecoder, encode_event, is_ledger_row
+from epochfence.wire.codec import EventDecoder, OutputDecoder, encode_event
 from epochfence.wire.routing import key_of, partition_of
 from epochfence.wire.schemas import INPUT_TOPICS, TOPIC_OF_EVENT
 
@@ -42,12 +44,11 @@ _CLOSE_S = 10.0
 """Time to wait for acknowledgements when the connection closes."""
 _ANSWER_S = 10.0
 _TRIES = 5
-_BATCH = 2_000
-_READ_IN_FULL = 1_000
-"""The newest decisions of a partition are never skipped. They show the calls whose late answers may still come."""
 _AT_ONCE = 32
 """This many events are sent without waiting for the end of the turn, so that the processor can already decide them."""
-_LIVE_MOST, _LIVE_MOST_BYTES = 5_000, 8 << 20
+_DECODED_MOST = 512
+_LIVE_MOST = 5_000
+_LIVE_MOST_BYTES = 8 << 20
 """If a reader has more decisions waiting, it reads them from the file instead."""
 
 _sockets: "weakref.WeakSet[socket.socket]" = weakref.WeakSet()
@@ -62,76 +63,72 @@ def _hang_up_in_child() -> None:
 
 os.register_at_fork(after_in_child=_hang_up_in_child)
 
-_DECODED_MOST = 512
-
 
 class _Unacknowledged(NamedTuple):
-    """An event without an acknowledgement. Its offset is `start` or later, if it is in the log."""
+    """An event without an acknowledgement, and the future for which its `append` waits."""
 
-    said: Said
-    topic: str
-    partition: int
-    start: int
+    sent: SentEvent
     place: "asyncio.Future[Appended]"
 
 
-class _Wire(asyncio.Protocol):
+class _ProcessorSocket(asyncio.Protocol):
     """One socket to a processor, until it is closed."""
 
-    def __init__(self, heard: Callable[[messages.Message], None]) -> None:
-        self._heard, self._messages = heard, Messages()
+    def __init__(self, receive: Callable[[messages.Message], None]) -> None:
+        self._receive = receive
+        self._messages = Messages()
         self.ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
     def data_received(self, data: bytes) -> None:
-        """See asyncio.Protocol."""
+        """Pass on each message that these bytes complete."""
         for message in self._messages.of(data):
-            self._heard(message)
+            self._receive(message)
 
     def connection_lost(self, error: Exception | None) -> None:
-        """See asyncio.Protocol."""
         if not self.ended.done():
             self.ended.set_result(None)
 
 
-class _Live:
+class _LiveDecisions:
     """Decisions from the socket that a reader has not taken yet."""
 
     def __init__(self) -> None:
         self._untaken: deque[Decided] = deque()
         self._bytes = 0
         self._changed = asyncio.Event()
-        self.has_missed = False
+        self.has_dropped = False
         """Whether decisions were dropped because there were too many."""
 
-    def offer(self, one: Decided) -> None:
+    def offer(self, record: Decided) -> None:
         """Add a committed decision."""
-        self._bytes += len(one.value)
+        self._bytes += len(record.value)
         if len(self._untaken) >= _LIVE_MOST or self._bytes > _LIVE_MOST_BYTES:
-            self.miss()
-        elif not self.has_missed:
-            self._untaken.append(one)
+            self.drop_all()
+        elif not self.has_dropped:
+            self._untaken.append(record)
             self._changed.set()
 
-    def miss(self) -> None:
+    def drop_all(self) -> None:
         """Drop the waiting decisions. The reader must read them from the file."""
         self.begin_again()
-        self.has_missed = True
+        self.has_dropped = True
         self._changed.set()
 
     def begin_again(self) -> None:
         """Forget that decisions were dropped, before the file is read."""
         self._untaken.clear()
-        self._bytes, self.has_missed = 0, False
+        self._bytes = 0
+        self.has_dropped = False
 
     async def take(self) -> list[Decided]:
         """Wait for decisions and take all of them."""
-        if not self._untaken and not self.has_missed:
+        if not self._untaken and not self.has_dropped:
             self._changed.clear()
             await self._changed.wait()
-        found = list(self._untaken)
+        records = list(self._untaken)
         self._untaken.clear()
         self._bytes = 0
-        return found
+        return records
 
     def wake(self) -> None:
         """Wake the reader, because the connection is closed."""
@@ -142,20 +139,8 @@ class AnotherLogError(LogError):
     """The file was removed while it was in use, and now another log is in its place."""
 
 
-class _Stands(NamedTuple):
-    """The state of the file when a connection begins, or begins again."""
-
-    facts: TopicFacts
-    positions: dict[int, int]
-    input_ends: dict[tuple[str, int], int]
-    missed: list[Decided]
-    """Decisions about watched calls since the last positions."""
-    found: dict[int, int]
-    """The number of an unacknowledged event -> its offset, if it is in the log."""
-
-
 class FileConnection(LogConnection):
-    """See `epochfence.clients.connections.interface.Connection`. `epochfence.clients.connect` opens and closes it.
+    """A Connection to a log in a file. `epochfence.clients.connect` opens and closes it.
 
     The processor may die at any moment. Then the client starts another one:
 
@@ -166,13 +151,14 @@ class FileConnection(LogConnection):
     def __init__(self, settings: Settings, path: Path) -> None:
         super().__init__(settings.topic_prefix)
         self.error_messages = settings.error_messages
-        self._path, self._options = path, ProcessorOptions.of(settings)
+        self._path = path
+        self._options = ProcessorOptions.of(settings)
         self._max_body_bytes = settings.max_body_bytes
         self._decoder = OutputDecoder(FileSchemaLookup(path))
         self._decode_call = EventDecoder("tool-calls", FileSchemaLookup(path))
         self._decoded: dict[tuple[int, int], CommittedDecision] = {}
         """Decisions that a watch has got, until a reader takes them. So each is decoded once."""
-        self._readers: set[_Live] = set()
+        self._readers: set[_LiveDecisions] = set()
         self._unacknowledged: dict[int, _Unacknowledged] = {}
         self._number = 0
         self._positions: dict[int, int] = {}
@@ -183,10 +169,12 @@ class FileConnection(LogConnection):
         """Decisions from the socket while the file is read. None at other times."""
         self._outgoing: list[bytes] = []
         self._recent = RecentRecords(lambda record: decision_of(self._facts.decisions_topic, record, self._decoder))
-        self._short_searches, self._long_searches = Searches(self._look), Searches(self._look)
+        self._short_searches = Searches(self._read_file)
+        self._long_searches = Searches(self._read_file)
+        """A search through a whole partition has its own queue, so that it does not delay the short ones."""
         self._transport: asyncio.Transport | None = None
-        self._wire: _Wire | None = None
-        self._staying: asyncio.Task[None] | None = None
+        self._socket: _ProcessorSocket | None = None
+        self._reconnecting: asyncio.Task[None] | None = None
         self._closing = False
         self._failure: AnotherLogError | None = None
 
@@ -194,9 +182,9 @@ class FileConnection(LogConnection):
 
     async def __aenter__(self) -> "FileConnection":
         self.home = Home()
-        self._welcomed: asyncio.Future[dict[str, Any]] = self.home.loop.create_future()
-        await self._reach()
-        self._staying = self.home.loop.create_task(self._stay())
+        self._greeting: asyncio.Future[dict[str, Any]] = self.home.loop.create_future()
+        await self._connect()
+        self._reconnecting = self.home.loop.create_task(self._reconnect_when_lost())
         return self
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, at: Any) -> None:
@@ -204,13 +192,13 @@ class FileConnection(LogConnection):
         if not self.home.is_this_process:
             return
         self._closing = True
-        places = [one.place for one in self._unacknowledged.values() if not one.place.done()]
-        assert self._staying is not None
+        places = [waiting.place for waiting in self._unacknowledged.values() if not waiting.place.done()]
+        assert self._reconnecting is not None
         try:
             if places:
                 await asyncio.wait(places, timeout=_CLOSE_S)
         finally:  # also if this task is cancelled
-            self._staying.cancel()
+            self._reconnecting.cancel()
             self._fail_appends(
                 ClusterError("the connection was closed before the event was acknowledged. It may be in the log")
             )
@@ -218,20 +206,20 @@ class FileConnection(LogConnection):
             for reader in self._readers:
                 reader.wake()
             self._hang_up()
-        await asyncio.gather(self._staying, return_exceptions=True)
+        await asyncio.gather(self._reconnecting, return_exceptions=True)
 
     def _hang_up(self) -> None:
         if self._transport is not None:
             self._transport.close()
 
-    async def _stay(self) -> None:
+    async def _reconnect_when_lost(self) -> None:
         """Connect to a processor again each time the socket is lost."""
         pause_s = RETRY_FIRST_S
         while True:
-            assert self._wire is not None
-            await self._wire.ended
+            assert self._socket is not None
+            await self._socket.ended
             try:
-                await self._reach()
+                await self._connect()
                 pause_s = RETRY_FIRST_S
             except AnotherLogError as error:
                 self._failure = error
@@ -249,84 +237,106 @@ class FileConnection(LogConnection):
                 pause_s = min(2 * pause_s, RETRY_MAX_S)
 
     def _fail_appends(self, error: EpochfenceError) -> None:
-        unacknowledged, self._unacknowledged = self._unacknowledged, {}
-        for one in unacknowledged.values():
-            if not one.place.done():
-                one.place.set_exception(error)
+        """Let each `append` that waits for its acknowledgement raise this error."""
+        unacknowledged = self._unacknowledged
+        self._unacknowledged = {}
+        for waiting in unacknowledged.values():
+            if not waiting.place.done():
+                waiting.place.set_exception(error)
 
-    async def _reach(self) -> None:
+    async def _connect(self) -> None:
         """Connect, and catch up with the log. If this raises, the connection is closed again."""
         try:
-            about = await self._greeted()
-            if about["version"] != messages.VERSION:
+            greeting = await self._open_socket()
+            if greeting["version"] != messages.VERSION:
                 raise ClusterError(
-                    f"the processor of {self._path} is that of epochfence {about['program']}, which this version does "
-                    "not understand: end the programs that use it, and this one starts its own"
+                    f"the processor of {self._path} is that of epochfence {greeting['program']}, which this version "
+                    "does not understand: end the programs that use it, and this one starts its own"
                 )
-            await self._catch_up(about["decisions"])
+            await self._catch_up(greeting["decisions"])
         except BaseException:
             self._hang_up()
             raise
 
-    async def _greeted(self) -> dict[str, Any]:
-        """The first message of a processor. If a processor ends before it sends one, connect to the next."""
+    async def _open_socket(self) -> dict[str, Any]:
+        """Connect to a processor, and return its greeting. If it ends before it sends one, connect to the next."""
         loop = self.home.loop
         for _ in range(_TRIES):
-            self._held, self._welcomed = [], loop.create_future()
+            self._held = []
+            self._greeting = loop.create_future()
             connection = await in_thread(connect_to_processor, self._path, self._options)
             _sockets.add(connection)
-            self._transport, self._wire = await loop.create_unix_connection(partial(_Wire, self._hear), sock=connection)
-            either: list[asyncio.Future[Any]] = [self._welcomed, self._wire.ended]
+            self._transport, self._socket = await loop.create_unix_connection(
+                partial(_ProcessorSocket, self._receive), sock=connection
+            )
+            either: list[asyncio.Future[Any]] = [self._greeting, self._socket.ended]
             done, _ = await asyncio.wait(either, timeout=_ANSWER_S, return_when=asyncio.FIRST_COMPLETED)
-            if self._welcomed.done():
-                return self._welcomed.result()
+            if self._greeting.done():
+                return self._greeting.result()
             if not done:
                 raise ClusterError(f"the processor of {self._path} does not answer: it was stopped, or its disk is")
         raise ClusterError(f"the processor of {self._path} ends again and again: see the log beside the file")
 
     async def _catch_up(self, decisions_topic_id: str) -> None:
-        """Read from the file what the socket did not send (see the class). New decisions are held back until then."""
-        unacknowledged = list(self._unacknowledged.values())
-        stands = await self._look(partial(_stand, self._positions, self._watches.wants, unacknowledged))
-        if stands.facts.decisions_topic_id != decisions_topic_id or (
-            self._positions and self._facts.decisions_topic_id != decisions_topic_id
-        ):
+        """Read from the file what happened without a socket. New decisions are held back until this is done.
+
+        `decisions_topic_id` is that of the processor's log. Raises AnotherLogError.
+        """
+        unacknowledged = [waiting.sent for waiting in self._unacknowledged.values()]
+        read = partial(file_reading.read_state, self._positions, self._watches.wants, unacknowledged)
+        state = await self._read_file(read)
+        self._refuse_another_log(state, decisions_topic_id)
+        self._facts = state.facts
+        self._input_ends = state.input_ends
+        self._positions = state.positions
+        # 1. Deliver the decisions in their order: first those from the file, then those from the new socket.
+        for reader in self._readers:
+            reader.drop_all()
+        for record in state.missed:
+            self._deliver(record)
+        held = self._held or []
+        self._held = None
+        for record in held:
+            self._receive(record)
+        # 2. Acknowledge each waiting event that the file has, and send the others again.
+        for number, waiting in sorted(self._unacknowledged.items()):
+            offset = state.offsets_of_sent.get(number)
+            if offset is None:
+                self._send(waiting.sent.message)
+            else:
+                self._receive(Taken(number, waiting.sent.partition, offset))
+
+    def _refuse_another_log(self, state: file_reading.FileState, decisions_topic_id: str) -> None:
+        """Raise AnotherLogError unless the file, the processor and this connection's past are of the same log."""
+        ids = {state.facts.decisions_topic_id, decisions_topic_id}
+        if self._positions:  # it was connected before
+            ids.add(self._facts.decisions_topic_id)
+        if len(ids) > 1:
             raise AnotherLogError(f"{self._path} was removed, and another log is in its place")
-        if any(stands.positions[number] < position for number, position in self._positions.items()):
+        if any(state.positions[number] < position for number, position in self._positions.items()):
             raise AnotherLogError(
                 f"{self._path} has lost decisions that this program has read: an older copy is in its place, or its "
                 "write-ahead log was deleted. Check the effects of the newest calls before you go on"
             )
-        self._facts, self._input_ends = stands.facts, stands.input_ends
-        self._positions = stands.positions
-        for reader in self._readers:
-            reader.miss()
-        for missed in stands.missed:
-            self._deliver(missed)
-        held, self._held = self._held or [], None
-        for told in held:
-            self._hear(told)
-        for number, one in sorted(self._unacknowledged.items()):
-            offset = stands.found.get(number)
-            if offset is None:
-                self._send(one.said)
-            else:
-                self._hear(Taken(number, one.partition, offset))
 
-    def _send(self, one: Said) -> None:
+    def _send(self, message: Said) -> None:
         """Send an event with others of this turn of the event loop, up to `_AT_ONCE`. One transaction decides them."""
         if not self._outgoing:
             self.home.loop.call_soon(self._send_all)
-        self._outgoing.append(messages.said(one))
+        self._outgoing.append(messages.said(message))
         if len(self._outgoing) >= _AT_ONCE:
             self._send_all()
 
     def _send_all(self) -> None:
-        outgoing, self._outgoing = self._outgoing, []
+        """Write the collected events to the socket. If the socket is lost, `_catch_up` sends them again."""
+        outgoing = self._outgoing
+        self._outgoing = []
         if outgoing and self._transport is not None and not self._transport.is_closing():
             self._transport.write(b"".join(outgoing))
 
-    def _hear(self, message: messages.Message) -> None:
+    def _receive(self, message: messages.Message) -> None:
+        """Handle a message of the processor: a decision, the acknowledgement or refusal of an event, or its
+        greeting."""
         if isinstance(message, Decided):
             if self._held is not None:
                 self._held.append(message)
@@ -334,84 +344,96 @@ class FileConnection(LogConnection):
                 self._positions[message.partition] = message.offset + 1
                 self._deliver(message)
         elif isinstance(message, Taken):
-            one = self._unacknowledged.pop(message.number, None)
-            if one is not None:
-                self._written[one.topic, message.partition] = message.offset
-                if not one.place.done():
-                    one.place.set_result(Appended(one.topic, message.partition, message.offset))
+            waiting = self._unacknowledged.pop(message.number, None)
+            if waiting is not None:
+                self._written[waiting.sent.topic, message.partition] = message.offset
+                if not waiting.place.done():
+                    waiting.place.set_result(Appended(waiting.sent.topic, message.partition, message.offset))
         elif isinstance(message, Refused):
-            one = self._unacknowledged.pop(message.number, None)
-            if one is not None and not one.place.done():
-                one.place.set_exception(message.error)
-        elif isinstance(message, bytes) and not self._welcomed.done():
-            self._welcomed.set_result(json.loads(message))
+            waiting = self._unacknowledged.pop(message.number, None)
+            if waiting is not None and not waiting.place.done():
+                waiting.place.set_exception(message.error)
+        elif isinstance(message, bytes) and not self._greeting.done():
+            self._greeting.set_result(json.loads(message))
 
-    def _deliver(self, one: Decided) -> None:
-        self._recent.follow(CommittedRecord(*one))
+    def _deliver(self, record: Decided) -> None:
+        """Give a committed decision to the recent records, to each reader, and to the watches of its call."""
+        self._recent.follow(CommittedRecord(*record))
         for reader in self._readers:
-            reader.offer(one)
-        if self._watches.wants(one.key):
+            reader.offer(record)
+        if self._watches.wants(record.key):
             try:
-                found = self._decision(one)
+                committed = self._decode(record)
             except LogError as error:
                 self._watches.fail(error)
                 return
-            self._watches.deliver(one.key, found)
+            self._watches.deliver(record.key, committed)
             if self._readers:
                 if len(self._decoded) >= _DECODED_MOST:
                     self._decoded.clear()
-                self._decoded[one.partition, one.offset] = found
+                self._decoded[record.partition, record.offset] = committed
 
-    def _decision(self, one: Decided) -> CommittedDecision:
-        return decision_of(self._facts.decisions_topic, CommittedRecord(*one), self._decoder)
+    def _decode(self, record: Decided) -> CommittedDecision:
+        return decision_of(self._facts.decisions_topic, CommittedRecord(*record), self._decoder)
 
     # ---- appending --------------------------------------------------------------------------------------------------
 
     async def append(self, event: Event) -> Appended:
-        """See Connection."""
+        """Send an event to the processor, and return its place when the file has it.
+
+        Raises ClusterError if the log cannot be written. Then the event may be in the log or not.
+        """
         self._refuse_closed()
         name = TOPIC_OF_EVENT[type(event)]
-        topic, (key, value) = self.prefix + name, encoded(event, self.prefix)
+        topic = self.prefix + name
+        key, value = encoded(event, self.prefix)
         self._number += 1
         partition = partition_of(key, self.partition_count)
-        said = Said(self._number, INPUT_TOPICS.index(name), key, value)
-        start = self._written.get((topic, partition), self._input_ends[name, partition] - 1) + 1
+        message = Said(self._number, INPUT_TOPICS.index(name), key, value)
+        last_written = self._written.get((topic, partition))
+        start = self._input_ends[name, partition] if last_written is None else last_written + 1
         place: asyncio.Future[Appended] = self.home.loop.create_future()
-        self._unacknowledged[said.number] = _Unacknowledged(said, topic, partition, start, place)
+        self._unacknowledged[message.number] = _Unacknowledged(SentEvent(message, topic, partition, start), place)
         if self._held is None:
-            self._send(said)  # otherwise `_catch_up` sends it
+            self._send(message)  # otherwise `_catch_up` sends it
         return await place
 
     # ---- reading ----------------------------------------------------------------------------------------------------
 
     async def read(self, start: Mapping[int, int]) -> AsyncIterator[Batch]:
-        """See Connection."""
+        """Yield the decisions from the offsets in `start` on, in batches and without end.
+
+        The reader catches up from the file, and then takes the decisions from the socket. If it is too slow for the
+        socket, or the socket is lost, it goes back to the file.
+        """
         positions = {number: start.get(number, 0) for number in range(self.partition_count)}
         ends: dict[int, int] = {}
-        live = _Live()
+        live = _LiveDecisions()
         self._readers.add(live)
         try:
             while True:
                 live.begin_again()
                 is_behind = True
                 while is_behind:
-                    found, now_ends = await self._look(partial(_decisions_from, positions, is_new=not ends))
+                    records, now_ends = await self._read_file(
+                        partial(file_reading.read_decisions_from, positions, is_new=not ends)
+                    )
                     self._refuse_closed()
                     ends = ends or now_ends
-                    yield self._batch(found, positions, ends)
+                    yield self._advance(records, positions, ends)
                     is_behind = any(positions[number] < end for number, end in now_ends.items())
-                while not live.has_missed:
+                while not live.has_dropped:
                     self._refuse_closed()  # `wake` only reaches a waiting reader
-                    found = [one for one in await live.take() if one.offset >= positions[one.partition]]
+                    records = [record for record in await live.take() if record.offset >= positions[record.partition]]
                     self._refuse_closed()
-                    yield self._batch(found, positions, ends)
+                    yield self._advance(records, positions, ends)
         finally:
             self._readers.discard(live)
 
     async def skip_finished(self, start: Mapping[int, int]) -> Batch:
-        """See SkipsFinishedCalls."""
-        found, next_offsets = await self._look(partial(_unfinished_from, start))
-        return Batch(list(map(self._decision, found)), next_offsets, False)
+        """A first batch that ends near the end of the log, with only the decisions about unfinished calls."""
+        records, next_offsets = await self._read_file(partial(file_reading.read_unfinished_from, start))
+        return Batch(list(map(self._decode, records)), next_offsets, caught_up=False)
 
     def _refuse_closed(self) -> None:
         if self._closing:
@@ -419,96 +441,72 @@ class FileConnection(LogConnection):
         if self._failure is not None:
             raise self._failure
 
-    def _batch(self, found: list[Decided], positions: dict[int, int], ends: Mapping[int, int]) -> Batch:
-        moved = {one.partition: one.offset + 1 for one in found}
+    def _advance(self, records: list[Decided], positions: dict[int, int], ends: Mapping[int, int]) -> Batch:
+        """Move `positions` past these records, and return them as a batch. `ends` are the ends when the reading
+        began."""
+        moved = {record.partition: record.offset + 1 for record in records}
         positions |= moved
         caught_up = all(positions[number] >= end for number, end in ends.items())
-        return Batch([self._decoded_once(one) for one in found], moved, caught_up)
+        return Batch([self._take_decoded(record) for record in records], moved, caught_up)
 
-    def _decoded_once(self, one: Decided) -> CommittedDecision:
-        place = one.partition, one.offset
-        return self._decoded.pop(place) if place in self._decoded else self._decision(one)
+    def _take_decoded(self, record: Decided) -> CommittedDecision:
+        """The decision in a record. If a watch has got it already, that object is taken out of `_decoded`."""
+        place = record.partition, record.offset
+        return self._decoded.pop(place) if place in self._decoded else self._decode(record)
 
-    async def _look(self, ask: Callable[[LogFile], Returned]) -> Returned:
+    async def _read_file(self, ask: Callable[[LogFile], Returned]) -> Returned:
         """Run a function on the file, in a thread."""
-        return await in_thread(_ask, self._path, self.prefix, ask)
+        return await in_thread(_with_open_file, self._path, self.prefix, ask)
 
-    async def _record(self, partition: int, topic: str, offset: int) -> Row | None:
-        def one(log: LogFile) -> list[Row]:
+    async def _find_decision(self, partition: int, seq: int) -> CommittedDecision:
+        row = await self._find_row(partition, "decisions", seq - 1)  # a file has no gaps in its offsets
+        if row is not None:
+            committed = self._decode(Decided(partition, *row))
+            if committed.decision.seq == seq:
+                return committed
+        raise LogError(f"{self._facts.decisions_topic}[{partition}] has no decision with seq {seq}")
+
+    async def _find_tool_call(self, partition: int, offset: int) -> ToolCall:
+        row = await self._find_row(partition, "tool-calls", offset)
+        if row is not None:
+            _, _, key, value = row
+            event = self._decode_call(key, value)
+            if isinstance(event, ToolCall):
+                return event
+        raise LogError(f"{self.prefix}tool-calls[{partition}]@{offset} is no ToolCall")
+
+    async def _find_row(self, partition: int, topic: str, offset: int) -> Row | None:
+        def read(log: LogFile) -> list[Row]:
             return list(log.rows(topic, partition, offset, offset + 1))
 
-        return next(iter(await self._short_searches.find((partition, topic, offset), one)), None)
+        rows = await self._short_searches.find((partition, topic, offset), read)
+        return rows[0] if rows else None
 
-    async def decision(self, partition: int, seq: int) -> CommittedDecision:
-        """See Connection."""
-        found = self._recent.kept(("decision", partition, seq)) or self._recent.decision(partition, seq)
-        if found is not None:
-            return found
-        row = await self._record(partition, "decisions", seq - 1)
-        found = None if row is None else self._decision(Decided(partition, *row))
-        if found is None or found.decision.seq != seq:
-            raise LogError(f"{self._facts.decisions_topic}[{partition}] has no decision with seq {seq}")
-        self._recent.keep(("decision", partition, seq), found, *bodies_of(found))
-        return found
-
-    async def tool_call(self, partition: int, offset: int) -> ToolCall:
-        """See Connection."""
-        call: ToolCall | None = self._recent.kept(("call", partition, offset))
-        if call is None:
-            row = await self._record(partition, "tool-calls", offset)
-            event = None if row is None else self._decode_call(row[2], row[3])
-            if not isinstance(event, ToolCall):
-                raise LogError(f"{self.prefix}tool-calls[{partition}]@{offset} is no ToolCall")
-            self._recent.keep(("call", partition, offset), call := event, event.arguments)
-        return call
-
-    async def decisions_before(
-        self, found: CommittedDecision, enough: Callable[[CommittedDecision], bool]
+    async def _find_decisions_before(
+        self, later: CommittedDecision, enough: Callable[[CommittedDecision], bool]
     ) -> list[CommittedDecision]:
-        """See LooksBack."""
-        first = self._recent.before(found, enough)
-        if first is None:
-            place = found.partition, "decisions", found.offset
-            first = await self._long_searches.find(place, lambda log: _before(log, found, enough, self._decision))
-            self._recent.keep_first_decisions(found, list(first))
-        return first
+        read = partial(file_reading.read_decisions_before, later, enough, self._decode)
+        return await self._long_searches.find((later.partition, "decisions", later.offset), read)
 
-    async def decisions_near(self, found: CommittedDecision, back: int) -> list[CommittedDecision]:
-        """See ReadsNearby."""
+    async def _find_decisions_near(self, later: CommittedDecision, back: int) -> list[CommittedDecision]:
+        read = partial(file_reading.read_records_near, later, back)
+        records = await self._short_searches.find((later.partition, "decisions", later.offset), read)
+        return [decision_of(self._facts.decisions_topic, record, self._decoder) for record in records]
 
-        def near(log: LogFile) -> list[CommittedRecord]:
-            key, start = found.decision.call_id.encode(), max(found.offset - back, log.begin("decisions", number))
-            rows = log.of_keys("decisions", number, start, found.offset, [key])
-            return newest_of_key((CommittedRecord(number, *row) for row in rows), key)
-
-        number = found.partition
-        if self._recent.has(number, found.offset):
-            return []  # `decision` finds the entries in memory, up to the first one that is older
-        records = await self._short_searches.find((number, "decisions", found.offset), near)
-        return [decision_of(self._facts.decisions_topic, one, self._decoder) for one in records]
-
-    async def max_body_bytes(self) -> int:
-        """See LooksBack."""
-        checkpoint = await self._look(self._newest_checkpoint)
-        return self._max_body_bytes if checkpoint is None else checkpoint.max_body_bytes
-
-    async def retention_ms(self) -> int | None:
-        """See KnowsRetention."""
-        checkpoint = await self._look(self._newest_checkpoint)
-        return None if checkpoint is None else checkpoint.retention_ms
-
-    def _newest_checkpoint(self, log: LogFile) -> Checkpoint | None:
-        rows = [row for n in range(log.facts.partition_count) for row in log.in_table(n, '"key" = ?', CHECKPOINT_KEY)]
-        return max((self._decoder.checkpoint(row[1]) for row in rows), key=lambda one: one.stream_time_ms, default=None)
+    async def _find_checkpoint(self) -> Checkpoint | None:
+        return await self._read_file(partial(file_reading.read_newest_checkpoint, self._decoder))
 
     async def calls(self, wanted: Callable[[CallRecord], bool]) -> list[CallRecord]:
-        """See ListsCalls."""
-        return await self._look(lambda log: list(filter(wanted, _records(log, self._decoder))))
+        """Read the epoch table, and return the calls that are `wanted`."""
+        return await self._read_file(
+            lambda log: list(filter(wanted, file_reading.read_call_records(self._decoder, log)))
+        )
 
 
 def encoded(event: Event, prefix: str) -> tuple[bytes, bytes]:
     """The key and value of an event. Raises EncodeError, and TooLargeError if a broker would not take the event."""
-    key, value = key_of(event.call_id), encode_event(event)
+    key = key_of(event.call_id)
+    value = encode_event(event)
     size = len(key) + len(value)
     if size > INPUT_MESSAGE_MAX_BYTES:
         topic = prefix + TOPIC_OF_EVENT[type(event)]
@@ -516,116 +514,7 @@ def encoded(event: Event, prefix: str) -> tuple[bytes, bytes]:
     return key, value
 
 
-def _ask(path: Path, prefix: str, ask: Callable[[LogFile], Returned]) -> Returned:
+def _with_open_file(path: Path, prefix: str, ask: Callable[[LogFile], Returned]) -> Returned:
     # The file is opened each time, because a SQLite connection must not be used after a fork.
     with LogFile(path, prefix=prefix) as log, errors_named(path):
         return ask(log)
-
-
-def _stand(
-    positions: Mapping[int, int],
-    is_watched: Callable[[bytes], bool],
-    unacknowledged: list[_Unacknowledged],
-    log: LogFile,
-) -> _Stands:
-    numbers = range(log.facts.partition_count)
-    ends = {number: log.end("decisions", number) for number in numbers}
-    missed = [
-        Decided(number, *row)
-        for number, start in positions.items()
-        for row in log.rows("decisions", number, start, ends[number])
-        if is_watched(row[2])
-    ]
-    found = {}
-    for said, topic, partition, start, _ in unacknowledged:
-        offset = log.find(topic.removeprefix(log.prefix), partition, start, said.key, said.value)
-        if offset is not None:
-            found[said.number] = offset
-    input_ends = {(topic, number): log.end(topic, number) for topic in INPUT_TOPICS for number in numbers}
-    return _Stands(log.facts, ends, input_ends, missed, found)
-
-
-def _decisions_from(
-    positions: Mapping[int, int], log: LogFile, *, is_new: bool
-) -> tuple[list[Decided], dict[int, int]]:
-    """Some decisions from these positions on, and the end offset of each partition. Raises LogError if one is
-    missing.
-
-    A new reader gets the kept decisions in place of archived ones, and so knows every call in the table. Any other
-    reader may remember a dispatch whose answer is archived, and must not go on.
-    """
-    found: list[Decided] = []
-    ends = {number: log.end("decisions", number) for number in positions}
-    for number, start in positions.items():
-        if start > ends[number]:
-            raise LogError(
-                f"{log.facts.decisions_topic}[{number}] ends at offset {ends[number]}, before {start}, where the "
-                "reading was to go on: the log is an older copy, or another one"
-            )
-        expected = max(start, log.begin("decisions", number)) if is_new else start
-        if expected > start:
-            found += (Decided(number, *row) for row in log.kept_decisions(number, start))
-        until = min(ends[number], expected + _BATCH)
-        for row in log.rows("decisions", number, expected, until, whole=True):
-            if row[0] != expected:
-                break
-            found.append(Decided(number, *row))
-            expected += 1
-        if expected < until:
-            raise LogError(
-                f"{log.facts.decisions_topic}[{number}] has no decision at offset {expected}, and has later ones: "
-                "another program has deleted it. Restore the log from a copy"
-            )
-    if found:
-        # A client must not act on a decision that a loss of power could undo, and no processor may be running.
-        log.sync()
-    return found, ends
-
-
-def _unfinished_from(positions: Mapping[int, int], log: LogFile) -> tuple[list[Decided], dict[int, int]]:
-    """The decisions about unfinished calls from these positions on, and the offsets up to which they were searched.
-
-    The table is read after the end of the decisions. So a call that it shows as finished has no open dispatch, unless
-    a later decision releases one.
-    """
-    found, next_offsets = list[Decided](), {}
-    for number in range(log.facts.partition_count):
-        start, begin = positions.get(number, 0), log.begin("decisions", number)
-        until = log.end("decisions", number) - _READ_IN_FULL
-        if until > max(start, begin):
-            keys = {key for _, _, key, _ in log.unfinished_rows(number)} - {CHECKPOINT_KEY}
-            rows = log.of_keys("decisions", number, start, until, keys, whole=False) if keys else ()
-            found += (Decided(number, *row) for row in rows)
-            next_offsets[number] = until
-    if found:
-        log.sync()  # as above
-    return found, next_offsets
-
-
-def _before(
-    log: LogFile,
-    found: CommittedDecision,
-    enough: Callable[[CommittedDecision], bool],
-    decision: Callable[[Decided], CommittedDecision],
-) -> list[CommittedDecision]:
-    """The decisions about the same incarnation of a call, from its first up to one that is `enough`."""
-    about: list[CommittedDecision] = []
-    for row in log.of_key("decisions", found.partition, found.decision.call_id.encode(), found.offset):
-        one = decision(Decided(found.partition, *row))
-        if one.decision.incarnation == found.decision.incarnation:
-            about.append(one)
-            if one.decision.call_seq == 1:
-                break
-    before: list[CommittedDecision] = []
-    for one in reversed(about):
-        before.append(one)
-        if enough(one):
-            break
-    return before
-
-
-def _records(log: LogFile, decoder: OutputDecoder) -> Iterator[CallRecord]:
-    for number in range(log.facts.partition_count):
-        for _, _, key, value in log.table_rows(number):
-            if key != CHECKPOINT_KEY and not is_ledger_row(key):
-                yield decoder.record(value)

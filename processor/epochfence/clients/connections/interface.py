@@ -1,21 +1,25 @@
 """The interface between a client and the log: append an event, watch the decisions of a call, and read all decisions.
 
 `KafkaConnection` and `FileConnection` implement it. `epochfence.testing` has one in memory. Clients work the same on
-all of them, and a test checks this.
+all of them, and a test checks this. The searches that a connection may offer besides are in `log_reader.py`.
 """
 
 import asyncio
 import os
+from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Callable, Coroutine, Mapping
 from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeVar, runtime_checkable
 
+from epochfence.clients.connections.log_reader import Batch as Batch
+from epochfence.clients.connections.log_reader import LogReader
 from epochfence.clients.reading.call_watches import CallWatch, Watches
 from epochfence.errors import EpochfenceError, MisplacedError
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.log.interface import TopicFacts
+from epochfence.log.recent_records import RecentRecords, bodies_of
+from epochfence.protocol.decisions import Checkpoint
 from epochfence.protocol.events import Event, ToolCall
-from epochfence.protocol.records import CallRecord
 from epochfence.system.clock import wall_clock_ms
 
 if TYPE_CHECKING:
@@ -49,18 +53,6 @@ class Appended(NamedTuple):
     topic: str
     partition: int
     offset: int
-
-
-class Batch(NamedTuple):
-    """Some committed decisions. Those of one partition are in the order of `seq`.
-
-    `next_offsets`: for each partition in the batch, the offset after its last record. `caught_up`: all decisions that
-    were committed at the begin of the reading have been returned, with this batch. It stays True from then on.
-    """
-
-    decisions: list[CommittedDecision]
-    next_offsets: Mapping[int, int]
-    caught_up: bool
 
 
 class Watch(AbstractContextManager["Watch"], Protocol):
@@ -194,7 +186,7 @@ class KnowsRights(Protocol):
 
 async def check_rights(connection: Connection, role: "Role") -> None:
     """Name missing rights at the start of a client. Some of them are first needed when a call goes wrong."""
-    check = getattr(connection, "check_rights", None)  # see `home_of`
+    check = getattr(connection, "check_rights", None)  # `isinstance` with a Protocol takes 50 µs
     if check is not None:
         await check(role)
 
@@ -202,81 +194,17 @@ async def check_rights(connection: Connection, role: "Role") -> None:
 async def require_right_to_write(connection: Connection, kind: type[Event]) -> None:
     """Raise AccessError if the connection may not write such events. Call this before work whose answer is such an
     event."""
-    require = getattr(connection, "require_right_to_write", None)  # see `home_of`
+    require = getattr(connection, "require_right_to_write", None)  # `isinstance` with a Protocol takes 50 µs
     if require is not None:
         await require(kind)
 
 
-@runtime_checkable
-class LooksBack(Protocol):
-    """A connection that can read earlier decisions of a call. All connections of this project can."""
+class LogConnection(LogReader, ABC):
+    """The common part of KafkaConnection and FileConnection.
 
-    async def max_body_bytes(self) -> int:
-        """The largest size of arguments and payloads that the processor accepts. It comes from the log, or from the
-        settings if the log has no decision yet. If an answer is larger, its outcome becomes unknown.
-
-        Raises ClusterError if the cluster does not answer.
-        """
-
-    async def decisions_before(
-        self, found: CommittedDecision, enough: Callable[[CommittedDecision], bool]
-    ) -> list[CommittedDecision]:
-        """The earlier decisions about the same call: from the one that opened it, up to the first that is `enough`.
-
-        Raises ClusterError if the cluster does not answer, and LogError if decisions are missing or cannot be read.
-        """
-
-
-@runtime_checkable
-class SkipsFinishedCalls(Protocol):
-    """A connection that can tell which calls are finished without reading their decisions."""
-
-    async def skip_finished(self, start: Mapping[int, int]) -> Batch:
-        """A first batch of `read` that ends near the end of the log. It has only the decisions about calls that are
-        open or need a person."""
-
-
-@runtime_checkable
-class KnowsRetention(Protocol):
-    """A connection that can read the processor's settings without an event."""
-
-    async def retention_ms(self) -> int | None:
-        """The value in a newest checkpoint, or None if nothing is decided yet."""
-
-
-@runtime_checkable
-class KnowsArchive(Protocol):
-    """A connection to a log that has every open dispatch after its archived decisions."""
-
-    async def archived_to(self) -> Mapping[int, int]:
-        """For each partition the first offset of `decisions`. It is empty if the log has no archive."""
-
-
-@runtime_checkable
-class ReadsNearby(Protocol):
-    """A connection for which one read of many decisions is cheaper than a lookup of each."""
-
-    async def decisions_near(self, found: CommittedDecision, back: int) -> list[CommittedDecision]:
-        """The decisions with the same call_id among about `back` decisions before this one, oldest first.
-
-        Old ones are left out above NEARBY_BYTES. The list may be empty if the decisions are in memory. Raises the
-        errors of `decision`.
-        """
-
-
-@runtime_checkable
-class ListsCalls(Protocol):
-    """A connection that can list calls. All connections of this project can."""
-
-    async def calls(self, wanted: Callable[[CallRecord], bool]) -> list[CallRecord]:
-        """The calls of the epoch table that are `wanted`. The table may be a second older than the decisions.
-
-        Raises ClusterError if the cluster does not answer, and LogError if a record cannot be read.
-        """
-
-
-class LogConnection:
-    """The common part of KafkaConnection and FileConnection. See Connection."""
+    Each search looks among the recent records in memory first. Only then it asks the log, with a `_find` method of the
+    subclass, and keeps the result.
+    """
 
     home: Home
     error_messages = True
@@ -284,6 +212,9 @@ class LogConnection:
     log_options = ""
     """The options by which a command finds this log, for a message to a person."""
     _facts: TopicFacts
+    _recent: RecentRecords
+    _max_body_bytes: int
+    """The setting of this name. It counts until the log has a checkpoint, which has the processor's own."""
 
     def __init__(self, prefix: str) -> None:
         self.prefix = prefix
@@ -292,23 +223,96 @@ class LogConnection:
 
     @property
     def partition_count(self) -> int:
-        """See Connection."""
+        """The number of partitions of `decisions` and of each input topic."""
         return self._facts.partition_count
 
     @property
     def decisions_topic_id(self) -> str:
-        """See Connection."""
+        """The id of the topic `decisions`. It changes if the topic is created again."""
         return self._facts.decisions_topic_id
 
     @property
     def written(self) -> Mapping[tuple[str, int], int]:
-        """See Connection."""
+        """(input topic, partition) -> offset of the last acknowledged event that was written over this connection."""
         return self._written
 
     def now_ms(self) -> int:
-        """See Connection."""
+        """The wall clock, in ms since 1970."""
         return wall_clock_ms()
 
     def watch(self, call_id: str) -> CallWatch:
-        """See Connection."""
+        """Watch the decisions about a call that are committed from now on."""
         return self._watches.watch(call_id)
+
+    async def decision(self, partition: int, seq: int) -> CommittedDecision:
+        """The decision with this `seq`. Raises LogError if there is none."""
+        name = "decision", partition, seq
+        committed: CommittedDecision | None = self._recent.kept(name)
+        if committed is None:
+            committed = await self._recall(partition, lambda: self._recent.decision(partition, seq))
+        if committed is None:
+            committed = await self._find_decision(partition, seq)
+            self._recent.keep(name, committed, *bodies_of(committed))
+        return committed
+
+    async def tool_call(self, partition: int, offset: int) -> ToolCall:
+        """The ToolCall at this offset. Raises LogError if there is none."""
+        name = "call", partition, offset
+        call: ToolCall | None = self._recent.kept(name)
+        if call is None:
+            call = await self._find_tool_call(partition, offset)
+            self._recent.keep(name, call, call.arguments)
+        return call
+
+    async def decisions_before(
+        self, found: CommittedDecision, enough: Callable[[CommittedDecision], bool]
+    ) -> list[CommittedDecision]:
+        """The decisions about the same call before `found`: from the opening, up to the first that is `enough`."""
+        before = await self._recall(found.partition, lambda: self._recent.before(found, enough))
+        if before is None:
+            before = await self._find_decisions_before(found, enough)
+            self._recent.keep_first_decisions(found, list(before))
+        return before
+
+    async def decisions_near(self, found: CommittedDecision, back: int) -> list[CommittedDecision]:
+        """The decisions with the same call_id among about `back` decisions before `found`, unless memory has them."""
+        if self._recent.has(found.partition, found.offset):
+            return []  # `decision` finds the entries in memory, up to the first one that is older
+        return await self._find_decisions_near(found, back)
+
+    async def max_body_bytes(self) -> int:
+        """The processor's limit for arguments and payloads. It is this program's setting if nothing is decided yet."""
+        checkpoint = await self._find_checkpoint()
+        return self._max_body_bytes if checkpoint is None else checkpoint.max_body_bytes
+
+    async def retention_ms(self) -> int | None:
+        """The time for which the processor remembers a closed call, or None if nothing is decided yet."""
+        checkpoint = await self._find_checkpoint()
+        return None if checkpoint is None else checkpoint.retention_ms
+
+    async def _recall(self, partition: int, search_memory: Callable[[], Value | None]) -> Value | None:
+        """Search the recent records of a partition. A subclass may fetch more of them if they lack the answer."""
+        return search_memory()
+
+    @abstractmethod
+    async def _find_decision(self, partition: int, seq: int) -> CommittedDecision: ...
+
+    @abstractmethod
+    async def _find_tool_call(self, partition: int, offset: int) -> ToolCall: ...
+
+    @abstractmethod
+    async def _find_decisions_before(
+        self, later: CommittedDecision, enough: Callable[[CommittedDecision], bool]
+    ) -> list[CommittedDecision]: ...
+
+    @abstractmethod
+    async def _find_decisions_near(self, later: CommittedDecision, back: int) -> list[CommittedDecision]: ...
+
+    @abstractmethod
+    async def _find_checkpoint(self) -> Checkpoint | None:
+        """A checkpoint with the processor's present settings, or None if nothing is decided yet."""
+
+
+# ---- programs written for earlier releases may use these ------------------------------------------------------------
+
+KnowsArchive = KnowsRetention = ListsCalls = LooksBack = ReadsNearby = SkipsFinishedCalls = LogReader

@@ -18,7 +18,7 @@ from epochfence.clients.reading.table import read_table
 from epochfence.clients.round_trip import pauses_s
 from epochfence.errors import AccessError, ClusterError, EpochfenceError
 from epochfence.log.committed_decision import CommittedDecision, decision_of
-from epochfence.log.interface import LOOK_BACK
+from epochfence.log.interface import look_back_from
 from epochfence.log.kafka.archive_note import noted_folder
 from epochfence.log.kafka.async_reader import CommittedReading
 from epochfence.log.kafka.first_connection import open_admin
@@ -36,7 +36,7 @@ from epochfence.log.kafka.requests import ANSWER_TIMEOUT_S, list_offsets, missin
 from epochfence.log.kafka.rights_by_role import TOPIC, Right, in_words, missing_rights, refuse_without
 from epochfence.log.kafka.schemas import TopicSchemaLookup
 from epochfence.log.kafka.topic_facts import topic_facts
-from epochfence.log.recent_records import RecentRecords, bodies_of
+from epochfence.log.recent_records import RecentRecords
 from epochfence.log.sealed_records import SealedRecords
 from epochfence.log.topics import Role, topic_name
 from epochfence.logger import Log
@@ -64,7 +64,7 @@ _LATEST: OffsetSpec = OffsetSpec.latest()  # type: ignore[no-untyped-call]
 
 
 class KafkaConnection(LogConnection):
-    """See `epochfence.clients.connections.interface.Connection`. `epochfence.clients.connect` opens and closes it.
+    """A Connection to the topics on a cluster. `epochfence.clients.connect` opens and closes it.
 
     1. The reader is at the end of `decisions` before the first event is appended.
     2. A call is watched before its event is appended. So the client cannot miss the decision about the event.
@@ -77,7 +77,9 @@ class KafkaConnection(LogConnection):
         """
         super().__init__(settings.topic_prefix)
         self.error_messages = settings.error_messages
-        self._settings, self._bootstrap = settings, bootstrap
+        self._max_body_bytes = settings.max_body_bytes
+        self._settings = settings
+        self._bootstrap = bootstrap
         self._admin = open_admin(settings, bootstrap)
         try:
             self._inputs = InputTopics(settings, bootstrap, self._admin)
@@ -86,21 +88,23 @@ class KafkaConnection(LogConnection):
             missing = missing_rights(self._admin, "reader", settings.topic_prefix, (TOPIC,))  # every client reads
             if Right(TOPIC, decisions, "READ") in missing:
                 raise missing_right(f"read {decisions}", f"READ on the topic {decisions}")
-            self._said_missing: set[Right] = set()
+            self._rights_warned_of: set[Right] = set()
             self._checked_roles: set[Role] = set()
             self._warn_of("reader", missing)
             self._lookup = TopicSchemaLookup(settings, bootstrap, self._admin)
-            self._positions = self._last_stable_offsets()
+            self._positions = self._read_last_stable_offsets()
         except BaseException:
             close_admin(self._admin)
             raise
         self._points = PointLookup(settings, bootstrap, self._facts, self._lookup, self._admin)
         self._producer = EventProducer(waiting_sender_config(settings, bootstrap))
-        self._decoder = decoder = OutputDecoder(self._lookup)
+        decoder = OutputDecoder(self._lookup)
+        self._decoder = decoder
         self._sealed = SealedRecords(self._facts.decisions_topic, self._decoder)
         # Nothing here may refer to `self`. After a cancelled `connect` the clients end with its last reference.
         self._recent = RecentRecords(lambda record: decision_of(decisions, record, decoder))
         self._began = dict(self._positions)
+        """Partition -> offset of `decisions` at which this connection began to follow."""
         self._looking_back: dict[int, asyncio.Task[None]] = {}
         self._unacknowledged: set[asyncio.Future[Appended]] = set()
         self._poller = ThreadPool(1, "epochfence-producer")
@@ -134,13 +138,14 @@ class KafkaConnection(LogConnection):
                 _fail(pending, ClusterError(why))
             # The threads close the clients even if this task is cancelled.
             closed = [
-                self._last_job(self._poller, self._producer.close),
-                self._last_job(self._lookups, self._end_lookups),
+                self._run_last_job(self._poller, self._producer.close),
+                self._run_last_job(self._lookups, self._end_lookups),
             ]
         await asyncio.shield(asyncio.gather(*map(asyncio.wrap_future, closed)))
 
     @staticmethod
-    def _last_job(thread: ThreadPool, job: Callable[[], None]) -> "Future[None]":
+    def _run_last_job(thread: ThreadPool, job: Callable[[], None]) -> "Future[None]":
+        """Give a thread its last job. The thread ends after it."""
         done = thread.submit(job)
         thread.shutdown(wait=False)
         return done
@@ -149,7 +154,7 @@ class KafkaConnection(LogConnection):
         self._points.close()
         close_admin(self._admin)
 
-    async def _look_up(self, ask: Callable[..., Returned], *arguments: Any) -> Returned:
+    async def _in_lookup_thread(self, ask: Callable[..., Returned], *arguments: Any) -> Returned:
         """Ask in the thread of the lookups. A close waits only for the lookup that has begun."""
 
         def unless_closed() -> Returned:
@@ -166,7 +171,10 @@ class KafkaConnection(LogConnection):
     # ---- appending ----------------------------------------------------------------------------------------------
 
     async def append(self, event: Event) -> Appended:
-        """See Connection."""
+        """Write an event, and return its place when all required replicas have it.
+
+        Raises ClusterError if the cluster does not acknowledge the event. Then it may be in the log or not.
+        """
         if not self._inputs.is_writable(type(event)):
             await self.require_right_to_write(type(event))
         outgoing = self._inputs.outgoing(event)
@@ -192,9 +200,9 @@ class KafkaConnection(LogConnection):
         return place
 
     async def require_right_to_write(self, kind: type[Event]) -> None:
-        """See KnowsRights."""
+        """Raise AccessError if this connection may not write such events. The cluster's answer holds for 2 s."""
         if not self._inputs.is_writable(kind, _RIGHT_ASKED_EVERY_S):
-            await self._look_up(self._require_right_to_write, kind)
+            await self._in_lookup_thread(self._require_right_to_write, kind)
 
     def _require_right_to_write(self, kind: type[Event]) -> None:
         if kind is ToolCall:  # a planner starts with its first call
@@ -202,8 +210,8 @@ class KafkaConnection(LogConnection):
         self._inputs.require_right_to_write(kind)
 
     async def check_rights(self, role: Role) -> None:
-        """See KnowsRights."""
-        await self._look_up(self._check_rights, role)
+        """Log the rights on topics that the role lacks. Raises AccessError if an agent may not write its events."""
+        await self._in_lookup_thread(self._check_rights, role)
 
     def _check_rights(self, role: Role) -> None:
         if role in self._checked_roles:
@@ -214,22 +222,24 @@ class KafkaConnection(LogConnection):
             refuse_without(role, [right for right in missing if right.operation == "WRITE"])
         self._checked_roles.add(role)
         # A planner needs this right only to run a tool itself, and `Planner.run` asks for it.
-        self._warn_of(role, [one for one in missing if one != Right(TOPIC, topic_name(prefix, "results"), "WRITE")])
+        writing_results = Right(TOPIC, topic_name(prefix, "results"), "WRITE")
+        self._warn_of(role, [right for right in missing if right != writing_results])
 
     def _warn_of(self, role: Role, missing: list[Right]) -> None:
-        if new := [right for right in missing if right not in self._said_missing]:
-            self._said_missing.update(new)
+        """Log each missing right once."""
+        if new := [right for right in missing if right not in self._rights_warned_of]:
+            self._rights_warned_of.update(new)
             log.warning("a right is missing, and work that needs it will fail", why=in_words(role, new))
 
     def _acknowledge(self, acknowledged: "asyncio.Future[Appended]", place: Appended) -> None:
+        """Note the place of an event that the cluster has, and let its `append` return."""
         self._written[place.topic, place.partition] = place.offset  # a partition acknowledges in its order
         if not acknowledged.done():  # its caller may have been cancelled
             acknowledged.set_result(place)
 
     def _produce(self, outgoing: Outgoing, delivered: Any) -> bool:
         """Give the event to the producer. Returns False if the producer has no room."""
-        if self._closing:
-            raise ConnectionClosedError
+        self._refuse_closed()
         if self._failure is not None:
             raise self._failure
         topic, partition, key, value = outgoing
@@ -247,11 +257,13 @@ class KafkaConnection(LogConnection):
         Without this task every append would wait for ever. So after an error it goes on. If errors last for a minute,
         all appends and watches get the error.
         """
-        pauses, failing_since_s = pauses_s(), math.inf
+        pauses = pauses_s()
+        failing_since_s = math.inf
         while not self._closing:
             try:
                 await self._loop.run_in_executor(self._poller, self._poll_for_a_while)
-                pauses, failing_since_s = pauses_s(), math.inf
+                pauses = pauses_s()
+                failing_since_s = math.inf
             except Exception as error:  # noqa: BLE001 - senders wait for acknowledgements, so polling must go on
                 log.warning("no acknowledgements at the moment", why=str(error), kind=type(error).__name__)
                 failing_since_s = min(failing_since_s, time.monotonic())
@@ -261,6 +273,7 @@ class KafkaConnection(LogConnection):
                 await asyncio.sleep(next(pauses))
 
     def _give_up(self, error: Exception) -> None:
+        """Fail all watches and appends with this error, also later ones."""
         self._failure = error
         self._watches.fail(error)
         for pending in list(self._unacknowledged):
@@ -297,6 +310,8 @@ class KafkaConnection(LogConnection):
             raise
 
     async def _follow_from(self, positions: dict[int, int]) -> None:
+        """Read decisions until the connection is closed. `positions` moves along, so that a new reading can go on
+        there."""
         config = reader_config(self._settings, self._bootstrap)
         topic = self._facts.decisions_topic
         async with _closing(CommittedReading(config, topic, positions)) as reading:
@@ -311,123 +326,111 @@ class KafkaConnection(LogConnection):
                 positions |= fetched.next_offsets
 
     async def read(self, start: Mapping[int, int]) -> AsyncIterator[Batch]:
-        """See Connection."""
-        if self._closing:
-            raise ConnectionClosedError
-        begin, end = await in_thread(self._bounds)
+        """Yield the decisions that count, in batches and without end. A partition that `start` lacks is read from its
+        beginning."""
+        self._refuse_closed()
+        begin, end = await in_thread(self._read_bounds)
         positions = {number: start.get(number, offset) for number, offset in begin.items()}
         behind = {number for number, offset in positions.items() if offset < end[number]}
         config = reader_config(self._settings, self._bootstrap)
-        topic, decoder = self._facts.decisions_topic, OutputDecoder(self._lookup)
-        sealed = SealedRecords(topic, decoder, positions)
+        topic = self._facts.decisions_topic
+        decoder = OutputDecoder(self._lookup)
+        seal = SealedRecords(topic, decoder, positions)
         # If the first records are deleted, the position stays. Then the cluster reports that decisions are missing.
-        earlier = {number: min(at, max(begin[number], at - LOOK_BACK)) for number, at in positions.items()}
+        earlier = {number: look_back_from(at, begin[number]) for number, at in positions.items()}
         async with _closing(CommittedReading(config, topic, earlier)) as reading:
             while True:
                 fetched = await reading.fetch()
-                if self._closing:
-                    raise ConnectionClosedError
-                found = sealed.of(fetched)
-                reading.pause(sealed.to_pause(positions))
-                behind -= {number for number, offset in found.read_to.items() if offset >= end[number]}
-                yield Batch([decision_of(topic, one, decoder) for one in found.records], found.next_offsets, not behind)
+                self._refuse_closed()
+                sealed = seal.of(fetched)
+                reading.pause(seal.to_pause(positions))
+                behind -= {number for number, offset in sealed.read_to.items() if offset >= end[number]}
+                decisions = [decision_of(topic, record, decoder) for record in sealed.records]
+                yield Batch(decisions, sealed.next_offsets, caught_up=not behind)
 
     async def archived_to(self) -> Mapping[int, int]:
-        """See KnowsArchive."""
+        """For each partition the first offset of `decisions`, if the log has an archive. Otherwise empty."""
         folder = await in_thread(noted_folder, self._admin, reader_config(self._settings, self._bootstrap), self._facts)
-        return {} if folder is None else (await in_thread(self._bounds))[0]
+        if folder is None:
+            return {}
+        first_offsets, _ = await in_thread(self._read_bounds)
+        return first_offsets
 
     def share(self, group: str, positions_of: PositionsOf) -> SharedReading:
         """Read decisions as a member of the group `<prefix>view.<group>`. The caller closes it."""
         config = sharing_reader_config(self._settings, self._bootstrap, group)
         return SharedReading(config, self._facts.decisions_topic, positions_of, OutputDecoder(self._lookup))
 
-    def _bounds(self) -> tuple[dict[int, int], dict[int, int]]:
+    def _read_bounds(self) -> tuple[dict[int, int], dict[int, int]]:
         """For each partition the first offset and the high watermark. Transactions that are open below it may still
         commit."""
-        begin, end = {}, {}
+        begin = {}
+        end = {}
         for number in range(self.partition_count):
             history = KafkaHistory(number, self._admin, {})
             begin[number], end[number] = history.bounds(self._facts.decisions_topic)
         return begin, end
 
-    def _last_stable_offsets(self) -> dict[int, int]:
+    def _read_last_stable_offsets(self) -> dict[int, int]:
+        """For each partition of `decisions` the offset before which no transaction is open."""
         topic = self._facts.decisions_topic
         asked = {TopicPartition(topic, number): _LATEST for number in range(self.partition_count)}
         ends = list_offsets(f"ask for the offsets of {topic}", self._admin, asked, IsolationLevel.READ_COMMITTED)
         return {place.partition: offset for place, offset in ends.items()}
 
-    async def _remembered(self, partition: int, recall: Callable[[], Returned | None]) -> Returned | None:
-        """A new process asks about many calls of the one before it. So the first miss reads the decisions before this
-        connection began."""
+    async def _recall(self, partition: int, search_memory: Callable[[], Returned | None]) -> Returned | None:
+        """Search the recent records. The first miss in a partition fetches the decisions from before this connection.
+
+        A new process asks about many calls of the process before it, and one read is cheaper than a search for each.
+        """
         self._refuse_closed()
-        if (found := recall()) is not None or not self._began.get(partition):
-            return found
+        remembered = search_memory()
+        if remembered is not None or not self._began.get(partition):
+            return remembered
         if partition not in self._looking_back:
             self._looking_back[partition] = self._loop.create_task(self._look_back(partition))
             self._tasks.append(self._looking_back[partition])
         await asyncio.shield(self._looking_back[partition])
-        return recall()
+        return search_memory()
 
     async def _look_back(self, partition: int) -> None:
+        """Add the last few thousand decisions from before this connection began to the recent records."""
         with suppress(EpochfenceError):  # the caller's own search reports it
-            self._recent.precede(await self._look_up(self._points.last_before, partition, self._began[partition]))
+            self._recent.precede(
+                await self._in_lookup_thread(self._points.last_before, partition, self._began[partition])
+            )
 
-    async def decision(self, partition: int, seq: int) -> CommittedDecision:
-        """See Connection."""
-        found: CommittedDecision | None = self._recent.kept(("decision", partition, seq))
-        found = found or await self._remembered(partition, lambda: self._recent.decision(partition, seq))
-        if found is None:
-            found = await self._look_up(self._points.decision, partition, seq)
-            self._recent.keep(("decision", partition, seq), found, *bodies_of(found))
-        return found
-
-    async def decisions_before(
-        self, found: CommittedDecision, enough: Callable[[CommittedDecision], bool]
-    ) -> list[CommittedDecision]:
-        """See LooksBack."""
-        first = await self._remembered(found.partition, lambda: self._recent.before(found, enough))
-        if first is None:
-            first = await self._look_up(self._points.before, found, enough)
-            self._recent.keep_first_decisions(found, list(first))
-        return first
-
-    async def decisions_near(self, found: CommittedDecision, back: int) -> list[CommittedDecision]:
-        """See ReadsNearby."""
-        if self._recent.has(found.partition, found.offset):
-            return []  # `decision` finds the entries in memory, up to the first one that is older
-        return await self._look_up(self._points.near, found, back)
-
-    async def max_body_bytes(self) -> int:
-        """See LooksBack."""
-        checkpoint = await self._a_checkpoint()
-        return self._settings.max_body_bytes if checkpoint is None else checkpoint.max_body_bytes
-
-    async def retention_ms(self) -> int | None:
-        """See KnowsRetention."""
-        checkpoint = await self._a_checkpoint()
-        return None if checkpoint is None else checkpoint.retention_ms
-
-    async def _a_checkpoint(self) -> Checkpoint | None:
+    async def _find_checkpoint(self) -> Checkpoint | None:
+        """The newest checkpoint of the first partition that has one."""
         for number in range(self.partition_count):
-            if (checkpoint := await self._look_up(self._points.newest_checkpoint, number)) is not None:
+            if (checkpoint := await self._in_lookup_thread(self._points.newest_checkpoint, number)) is not None:
                 return checkpoint
         return None
 
     async def tool_call(self, partition: int, offset: int) -> ToolCall:
-        """See Connection."""
+        """The ToolCall at this offset. Raises LogError if there is none."""
         self._refuse_closed()
-        call: ToolCall | None = self._recent.kept(("call", partition, offset))
-        if call is None:
-            call = await self._look_up(self._points.tool_call, partition, offset)
-            self._recent.keep(("call", partition, offset), call, call.arguments)
-        return call
+        return await super().tool_call(partition, offset)
+
+    async def _find_tool_call(self, partition: int, offset: int) -> ToolCall:
+        return await self._in_lookup_thread(self._points.tool_call, partition, offset)
+
+    async def _find_decision(self, partition: int, seq: int) -> CommittedDecision:
+        return await self._in_lookup_thread(self._points.decision, partition, seq)
+
+    async def _find_decisions_before(
+        self, later: CommittedDecision, enough: Callable[[CommittedDecision], bool]
+    ) -> list[CommittedDecision]:
+        return await self._in_lookup_thread(self._points.before, later, enough)
+
+    async def _find_decisions_near(self, later: CommittedDecision, back: int) -> list[CommittedDecision]:
+        return await self._in_lookup_thread(self._points.near, later, back)
 
     async def calls(self, wanted: Callable[[CallRecord], bool]) -> list[CallRecord]:
-        """See ListsCalls."""
-        return await in_thread(self._calls, wanted)
+        """Read the epoch table, and return the calls that are `wanted`."""
+        return await in_thread(self._read_calls, wanted)
 
-    def _calls(self, wanted: Callable[[CallRecord], bool]) -> list[CallRecord]:
+    def _read_calls(self, wanted: Callable[[CallRecord], bool]) -> list[CallRecord]:
         partitions = read_table(self._settings, self._bootstrap, wanted=wanted)
         return [record for partition in partitions for record in partition.calls()]
 

@@ -14,7 +14,7 @@ from confluent_kafka import OFFSET_BEGINNING, KafkaException, TopicPartition
 
 from epochfence.clients.connections.interface import Batch
 from epochfence.log.committed_decision import decision_of
-from epochfence.log.interface import LOOK_BACK
+from epochfence.log.interface import look_back_from
 from epochfence.log.kafka.async_reader import CommittedReading
 from epochfence.log.kafka.errors import PASSING
 from epochfence.log.kafka.reader import Fetched
@@ -81,7 +81,7 @@ class SharedReading(CommittedReading):
             return TopicPartition(self._topic, number, OFFSET_BEGINNING)
         first = self._first_offset(consumer, number)
         # If the record at the offset is deleted, the offset is still requested. The error then reaches the view.
-        return TopicPartition(self._topic, number, min(offset, max(first, offset - LOOK_BACK)))
+        return TopicPartition(self._topic, number, look_back_from(offset, first))
 
     def _first_offset(self, consumer: LastingConsumer, number: int) -> int:
         """The first offset of a partition. If the partition has no leader, another one is elected soon."""

@@ -14,14 +14,14 @@ from confluent_kafka.admin import AdminClient
 
 from epochfence.errors import LogError
 from epochfence.log.committed_decision import NEARBY_BYTES, CommittedDecision, decision_of, newest_of_key
-from epochfence.log.interface import CommittedRecord, TopicFacts
+from epochfence.log.interface import Bounds, CommittedRecord, TopicFacts
 from epochfence.log.kafka.first_connection import open_admin
 from epochfence.log.kafka.options import lookup_config
 from epochfence.log.kafka.reader import CommittedReader, KafkaHistory, committed_record
 from epochfence.log.kafka.requests import ANSWER_TIMEOUT_S, no_answer
+from epochfence.log.sealed_range import only_sealed
 from epochfence.protocol.decisions import Checkpoint
 from epochfence.protocol.events import ToolCall
-from epochfence.protocol.seal import Seal
 from epochfence.settings import Settings
 from epochfence.wire.codec import EventDecoder, OutputDecoder, SchemaLookup
 from epochfence.wire.errors import DecodeError
@@ -86,60 +86,61 @@ class PointLookup:
 
         Raises ClusterError if the cluster does not answer within 10 s, LogError if there is no such decision.
         """
+        topic = self._facts.decisions_topic
         with self._lock:
-            topic, places = self._facts.decisions_topic, self._places[partition]
-            low, high = KafkaHistory(partition, self._admin, self._config).bounds(topic)
+            places = self._places[partition]
+            low, high = self._bounds(partition)
             before, after = _around(places, seq, low, high)
-            low, high = max(low, before.offset), high if after is None else after.offset
+            low = max(low, before.offset)
+            if after is not None:
+                high = after.offset
             for tries in count():
                 if low >= high:
                     break
                 guess = _guess(seq - _READ_ON // 4, before, after, low, high, halve=tries > 0 and tries % 2 == 0)
                 with closing(self._records(topic, partition, guess)) as records:
-                    first = next(records)
+                    first = next(records, None)
                     if first is None or first.offset >= high:
                         high = guess
                         continue
                     place = _Place(decision_of(topic, first, self._decoder).decision.seq, first.offset)
                     _remember(places, place)
-                    if 0 <= seq - place.seq <= _READ_ON and (found := self._read_on(first, records, seq)) is not None:
-                        return found
+                    if 0 <= seq - place.seq <= _READ_ON:
+                        committed = self._read_on(chain([first], records), seq)
+                        if committed is not None:
+                            return committed
                 if place.seq <= seq:
-                    before, low = place, place.offset + 1
+                    before = place
+                    low = place.offset + 1
                 else:
-                    after, high = place, guess
-            missing = f"has no decision with seq {seq}, or no checkpoint seals it yet"
-            raise LogError(f"{topic}[{partition}] {missing}. `epochfence audit verify` shows more")
+                    after = place
+                    high = guess
+        missing = f"has no decision with seq {seq}, or no checkpoint seals it yet"
+        raise LogError(f"{topic}[{partition}] {missing}. `epochfence audit verify` shows more")
 
-    def _read_on(
-        self, first: CommittedRecord, rest: Iterator[CommittedRecord | None], seq: int
-    ) -> CommittedDecision | None:
-        """The copy of a decision that counts, because an earlier, void one may have the same seq (protocol, *The
-        seal*). None if no checkpoint seals it."""
-        for record in self._sealed(chain([first], rest)):
+    def _bounds(self, partition: int) -> Bounds:
+        return KafkaHistory(partition, self._admin, self._config).bounds(self._facts.decisions_topic)
+
+    def _read_on(self, records: Iterator[CommittedRecord], seq: int) -> CommittedDecision | None:
+        """Read up to the decision with this `seq` that counts. None if no checkpoint seals it.
+
+        An earlier, void decision may have the same seq (protocol, *The seal*).
+        """
+        for record in only_sealed(records, self._decoder):
             try:
-                found = self._decoder.glance(record.value).seq
+                reached = self._decoder.glance(record.value).seq
             except DecodeError:
                 continue
-            if found >= seq:
-                return decision_of(self._facts.decisions_topic, record, self._decoder) if found == seq else None
+            if reached == seq:
+                return decision_of(self._facts.decisions_topic, record, self._decoder)
+            if reached > seq:
+                break
         return None
 
     def _sealed_records(self, partition: int, offset: int) -> Generator[CommittedRecord, None, None]:
         """The decisions that count, from an offset to the end."""
         with closing(self._records(self._facts.decisions_topic, partition, offset)) as records:
-            yield from self._sealed(records)
-
-    def _sealed(self, records: Iterator[CommittedRecord | None]) -> Iterator[CommittedRecord]:
-        seal: Seal[CommittedRecord] = Seal()
-        for record in records:
-            if record is None:
-                return
-            try:
-                sealed = seal.take(record, *self._decoder.glance(record.value))
-            except DecodeError:
-                sealed = [record]  # the reader reports it
-            yield from sealed
+            yield from only_sealed(records, self._decoder)
 
     def tool_call(self, partition: int, offset: int) -> ToolCall:
         """The ToolCall at an offset. Raises LogError if there is none, and ClusterError like `decision`."""
@@ -151,81 +152,88 @@ class PointLookup:
             raise LogError(f"{topic}[{partition}]@{offset} does not exist any more, or is no ToolCall")
         return event
 
-    def before(self, found: CommittedDecision, enough: Callable[[CommittedDecision], bool]) -> list[CommittedDecision]:
-        """See `epochfence.clients.connections.interface.LooksBack.decisions_before`. This finds the first one by
-        guesses, and then reads for at most 5 s."""
-        topic, key = self._facts.decisions_topic, found.decision.call_id.encode()
-        call, said = (key, found.decision.incarnation), list[CommittedDecision]()
+    def before(self, later: CommittedDecision, enough: Callable[[CommittedDecision], bool]) -> list[CommittedDecision]:
+        """The decisions about the same call before `later`: from the opening, up to the first that is `enough`.
+
+        This finds the opening by guesses, and then reads for at most 5 s. After that it raises ClusterError.
+        """
+        topic = self._facts.decisions_topic
+        key = later.decision.call_id.encode()
+        before: list[CommittedDecision] = []
         until_s = time.monotonic() + _SCAN_S
-        with self._lock, closing(self._sealed_records(found.partition, self._opening(found))) as records:
+        with self._lock, closing(self._sealed_records(later.partition, self._opening(later))) as records:
             for record in records:
-                if record.offset >= found.offset:
+                if record.offset >= later.offset:
                     break
                 if record.key == key:
-                    other = decision_of(topic, record, self._decoder)
-                    if (key, other.decision.incarnation) == call:
-                        said.append(other)
-                        if enough(other) or other.decision.call_seq + 1 >= found.decision.call_seq:
+                    earlier = decision_of(topic, record, self._decoder)
+                    if earlier.decision.incarnation == later.decision.incarnation:
+                        before.append(earlier)
+                        if enough(earlier) or earlier.decision.call_seq + 1 >= later.decision.call_seq:
                             break
                 elif time.monotonic() > until_s:
-                    raise no_answer(
-                        f"read {topic}[{found.partition}] from @{record.offset} on", "there are too many records"
-                    )
-        return said
+                    what = f"read {topic}[{later.partition}] from @{record.offset} on"
+                    raise no_answer(what, "there are too many records")
+        return before
 
-    def near(self, found: CommittedDecision, back: int) -> list[CommittedDecision]:
-        """See `epochfence.clients.connections.interface.ReadsNearby`."""
-        topic, key = self._facts.decisions_topic, found.decision.call_id.encode()
+    def near(self, later: CommittedDecision, back: int) -> list[CommittedDecision]:
+        """The decisions with the call_id of `later` among about `back` decisions before it, up to NEARBY_BYTES."""
+        topic = self._facts.decisions_topic
+        key = later.decision.call_id.encode()
         with self._lock:
-            earliest = KafkaHistory(found.partition, self._admin, self._config).bounds(topic).earliest
-            start = max(earliest, found.offset - 2 * back)  # each decision may be followed by a marker
-            with closing(self._sealed_records(found.partition, start)) as records:
-                before = newest_of_key(takewhile(lambda record: record.offset < found.offset, records), key)
+            earliest = self._bounds(later.partition).earliest
+            start = max(earliest, later.offset - 2 * back)  # each decision may be followed by a marker
+            with closing(self._sealed_records(later.partition, start)) as records:
+                before = newest_of_key(takewhile(lambda record: record.offset < later.offset, records), key)
         return [decision_of(topic, record, self._decoder) for record in before]
 
     def last_before(self, partition: int, offset: int) -> list[CommittedRecord]:
         """The last few thousand decisions before an offset, in one read. None of them if that takes too long."""
-        topic, until_s = self._facts.decisions_topic, time.monotonic() + _SCAN_S
-        found, size = deque[CommittedRecord](), 0
+        until_s = time.monotonic() + _SCAN_S
+        newest: deque[CommittedRecord] = deque()
+        size = 0
         with self._lock:
-            earliest = KafkaHistory(partition, self._admin, self._config).bounds(topic).earliest
+            earliest = self._bounds(partition).earliest
             with closing(self._sealed_records(partition, max(earliest, offset - _LAST_OFFSETS))) as records:
                 for record in takewhile(lambda record: record.offset < offset, records):
                     if time.monotonic() > until_s:
                         return []
-                    found.append(record)
+                    newest.append(record)
                     size += len(record.value or b"")
                     while size > NEARBY_BYTES:
-                        size -= len(found.popleft().value or b"")
-        return list(found)
+                        size -= len(newest.popleft().value or b"")
+        return list(newest)
 
-    def _opening(self, found: CommittedDecision) -> int:
+    def _opening(self, later: CommittedDecision) -> int:
         """An offset before the decision that opened the call, with no other decision on a ToolCall between them.
 
         The incarnation of a call is the offset of its ToolCall, and ToolCalls are decided in the order of their
         offsets.
         """
-        incarnation = found.decision.incarnation
+        incarnation = later.decision.incarnation
         assert incarnation is not None, "a call that was opened has one"
-        topic = self._facts.decisions_topic
-        low = KafkaHistory(found.partition, self._admin, self._config).bounds(topic).earliest
-        high, step = found.offset, _NEAR
+        low = self._bounds(later.partition).earliest
+        high = later.offset
+        step = _NEAR
         while low < high:
             # Most calls are young. So go back in growing steps first, and then search by halves.
             guess = max(low, high - step) if step else (low + high) // 2
-            progress = self._first_progress(found.partition, guess, found.offset)
+            progress = self._first_progress(later.partition, guess, later.offset)
             if progress is None or progress.tool_calls > incarnation:
-                high, step = guess, 4 * step
+                high = guess
+                step *= 4
             else:
-                low, step = progress.offset + 1, 0
+                low = progress.offset + 1
+                step = 0
         return low
 
     def _first_progress(self, partition: int, offset: int, end: int) -> _Progress | None:
         """The first decision from here on that shows how far ToolCalls are decided, or None."""
-        topic, tool_calls = self._facts.decisions_topic, self._facts.input_topics[INPUT_TOPICS.index("tool-calls")]
+        topic = self._facts.decisions_topic
+        tool_calls = self._facts.input_topics[INPUT_TOPICS.index("tool-calls")]
         with closing(self._records(topic, partition, offset)) as records:
             for record in records:
-                if record is None or record.offset >= end:
+                if record.offset >= end:
                     break
                 decision = decision_of(topic, record, self._decoder).decision
                 if decision.input.topic == tool_calls:
@@ -239,14 +247,12 @@ class PointLookup:
         """The newest checkpoint of a partition, or None if it has no decision."""
         topic = self._facts.decisions_topic
         with self._lock:
-            bounds = KafkaHistory(partition, self._admin, self._config).bounds(topic)
+            bounds = self._bounds(partition)
             back = 2  # the last decision and the marker that commits it
             while True:
                 start = max(bounds.earliest, bounds.high_watermark - back)
                 with closing(self._records(topic, partition, start)) as records:
                     for record in records:
-                        if record is None:
-                            break
                         checkpoint = decision_of(topic, record, self._decoder).decision.checkpoint
                         if checkpoint is not None:
                             return checkpoint
@@ -257,10 +263,10 @@ class PointLookup:
     def _first(self, topic: str, partition: int, offset: int) -> CommittedRecord | None:
         """The first committed record at an offset or after it, or None."""
         with closing(self._records(topic, partition, offset)) as records:
-            return next(records)
+            return next(records, None)
 
-    def _records(self, topic: str, partition: int, offset: int) -> Generator[CommittedRecord | None, None, None]:
-        """The committed records from an offset on, then None at the end."""
+    def _records(self, topic: str, partition: int, offset: int) -> Generator[CommittedRecord, None, None]:
+        """The committed records from an offset to the end. Raises ClusterError if none arrives for 10 s."""
         reader = self._readers.get(topic)
         if reader is None:
             reader = self._readers[topic] = CommittedReader(self._config, topic)
@@ -272,7 +278,7 @@ class PointLookup:
                     yield committed_record(message)
                     deadline = time.monotonic() + ANSWER_TIMEOUT_S
                 if reader.ends:
-                    yield None
+                    return
         finally:
             reader.consumer.unassign()
         raise no_answer(f"read {topic}[{partition}]@{offset}", "no record arrived")

@@ -23,7 +23,14 @@ from epochfence.audit.archive import all_partitions
 from epochfence.audit.stories import with_events
 from epochfence.errors import AccessError, ClusterError, LogError, UsageError
 from epochfence.log.committed_decision import decision_of
-from epochfence.log.interface import INPUT_MESSAGE_MAX_BYTES, LOOK_BACK, Bounds, CommittedRecord, History, LogRecord
+from epochfence.log.interface import (
+    INPUT_MESSAGE_MAX_BYTES,
+    Bounds,
+    CommittedRecord,
+    History,
+    LogRecord,
+    look_back_from,
+)
 from epochfence.log.kafka.errors import NO_TOPIC
 from epochfence.log.kafka.first_connection import open_admin
 from epochfence.log.kafka.options import reader_config, sender_config
@@ -180,7 +187,7 @@ class _Publisher:
         sealed = SealedRecords(topic, decoder, positions)
         reader = CommittedReader(reader_config(self._settings, self._bootstrap), topic)
         with closing(reader.consumer), closing(EventProducer(sender_config(self._settings, self._bootstrap))) as out:
-            reader.begin({number: max(bounds[number].earliest, at - LOOK_BACK) for number, at in positions.items()})
+            reader.begin({number: look_back_from(at, bounds[number].earliest) for number, at in positions.items()})
             while not self._stopping():
                 found = sealed.of(reader.fetch())
                 if found.next_offsets:
