@@ -51,7 +51,7 @@ MOVED = {
     "clients.answering": "clients.round_trip",
     "clients.attending.attendant": "clients.dispatch_loop",
     "clients.attending.dispatches": "clients.open_dispatches",
-    "clients.attending.grouped": "clients.dispatch_loop",
+    "clients.attending.grouped": "clients.journal.grouped",
     "clients.checking": "clients.bodies",
     "clients.course": "clients.call_run",
     "clients.reading.committed_log": "log.kafka.committed_log",

@@ -160,7 +160,7 @@ one = journal.starts(TOPIC, "gateway", "one")
 one.begin([start()])
 
 def half(execute):
-    one._hold(execute)
+    one._lock_owner(execute)
     one._insert(execute, start("half"))
     print("in the middle", flush=True)
     sys.stdin.readline()

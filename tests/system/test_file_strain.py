@@ -178,7 +178,7 @@ def test_a_client_that_was_too_slow_misses_nothing(served: Path) -> None:
         ):
             assert isinstance(slow, FileConnection)
             assert slow._transport is not None
-            first = slow._wire
+            first = slow._socket
             seen: list[int] = []
 
             async def follow() -> None:
@@ -197,7 +197,7 @@ def test_a_client_that_was_too_slow_misses_nothing(served: Path) -> None:
             while len(seen) < 42:
                 await asyncio.sleep(0.05)
             following.cancel()
-            assert slow._wire is not first  # it was hung up on, and has come back
+            assert slow._socket is not first  # it was hung up on, and has come back
             assert isinstance(
                 await Planner(slow, compensated_elsewhere=True).run(nothing, timeout_ms=60_000), Committed
             )

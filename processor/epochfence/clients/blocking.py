@@ -103,7 +103,11 @@ class BlockingConnection:
 
 @contextmanager
 def connect(settings: "Settings | str | None" = None) -> Iterator[BlockingConnection]:
-    """See `epochfence.clients.connections.opening.connect`."""
+    """Open a connection to a log, with an event loop in a thread of its own, and close both at the end.
+
+    `settings` is a Settings object, `file:PATH` or `host:port`. None means `epochfence.toml` and the environment. It
+    raises the errors of `epochfence.clients.connect`.
+    """
     with event_loop() as loop:
         opened = log_connection.connect(settings)
         connection = BlockingConnection(loop, asyncio.run_coroutine_threadsafe(opened.__aenter__(), loop).result())
@@ -124,7 +128,8 @@ def event_loop() -> Iterator[asyncio.AbstractEventLoop]:
     keep_spare_threads()
     loop = asyncio.new_event_loop()
     loop.set_default_executor(ThreadPool(_DEFAULT_THREADS, "epochfence-asyncio"))
-    home, ends = Home(loop), threading.Event()
+    home = Home(loop)
+    ends = threading.Event()
     thread = threading.Thread(target=_run_until, args=(ends, loop), name="epochfence-clients", daemon=True)
     thread.start()
     try:
@@ -174,7 +179,8 @@ def waiting(
 
 
 class Planner:
-    """See `epochfence.clients.planner.Planner`. The methods are the same, and they wait for their answers."""
+    """Opens calls and follows them to their ends, with the methods of `epochfence.clients.Planner`. Each method waits
+    for its answer."""
 
     def __init__(
         self,
@@ -236,7 +242,7 @@ class _DispatchClient:
         self._connection.wait_for(self._client.run())
 
     def stop(self, grace_ms: int = GRACE_MS) -> None:
-        """Stop it, and return at once. See `stop` of the asyncio client."""
+        """Stop it, and return at once. Functions that still run after `grace_ms` are cancelled."""
         self._connection.soon(self._client.stop, grace_ms)
 
 
@@ -261,7 +267,8 @@ class _CompensatorOptions(_Options, total=False):
 
 
 class ToolGateway(_DispatchClient):
-    """See `epochfence.clients.gateway.ToolGateway`. The options are the same."""
+    """Runs the functions in `tools` for the calls of its runner, with the options of
+    `epochfence.clients.ToolGateway`."""
 
     def __init__(
         self, connection: BlockingConnection, tools: Mapping[str, ToolFunction], **options: Unpack[_GatewayOptions]
@@ -270,7 +277,7 @@ class ToolGateway(_DispatchClient):
 
 
 class Compensator(_DispatchClient):
-    """See `epochfence.clients.compensator.Compensator`. The options are the same."""
+    """Undoes the calls that are given up, with the options of `epochfence.clients.Compensator`."""
 
     def __init__(
         self,
@@ -282,12 +289,12 @@ class Compensator(_DispatchClient):
         super().__init__(connection, self._compensator)
 
     def register(self, tool: str, function: CompensationFunction) -> None:
-        """See `register` of the asyncio client."""
+        """Undo the calls of this tool with this function from now on, also the calls that wait."""
         self._compensator.register(tool, function)
 
 
 class Decisions:
-    """See `epochfence.clients.reading.decision_reader.Decisions`."""
+    """The committed decisions that are `wanted`, with the methods of `epochfence.clients.Decisions`."""
 
     def __init__(self, connection: BlockingConnection, wanted: DecisionFilter = EVERY_DECISION) -> None:
         self._connection = connection
@@ -303,12 +310,12 @@ class Decisions:
                 except StopAsyncIteration:
                     return
         finally:
-            self._connection.wait_for(_closed(decisions))
+            self._connection.wait_for(_close(decisions))
 
     def apply(
         self, engine: "Engine", handler: "Handler", *, view: str, follow: bool = True, shared: bool = False
     ) -> None:
-        """See `apply` of the asyncio client. The handler runs in a thread."""
+        """Commit the writes of `handler(connection, decision)` exactly once for each decision. It runs in a thread."""
         self._connection.wait_for(self._decisions.apply(engine, handler, view=view, follow=follow, shared=shared))
 
 
@@ -316,6 +323,6 @@ async def _next(decisions: AsyncIterator[CommittedDecision]) -> CommittedDecisio
     return await anext(decisions)
 
 
-async def _closed(decisions: AsyncIterator[CommittedDecision]) -> None:
+async def _close(decisions: AsyncIterator[CommittedDecision]) -> None:
     if isinstance(decisions, AsyncGenerator):
         await decisions.aclose()

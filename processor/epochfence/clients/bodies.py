@@ -38,7 +38,9 @@ class NoBodyError(UsageError, TypeError):
     """The value has no form as a body. The message names its type and not the value, so it may be logged."""
 
     def __init__(self, given: object, why: str = "") -> None:
-        self.given = type(given).__name__ + (why and f": {why}")
+        self.given = type(given).__name__
+        if why:
+            self.given += f": {why}"
         super().__init__(f"arguments and answers are bytes, str, None or a value with a JSON form, not {self.given}")
 
 
@@ -60,10 +62,13 @@ def as_payload(body: Body) -> bytes | None:
 
 
 def _canonical(value: Any) -> str:
+    """The canonical JSON of a value. Raises NoBodyError if it has none."""
     try:
         # The way through JSON makes names to text and tuples to lists. A program that reads the value back gets these
         # too.
-        return canonical_json(json.loads(json.dumps(value, default=_known_to_json), object_pairs_hook=_each_once))
+        return canonical_json(
+            json.loads(json.dumps(value, default=_known_to_json), object_pairs_hook=_refuse_double_names)
+        )
     except NoBodyError as error:
         raise NoBodyError(value, f"{error.given} in it has no JSON") from None
     except RecursionError:
@@ -72,13 +77,13 @@ def _canonical(value: Any) -> str:
         raise NoBodyError(value, "it contains itself, a number such as NaN, or a name twice") from None
 
 
-def _each_once(pairs: Iterable[tuple[str, Any]]) -> dict[str, Any]:
+def _refuse_double_names(pairs: Iterable[tuple[str, Any]]) -> dict[str, Any]:
     """Raises ValueError for a name that is there twice, as in {1: …, "1": …}."""
     pairs = list(pairs)
-    found = dict(pairs)
-    if len(found) < len(pairs):
+    by_name = dict(pairs)
+    if len(by_name) < len(pairs):
         raise ValueError("a name is there twice")
-    return found
+    return by_name
 
 
 def _known_to_json(value: Any) -> Any:
@@ -140,17 +145,31 @@ _fit: "WeakSet[Callable[..., Any]]" = WeakSet()
 
 def refuse_without_body(function: Callable[..., Any], name: str) -> None:
     """Raise UsageError if the function's answer could never be sent. Call this before the function has an effect."""
-    called = function.func if isinstance(function, partial) else function
-    called = called if inspect.isroutine(called) else type(called).__call__
-    called = called.__func__ if inspect.ismethod(called) else called
-    if not inspect.isfunction(called):
-        _refuse_unfit(called, name)
-    elif called not in _fit and _refuse_unfit(called, name):
+    called = _routine_of(function)
+    can_be_remembered = inspect.isfunction(called)
+    if can_be_remembered and called in _fit:
+        return
+    is_final = _refuse_unfit(called, name)
+    if is_final and can_be_remembered:
         _fit.add(called)
 
 
+def _routine_of(function: Callable[..., Any]) -> Callable[..., Any]:
+    """The function that has the annotations: the one inside a `partial`, a method or a callable object."""
+    if isinstance(function, partial):
+        function = function.func
+    if not inspect.isroutine(function):
+        function = type(function).__call__
+    if inspect.ismethod(function):
+        return function.__func__
+    return function
+
+
 def _refuse_unfit(called: Callable[..., Any], name: str) -> bool:
-    """Returns whether the check is final. It is not final if the type of the answer may be defined later."""
+    """Raise UsageError for a generator, or if the annotation of the answer has no JSON form.
+
+    Returns whether the check is final. It is not final if the type of the answer may be defined later.
+    """
     if inspect.isgeneratorfunction(called) or inspect.isasyncgenfunction(called):
         raise UsageError(f"{name} is a generator function: it must return its answer, not yield it")
     if hasattr(called, "__wrapped__"):

@@ -16,11 +16,13 @@ from dataclasses import dataclass, replace
 from epochfence.clients.attention import Attention, AttentionFunction, log_options
 from epochfence.clients.bodies import Body, as_payload, must_be_functions
 from epochfence.clients.connections.interface import Batch, Connection, home_of
-from epochfence.clients.dispatch_loop import DispatchLoop, Grouped
-from epochfence.clients.handlers import Said, end_of, records_messages, warn_of_outcome, with_message
+from epochfence.clients.dispatch_loop import DispatchLoop
+from epochfence.clients.handlers import FunctionOutcome, end_of, records_messages, warn_of_outcome, with_message
+from epochfence.clients.journal.grouped import Grouped
 from epochfence.clients.journal.interfaces import Done, DoneJournal, ErasesAnswers, Journal
 from epochfence.clients.open_dispatches import OpenDispatch
-from epochfence.clients.round_trip import again_and_again, new_id
+from epochfence.clients.retries import retry
+from epochfence.clients.round_trip import new_id
 from epochfence.clients.token import FenceToken
 from epochfence.errors import PortableError, UsageError, must_be, must_be_function
 from epochfence.log.committed_decision import CommittedDecision
@@ -134,8 +136,8 @@ class Compensator(DispatchLoop):
         asyncio.run(main())
     """
 
-    one_at_a_time_of_a_call = skips_finished_calls = True
-
+    one_at_a_time_of_a_call = True
+    skips_finished_calls = True
     answers_with = Compensation
 
     def __init__(
@@ -163,7 +165,8 @@ class Compensator(DispatchLoop):
         self._handlers = handlers
         self._registered: dict[str, CompensationFunction] = {}
         self._journal = journal
-        self._retry_first_ms, self._retry_max_ms = retry_first_ms, retry_max_ms
+        self._retry_first_ms = retry_first_ms
+        self._retry_max_ms = retry_max_ms
         self._is_ours = is_ours
         self._attention = Attention(connection, on_attention, self._has_function, self._moved.set)
         self._warned: set[str] = set()
@@ -176,6 +179,7 @@ class Compensator(DispatchLoop):
         self._keys_to_erase: list[str] = []
         self._forgot_at_ms = 0
         self._written_before: dict[tuple[str, int], int] = {}
+        """What the connection had written when this compensator began."""
         self._decided: dict[tuple[str, int], int] = {}
         """(input topic, partition) -> offset up to which decisions were read."""
         self._awaited: dict[tuple[str, int], int] = {}
@@ -200,7 +204,11 @@ class Compensator(DispatchLoop):
     # ---- start and journal --------------------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """See DispatchLoop."""
+        """Undo calls until `stop` is called. This works once for each object, in the event loop of its connection.
+
+        It waits while the cluster does not answer. Raises UsageError if a topic is missing or may not be used, LogError
+        if the log contradicts itself, and the errors of the journal.
+        """
         _RUNNING.add(self)
         try:
             await super().run()
@@ -208,11 +216,12 @@ class Compensator(DispatchLoop):
             _RUNNING.discard(self)
 
     async def _begin(self) -> Mapping[int, int]:
+        """Open the journal. Returns for each partition the offset where the reading begins."""
         self._written_before = dict(self._connection.written)
         topic_id = self._connection.decisions_topic_id
         self._keys: DoneJournal = await in_thread(self._journal.done_keys, topic_id, self.name)
         self._looking: Grouped[str, Done | None] = Grouped(self._keys.done)
-        self._finishing: Grouped[tuple[Done, int], Done] = Grouped(self._finish)
+        self._finishing: Grouped[tuple[Done, int], Done] = Grouped(self._record_done)
         return await in_thread(self._keys.positions)
 
     async def _settle_earlier_starts(self) -> None:
@@ -228,9 +237,14 @@ class Compensator(DispatchLoop):
         await self._finishing.close()
 
     async def _save(self, positions: Mapping[int, int]) -> None:
+        """Write to the journal where the next start reads, and erase the payloads that the log has accepted.
+
+        The positions stay before each call of which a person is not told yet. Old keys are forgotten once an hour.
+        """
         now_ms = self._connection.now_ms()
         await in_thread(self._keys.move, self._attention.held(positions))
-        if (keys := list(self._keys_to_erase)) and isinstance(self._keys, ErasesAnswers):
+        keys = list(self._keys_to_erase)
+        if keys and isinstance(self._keys, ErasesAnswers):
             await in_thread(self._keys.erase, keys)
         del self._keys_to_erase[: len(keys)]
         if now_ms - self._forgot_at_ms > _FORGET_EVERY_MS:
@@ -253,12 +267,12 @@ class Compensator(DispatchLoop):
             # Decisions about older events may lie before the position where this compensator began to read.
             if offset > self._written_before.get(place, -1)
         }
-        await self._wait_until(lambda: self._caught_up and self._has_read_what_is_awaited())
+        await self._wait_until(lambda: self._caught_up and self._has_read_awaited_decisions())
         self._start_only(frozenset(opened.call_id for opened in self._open))
         await self._wait_until(lambda: not self._calls_to_undo())
         await self._attention.finish()
 
-    def _has_read_what_is_awaited(self) -> bool:
+    def _has_read_awaited_decisions(self) -> bool:
         return all(self._decided.get(place, -1) >= offset for place, offset in self._awaited.items())
 
     def _calls_to_undo(self) -> int:
@@ -272,7 +286,7 @@ class Compensator(DispatchLoop):
         calls = self._calls_to_undo()
         if calls:
             what = "the compensator stops before all calls are undone"
-        elif not self._has_read_what_is_awaited():
+        elif not self._has_read_awaited_decisions():
             what = "the compensator stops before all events are decided, and some calls may still have to be undone"
         else:
             return
@@ -282,6 +296,7 @@ class Compensator(DispatchLoop):
     # ---- a try ----------------------------------------------------------------------------------------------------
 
     def _wait_s(self, opened: OpenDispatch) -> float:
+        """The pause before this try: the head start of the call's own process, and a retry delay that doubles."""
         wait_ms = self._maker_first_ms(opened)
         if opened.attempt >= 2:
             doublings = min(opened.attempt - 2, 32)
@@ -289,6 +304,8 @@ class Compensator(DispatchLoop):
         return min(wait_ms, opened.timeout_ms) / 1000
 
     def _maker_first_ms(self, opened: OpenDispatch) -> int:
+        """The time for which this process still leaves the call to the process that has made it. 0 for its own
+        calls."""
         if self._is_ours is None or self._is_ours(opened.call_id):
             return 0
         passed_ms = max(self._connection.now_ms() - opened.decided_at_ms, 0)
@@ -300,9 +317,12 @@ class Compensator(DispatchLoop):
     def _handler(self, tool: str) -> CompensationFunction | None:
         if tool in self._registered:
             return self._registered[tool]
-        return self._handlers.get(tool) if isinstance(self._handlers, Mapping) else self._handlers
+        if isinstance(self._handlers, Mapping):
+            return self._handlers.get(tool)
+        return self._handlers
 
     async def _act_on(self, opened: OpenDispatch) -> None:
+        """Answer a COMPENSATE dispatch: with the journal's OK if its key is done, otherwise by running the function."""
         function = self._handler(opened.tool)
         if function is None:
             self._warn_of(opened.tool)
@@ -316,10 +336,12 @@ class Compensator(DispatchLoop):
             await self._compensate(function, opened, dispatch)
 
     def _erase_later(self, done: Done) -> None:
+        """Note that the journal may drop the payload of this key when the log has accepted the answer."""
         if done.payload:
             self._keys_with_payload[done.execution_id] = done.key
 
-    def _finish(self, done_at_ms: Sequence[tuple[Done, int]]) -> list[Done]:
+    def _record_done(self, done_at_ms: Sequence[tuple[Done, int]]) -> list[Done]:
+        """Record a group of keys as done, at the time of the last one. Returns the journal's first entry for each."""
         return self._keys.finish([done for done, _ in done_at_ms], done_at_ms[-1][1])
 
     def _warn_of(self, tool: str) -> None:
@@ -328,6 +350,7 @@ class Compensator(DispatchLoop):
             log.warning("this compensator has no function for the tool, and ignores its calls", tool=tool)
 
     async def _compensate(self, function: CompensationFunction, opened: OpenDispatch, dispatch: Dispatch) -> None:
+        """Run the function once, record the key if the effect is gone, and send the answer."""
         execution_id = new_id()
         run = CompensationRun(
             opened.call_id,
@@ -346,10 +369,12 @@ class Compensator(DispatchLoop):
         except NoAnswer:
             return
         if outcome is Outcome.OK:
-            # If another compensator was first, use its execution in the answer.
             done = Done(dispatch.idempotency_key, execution_id, payload)
-            _, execution_id, payload = done = await self._finishing.do((done, self._connection.now_ms()))
-            self._erase_later(done)
+            first_done = await self._finishing.do((done, self._connection.now_ms()))
+            # If another compensator was first, the answer has its execution and its payload.
+            execution_id = first_done.execution_id
+            payload = first_done.payload
+            self._erase_later(first_done)
         elif opened.attempt >= _KEEPS_FAILING and not why.startswith(Why.REFUSED):
             self._log_once_as_failing(run, dispatch.idempotency_key, why)
         await self._answer(opened, execution_id, outcome, payload, why)
@@ -386,7 +411,7 @@ class Compensator(DispatchLoop):
         if event.payload is not None:
             self._unread[event.event_id] = event
         try:
-            await again_and_again(lambda: self._connection.append(event))
+            await retry(lambda: self._connection.append(event))
         except TooLargeError as error:
             if event.payload is None:
                 raise
@@ -402,12 +427,19 @@ class Compensator(DispatchLoop):
         if batch.caught_up:
             self._attention.tell()
 
-    def _read_back(self, found: CommittedDecision) -> None:
-        self._attention.take(found)
-        decision = found.decision
+    def _read_back(self, committed: CommittedDecision) -> None:
+        """Note how far the inputs are decided, and what the log has made of an answer of this compensator.
+
+        The payload of an accepted answer may leave the journal. An answer that was too large is sent without its
+        payload.
+        """
+        self._attention.take(committed)
+        decision = committed.decision
         self._decided[decision.input.topic, decision.input.partition] = decision.input.offset
-        if decision.verdict in _ACCEPTED and (key := self._keys_with_payload.pop(decision.execution_id or "", None)):
-            self._keys_to_erase.append(key)
+        if decision.verdict in _ACCEPTED:
+            key = self._keys_with_payload.pop(decision.execution_id or "", None)
+            if key:
+                self._keys_to_erase.append(key)
         event = self._unread.get(decision.input.event_id)
         if event is None or decision.call_id != event.call_id or decision.event is not EventType.COMPENSATION:
             return
@@ -437,7 +469,7 @@ class MissingCompensators:
         if self._elsewhere or tool in self._known:
             return
         self._known.add(tool)
-        if not any(each.undoes(self._decisions_topic_id, tool) for each in _RUNNING):
+        if not any(compensator.undoes(self._decisions_topic_id, tool) for compensator in _RUNNING):
             log.warning(
                 "no compensator in this process undoes this tool: a call that is given up waits for a person, unless "
                 "another process undoes it",
@@ -450,7 +482,7 @@ def _is_compensation(dispatch: Dispatch) -> bool:
     return dispatch.action is Action.COMPENSATE
 
 
-async def _run(function: CompensationFunction, run: CompensationRun, messages: bool) -> Said:
+async def _run(function: CompensationFunction, run: CompensationRun, messages: bool) -> FunctionOutcome:
     """Run the function to its end and return its outcome. Raises NoAnswer, CancelledError if this is cancelled, and
     no other error."""
     end = await end_of(function, run)
@@ -458,9 +490,16 @@ async def _run(function: CompensationFunction, run: CompensationRun, messages: b
         raise end.error
     if isinstance(end.error, NotCompensated):
         text = without_credentials((end.error.payload or b"").decode(errors="replace"))
-        why = text if text == Why.NO_UNDO else f"{end.error.remark}\n{text if messages else ''}"
-        return Said(Outcome.FAILED, end.error.payload, why)
+        if text == Why.NO_UNDO:
+            why = text
+        elif messages:
+            why = f"{end.error.remark}\n{text}"
+        else:
+            why = f"{end.error.remark}\n"
+        return FunctionOutcome(Outcome.FAILED, end.error.payload, why)
     if end.error is None:
-        return Said(Outcome.OK, end.payload)
+        return FunctionOutcome(Outcome.OK, end.payload)
     why = warn_of_outcome("a compensation", run.tool, run.call_id, end.error)
-    return Said(Outcome.UNKNOWN, None, with_message(why, end.error) if messages else why)
+    if messages:
+        why = with_message(why, end.error)
+    return FunctionOutcome(Outcome.UNKNOWN, None, why)

@@ -10,11 +10,10 @@ The order of the steps keeps the promises of both:
 
 import asyncio
 from abc import ABC, abstractmethod
-from collections import deque
-from collections.abc import Callable, Coroutine, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Mapping
 from contextlib import suppress
 from heapq import heapify, heappop, heappush
-from typing import Any, ClassVar, Generic, NamedTuple, Self, TypeVar
+from typing import Any, ClassVar, NamedTuple, Self
 
 from epochfence.clients.connections.interface import (
     Batch,
@@ -24,8 +23,10 @@ from epochfence.clients.connections.interface import (
 )
 from epochfence.clients.connections.log_reader import reader_of
 from epochfence.clients.journal.file import JournalError
+from epochfence.clients.journal.grouped import Grouped as Grouped
 from epochfence.clients.open_dispatches import OpenDispatch, OpenDispatches
-from epochfence.clients.round_trip import again_and_again, end_tasks, pauses_s
+from epochfence.clients.retries import pauses_s, retry
+from epochfence.clients.round_trip import end_tasks
 from epochfence.clients.token import FenceToken
 from epochfence.errors import AccessError, ClusterError, LogError, UsageError
 from epochfence.log.committed_decision import CommittedDecision
@@ -33,91 +34,8 @@ from epochfence.logger import Log
 from epochfence.protocol.decisions import Dispatch
 from epochfence.protocol.events import Event
 from epochfence.system.asyncio_compat import timeout_at
-from epochfence.system.threads import in_thread
-
-# ---- journal writes in groups -----------------------------------------------------------------------------------
-
 
 log = Log()
-
-Item = TypeVar("Item")
-Value = TypeVar("Value")
-
-_MAX_ITEMS = 256
-
-
-class Grouped(Generic[Item, Value]):
-    """Gives items to `write` in groups of up to 256, in a thread, one group after the other.
-
-    A journal waits for the disk at each write. In groups, thousands of writes a second share some hundred waits.
-    `write` returns a value for each item, or raises an error for all of them. If the journal is blocked, the write is
-    repeated until `close`.
-    """
-
-    def __init__(self, write: Callable[[Sequence[Item]], Sequence[Value]]) -> None:
-        self._write = write
-        self._waiting: deque[tuple[Item, asyncio.Future[Value]]] = deque()
-        self._writing: asyncio.Task[None] | None = None
-        self._closing = asyncio.Event()
-
-    async def do(self, item: Item) -> Value:
-        """Return the value of the item when it is written. Raises the errors of `write`.
-
-        If this is cancelled, the item may still be written.
-        """
-        loop = asyncio.get_running_loop()
-        written: asyncio.Future[Value] = loop.create_future()
-        self._waiting.append((item, written))
-        if not self._is_writing():
-            self._writing = loop.create_task(self._write_all())
-        return await written
-
-    async def close(self) -> None:
-        """Wait until all items are written. A write to a blocked journal is not repeated any more."""
-        self._closing.set()
-        while self._writing is not None and self._is_writing():
-            await asyncio.wait([self._writing])
-        self._closing.clear()
-
-    def _is_writing(self) -> bool:
-        # If a task is cancelled before it begins, its `finally` does not run.
-        return self._writing is not None and not self._writing.done()
-
-    async def _write_all(self) -> None:
-        try:
-            while self._waiting:
-                group = [self._waiting.popleft() for _ in range(min(_MAX_ITEMS, len(self._waiting)))]
-                await self._write_group(group)
-        finally:
-            self._writing = None
-
-    async def _write_group(self, group: list[tuple[Item, "asyncio.Future[Value]"]]) -> None:
-        try:
-            values = await self._written([item for item, _ in group])
-        except Exception as error:  # noqa: BLE001 - the callers get every error
-            for _, written in group:
-                if not written.done():
-                    written.set_exception(error)
-            return
-        for (_, written), value in zip(group, values, strict=True):
-            if not written.done():  # its caller may have been cancelled
-                written.set_result(value)
-
-    async def _written(self, items: list[Item]) -> Sequence[Value]:
-        pauses = pauses_s()
-        while True:
-            try:
-                return await in_thread(self._write, items)
-            except ClusterError as error:
-                if self._closing.is_set():
-                    raise
-                log.warning("the journal cannot be written at the moment", why=str(error))
-                with suppress(TimeoutError):
-                    await asyncio.wait_for(self._closing.wait(), next(pauses))
-
-
-# ---- the loop ---------------------------------------------------------------------------------------------------
-
 
 GRACE_MS = 30_000
 SAVE_EVERY_S = 1.0
@@ -159,8 +77,14 @@ class DispatchLoop(ABC):
         self._next_turns: dict[str, _Turn] = {}
         """call_id -> the next turn of a call whose function still runs."""
         self._running: dict[asyncio.Task[None], str] = {}
+        """The task of each running function -> its call_id."""
         self._others: set[asyncio.Task[None]] = set()
-        self._wake, self._moved, self._stopping = asyncio.Event(), asyncio.Event(), asyncio.Event()
+        """Tasks that `concurrency` does not limit, such as those that send an answer again."""
+        self._wake = asyncio.Event()
+        """Set when a dispatch may be ready to start."""
+        self._moved = asyncio.Event()
+        """Set when the positions have changed since they were saved."""
+        self._stopping = asyncio.Event()
         self._changed = asyncio.Event()
         """Set after each reading and each failure. See `_wait_until`."""
         self._last_calls: frozenset[str] | None = None
@@ -172,8 +96,9 @@ class DispatchLoop(ABC):
         self._run_task: asyncio.Task[None] | None = None
         self._block_task: asyncio.Task[Any] | None = None
         """The task with the `async with` block."""
-        self._leaving = self._has_cancelled_block = False
-        self._saves = True
+        self._leaving = False
+        self._has_cancelled_block = False
+        self._has_saved = True
         """Whether the journal took the last positions."""
 
     # ---- for subclasses ---------------------------------------------------------------------------------------------
@@ -196,7 +121,7 @@ class DispatchLoop(ABC):
         """Record where the next start begins to read."""
 
     @abstractmethod
-    def _read_back(self, found: CommittedDecision) -> None:
+    def _read_back(self, committed: CommittedDecision) -> None:
         """Called for each decision. It may be about an answer of this client."""
 
     @abstractmethod
@@ -231,17 +156,17 @@ class DispatchLoop(ABC):
         self.stop(self._grace_ms)
         await self._run_task
 
-    def _cancel_block(self, whole: "asyncio.Task[None]") -> None:
+    def _cancel_block(self, run_task: "asyncio.Task[None]") -> None:
         """Cancel the `async with` block if the loop has failed. Otherwise the block would go on without it."""
-        failed = not whole.cancelled() and whole.exception() is not None
-        if failed and not self._leaving and self._block_task is not None and not self._block_task.done():
+        if run_task.cancelled() or run_task.exception() is None or self._leaving:
+            return
+        if self._block_task is not None and not self._block_task.done():
             self._has_cancelled_block = self._block_task.cancel()
 
     def stop(self, grace_ms: int = GRACE_MS) -> None:
         """Stop the loop; then `run` returns. Functions that still run after `grace_ms` are cancelled.
 
-        A gateway starts no more tools. A compensator first undoes the calls that are given up: see
-        docs/clients/README.md.
+        A gateway starts no more tools. A compensator first undoes the calls that are given up.
         """
         self._grace_ms = grace_ms
         self._stopping.set()
@@ -265,8 +190,9 @@ class DispatchLoop(ABC):
             home.require_this_loop()
         await require_right_to_write(self._connection, self.answers_with)
         positions = dict(await self._begin())
-        tasks = [self._spawned(work) for work in (self._read(positions), self._start_ready(), self._save_as_it_moves())]
-        starting = tasks[1]
+        reading = self._spawned(self._read(positions))
+        starting = self._spawned(self._start_ready())
+        saving = self._spawned(self._save_as_it_moves())
         try:
             await self._wait_for_any(self._failed, self._stopping)
             until_s = asyncio.get_running_loop().time() + self._grace_ms / 1000
@@ -280,7 +206,7 @@ class DispatchLoop(ABC):
         finally:
             if self._timer is not None:
                 self._timer.cancel()
-            await end_tasks([*tasks, *self._running, *self._others])
+            await end_tasks([reading, starting, saving, *self._running, *self._others])
             await self._end()
         if self._failure is not None:
             raise self._failure
@@ -295,13 +221,14 @@ class DispatchLoop(ABC):
             for wait in waits:
                 wait.cancel()
 
-    async def _wait_until(self, seen: Callable[[], bool]) -> None:
-        """Wait until `seen` returns true or the loop fails. Only one task may wait here at a time."""
-        while self._failure is None and not seen():
+    async def _wait_until(self, condition: Callable[[], bool]) -> None:
+        """Wait until `condition` returns true or the loop fails. Only one task may wait here at a time."""
+        while self._failure is None and not condition():
             self._changed.clear()
             await self._changed.wait()
 
     async def _wait_for_running(self, until_s: float) -> None:
+        """Wait until no function and no other task runs, the loop has failed, or the loop's clock shows `until_s`."""
         loop = asyncio.get_running_loop()
         while running := [*self._running, *self._others]:
             if loop.time() >= until_s or self._failure is not None:
@@ -309,11 +236,13 @@ class DispatchLoop(ABC):
             await asyncio.wait(running, timeout=until_s - loop.time())
 
     def _spawned(self, work: Coroutine[Any, Any, None]) -> "asyncio.Task[None]":
+        """Start a task whose error ends the whole loop."""
         task = asyncio.get_running_loop().create_task(work)
         task.add_done_callback(self._note_failure)
         return task
 
     def _note_failure(self, task: "asyncio.Task[None]") -> None:
+        """If a task has ended with an error, keep the first such error and wake `run`, which raises it."""
         if not task.cancelled() and task.exception() is not None:
             self._failure = self._failure or task.exception()
             if isinstance(self._failure, Exception):  # KeyboardInterrupt and SystemExit need no log line
@@ -332,7 +261,9 @@ class DispatchLoop(ABC):
     # ---- reading --------------------------------------------------------------------------------------------------
 
     async def _read(self, positions: dict[int, int]) -> None:
-        pauses, is_first = pauses_s(), True
+        """Read decisions without end. After an error of the cluster, read on from `positions`, which move along."""
+        pauses = pauses_s()
+        is_first = True
         while True:
             try:
                 if self.skips_finished_calls and is_first:
@@ -354,16 +285,17 @@ class DispatchLoop(ABC):
 
     async def _skip_archived(self, positions: dict[int, int]) -> bool:
         """Move the positions past archived decisions, which have no open dispatch. Returns whether one has moved."""
-        begins = await again_and_again(reader_of(self._connection).archived_to)
+        begins = await retry(reader_of(self._connection).archived_to)
         moved = {number: begin for number, begin in begins.items() if positions.get(number, 0) < begin}
         self._open.drop_before(moved)
         positions |= moved
         return bool(moved)
 
     def _take(self, batch: Batch) -> None:
-        for found in batch.decisions:
-            self._open.take(found)
-            self._read_back(found)
+        """Update the open dispatches with a batch of decisions, and wake the tasks that wait for news."""
+        for committed in batch.decisions:
+            self._open.take(committed)
+            self._read_back(committed)
         self._open.read_up_to(batch.next_offsets)
         if self._open or self._queue or batch.caught_up != self._caught_up:
             self._wake.set()
@@ -375,23 +307,29 @@ class DispatchLoop(ABC):
     # ---- starting -------------------------------------------------------------------------------------------------
 
     async def _start_ready(self) -> None:
+        """Start each open dispatch when it is due and a slot is free. Nothing starts while the reading is behind."""
         while not self._caught_up:
-            await self._woken()
+            await self._sleep_until_woken()
         await self._settle_earlier_starts()
         while True:
             if self._caught_up:
                 # The right to write may have been taken away. Without it, a new answer could not be sent.
-                await again_and_again(lambda: require_right_to_write(self._connection, self.answers_with))
+                await retry(lambda: require_right_to_write(self._connection, self.answers_with))
                 self._enqueue_fresh()
-                while len(self._running) < self._concurrency and (opened := self._next()) is not None:
+                while len(self._running) < self._concurrency:
+                    opened = self._pop_due()
+                    if opened is None:
+                        break
                     self._start(opened)
-            await self._woken()
+            await self._sleep_until_woken()
 
-    async def _woken(self) -> None:
+    async def _sleep_until_woken(self) -> None:
         await self._wake.wait()
         self._wake.clear()
 
     def _enqueue_fresh(self) -> None:
+        """Queue the dispatches that have opened since the last time. If most turns are of ended dispatches, drop
+        these."""
         for opened in self._open.fresh():
             self._enqueue(opened)
         if len(self._queue) > 2 * len(self._open) + _STALE_MAX:
@@ -403,8 +341,8 @@ class DispatchLoop(ABC):
         not_before_s = asyncio.get_running_loop().time() + self._wait_s(opened)
         heappush(self._queue, _Turn(not_before_s, self._turns, opened.call_id, opened.token))
 
-    def _next(self) -> OpenDispatch | None:
-        """The next dispatch that may start now, or None."""
+    def _pop_due(self) -> OpenDispatch | None:
+        """Take the next dispatch that may start now out of the queue. Without one, set the timer and return None."""
         while self._queue:
             if self._queue[0].not_before_s > asyncio.get_running_loop().time():
                 self._wake_at(self._queue[0].not_before_s)
@@ -444,9 +382,10 @@ class DispatchLoop(ABC):
     def _start(self, opened: OpenDispatch) -> None:
         task = self._spawned(self._act_on(opened))
         self._running[task] = opened.call_id
-        task.add_done_callback(self._ended)
+        task.add_done_callback(self._free_slot)
 
-    def _ended(self, task: "asyncio.Task[None]") -> None:
+    def _free_slot(self, task: "asyncio.Task[None]") -> None:
+        """A function has ended. Queue the next turn of its call, if one has waited for it."""
         call_id = self._running.pop(task)
         turn = self._next_turns.pop(call_id, None)
         if turn is not None:
@@ -457,8 +396,8 @@ class DispatchLoop(ABC):
         """The dispatch with its bodies. Large bodies are read again from the log."""
         dispatch = self._open.let_go(opened)
         if dispatch is None:
-            found = await again_and_again(lambda: self._connection.decision(opened.partition, opened.seq))
-            dispatch = found.decision.dispatch
+            committed = await retry(lambda: self._connection.decision(opened.partition, opened.seq))
+            dispatch = committed.decision.dispatch
         if dispatch is None:
             raise LogError(f"decision {opened.seq} of partition {opened.partition} has lost its dispatch")
         return dispatch
@@ -472,6 +411,7 @@ class DispatchLoop(ABC):
     # ---- saving ---------------------------------------------------------------------------------------------------
 
     async def _save_as_it_moves(self) -> None:
+        """Save the positions after they have moved, at most once in SAVE_EVERY_S. A failed save is tried again."""
         while True:
             await self._moved.wait()
             await asyncio.sleep(SAVE_EVERY_S)
@@ -484,12 +424,12 @@ class DispatchLoop(ABC):
         try:
             await self._save(self._open.positions())
         except (JournalError, ClusterError) as error:
-            if self._saves:
+            if self._has_saved:
                 log.warning("positions cannot be saved at the moment", name=self.name, why=str(error))
-            self._saves = False
+            self._has_saved = False
         else:
-            self._saves = True
-        return self._saves
+            self._has_saved = True
+        return self._has_saved
 
 
 # ---- programs written for release 0.1.0 may use this ------------------------------------------------------------

@@ -62,11 +62,13 @@ _INSERTS: Mapping[str, Callable[[Table], postgresql.Insert | sqlite.Insert]] = {
 }
 
 
-_LEFT = "epochfence.fence_guard"
+_CHECKED = "epochfence.fence_guard"
 """The key in the `info` of a connection for the result of `check` in the open transaction."""
 
 
-class _Left(NamedTuple):
+class _CheckedToken(NamedTuple):
+    """The token that `check` has stored in a transaction."""
+
     transaction: "ref[Transaction]"
     guard: "FenceGuard"
     call_id: str
@@ -82,7 +84,9 @@ class FencedOffError(EpochfenceError):
             f"call {call_id!r} is fenced: token {token.text()} is older than {highest.text()}, which was here before. "
             "Roll back the transaction"
         )
-        self.call_id, self.token, self.highest = call_id, token, highest
+        self.call_id = call_id
+        self.token = token
+        self.highest = highest
 
 
 class FenceGuard:
@@ -140,11 +144,13 @@ class FenceGuard:
         if dialect not in _INSERTS:
             raise UsageError(f"a FenceGuard needs SQLite or PostgreSQL, not {dialect}")
         token.text()  # raises if the token is not valid
-        table, key = self.table, key_of(call_id)
+        table = self.table
+        key = key_of(call_id)
         insert = _INSERTS[dialect](table).values(
             call_id=key, incarnation=token.incarnation, epoch=token.epoch, seen_at_ms=wall_clock_ms()
         )
-        seen, presented = tuple_(table.c.incarnation, table.c.epoch), insert.excluded
+        seen = tuple_(table.c.incarnation, table.c.epoch)
+        presented = insert.excluded
         upsert = insert.on_conflict_do_update(
             index_elements=[table.c.call_id],
             set_={name: presented[name] for name in ("incarnation", "epoch", "seen_at_ms")},
@@ -156,12 +162,12 @@ class FenceGuard:
             highest = self.highest(core, call_id)
             assert highest is not None, "the row that refused it is locked by this transaction"
             raise FencedOffError(call_id, token, highest)
-        left = _left_in(core)
+        checked = _checked_in(core)
         # One token is enough for the check at the commit: if a transaction was ended in between, all of them are gone.
-        if left is None or left.call_id == call_id:
+        if checked is None or checked.call_id == call_id:
             transaction = core.get_transaction()
             assert transaction is not None, "the statement has begun one"
-            core.info[_LEFT] = _Left(ref(transaction), self, call_id, token)
+            core.info[_CHECKED] = _CheckedToken(ref(transaction), self, call_id, token)
             _watch(core.engine)
 
     async def check_async(self, connection: AsyncConnection | AsyncSession, call_id: str, token: FenceToken) -> None:
@@ -193,23 +199,26 @@ class FenceGuard:
 
 
 def _core(connection: Connection | Session) -> Connection:
+    """The Core connection of a Session or a Connection. Raises UsageError for those of asyncio."""
     given: Any = connection
     if isinstance(given, AsyncConnection | AsyncSession):
         raise UsageError("this is a connection of asyncio: await check_async, or connection.run_sync(guard.highest, …)")
     return connection if isinstance(connection, Connection) else connection.connection()
 
 
-def _left_in(connection: Connection) -> _Left | None:
+def _checked_in(connection: Connection) -> _CheckedToken | None:
     """The result of `check` in the open transaction. An older transaction of a pooled connection may have left
     another."""
-    left: _Left | None = connection.info.get(_LEFT)
-    return left if left is not None and left.transaction() is connection.get_transaction() else None
+    checked: _CheckedToken | None = connection.info.get(_CHECKED)
+    if checked is None or checked.transaction() is not connection.get_transaction():
+        return None
+    return checked
 
 
 def _watch(engine: Engine) -> None:
     """Check the end of each transaction of this engine from now on."""
     listeners: dict[str, Callable[..., Any]] = {
-        "commit": _committing,
+        "commit": _refuse_commit_without_token,
         "rollback_savepoint": _rolled_back_to_savepoint,
     }
     for name, listener in listeners.items():
@@ -217,14 +226,16 @@ def _watch(engine: Engine) -> None:
             event.listen(engine, name, listener)
 
 
-def _committing(connection: Connection) -> None:
-    left = _left_in(connection)
-    if left is None:
+def _refuse_commit_without_token(connection: Connection) -> None:
+    """Before a commit: raise UsageError if the checked token is gone, because the database has ended the
+    transaction."""
+    checked = _checked_in(connection)
+    if checked is None:
         return
     try:
         with refuse_swallowed():
-            highest = left.guard.highest(connection, left.call_id)
-        if left.token not in (None, highest):
+            highest = checked.guard.highest(connection, checked.call_id)
+        if checked.token not in (None, highest):
             raise swallowed()
     except UsageError:
         # SQLAlchemy takes the transaction as ended after a failed commit, but leaves it open in the database.
@@ -233,6 +244,7 @@ def _committing(connection: Connection) -> None:
 
 
 def _rolled_back_to_savepoint(connection: Connection, _name: str, _context: Any) -> None:
-    left = _left_in(connection)
-    if left is not None:
-        connection.info[_LEFT] = left._replace(token=None)
+    """Stop expecting the checked token at the commit, because the rollback may have removed it."""
+    checked = _checked_in(connection)
+    if checked is not None:
+        connection.info[_CHECKED] = checked._replace(token=None)

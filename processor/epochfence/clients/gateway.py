@@ -15,11 +15,13 @@ from typing import Literal
 from epochfence.clients.bodies import must_be_functions
 from epochfence.clients.compensator import MissingCompensators
 from epochfence.clients.connections.interface import Connection
-from epochfence.clients.dispatch_loop import DispatchLoop, Grouped
+from epochfence.clients.dispatch_loop import DispatchLoop
 from epochfence.clients.handlers import NoEffect, ToolFunction, ToolRun, records_messages, run_tool
+from epochfence.clients.journal.grouped import Grouped
 from epochfence.clients.journal.interfaces import Entry, ErasesAnswers, Journal, RecordedAnswer, Start, StartJournal
 from epochfence.clients.open_dispatches import OpenDispatch
-from epochfence.clients.round_trip import again_and_again, new_id
+from epochfence.clients.retries import retry
+from epochfence.clients.round_trip import new_id
 from epochfence.clients.token import FenceToken
 from epochfence.errors import FencedError, UsageError
 from epochfence.log.committed_decision import CommittedDecision
@@ -98,7 +100,7 @@ class ToolGateway(DispatchLoop):
         self._idempotent = frozenset(idempotent)
         self._unknown_tools = unknown_tools
         self._warned: set[str] = set()
-        self._missing = MissingCompensators(connection, compensated_elsewhere)
+        self._missing_compensators = MissingCompensators(connection, compensated_elsewhere)
         self._unanswered: dict[tuple[str, FenceToken], Start] = {}
         """Starts of an earlier process that have no answer."""
         self._to_run_again: dict[tuple[str, FenceToken], Start] = {}
@@ -115,10 +117,11 @@ class ToolGateway(DispatchLoop):
     # ---- start, end and journal ---------------------------------------------------------------------------------
 
     async def _begin(self) -> Mapping[int, int]:
+        """Open the journal, and load the starts that an earlier process has left. Returns the offsets to read from."""
         topic_id = self._connection.decisions_topic_id
         self._starts: StartJournal = await in_thread(self._journal.starts, topic_id, self.runner, self.name)
         self._beginning: Grouped[Start, Entry | None] = Grouped(self._starts.begin)
-        self._answering: Grouped[tuple[Start, RecordedAnswer], None] = Grouped(self._record)
+        self._answering: Grouped[tuple[Start, RecordedAnswer], None] = Grouped(self._record_answers)
         for start, _, answer in await in_thread(self._starts.unsettled):
             if answer is None:
                 self._unanswered[start.call_id, start.token] = start
@@ -142,7 +145,7 @@ class ToolGateway(DispatchLoop):
         log.warning("a tool was started and never answered, so its outcome is unknown", call_id=start.call_id)
         self._start_task(self._answer(start, Outcome.UNKNOWN, None, _NEVER_ANSWERED))
 
-    def _answer_what_may_not_run_again(self) -> None:
+    def _answer_fenced_repetitions(self) -> None:
         """Answer UNKNOWN for starts that were fenced before they could run again."""
         for key in [key for key in self._to_run_again if self._open.standing(*key) is None]:
             self._answer_unknown(self._to_run_again.pop(key))
@@ -152,9 +155,12 @@ class ToolGateway(DispatchLoop):
         await self._answering.close()
 
     async def _save(self, positions: Mapping[int, int]) -> None:
+        """Write to the journal which starts are settled and where the next start reads. Forget old starts once an
+        hour."""
         if not self._stopping.is_set():
-            self._answer_what_may_not_run_again()
-        settled, now_ms = list(self._settled), self._connection.now_ms()
+            self._answer_fenced_repetitions()
+        settled = list(self._settled)
+        now_ms = self._connection.now_ms()
         await in_thread(self._starts.settle, settled, now_ms)
         if settled and isinstance(self._starts, ErasesAnswers):
             await in_thread(self._starts.erase, settled)
@@ -167,13 +173,15 @@ class ToolGateway(DispatchLoop):
     # ---- a start --------------------------------------------------------------------------------------------------
 
     async def _act_on(self, opened: OpenDispatch) -> None:
+        """Record the start of a CALL dispatch, run its tool, and send the answer. Nothing runs if the token has a
+        start."""
         function = self._tools.get(opened.tool)
         if function is None and self._unknown_tools == "leave":
             self._warn_of(opened.tool)
             return
         dispatch = await self._dispatch(opened)
         start = Start(opened.call_id, opened.token, new_id(), opened.decided_at_ms)
-        if not await self._may_run(start, opened):
+        if not await self._claim_start(start, opened):
             return
         if self._open.standing(opened.call_id, opened.token) is None:
             await self._answer_not_run(start)
@@ -189,7 +197,7 @@ class ToolGateway(DispatchLoop):
             opened.attempt,
         )
         if function is not None:
-            self._missing.look_for(opened.tool)
+            self._missing_compensators.look_for(opened.tool)
         messages = records_messages(self._connection)
         outcome, payload, why = await run_tool(function or _no_such_tool, run, messages=messages)
         await self._answer(start, outcome, payload, why)
@@ -199,21 +207,22 @@ class ToolGateway(DispatchLoop):
             self._warned.add(tool)
             log.warning("this gateway does not have the tool, and ignores its calls", tool=tool, runner=self.runner)
 
-    async def _may_run(self, start: Start, opened: OpenDispatch) -> bool:
-        """Whether the function may run now. If so, the start is durable, and the only one of its token.
+    async def _claim_start(self, start: Start, opened: OpenDispatch) -> bool:
+        """Record the start in the journal. Returns whether the function may run: the start is the only one of its
+        token, or the tool is idempotent.
 
         The start of another gateway is answered by that gateway, now or after its restart.
         """
         key = opened.call_id, opened.token
         if self._to_run_again.pop(key, None) is not None:
-            await again_and_again(lambda: in_thread(self._starts.begin_again, start))
+            await retry(lambda: in_thread(self._starts.begin_again, start))
             return True
         if key in self._unanswered:
             return False
-        standing = await self._beginning.do(start)
-        if standing is None:
+        existing = await self._beginning.do(start)
+        if existing is None:
             return True
-        if standing.start.execution_id != start.execution_id:
+        if existing.start.execution_id != start.execution_id:
             return False
         # The journal has recorded the start, but it may have forgotten an earlier one of the token.
         self._unanswered[key] = start
@@ -234,7 +243,7 @@ class ToolGateway(DispatchLoop):
 
     # ---- an answer ------------------------------------------------------------------------------------------------
 
-    def _record(self, answers: Sequence[tuple[Start, RecordedAnswer]]) -> list[None]:
+    def _record_answers(self, answers: Sequence[tuple[Start, RecordedAnswer]]) -> list[None]:
         self._starts.answer(answers)
         return [None] * len(answers)
 
@@ -267,7 +276,7 @@ class ToolGateway(DispatchLoop):
         )
         self._unread[answer.event_id] = start, answer
         try:
-            await again_and_again(lambda: self._connection.append(event))
+            await retry(lambda: self._connection.append(event))
         except TooLargeError as error:
             if answer.payload is None:
                 raise
@@ -283,8 +292,10 @@ class ToolGateway(DispatchLoop):
         else:
             await self._answer(start, answer.outcome, None)
 
-    def _read_back(self, found: CommittedDecision) -> None:
-        decision = found.decision
+    def _read_back(self, committed: CommittedDecision) -> None:
+        """If the decision is about an answer of this gateway, settle its start. An answer that was too large is
+        replaced."""
+        decision = committed.decision
         unread = self._unread.get(decision.input.event_id)
         if unread is None or decision.event is not EventType.RESULT or decision.call_id != unread[0].call_id:
             return

@@ -11,7 +11,6 @@ import inspect
 import traceback
 from collections.abc import Awaitable, Callable, Collection
 from dataclasses import dataclass
-from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -64,7 +63,7 @@ ToolFunction = Callable[[ToolRun], Awaitable[Body]] | Callable[[ToolRun], Body]
 """A coroutine function, or a plain function. A plain function runs in a thread and cannot be cancelled."""
 
 
-class Said(NamedTuple):
+class FunctionOutcome(NamedTuple):
     """The outcome of a function. `why` is the reason of an unknown outcome, as `round_trip.new_id` takes it."""
 
     outcome: Outcome
@@ -72,16 +71,18 @@ class Said(NamedTuple):
     why: str = ""
 
 
-async def run_tool(function: ToolFunction, run: ToolRun, *, messages: bool = False) -> Said:
+async def run_tool(function: ToolFunction, run: ToolRun, *, messages: bool = False) -> FunctionOutcome:
     """Run the function to its end and return its outcome. Raises CancelledError if this is cancelled, and no other
     error. `messages`: the reason also has the message of an error."""
     end = await end_of(function, run, begin_before_s=run.deadline_s)
     if isinstance(end.error, NoEffect):
-        return Said(Outcome.FAILURE, end.error.payload)
+        return FunctionOutcome(Outcome.FAILURE, end.error.payload)
     if end.error is None:
-        return Said(Outcome.SUCCESS, end.payload or b"")
+        return FunctionOutcome(Outcome.SUCCESS, end.payload or b"")
     why = warn_of_outcome("a tool", run.tool, run.call_id, end.error)
-    return Said(Outcome.UNKNOWN, None, with_message(why, end.error) if messages else why)
+    if messages:
+        why = with_message(why, end.error)
+    return FunctionOutcome(Outcome.UNKNOWN, None, why)
 
 
 def records_messages(connection: object) -> bool:
@@ -127,14 +128,14 @@ def warn_of_outcome(what: str, tool: str, call_id: str, error: BaseException) ->
 # ---- a function, to its end ------------------------------------------------------------------------------------------
 
 
-class End(NamedTuple):
+class FunctionEnd(NamedTuple):
     """The end of a user's function: its payload, or its error."""
 
     payload: bytes | None
     error: BaseException | None
 
 
-async def end_of(function: Callable[[Any], Any], argument: Any, begin_before_s: float = 0) -> End:
+async def end_of(function: Callable[[Any], Any], argument: Any, begin_before_s: float = 0) -> FunctionEnd:
     """Await a coroutine function, or run a plain function in a thread.
 
     If a plain function has no thread before `begin_before_s` on the event loop's clock, it does not begin. Its error is
@@ -148,19 +149,30 @@ async def end_of(function: Callable[[Any], Any], argument: Any, begin_before_s: 
         if _needs_no_thread(function):
             answer = await function(argument)
         else:
-            context = contextvars.copy_context()
-            loop = asyncio.get_running_loop()
-            too_late = partial(_is_over, loop, begin_before_s) if loop.time() < begin_before_s else lambda: False
-            work = loop.run_in_executor(_threads.pool, context.run, _in_thread, function, argument, too_late)
-            ended = await _to_its_end(work)
-            if isinstance(ended, End):
+            ended = await _run_in_tool_thread(function, argument, begin_before_s)
+            if isinstance(ended, FunctionEnd):
                 return ended
             answer = await ended
-        return End(as_payload(answer), None)
+        return FunctionEnd(as_payload(answer), None)
     except BaseException as error:
-        if _ends(running, error):
+        if _ends_the_task(running, error):
             raise
-        return End(None, error)
+        return FunctionEnd(None, error)
+
+
+async def _run_in_tool_thread(
+    function: Callable[[Any], Any], argument: Any, begin_before_s: float
+) -> FunctionEnd | Awaitable[Any]:
+    """Run a plain function in a thread of the tools. A time that has passed already sets no limit on its begin."""
+    loop = asyncio.get_running_loop()
+    has_limit = loop.time() < begin_before_s
+
+    def is_too_late() -> bool:
+        return has_limit and loop.time() >= begin_before_s
+
+    context = contextvars.copy_context()
+    thread = loop.run_in_executor(_threads.pool, context.run, _run_plain_function, function, argument, is_too_late)
+    return await _wait_for_thread(thread)
 
 
 def _needs_no_thread(function: Callable[[Any], Any]) -> bool:
@@ -173,7 +185,9 @@ async def call_function(function: Callable[[Any], Any], argument: Any) -> Any:
     if _needs_no_thread(function):
         return await function(argument)
     answer = await in_thread(function, argument)
-    return await answer if inspect.isawaitable(answer) else answer
+    if inspect.isawaitable(answer):
+        return await answer
+    return answer
 
 
 class OfLoop:
@@ -202,7 +216,7 @@ class OfLoop:
         return end.payload
 
 
-def _ends(running: "asyncio.Task[Any] | None", error: BaseException) -> bool:
+def _ends_the_task(running: "asyncio.Task[Any] | None", error: BaseException) -> bool:
     """Whether the error ends the running task. A user's function may raise the same types of error."""
     if isinstance(error, asyncio.CancelledError):
         return running is None or running.cancelling() > 0
@@ -214,23 +228,21 @@ def _ends(running: "asyncio.Task[Any] | None", error: BaseException) -> bool:
     return False
 
 
-def _is_over(loop: asyncio.AbstractEventLoop, until_s: float) -> bool:
-    return loop.time() >= until_s
-
-
-def _in_thread(function: Callable[[Any], Any], argument: Any, too_late: Callable[[], bool]) -> End | Awaitable[Any]:
+def _run_plain_function(
+    function: Callable[[Any], Any], argument: Any, too_late: Callable[[], bool]
+) -> FunctionEnd | Awaitable[Any]:
     """Run a plain function, which may return an awaitable. Its answer is encoded in the thread, because that runs user
     code."""
     try:
         if too_late():
             raise NoEffect("no thread was free before the deadline")
         answer = function(argument)
-        return answer if inspect.isawaitable(answer) else End(as_payload(answer), None)
-    except BaseException as error:  # noqa: BLE001 - see end_of
-        return End(None, error)
+        return answer if inspect.isawaitable(answer) else FunctionEnd(as_payload(answer), None)
+    except BaseException as error:  # noqa: BLE001 - SystemExit and StopIteration must reach the caller too
+        return FunctionEnd(None, error)
 
 
-async def _to_its_end(thread: "asyncio.Future[End | Awaitable[Any]]") -> End | Awaitable[Any]:
+async def _wait_for_thread(thread: "asyncio.Future[FunctionEnd | Awaitable[Any]]") -> FunctionEnd | Awaitable[Any]:
     """The result of a thread. A thread cannot be cancelled, so a cancelled task still waits for it.
 
     Otherwise the outcome would be reported as unknown while the function still runs, and its answer would get lost.
@@ -249,10 +261,13 @@ async def _to_its_end(thread: "asyncio.Future[End | Awaitable[Any]]") -> End | A
 # ---- programs written for release 0.1.0 may use these -----------------------------------------------------------
 
 __all__ = ["End", "NoEffect", "OfLoop", "Said", "ToolFunction", "ToolRun", "as_bytes", "as_payload", "call_function"]
-__all__ += ["end_of", "raise_if_ours", "run_tool", "warn_of_outcome"]
+__all__ += ["FunctionEnd", "FunctionOutcome", "end_of", "raise_if_ours", "run_tool", "warn_of_outcome"]
+
+End = FunctionEnd
+Said = FunctionOutcome
 
 
 def raise_if_ours(error: BaseException) -> None:
     """Raise an error that ends the running task: its cancellation, or Ctrl-C."""
-    if _ends(asyncio.current_task(), error) or not isinstance(error, Exception | asyncio.CancelledError):
+    if _ends_the_task(asyncio.current_task(), error) or not isinstance(error, Exception | asyncio.CancelledError):
         raise error

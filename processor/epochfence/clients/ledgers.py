@@ -133,13 +133,15 @@ class Ledgers:
     async def _ask(
         self, name: str, action: str, body: bytes | None, expect: int | None, keep_ms: int, event_id: str
     ) -> Head:
+        """Send one request to a ledger, and return the ledger's state after the decision about it."""
         if type(keep_ms) is not int or not 0 <= keep_ms <= MAX_KEEP_MS:
             raise UsageError(f"keep_ms is {keep_ms!r}: it must be a whole number from 0 to {MAX_KEEP_MS:,}")
-        now_ms, in_log = self._connection.now_ms(), name_in_log(name)
+        now_ms = self._connection.now_ms()
+        in_log = name_in_log(name)
         event = ledgers.request(event_id or new_id(), in_log, action, body, expect, keep_ms, self._source, now_ms)
-        with _Noting(self._connection.watch(event.call_id), self._known) as watch:
-            found = await ask(self._connection, watch, event, self._answer_timeout_ms)
-        answer = _accepted(found, len(body or b""))
+        with _CachingWatch(self._connection.watch(event.call_id), self._known) as watch:
+            committed = await ask(self._connection, watch, event, self._answer_timeout_ms)
+        answer = _answer_in(committed, len(body or b""))
         ledger = answer.ledger
         return Head(
             name,
@@ -147,16 +149,17 @@ class Ledgers:
             ledger.entries,
             ledger.closed,
             answer.said in (Said.ENTERED, Said.REPEATED),
-            found.decision.input.timestamp_ms,
+            committed.decision.input.timestamp_ms,
             answer.retention_ms,
             answer.max_body_bytes,
-            found.partition,
+            committed.partition,
             ledger.newest_seq,
         )
 
     async def entries(self, head: Head, after: int = 0) -> list[Entry]:
         """The entries from the number `after + 1` to `head.count`, oldest first. Raises as `newest_first`."""
-        return [entry async for entry in self._back_to(head, after, lazily=False)][::-1]
+        newest_first = [entry async for entry in self._back_to(head, after, lazily=False)]
+        return newest_first[::-1]
 
     def newest_first(self, head: Head) -> AsyncIterator[Entry]:
         """The entries from the number `head.count` down to 1. They are read when they are needed.
@@ -166,7 +169,13 @@ class Ledgers:
         return self._back_to(head, 0, lazily=True)
 
     async def _back_to(self, head: Head, after: int, *, lazily: bool) -> AsyncIterator[Entry]:
-        seq, after = head.newest_seq, max(after, 0)
+        """Yield the entries from the newest down to the number `after + 1`. Each decision names that of the entry
+        before.
+
+        Without `lazily` it reads ahead for all of them, because the caller wants all.
+        """
+        seq = head.newest_seq
+        after = max(after, 0)
         for number in range(head.count, after, -1):
             more = number - 1 - after
             if lazily:  # read ahead as far as the caller has come
@@ -180,19 +189,19 @@ class Ledgers:
             yield linked.entry
             seq = linked.previous_seq
 
-    async def _look_up(self, head: Head, seq: int, more: int) -> "_Linked | None":
+    async def _look_up(self, head: Head, seq: int, more: int) -> "_LinkedEntry | None":
         """Read an entry. If earlier ones are near, try to read `more` of them into the cache too."""
         connection = self._connection
         try:
             async with timeout(self._answer_timeout_ms / 1000):
-                found = await connection.decision(head.partition, seq)
-                linked = self._known.note(found)
+                committed = await connection.decision(head.partition, seq)
+                linked = self._known.note(committed)
                 if linked is None or more < 2 or self._known.get(head.partition, linked.previous_seq) is not None:
                     return linked
                 apart = seq - linked.previous_seq
                 if apart <= _NEARBY_APART:
                     for earlier in await reader_of(connection).decisions_near(
-                        found, min(_NEARBY_MOST, 4 * apart * more)
+                        committed, min(_NEARBY_MOST, 4 * apart * more)
                     ):
                         self._known.note(earlier)
                 return linked
@@ -201,9 +210,10 @@ class Ledgers:
             raise UnansweredError(f"an entry of {name_in_log(head.name)!r} could not be read {within}") from None
 
 
-def _accepted(found: CommittedDecision, body_bytes: int) -> LedgerAnswer:
+def _answer_in(committed: CommittedDecision, body_bytes: int) -> LedgerAnswer:
     """The answer in the decision about a request. Raises an error if the request itself was refused."""
-    decision, answer = found.decision, ledger_answer(found.decision)
+    decision = committed.decision
+    answer = ledger_answer(committed.decision)
     if answer is None and decision.reason is Reason.MALFORMED and decision.rules_version < ledgers.FIRST_RULES:
         raise LedgersUnavailableError(
             f"the processor decides under rules {decision.rules_version}, and this needs rules {ledgers.FIRST_RULES}: "
@@ -222,7 +232,7 @@ def _accepted(found: CommittedDecision, body_bytes: int) -> LedgerAnswer:
     return answer
 
 
-class _Linked(NamedTuple):
+class _LinkedEntry(NamedTuple):
     """An entry, and the seq of the decision with the entry before it."""
 
     entry: Entry
@@ -234,44 +244,46 @@ class _KnownEntries:
     """The entries that were used last, by the place of their decisions. A decision never changes."""
 
     def __init__(self) -> None:
-        self._linked: OrderedDict[tuple[int, int], _Linked] = OrderedDict()
+        self._linked: OrderedDict[tuple[int, int], _LinkedEntry] = OrderedDict()
         self._bytes = 0
 
-    def get(self, partition: int, seq: int) -> _Linked | None:
+    def get(self, partition: int, seq: int) -> _LinkedEntry | None:
         linked = self._linked.get((partition, seq))
         if linked is not None:
             self._linked.move_to_end((partition, seq))
         return linked
 
-    def note(self, found: CommittedDecision) -> _Linked | None:
+    def note(self, committed: CommittedDecision) -> _LinkedEntry | None:
         """Keep the entry of a decision and return it. None if the decision has no entry."""
-        place = found.partition, found.decision.seq
+        place = committed.partition, committed.decision.seq
         if place in self._linked:
             return self._linked[place]
-        answer = ledger_answer(found.decision)
+        answer = ledger_answer(committed.decision)
         if answer is None or answer.body is None:
             return None
-        entry = Entry(answer.ledger.entries, answer.body, found.decision.input.timestamp_ms)
-        linked = self._linked[place] = _Linked(entry, answer.ledger.incarnation, answer.previous_seq)
+        entry = Entry(answer.ledger.entries, answer.body, committed.decision.input.timestamp_ms)
+        linked = self._linked[place] = _LinkedEntry(entry, answer.ledger.incarnation, answer.previous_seq)
         self._bytes += len(entry.body) + _BYTES_OF_AN_ENTRY
         while self._bytes > _CACHE_BYTES:
-            self._bytes -= len(self._linked.popitem(last=False)[1].entry.body) + _BYTES_OF_AN_ENTRY
+            _, oldest = self._linked.popitem(last=False)
+            self._bytes -= len(oldest.entry.body) + _BYTES_OF_AN_ENTRY
         return linked
 
 
-class _Noting:
+class _CachingWatch:
     """A Watch that keeps every entry that it sees, also those of other writers."""
 
     def __init__(self, watch: Watch, known: _KnownEntries) -> None:
-        self._watch, self._known = watch, known
+        self._watch = watch
+        self._known = known
 
-    def __enter__(self) -> "_Noting":
+    def __enter__(self) -> "_CachingWatch":
         return self
 
     def __exit__(self, *_: object) -> None:
         self._watch.__exit__(None, None, None)
 
     async def next(self) -> CommittedDecision:
-        found = await self._watch.next()
-        self._known.note(found)
-        return found
+        committed = await self._watch.next()
+        self._known.note(committed)
+        return committed

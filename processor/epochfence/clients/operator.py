@@ -94,25 +94,29 @@ class Operator:
         `since_ms`, `until_ms`: only calls whose last epoch began in this range, or whose late success came in it, by
         the brokers' clocks. The list includes calls with `has_flagged_effect`, which cannot be compensated again.
         """
-        exact: set[str] = set()
+        has_exact_name = False
 
         def wanted(record: CallRecord) -> bool:
-            exact.update({record.tool} & {tool})
+            nonlocal has_exact_name
+            has_exact_name = has_exact_name or record.tool == tool  # a settled call counts too
             if tool is not None and not is_named(record.tool, tool):
                 return False
-            in_range = (since_ms or 0) <= _stands_since_ms(record) and (
-                until_ms is None or _stands_since_ms(record) < until_ms
-            )
-            return in_range and (record.may_stand or record.has_flagged_effect)
+            waits_since_ms = _waits_since_ms(record)
+            if waits_since_ms < (since_ms or 0) or (until_ms is not None and waits_since_ms >= until_ms):
+                return False
+            return record.may_stand or record.has_flagged_effect
 
-        calls = sorted(await reader_of(self._connection).calls(wanted), key=_stands_since_ms)
-        return [record for record in calls if record.tool in exact or not exact]
+        calls = await reader_of(self._connection).calls(wanted)
+        if has_exact_name:
+            calls = [record for record in calls if record.tool == tool]
+        return sorted(calls, key=_waits_since_ms)
 
     async def compensate_again(self, call_id: str) -> AsyncIterator[CommittedDecision]:
         """Ask for a fence, which works even if no epochs are left. It dispatches the compensation again (protocol, row
         13)."""
         with self._connection.watch(call_id) as watch:
-            yield await self._fence(watch, await self._waiting(watch, call_id))
+            state = await self._ask_for_state(watch, call_id)
+            yield await self._send_fence(watch, state)
 
     async def compensate_all_again(
         self, call_ids: Iterable[str], *, silence_ms: int = 10_000
@@ -122,27 +126,31 @@ class Operator:
         If no compensator answers for `silence_ms`, the other calls are yielded in their current states. If a call
         cannot be compensated again, it is yielded with the reason.
         """
-        ids, silence = iter(call_ids), _Silence(silence_ms / 1000)
+        ids = iter(call_ids)
+        silence = _Silence(silence_ms / 1000)
         while batch := list(islice(ids, _AT_ONCE)):
-            tasks = [asyncio.ensure_future(self._undo(call_id, silence)) for call_id in batch]
+            tasks = [asyncio.ensure_future(self._undo_and_follow(call_id, silence)) for call_id in batch]
             try:
                 for resolved in asyncio.as_completed(tasks):
                     yield await resolved
             finally:
                 await end_tasks([task for task in tasks if not task.done()])
 
-    async def _undo(self, call_id: str, silence: "_Silence") -> Resolved:
+    async def _undo_and_follow(self, call_id: str, silence: "_Silence") -> Resolved:
+        """Dispatch the compensation again, and follow the call until it is closed or escalated, or compensators are
+        silent."""
         with self._connection.watch(call_id) as watch:
             try:
-                newest = await self._fence(watch, await self._waiting(watch, call_id))
+                state = await self._ask_for_state(watch, call_id)
+                newest = await self._send_fence(watch, state)
             except EpochfenceError as error:
                 return Resolved(call_id, None, str(error))
             silence.begin()
             while not _is_closed(newest.decision) and newest.decision.verdict is not Verdict.ESCALATE:
-                found = await silence.heard(watch)
-                if found is None:
+                committed = await silence.next_decision(watch)
+                if committed is None:
                     break
-                newest = found
+                newest = committed
             return Resolved(call_id, newest)
 
     async def done(self, call_id: str, note: str = "") -> AsyncIterator[CommittedDecision]:
@@ -157,16 +165,16 @@ class Operator:
         """
         remark = self._remark(Why.BY_HAND, note)
         with self._connection.watch(call_id) as watch:
-            stands = await self._waiting(watch, call_id)
-            if waits_for_a_person(stands):
-                answered = await self._ok(watch, stands, remark, new_id())
+            state = await self._ask_for_state(watch, call_id)
+            if waits_for_a_person(state):
+                answered = await self._send_ok(watch, state, remark, new_id())
                 yield answered
                 if not waits_for_a_person(answered.decision):
                     return
-                stands = answered.decision
-            fenced = await self._fence(watch, stands)
+                state = answered.decision
+            fenced = await self._send_fence(watch, state)
             yield fenced
-            yield await self._ok(watch, fenced.decision, remark, new_id())
+            yield await self._send_ok(watch, fenced.decision, remark, new_id())
 
     async def keep(self, call_id: str, note: str = "") -> AsyncIterator[CommittedDecision]:
         """Say that the effect of the call stays, and close the call. Yields each decision.
@@ -176,23 +184,27 @@ class Operator:
         """
         remark = self._remark(Why.KEPT, note)
         with self._connection.watch(call_id) as watch:
-            stands = await self._waiting(watch, call_id)
-            if stands.status is not Status.ESCALATED or stands.unsettled:
-                fenced = await self._fence(watch, stands, Why.KEEPING)
+            state = await self._ask_for_state(watch, call_id)
+            if state.status is not Status.ESCALATED or state.unsettled:
+                fenced = await self._send_fence(watch, state, Why.KEEPING)
                 yield fenced
                 if fenced.decision.verdict is not Verdict.FENCE:
                     return  # another program was first, and the live epoch may have an undo on its way
-                stands = fenced.decision
-            yield await self._ok(watch, stands, remark, KEPT_EXECUTION_ID)
+                state = fenced.decision
+            yield await self._send_ok(watch, state, remark, KEPT_EXECUTION_ID)
 
     def _remark(self, why: str, note: str) -> str:
+        """The reason and the signed note, as `new_id` takes them. Raises UsageError if the note is too long."""
         detail = signed_note(self._name, note)
         if len(detail) > DETAIL_CHARACTERS:
             raise UsageError(f"the note is too long: with your name it may have {DETAIL_CHARACTERS} characters")
         return f"{why}\n{detail}"
 
-    async def _waiting(self, watch: Watch, call_id: str) -> Decision:
-        """The state of the call. Only the answer to a fence says whether the call has a reported effect."""
+    async def _ask_for_state(self, watch: Watch, call_id: str) -> Decision:
+        """Ask the processor for the state of the call. Raises NoSuchCallError and NothingToResolveError.
+
+        A call that may have a reported effect passes, because only the answer to a fence says whether it has one.
+        """
         asked = question(call_id, self._name, self._connection.now_ms())
         decision = (await ask(self._connection, watch, asked, self._answer_timeout_ms)).decision
         if decision.status is None:
@@ -201,28 +213,31 @@ class Operator:
             raise _nothing_to_resolve(decision)
         return decision
 
-    async def _fence(self, watch: Watch, stands: Decision, why: str = "") -> CommittedDecision:
+    async def _send_fence(self, watch: Watch, state: Decision, why: str = "") -> CommittedDecision:
+        """Ask as an operator for a new epoch, and return the decision. Raises NothingToResolveError for a settled
+        call."""
         event = Timeout(
             new_id(why),
-            stands.call_id,
-            stands.live_epoch,
-            stands.incarnation,
+            state.call_id,
+            state.live_epoch,
+            state.incarnation,
             Cause.OPERATOR,
             self._name,
             self._connection.now_ms(),
         )
-        found = await ask(self._connection, watch, event, self._answer_timeout_ms)
-        if found.decision.reason is Reason.ALREADY_COMMITTED:
-            raise _nothing_to_resolve(found.decision)
-        return found
+        committed = await ask(self._connection, watch, event, self._answer_timeout_ms)
+        if committed.decision.reason is Reason.ALREADY_COMMITTED:
+            raise _nothing_to_resolve(committed.decision)
+        return committed
 
-    async def _ok(self, watch: Watch, stands: Decision, remark: str, execution_id: str) -> CommittedDecision:
-        assert stands.incarnation is not None, "a call that waits for a person has been opened"
+    async def _send_ok(self, watch: Watch, state: Decision, remark: str, execution_id: str) -> CommittedDecision:
+        """Answer OK under the live token, in the place of a compensator, and return the decision."""
+        assert state.incarnation is not None, "a call that waits for a person has been opened"
         event = Compensation(
             new_id(remark),
-            stands.call_id,
-            stands.live_epoch,
-            stands.incarnation,
+            state.call_id,
+            state.live_epoch,
+            state.incarnation,
             execution_id,
             Outcome.OK,
             None,
@@ -244,21 +259,22 @@ class _Silence:
         if self._heard_s is None:
             self._heard_s = asyncio.get_running_loop().time()
 
-    async def heard(self, watch: Watch) -> CommittedDecision | None:
+    async def next_decision(self, watch: Watch) -> CommittedDecision | None:
         """The next decision about a call, or None if no compensator has answered for too long."""
         clock = asyncio.get_running_loop().time
         while self._heard_s is not None and (left_s := self._heard_s + self._most_s - clock()) > 0:
             try:
                 async with timeout(left_s):
-                    found = await watch.next()
+                    committed = await watch.next()
             except TimeoutError:
                 continue  # another call may have been answered meanwhile
             self._heard_s = clock()
-            return found
+            return committed
         return None
 
 
-def _stands_since_ms(record: CallRecord) -> int:
+def _waits_since_ms(record: CallRecord) -> int:
+    """The time at which the call was closed. For an open call, the begin of its live epoch."""
     return record.live_since_ms if record.closed_at_ms is None else record.closed_at_ms
 
 

@@ -76,7 +76,7 @@ class Terms:
     max_epochs: int = 8
 
 
-def _at_home(
+def _in_connection_loop(
     method: "Callable[Concatenate[Planner, Parameters], Coroutine[Any, Any, Value]]",
 ) -> "Callable[Concatenate[Planner, Parameters], Coroutine[Any, Any, Value]]":
     """Let a method be called from any event loop of the process. It runs in the connection's loop."""
@@ -158,7 +158,7 @@ class Planner:
         if home is None or home.is_this_process:
             await self.close()
 
-    @_at_home
+    @_in_connection_loop
     async def close(self, grace_ms: int = DEFAULT_TIMEOUT_MS) -> None:
         """Wait for the running tools, so that their answers reach the log.
 
@@ -168,7 +168,7 @@ class Planner:
 
     # ---- step by step ---------------------------------------------------------------------------------------------
 
-    @_at_home
+    @_in_connection_loop
     async def open(
         self,
         tool: str,
@@ -192,28 +192,28 @@ class Planner:
         call = self._tool_call(tool, arguments, call_id, timeout_ms, idempotency_key, runner, terms, labels)
         return await self._ask(call)
 
-    @_at_home
+    @_in_connection_loop
     async def complete(self, permit: Permit, payload: Body) -> Answer:
         """Answer, as the tool's runner, that the tool succeeded. A repeated answer with the same permit counts once."""
         return await self._answer(permit, Outcome.SUCCESS, as_bytes(payload))
 
-    @_at_home
+    @_in_connection_loop
     async def fail(self, permit: Permit, payload: Body = None) -> Answer:
         """Answer that the tool failed, had no effect, and cannot have one later."""
         return await self._answer(permit, Outcome.FAILURE, as_payload(payload))
 
-    @_at_home
+    @_in_connection_loop
     async def give_up(self, permit: Permit, payload: Body = None) -> Answer:
         """Answer that the tool may have had an effect. The epoch is fenced."""
         return await self._answer(permit, Outcome.UNKNOWN, as_payload(payload), "given up")
 
-    @_at_home
+    @_in_connection_loop
     async def timeout(self, permit: Permit) -> Answer:
         """Ask for the fence of the permit's epoch. With policy REPLAY, the answer may be the Permit of the next
         epoch."""
         return await self._ask(timeout_of(permit, self.name, self._connection.now_ms()))
 
-    @_at_home
+    @_in_connection_loop
     async def cancel(self, call_id: str) -> Answer:
         """End the call. If it is open, it is compensated. If it is not open yet, its tool will never run.
 
@@ -225,25 +225,28 @@ class Planner:
         return answer
 
     async def _end_epoch(self, call_id: str, epoch: int, incarnation: int | None) -> Answer:
+        """Send a Timeout with the cause CANCELLED for this epoch. Returns the state of the call after its decision."""
         now_ms = self._connection.now_ms()
         return await self._ask(Timeout(new_id(), call_id, epoch, incarnation, Cause.CANCELLED, self.name, now_ms))
 
-    @_at_home
+    @_in_connection_loop
     async def resume(self, call_id: str) -> Answer:
         """The state of a call when only its id is known, such as after a crash. This changes nothing and scans no
         log."""
         return await self._ask(self._question(call_id))
 
-    @_at_home
+    @_in_connection_loop
     async def wait(self, permit: Permit) -> CallOutcome:
         """Wait for the call's end, whoever runs it. At the permit's deadline, ask for the fence."""
         with self._history(permit.call_id) as history:
             answer = await history.ask(self._question(permit.call_id), self._answer_timeout_ms)
             if not isinstance(answer, Permit):
                 return answer
-            return await self._call_run(history).to_the_end(permit if answer.token == permit.token else answer)
+            if answer.token != permit.token:  # a newer epoch is live, with a deadline of its own
+                permit = answer
+            return await self._call_run(history).to_the_end(permit)
 
-    @_at_home
+    @_in_connection_loop
     async def settled(self, call_id: str, within_ms: int) -> CallOutcome | Permit:
         """Wait until the call is settled: it is committed and not unsettled, cancelled, or escalated.
 
@@ -255,18 +258,18 @@ class Planner:
             answer = await history.ask(self._question(call_id), self._answer_timeout_ms)
             try:
                 while _is_open(answer):
-                    found = await next_until(history, until_s)
-                    if found is None:
+                    committed = await next_until(history, until_s)
+                    if committed is None:
                         break
-                    if found.decision.status is not None:
-                        answer = await history.standing(found)
+                    if committed.decision.status is not None:
+                        answer = await history.standing(committed)
             except ClusterError as error:
                 return Unknown(call_id, str(error))
             return answer
 
     # ---- all at once ----------------------------------------------------------------------------------------------
 
-    @_at_home
+    @_in_connection_loop
     async def call(
         self,
         tool: str,
@@ -284,7 +287,9 @@ class Planner:
         call = self._tool_call(tool, arguments, call_id, timeout_ms, idempotency_key, runner, terms, labels)
         with self._history(call.call_id) as history:
             answer = await history.ask(call, self._answer_timeout_ms)
-            return await self._call_run(history).to_the_end(answer) if isinstance(answer, Permit) else answer
+            if not isinstance(answer, Permit):
+                return answer
+            return await self._call_run(history).to_the_end(answer)
 
     async def run(
         self,
@@ -309,7 +314,7 @@ class Planner:
         runs the tool again. Raises UsageError if the function's answer could never be sent.
         """
         must_be_function(function)
-        name = tool or getattr(function.func if isinstance(function, partial) else function, "__name__", "")
+        name = tool or _name_of(function)
         if not name or name == "<lambda>":
             raise UsageError("this function has no name: give the name of the tool with tool=…")
         must_be_functions({name: function})
@@ -320,28 +325,32 @@ class Planner:
             return await self._run(call, function, idempotent)
         home.require_this_process()
         here = asyncio.get_running_loop()
-        return await home.do(self._run(call, function if here is home.loop else OfLoop(function, here), idempotent))
+        if here is not home.loop:
+            function = OfLoop(function, here)
+        return await home.do(self._run(call, function, idempotent))
 
     async def _run(self, call: ToolCall, function: ToolFunction, idempotent: bool) -> CallOutcome:
         """Open, run and follow the call in a task of its own. If this is cancelled, the task goes on."""
         await require_right_to_write(self._connection, Result)
         history = self._history(call.call_id)
-        whole = asyncio.create_task(self._open_and_follow(self._call_run(history), call, function, idempotent))
+        task = asyncio.create_task(self._open_and_follow(self._call_run(history), call, function, idempotent))
         try:
-            return await asyncio.shield(whole)
+            return await asyncio.shield(task)
         finally:
-            if whole.done():
+            if task.done():
                 history.close()
             else:
-                self._tools.keep(whole)
-                whole.add_done_callback(_retrieve)
-                whole.add_done_callback(lambda _: history.close())
+                self._tools.keep(task)
+                task.add_done_callback(_mark_error_as_seen)
+                task.add_done_callback(lambda _: history.close())
 
     async def _open_and_follow(
         self, call_run: CallRun, call: ToolCall, function: ToolFunction, idempotent: bool
     ) -> CallOutcome:
         answer = await call_run.open(call, function, idempotent=idempotent)
-        return await call_run.to_the_end(answer) if isinstance(answer, Permit) else answer
+        if not isinstance(answer, Permit):
+            return answer
+        return await call_run.to_the_end(answer)
 
     def _history(self, call_id: str) -> CallHistory:
         return CallHistory(self._connection, call_id)
@@ -352,13 +361,17 @@ class Planner:
     # ---- asking ---------------------------------------------------------------------------------------------------
 
     async def _ask(self, event: Event) -> Answer:
+        """Append an event. Returns the state of its call after the decision, or Unknown if no decision comes in
+        time."""
         with self._history(event.call_id) as history:
             return await history.ask(event, self._answer_timeout_ms)
 
     def _question(self, call_id: str) -> Timeout:
+        """An event that changes nothing, and whose decision has the state of the call."""
         return question(call_id, self.name, self._connection.now_ms())
 
     async def _answer(self, permit: Permit, outcome: Outcome, payload: bytes | None, why: str = "") -> Answer:
+        """Send a Result under the permit. `why` is the reason of an unknown outcome."""
         return await self._ask(result_of(permit, outcome, payload, self.name, self._connection.now_ms(), why))
 
     def _tool_call(
@@ -372,6 +385,7 @@ class Planner:
         terms: Terms | None,
         labels: Mapping[str, str] | None,
     ) -> ToolCall:
+        """The event that opens a call. Raises UsageError for a value of a wrong type or out of range."""
         terms = terms or self._terms
         call_id = mint() if call_id is None else call_id
         must_be(str, call_id=call_id, tool=tool, runner=runner, idempotency_key=idempotency_key)
@@ -398,7 +412,14 @@ class Planner:
         )
 
 
-def _retrieve(ended: "asyncio.Task[Any]") -> None:
+def _name_of(function: ToolFunction) -> str:
+    """The name of a function, also inside a `partial`. It is empty for an object without one."""
+    if isinstance(function, partial):
+        function = function.func
+    return getattr(function, "__name__", "")
+
+
+def _mark_error_as_seen(ended: "asyncio.Task[Any]") -> None:
     """Read the error of a task whose caller was cancelled. Otherwise asyncio logs that the error was never
     retrieved."""
     if not ended.cancelled():

@@ -1,15 +1,15 @@
-"""Appends an event and waits for its committed decision. Retries, and ids for events."""
+"""Appends an event and waits for its committed decision. It also makes the ids of events."""
 
 import asyncio
 import os
-from collections.abc import Awaitable, Callable, Iterable, Iterator
-from typing import Any, TypeVar
+from collections.abc import Iterable
+from typing import Any
 
+from epochfence.clients import retries
 from epochfence.clients.connections.interface import Connection, Watch
 from epochfence.clients.outcomes import Answer
-from epochfence.errors import AccessError, ClusterError, EpochfenceError, UsageError
+from epochfence.errors import ClusterError, EpochfenceError, UsageError
 from epochfence.log.committed_decision import CommittedDecision
-from epochfence.logger import Log
 from epochfence.protocol.conventions import remarks
 from epochfence.protocol.conventions.questions import question_event
 from epochfence.protocol.decisions import Decision
@@ -17,13 +17,7 @@ from epochfence.protocol.events import Event, Timeout
 from epochfence.protocol.vocabulary import Reason
 from epochfence.system.asyncio_compat import timeout
 
-log = Log()
-
-Result = TypeVar("Result")
-
-RETRY_FIRST_S = 0.1
-RETRY_MAX_S = 5.0
-_LAST_WORDS_S = 10.0
+_LAST_ANSWER_S = 10.0
 
 
 class UnansweredError(ClusterError):
@@ -73,9 +67,9 @@ async def ask(connection: Connection, watch: Watch, event: Event, timeout_ms: in
         async with timeout(timeout_ms / 1000):
             await connection.append(event)
             while True:
-                found = await watch.next()
-                if answers(found.decision, event):
-                    return found
+                committed = await watch.next()
+                if answers(committed.decision, event):
+                    return committed
     except TimeoutError:
         raise UnansweredError(
             f"no decision about call {event.call_id!r} within {timeout_ms:,} ms. Is a processor running? `epochfence "
@@ -104,28 +98,10 @@ async def end_tasks(tasks: Iterable["asyncio.Task[Any]"]) -> None:
     while pending:
         for task in pending:
             task.cancel()
-        _, pending = await asyncio.wait(pending, timeout=_LAST_WORDS_S)
+        _, pending = await asyncio.wait(pending, timeout=_LAST_ANSWER_S)
 
 
-def pauses_s() -> Iterator[float]:
-    """The pauses between attempts, in seconds: each is twice the one before it, up to 5 s."""
-    pause_s = RETRY_FIRST_S
-    while True:
-        yield pause_s
-        pause_s = min(2 * pause_s, RETRY_MAX_S)
+# ---- programs written for earlier releases may use these ------------------------------------------------------------
 
-
-async def again_and_again(action: Callable[[], Awaitable[Result]]) -> Result:
-    """Repeat an action until it works, with pauses that grow up to 5 s.
-
-    Use this for events that must not get lost while the process lives. It waits if the cluster does not answer, or if a
-    right was taken away.
-    """
-    pauses = pauses_s()
-    while True:
-        try:
-            return await action()
-        except (ClusterError, AccessError) as error:
-            if isinstance(error, AccessError):
-                log.warning("waiting for a right", why=str(error))
-            await asyncio.sleep(next(pauses))
+again_and_again = retries.retry
+pauses_s = retries.pauses_s

@@ -118,22 +118,24 @@ class Sender:
     def poll(self, timeout_s: float) -> None:
         """Wait up to `timeout_s` for acknowledgements, and report them."""
         self._producer.poll(timeout_s)
-        self._let_go_on()
+        self._send_ready_calls()
 
     def flush(self) -> None:
         """Wait until every event is acknowledged or has failed."""
         while self.in_flight:
             self._producer.flush(_FLUSH_STEP_S)
-            self._let_go_on()
+            self._send_ready_calls()
 
     def _wait_for_others(self, call: _CallOnItsWay, outgoing: _Numbered) -> None:
+        """Queue an event behind the earlier events of its call. This polls while too many events wait."""
         call.waiting.append(outgoing)
         self._waiting += 1
         self._waiting_bytes += len(outgoing.record.value)
         while self._waiting > _WAITING_MAX or self._waiting_bytes > _WAITING_MAX_BYTES:
             self.poll(_FULL_POLL_S)
 
-    def _let_go_on(self) -> None:
+    def _send_ready_calls(self) -> None:
+        """Send the waiting events of each call whose earlier events are acknowledged, up to a change of topic."""
         while self._ready:
             key = next(iter(self._ready))
             call = self._calls[key]
@@ -144,15 +146,15 @@ class Sender:
                     if not self._produce(call.waiting[0]):
                         return  # no room: the call stays first in the order
                 except EpochfenceError as error:
-                    self._failed(self._no_longer_waiting(call).number, error)
+                    self._failed(self._pop_waiting(call).number, error)
                     self._fail_rest(call)
                 else:
-                    self._no_longer_waiting(call)
+                    self._pop_waiting(call)
             del self._ready[key]
             if not call.in_flight and not call.waiting:
                 del self._calls[key]
 
-    def _no_longer_waiting(self, call: _CallOnItsWay) -> _Numbered:
+    def _pop_waiting(self, call: _CallOnItsWay) -> _Numbered:
         outgoing = call.waiting.popleft()
         self._waiting -= 1
         self._waiting_bytes -= len(outgoing.record.value)
@@ -160,7 +162,7 @@ class Sender:
 
     def _fail_rest(self, call: _CallOnItsWay) -> None:
         while call.waiting:
-            number = self._no_longer_waiting(call).number
+            number = self._pop_waiting(call).number
             self._failed(number, ClusterError("not sent, because an earlier event of the same call was not sent"))
 
     def _produce(self, outgoing: _Numbered) -> bool:
@@ -177,6 +179,7 @@ class Sender:
         return True
 
     def _delivered(self, outgoing: _Numbered, error: KafkaError | None, message: Message | None) -> None:
+        """The producer's callback: report the event's end, and mark its call as ready if nothing more is in flight."""
         number, record = outgoing
         call = self._calls[record.key]
         call.in_flight -= 1
@@ -260,15 +263,16 @@ class LineSending:
         self._raise_failure()
 
     def _send(self, line: bytes) -> None:
+        """Send the event in one line. Raises UsageError if every processor would reject it as malformed."""
         now_ms = wall_clock_ms()
         try:
             event = read_event(line, self._taken, now_ms=now_ms).event
-            found = fault(event, now_ms, self._parameters)
-            if found is not None and found.reason is Reason.MALFORMED:
-                raise TextError(found.why)
+            flaw = fault(event, now_ms, self._parameters)
+            if flaw is not None and flaw.reason is Reason.MALFORMED:
+                raise TextError(flaw.why)
             self._sender.send(self._taken, event)
-            if found is not None:
-                self._doubtful(self._taken, found.why)
+            if flaw is not None:
+                self._doubtful(self._taken, flaw.why)
         except (TextError, EncodeError) as error:
             self._refuse(UsageError(str(error)))
         except EpochfenceError as error:

@@ -67,10 +67,10 @@ def labels() -> dict[str, str]:
 
 def _context_in(trace: Any, of_call: Mapping[str, str]) -> Any:
     """The context of a call's span. Without one, the new span begins a trace of its own."""
-    found = _IDS.fullmatch(f"{of_call.get(TRACE_ID)} {of_call.get(SPAN_ID)}")
-    if found is None:
+    matched = _IDS.fullmatch(f"{of_call.get(TRACE_ID)} {of_call.get(SPAN_ID)}")
+    if matched is None:
         return trace.set_span_in_context(trace.INVALID_SPAN)
-    trace_id, span_id, flags = (int(part, 16) for part in found.groups())
+    trace_id, span_id, flags = (int(part, 16) for part in matched.groups())
     ids = trace.SpanContext(trace_id, span_id, is_remote=True, trace_flags=trace.TraceFlags(flags))
     return trace.set_span_in_context(trace.NonRecordingSpan(ids))
 

@@ -28,7 +28,7 @@ _TRIES = 10
 _PAUSE_S = 0.01
 _MAX_PAUSE_S = 1.0
 
-_NOT_IN_ORDER = frozenset({"40001", "40P01", "55P03"})
+_CONFLICTS = frozenset({"40001", "40P01", "55P03"})
 """Serialization failure, deadlock, lock timeout. The next try may succeed."""
 _AWAY = ("08", "53", "57P")
 """Classes of temporary errors: no connection; no resources; the server shuts down or starts."""
@@ -46,15 +46,15 @@ _SQLITE_BUSY = 5
 
 def sql_state(error: DBAPIError) -> str | None:
     """The SQLSTATE of an error, or None. Each driver has it in another place."""
-    said: Any = error.orig
-    state = getattr(said, "sqlstate", None) or getattr(said, "pgcode", None)  # psycopg and asyncpg; psycopg2
-    if state is None and said.args:
-        (first, *_) = said.args
+    of_driver: Any = error.orig
+    state = getattr(of_driver, "sqlstate", None) or getattr(of_driver, "pgcode", None)  # psycopg and asyncpg; psycopg2
+    if state is None and of_driver.args:
+        (first, *_) = of_driver.args
         if isinstance(first, dict):  # pg8000
             state = first.get("C")
         elif isinstance(first, int):  # MySQL's drivers
             state = _MYSQL.get(first)
-    if state is None and getattr(said, "sqlite_errorcode", 0) & 0xFF == _SQLITE_BUSY:
+    if state is None and getattr(of_driver, "sqlite_errorcode", 0) & 0xFF == _SQLITE_BUSY:
         return "55P03"
     return state
 
@@ -88,7 +88,8 @@ class Transactions:
         deadline = time.monotonic() + (PATIENCE_S if patience_s is None else patience_s)
         conflicts = absences = 0
         while True:
-            connecting, prepares = True, self._prepares
+            connecting = True
+            prepares = self._prepares
             try:
                 with self._connect() as connection, _prepared_or_not(connection, prepares):
                     connecting = False
@@ -98,7 +99,7 @@ class Transactions:
                 state = sql_state(error)
                 if state in _NO_SUCH_STATEMENT and prepares:
                     self._prepares = False
-                elif state in _NOT_IN_ORDER and conflicts < _TRIES - 1:
+                elif state in _CONFLICTS and conflicts < _TRIES - 1:
                     conflicts += 1
                     time.sleep(_PAUSE_S * conflicts)
                 elif _is_away(error, state, connecting) and (not absences or time.monotonic() < deadline):
@@ -132,7 +133,8 @@ def _prepared_or_not(connection: Connection, prepares: bool) -> Iterator[None]:
     if prepares or not hasattr(driver, "prepare_threshold"):
         yield
         return
-    before, driver.prepare_threshold = driver.prepare_threshold, None
+    before = driver.prepare_threshold
+    driver.prepare_threshold = None
     try:
         yield
     finally:
@@ -140,6 +142,7 @@ def _prepared_or_not(connection: Connection, prepares: bool) -> Iterator[None]:
 
 
 def _is_away(error: DBAPIError, state: str | None, connecting: bool) -> bool:
+    """Whether the error means that the database cannot be used for now, so that a later try may work."""
     if error.connection_invalidated or state == _READ_ONLY or (state is not None and state.startswith(_AWAY)):
         return True
     # If a connection fails, psycopg gives no SQLSTATE.
@@ -207,6 +210,7 @@ class _Savepoints:
         self._error: DBAPIError | None = None
 
     def send(self, statement: str) -> None:
+        """Run a statement about savepoints, which gets no savepoint itself."""
         self._sending = True
         try:
             # The handler may have set server-side cursors, which accept only a SELECT.
@@ -215,6 +219,7 @@ class _Savepoints:
             self._sending = False
 
     def before_statement(self, _connection: Any, _cursor: Any, _text: Any, _values: Any, context: Any, _: Any) -> None:
+        """Undo the last statement if it failed, and set a savepoint for the next."""
         # SQLAlchemy calls this for each part of an INSERT with many rows, with the same context. The parts are undone
         # together.
         if self._sending or context is self._latest:

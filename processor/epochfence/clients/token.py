@@ -84,12 +84,12 @@ class FenceToken(NamedTuple):
     def parse(cls, text: str) -> "FenceToken":
         """Read a token from its text, `<incarnation>-<epoch>`. Raises TokenMalformedError if the text is not a
         token."""
-        found = _TOKEN.fullmatch(text)
-        if found is None or max(int(found[1]), int(found[2])) > _LARGEST:
+        numbers = _TOKEN.fullmatch(text)
+        if numbers is None or max(int(numbers[1]), int(numbers[2])) > _LARGEST:
             raise TokenMalformedError(
                 f"not a fence token: {_excerpt(text)}. A token is <incarnation>-<epoch>, such as 1042-3"
             )
-        return cls(int(found[1]), int(found[2]))
+        return cls(int(numbers[1]), int(numbers[2]))
 
     def text(self) -> str:
         """`<incarnation>-<epoch>`. Raises TokenMalformedError if a number is out of range."""
@@ -122,10 +122,10 @@ def from_headers(headers: Mapping[str, str]) -> Carried:
 
     Raises TokenMissingError, and TokenMalformedError if a value is not valid or a header appears twice.
     """
-    found = _only_ours(headers.items())
-    call_id = _unstructured(CALL_HEADER, _present(found, CALL_HEADER))
-    token = FenceToken.parse(_present(found, TOKEN_HEADER).strip(" \t"))
-    key = _unstructured(KEY_HEADER, _present(found, KEY_HEADER))
+    ours = _only_ours(headers.items())
+    call_id = _unstructured(CALL_HEADER, _required_header(ours, CALL_HEADER))
+    token = FenceToken.parse(_required_header(ours, TOKEN_HEADER).strip(" \t"))
+    key = _unstructured(KEY_HEADER, _required_header(ours, KEY_HEADER))
     return _checked(call_id, token, key)
 
 
@@ -152,23 +152,24 @@ def from_mcp_meta(meta: Mapping[str, object] | None) -> Carried:
 
 
 def _only_ours(items: Iterable[tuple[str, str]]) -> dict[str, str]:
+    """The three headers of a fence, under their usual names. Raises TokenMalformedError if one appears twice."""
     # `items()`, because a framework's headers return a repeated header as two items with the same name.
     ours = {name.lower(): name for name in (CALL_HEADER, TOKEN_HEADER, KEY_HEADER)}
-    found: dict[str, str] = {}
+    values: dict[str, str] = {}
     for name, value in items:
         known = ours.get(name.lower())
         if known is None:
             continue
-        if known in found:
+        if known in values:
             raise TokenMalformedError(f"the header {known} appears twice")
-        found[known] = value
-    return found
+        values[known] = value
+    return values
 
 
-def _present(found: Mapping[str, str], name: str) -> str:
-    if name not in found:
+def _required_header(headers: Mapping[str, str], name: str) -> str:
+    if name not in headers:
         raise TokenMissingError(f"the request has no header {name}")
-    return found[name]
+    return headers[name]
 
 
 def _checked(call_id: str, token: FenceToken, idempotency_key: str) -> Carried:
@@ -196,6 +197,7 @@ def _structured(text: str) -> str:
 
 
 def _unstructured(name: str, value: str) -> str:
+    """The text in a header's String or Display String. Raises TokenMalformedError for any other value."""
     value = value.strip(" \t")
     # A longer value is not parsed. Each byte of a key takes at most three characters.
     if len(value) <= 3 * MAX_KEY_BYTES + 3:

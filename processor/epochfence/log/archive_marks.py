@@ -19,7 +19,8 @@ from epochfence.wire.schemas import INPUT_TOPICS
 TIMEOUTS = INPUT_TOPICS.index("timeouts")
 KEY_LEDGERS = PREFIX + KEY_PREFIX
 _ONLY_NEWEST = (PREFIX + RESOURCE_PREFIX, KEY_LEDGERS)
-_CALL_ID, _CUT = "~archive/", "archive after:"
+_CALL_ID = "~archive/"
+_CUT = "archive after:"
 
 
 def needs_only_newest_entry(call_id: str) -> bool:
@@ -30,8 +31,10 @@ def needs_only_newest_entry(call_id: str) -> bool:
 def taken_up(answer: LedgerAnswer, event: Event, at: Input) -> CallRecord:
     """The record of a ledger before the entry in `answer`, if its beginning is archived. It lacks that time."""
     record = cancelled(event, at, answer.previous_seq)
-    record.call_id, record.opened_at_ms = key_in_table(event.call_id), 0
-    record.incarnation, record.live_epoch = answer.ledger.incarnation, answer.ledger.entries - 1
+    record.call_id = key_in_table(event.call_id)
+    record.opened_at_ms = 0
+    record.incarnation = answer.ledger.incarnation
+    record.live_epoch = answer.ledger.entries - 1
     record.commit_seq = answer.previous_seq or None
     return record
 
@@ -62,7 +65,8 @@ def stated_cuts(
     history: History, facts: TopicFacts, decode: EventDecoder, outputs: OutputDecoder
 ) -> Iterator[Checkpoint]:
     """The checkpoints of these topics that the questions in a partition state. `decode` reads `timeouts`."""
-    topic, name = facts.input_topics[TIMEOUTS], facts.decisions_topic
+    topic = facts.input_topics[TIMEOUTS]
+    name = facts.decisions_topic
     for _, _, key, value in history.read(topic, *history.bounds(topic)):
         event = decode(key, value) if (key or b"").startswith(_CALL_ID.encode()) else None
         if event is not None and event.event_id.startswith(_CUT):

@@ -26,7 +26,8 @@ class CommittedDecision(NamedTuple):
 
 def newest_of_key(records: Iterable[CommittedRecord], key: bytes) -> list[CommittedRecord]:
     """The last records with this key, as many as fit into NEARBY_BYTES."""
-    kept, size = deque[CommittedRecord](), 0
+    kept = deque[CommittedRecord]()
+    size = 0
     for record in records:
         if record.key == key:
             kept.append(record)

@@ -54,7 +54,8 @@ def further_back(bounds: Bounds) -> Iterator[int]:
     The last records may belong to aborted transactions. The earliest offset is the last one. An empty partition gives
     none.
     """
-    start, step = bounds.high_watermark, _FIRST_STEP_BACK
+    start = bounds.high_watermark
+    step = _FIRST_STEP_BACK
     while start > bounds.earliest:
         start = max(bounds.earliest, bounds.high_watermark - step)
         yield start

@@ -9,7 +9,8 @@ from epochfence.wire.schemas import INPUT_TOPICS
 def memory_facts(prefix: str, partition_count: int) -> TopicFacts:
     """The facts of topics in memory. The id of a topic comes from its name."""
     inputs = tuple(prefix + topic for topic in INPUT_TOPICS)
-    decisions, table = f"{prefix}decisions", f"{prefix}epoch-table"
+    decisions = f"{prefix}decisions"
+    table = f"{prefix}epoch-table"
     return TopicFacts(
         inputs, tuple(f"id of {name}" for name in inputs), decisions, f"id of {decisions}", table, partition_count
     )
@@ -23,7 +24,8 @@ class MemoryLog:
 
     def __init__(self, facts: TopicFacts) -> None:
         names = (*facts.input_topics, facts.decisions_topic, facts.table_topic)
-        self._decisions, self._table = facts.decisions_topic, facts.table_topic
+        self._decisions = facts.decisions_topic
+        self._table = facts.table_topic
         self.topics: dict[str, list[LogRecord]] = {name: [] for name in names}
         """The committed records of each topic, by its full name."""
         self.ends = dict.fromkeys(names, 0)
@@ -32,11 +34,11 @@ class MemoryLog:
         """(topic, key, value) of each record in the open transaction."""
 
     def bounds(self, topic: str) -> Bounds:
-        """See History."""
+        """The first offset and the high watermark. Nothing is ever deleted here."""
         return Bounds(0, self.ends[topic])
 
     def read(self, topic: str, start: int, end: int) -> Iterator[LogRecord]:
-        """See History."""
+        """The committed records from offset `start` to before `end`."""
         return iter([record for record in self.topics[topic] if start <= record.offset < end])
 
     def append(self, topic: str, offset: int, timestamp_ms: int, key: bytes | None, value: bytes | None) -> None:
@@ -48,11 +50,11 @@ class MemoryLog:
     # ---- the transaction ------------------------------------------------------------------------------------------
 
     def decision(self, partition: int, key: bytes, value: bytes) -> None:
-        """See Sink."""
+        """Add a record of `decisions` to the open transaction."""
         self.pending.append((self._decisions, key, value))
 
     def table(self, partition: int, key: bytes, value: bytes | None) -> None:
-        """See Sink."""
+        """Add a record of `epoch-table` to the open transaction. None deletes the key."""
         self.pending.append((self._table, key, value))
 
     def commit(self, timestamp_ms: int = 0) -> None:

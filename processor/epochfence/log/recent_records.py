@@ -18,7 +18,7 @@ _OVERHEAD_BYTES = 500
 
 
 class RecentRecords:
-    """See the module. Use it in one thread."""
+    """The newest decisions and the results of searches, each up to 16 MiB. Use it in one thread."""
 
     def __init__(self, decode: Callable[[CommittedRecord], CommittedDecision]) -> None:
         self._decode = decode
@@ -62,33 +62,41 @@ class RecentRecords:
     def decision(self, partition: int, seq: int) -> CommittedDecision | None:
         """The decision with this `seq`, if it was followed."""
         records = self._of_partition[partition]
-        back = self._decode(records[-1]).decision.seq - seq if records else -1
-        found = self._decode(records[-1 - back]) if 0 <= back < len(records) else None
-        return found if found is not None and found.decision.seq == seq else None
+        if not records:
+            return None
+        back = self._decode(records[-1]).decision.seq - seq
+        if not 0 <= back < len(records):
+            return None
+        committed = self._decode(records[-1 - back])
+        return committed if committed.decision.seq == seq else None
 
     def before(
-        self, found: CommittedDecision, enough: Callable[[CommittedDecision], bool]
+        self, later: CommittedDecision, enough: Callable[[CommittedDecision], bool]
     ) -> list[CommittedDecision] | None:
-        """See `epochfence.clients.connections.interface.LooksBack.decisions_before`. None if a decision is missing."""
-        said: list[CommittedDecision] = []
-        for one in self._about(found):
-            if one.offset < found.offset and one.decision.call_seq == len(said) + 1:
-                said.append(one)
-                if enough(one) or len(said) + 1 >= found.decision.call_seq:
-                    return said
+        """The decisions about the same call before `later`, from the opening up to the first that is `enough`.
+
+        None if memory lacks one of them.
+        """
+        before: list[CommittedDecision] = []
+        for committed in self._about(later):
+            if committed.offset < later.offset and committed.decision.call_seq == len(before) + 1:
+                before.append(committed)
+                if enough(committed) or len(before) + 1 >= later.decision.call_seq:
+                    return before
         return None
 
-    def _about(self, found: CommittedDecision) -> Iterator[CommittedDecision]:
-        decision = found.decision
+    def _about(self, later: CommittedDecision) -> Iterator[CommittedDecision]:
+        """The decisions in memory about the incarnation of `later`: first those of a search, then the followed ones."""
+        decision = later.decision
         yield from self.kept((decision.call_id, decision.incarnation)) or ()
-        for record in self._of_key.get((found.partition, decision.call_id.encode()), ()):
-            if (one := self._decode(record)).decision.incarnation == decision.incarnation:
-                yield one
+        for record in self._of_key.get((later.partition, decision.call_id.encode()), ()):
+            if (committed := self._decode(record)).decision.incarnation == decision.incarnation:
+                yield committed
 
-    def keep_first_decisions(self, found: CommittedDecision, first: list[CommittedDecision]) -> None:
-        """Keep the result of a search for the decisions before `found`."""
-        bodies = [body for one in first for body in bodies_of(one)]
-        self.keep((found.decision.call_id, found.decision.incarnation), first, *bodies)
+    def keep_first_decisions(self, later: CommittedDecision, first: list[CommittedDecision]) -> None:
+        """Keep the result of a search for the decisions before `later`."""
+        bodies = [body for committed in first for body in bodies_of(committed)]
+        self.keep((later.decision.call_id, later.decision.incarnation), first, *bodies)
 
     def keep(self, name: object, value: object, *bodies: bytes | None) -> None:
         """Keep the result of a search. Its `bodies` give its size."""
@@ -103,7 +111,9 @@ class RecentRecords:
         return self._kept.get(name, (None, 0))[0]
 
 
-def bodies_of(found: CommittedDecision) -> tuple[bytes | None, ...]:
+def bodies_of(committed: CommittedDecision) -> tuple[bytes | None, ...]:
     """The parts of a decision that may be large."""
-    dispatch = found.decision.dispatch
-    return found.decision.payload, *((None, None) if dispatch is None else (dispatch.arguments, dispatch.evidence))
+    decision = committed.decision
+    if decision.dispatch is None:
+        return decision.payload, None, None
+    return decision.payload, decision.dispatch.arguments, decision.dispatch.evidence

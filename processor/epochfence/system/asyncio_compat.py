@@ -14,8 +14,9 @@ def timeout(delay_s: float | None) -> AbstractAsyncContextManager[object]:
 
 
 def timeout_at(when_s: float | None) -> AbstractAsyncContextManager[object]:
-    """The same for a time of the event loop's clock."""
-    limit, task = asyncio.timeout_at(when_s), asyncio.current_task()  # noqa: TID251
+    """Raises TimeoutError if the block still runs at this time of the event loop's clock. None is no limit."""
+    limit = asyncio.timeout_at(when_s)  # noqa: TID251
+    task = asyncio.current_task()
     return _in_cancelled_task(limit, task) if task is not None and task.cancelling() else limit
 
 

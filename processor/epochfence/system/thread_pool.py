@@ -40,7 +40,8 @@ class _Process:
         self.running: set[Future[Any]] = set()
         self.closers: list[Callable[[], None]] = []
         self._watcher: threading.Thread | None = None
-        self._spares, self._free = 0, threading.Semaphore(0)
+        self._spares = 0
+        self._free = threading.Semaphore(0)
         self._for_spares: SimpleQueue[Callable[[], None]] = SimpleQueue()
 
     def _end(self) -> None:
@@ -114,16 +115,19 @@ def _is_at_exit(error: RuntimeError) -> bool:
 
 
 class ThreadPool(ThreadPoolExecutor):
-    """See the module. Only the type is that of a ThreadPoolExecutor, because an event loop accepts no other as its
-    default.
+    """A pool of daemon threads, which also takes work in an `atexit` handler.
 
-    With one thread, the jobs run in their order. The threads end after `shutdown`, or when the pool is forgotten.
+    Only the type is that of a ThreadPoolExecutor, because an event loop accepts no other as its default. With one
+    thread, the jobs run in their order. The threads end after `shutdown`, or when the pool is forgotten.
     """
 
     def __init__(self, most_threads: int, name: str) -> None:
-        self._most_threads, self._name = most_threads, name
+        self._most_threads = most_threads
+        self._name = name
         self._jobs: SimpleQueue[_Job | None] = SimpleQueue()
-        self._lock, self._idle, self._ended = threading.Lock(), threading.Semaphore(0), threading.Semaphore(0)
+        self._lock = threading.Lock()
+        self._idle = threading.Semaphore(0)
+        self._ended = threading.Semaphore(0)
         self._started = 0
         self._is_shut_down = False
         weakref.finalize(self, self._jobs.put, None).atexit = False
@@ -131,7 +135,7 @@ class ThreadPool(ThreadPoolExecutor):
     def submit(
         self, work: Callable[Parameters, Value], /, *args: Parameters.args, **named: Parameters.kwargs
     ) -> "Future[Value]":
-        """See Executor. Raises RuntimeError if the system gives no thread. Then the job never runs."""
+        """Run a function in a thread of the pool. Raises RuntimeError if the system gives none. Then it never runs."""
         future: Future[Value] = Future()
         with self._lock:
             if self._is_shut_down:
@@ -151,7 +155,7 @@ class ThreadPool(ThreadPoolExecutor):
             self._started += 1
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
-        """See Executor. Waiting jobs still run."""
+        """Take no more jobs. Waiting jobs still run, also with `cancel_futures`."""
         with self._lock:
             self._is_shut_down = True
             self._jobs.put(None)

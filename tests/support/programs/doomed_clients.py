@@ -10,9 +10,9 @@ The lives of one `name` have one journal, one log and one world:
     NAME.world     a line for each thing that was done ("reserve CALL EPOCH") or undone ("release CALL EPOCH")
     NAME.enough    with "settings": while it is there, a life that is not killed comes to its end
 
-"kill": "gateway.py:120", "after": "_may_run" kills the life with SIGKILL before it executes that line, the first time
-after it has entered that function (null: from the beginning). Without a "kill", NAME.lines gets every such point that
-the life has come to.
+"kill": "gateway.py:120", "after": "_claim_start" kills the life with SIGKILL before it executes that line, the first
+time after it has entered that function (null: from the beginning). Without a "kill", NAME.lines gets every such point
+that the life has come to.
 """
 
 import asyncio
@@ -33,7 +33,7 @@ from epochfence.clients.connections.interface import Connection
 from epochfence.clients.connections.opening import connect
 from epochfence.clients.gateway import ToolGateway
 from epochfence.clients.handlers import ToolRun
-from epochfence.clients.journal import file, statements
+from epochfence.clients.journal import file, grouped, statements
 from epochfence.clients.journal.file import FileJournal
 from epochfence.clients.planner import Planner
 from epochfence.settings import load_settings
@@ -41,8 +41,8 @@ from epochfence.testing import run as run_in_virtual_time
 from tests.support.logs.kept_cluster import KeptCluster
 from tests.support.programs.forked_lives import fork_lives, names_by_path
 
-MODULES = names_by_path(dispatch_loop, compensator, gateway, file, statements)
-FUNCTIONS = ("_may_run", "_answer", "_compensate", "_save")
+MODULES = names_by_path(dispatch_loop, compensator, gateway, file, grouped, statements)
+FUNCTIONS = ("_claim_start", "_answer", "_compensate", "_save")
 """What a kill may come after."""
 LONG_MS = 600_000
 

@@ -96,7 +96,9 @@ ROOM: dict[str, Callable[[], Any]] = {
     "the task takes nothing back after an abort": lambda: mock.patch.object(
         PartitionTask, "undo", lambda task: task.merge.clear(task.committed_offsets)
     ),
-    "a tool runs before its start is in the journal": lambda: mock.patch.object(ToolGateway, "_may_run", _runs_at_once),
+    "a tool runs before its start is in the journal": lambda: mock.patch.object(
+        ToolGateway, "_claim_start", _runs_at_once
+    ),
     "a planner believes the newest question for the right to start": lambda: mock.patch.object(
         call_run, "holder", _newest_question
     ),

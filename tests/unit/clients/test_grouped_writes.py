@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Sequence
 
-from epochfence.clients.dispatch_loop import Grouped
+from epochfence.clients.journal.grouped import Grouped
 
 
 def test_it_can_be_closed_when_its_writing_was_cancelled_before_it_began() -> None:

@@ -15,7 +15,7 @@ from epochfence.clients.connections import file_reading
 from epochfence.clients.connections.file_reading import SentEvent
 from epochfence.clients.connections.file_searches import Searches
 from epochfence.clients.connections.interface import Appended, Batch, ConnectionClosedError, Home, LogConnection
-from epochfence.clients.round_trip import RETRY_FIRST_S, RETRY_MAX_S
+from epochfence.clients.retries import pauses_s
 from epochfence.errors import ClusterError, EpochfenceError, LogError
 from epochfence.log.committed_decision import CommittedDecision, decision_of
 from epochfence.log.file import messages
@@ -214,13 +214,13 @@ class FileConnection(LogConnection):
 
     async def _reconnect_when_lost(self) -> None:
         """Connect to a processor again each time the socket is lost."""
-        pause_s = RETRY_FIRST_S
+        pauses = pauses_s()
         while True:
             assert self._socket is not None
             await self._socket.ended
             try:
                 await self._connect()
-                pause_s = RETRY_FIRST_S
+                pauses = pauses_s()
             except AnotherLogError as error:
                 self._failure = error
                 self._watches.fail(error)
@@ -233,8 +233,7 @@ class FileConnection(LogConnection):
                     error = ClusterError(f"the processor of {self._path} cannot be reached: {error!r}")
                 log.warning("the log cannot be written at the moment", why=str(error))
                 self._fail_appends(error)
-                await asyncio.sleep(pause_s)
-                pause_s = min(2 * pause_s, RETRY_MAX_S)
+                await asyncio.sleep(next(pauses))
 
     def _fail_appends(self, error: EpochfenceError) -> None:
         """Let each `append` that waits for its acknowledgement raise this error."""

@@ -26,10 +26,10 @@ class _Search(NamedTuple):
 
 
 class Searches:
-    """A queue of searches. `look` opens the file in a thread, and runs a function on it. Use it in one event loop."""
+    """A queue of searches, for one event loop. `read_file` opens the file in a thread, and runs a function on it."""
 
-    def __init__(self, look: Callable[[Callable[[LogFile], Any]], Awaitable[Any]]) -> None:
-        self._look = look
+    def __init__(self, read_file: Callable[[Callable[[LogFile], Any]], Awaitable[Any]]) -> None:
+        self._read_file = read_file
         self._waiting: deque[_Search] = deque()
         self._working: asyncio.Task[None] | None = None
 
@@ -46,29 +46,32 @@ class Searches:
         return await answer
 
     async def _work(self) -> None:
+        """Run the waiting searches in groups until none is left, and give each caller its result or its error."""
         while self._waiting:
             group = [self._waiting.popleft() for _ in range(min(_AT_ONCE, len(self._waiting)))]
-            group = sorted((one for one in group if not one.answer.done()), key=attrgetter("place"))
+            group = sorted((search for search in group if not search.answer.done()), key=attrgetter("place"))
+            if not group:
+                continue
             try:
-                ends = await self._look(partial(_run_all, group)) if group else []
+                results = await self._read_file(partial(_run_all, group))
             except Exception as error:  # noqa: BLE001 - each caller gets it
-                ends = [error] * len(group)
-            for search, end in zip(group, ends, strict=True):
+                results = [error] * len(group)
+            for search, result in zip(group, results, strict=True):
                 if search.answer.done():
                     continue
-                if isinstance(end, Exception):
-                    search.answer.set_exception(end)
+                if isinstance(result, Exception):
+                    search.answer.set_exception(result)
                 else:
-                    search.answer.set_result(end)
+                    search.answer.set_result(result)
 
 
 def _run_all(group: list[_Search], log: LogFile) -> list[Any]:
     """The result or the error of each search."""
-    ends: list[Any] = []
+    results: list[Any] = []
     for search in group:
         try:
             with errors_named(log.path):
-                ends.append(None if search.answer.done() else search.ask(log))
+                results.append(None if search.answer.done() else search.ask(log))
         except Exception as error:  # noqa: BLE001 - its caller gets it
-            ends.append(error)
-    return ends
+            results.append(error)
+    return results

@@ -33,7 +33,8 @@ class FileSender:
         acknowledged: Callable[[Acknowledged], None],
         failed: Callable[[int, EpochfenceError], None],
     ) -> None:
-        self._acknowledged, self._failed = acknowledged, failed
+        self._acknowledged = acknowledged
+        self._failed = failed
         self._answers: queue.SimpleQueue[_Answer] = queue.SimpleQueue()
         self.in_flight = 0
         """The number of events that are neither acknowledged nor failed."""
@@ -43,7 +44,7 @@ class FileSender:
         asyncio.run_coroutine_threadsafe(self._connection.__aenter__(), self._loop).result()
 
     def send(self, number: int, event: Event) -> None:
-        """See Sender."""
+        """Send an event. `acknowledged` or `failed` gets its `number`. This waits while 5,000 events are in flight."""
         encoded(event, self._connection.prefix)  # raises the caller's mistakes before the event is counted
         while self.in_flight >= _MOST_IN_FLIGHT:
             self.poll(_FULL_POLL_S)
@@ -53,7 +54,7 @@ class FileSender:
         self.poll(0)
 
     def poll(self, timeout_s: float) -> None:
-        """See Sender."""
+        """Wait up to `timeout_s` for an acknowledgement, and report all that have come."""
         until_s = time.monotonic() + timeout_s
         while self.in_flight:
             try:
@@ -72,6 +73,6 @@ class FileSender:
             self._failed(number, error if isinstance(error, EpochfenceError) else ClusterError(str(error)))
 
     def flush(self) -> None:
-        """See Sender."""
+        """Wait until every event is acknowledged or has failed."""
         while self.in_flight:
             self.poll(_FULL_POLL_S)

@@ -15,7 +15,7 @@ from confluent_kafka.admin import OffsetSpec
 from epochfence.clients.connections.interface import Appended, Batch, ConnectionClosedError, Home, LogConnection
 from epochfence.clients.reading.group_reading import PositionsOf, SharedReading
 from epochfence.clients.reading.table import read_table
-from epochfence.clients.round_trip import pauses_s
+from epochfence.clients.retries import pauses_s
 from epochfence.errors import AccessError, ClusterError, EpochfenceError
 from epochfence.log.committed_decision import CommittedDecision, decision_of
 from epochfence.log.interface import look_back_from

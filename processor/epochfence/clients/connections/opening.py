@@ -46,18 +46,18 @@ async def connect(settings: "Settings | str | None" = None) -> "AsyncIterator[Ka
 
         asyncio.run(main())
     """
-    found, address = await in_thread(_find, settings)
+    chosen, address = await in_thread(_find, settings)
     from epochfence.log.choice import options_of  # `_find` has imported it, outside of the event loop
 
     if is_file(address):
         from epochfence.clients.connections.file import FileConnection
 
-        async with FileConnection(found, path_of(address)) as connection:
-            connection.log_options = options_of(found, address)
+        async with FileConnection(chosen, path_of(address)) as connection:
+            connection.log_options = options_of(chosen, address)
             yield connection
     else:
-        async with await in_thread(_on_kafka, found, address) as connected:
-            connected.log_options = options_of(found, address)
+        async with await in_thread(_on_kafka, chosen, address) as connected:
+            connected.log_options = options_of(chosen, address)
             yield connected
 
 
@@ -66,9 +66,12 @@ def _find(given: "Settings | str | None") -> "tuple[Settings, str]":
     from epochfence.log.choice import find_log
     from epochfence.settings import load_settings
 
-    if isinstance(given, str):
-        given = load_settings(log=given) if is_file(given) else load_settings(bootstrap_servers=given)
-    settings = given or load_settings()
+    if not isinstance(given, str):
+        settings = given or load_settings()
+    elif is_file(given):
+        settings = load_settings(log=given)
+    else:
+        settings = load_settings(bootstrap_servers=given)
     return settings, find_log(settings)
 
 

@@ -88,7 +88,7 @@ class JournalBlockedError(JournalError, ClusterError):
 
 
 class FileJournal:
-    """See `epochfence.clients.journal.interfaces.Journal`. Use it as a context manager. Threads may share it.
+    """A journal of gateways and compensators in a SQLite file. Use it as a context manager. Threads may share it.
 
     The file at `path` is created if it is missing, but not its directory. Raises UsageError if the file cannot be
     opened or is not a journal. Every later method raises JournalError if the file cannot be written. Only its
@@ -111,7 +111,7 @@ class FileJournal:
     losses = in_doubt_before_ms = 0  # a file forgets nothing
 
     def __init__(self, path: Path | str) -> None:
-        self._path = _whole(str(path))
+        self._path = _absolute(str(path))
         self._process = os.getpid()
         self._file = _files.at(self._path)
         try:
@@ -137,11 +137,11 @@ class FileJournal:
                 self._file.close()
 
     def starts(self, topic_id: str, runner: str, owner: str) -> SqlStartJournal:
-        """See Journal."""
+        """The journal of one gateway. From now on, an earlier process with the same owner is fenced."""
         return SqlStartJournal(self, topic_id, runner, owner)
 
     def done_keys(self, topic_id: str, name: str) -> SqlDoneJournal:
-        """See Journal."""
+        """The journal of one compensator."""
         return SqlDoneJournal(self, topic_id, name)
 
     def erase_bodies(self, before_ms: int) -> None:
@@ -154,7 +154,7 @@ class FileJournal:
             raise JournalError(f"the journal {self._path} cannot be written again: {error}") from error
 
     def run(self, work: Callable[[Execute], Value]) -> Value:
-        """See Store. Raises JournalError."""
+        """Run `work` in a transaction, and return its result when the commit is durable. Raises JournalError."""
         with self.transaction() as execute:
             return work(execute)
 
@@ -187,11 +187,13 @@ class _File:
     def __init__(self, path: str) -> None:
         self._path = path
         self.users: weakref.WeakSet[FileJournal] = weakref.WeakSet()
-        self._queue, self._working = threading.Lock(), threading.Lock()
-        """A thread that waits for a fork has only the first lock."""
+        self._queue = threading.Lock()
+        """Threads wait here for their turn. A thread that waits for a fork has only this lock."""
+        self._working = threading.Lock()
         self._inode: Inode | None = None
         self._is_connected = False
-        self._copy_back_at, self._copy_back_at_s = _LOG_BYTES, time.monotonic() + _LOG_S
+        self._copy_back_at = _LOG_BYTES
+        self._copy_back_at_s = time.monotonic() + _LOG_S
 
     @contextmanager
     def turn(self) -> Iterator[None]:
@@ -213,7 +215,7 @@ class _File:
             return
         if self._is_connected and Path(self._path).exists():
             with folder_locked(Path(self._path).parent):  # the files themselves may be gone
-                self._save()
+                self._save_deleted_files()
                 self._disconnect()
                 self._refuse_lost_file()
                 self._connect()
@@ -226,7 +228,7 @@ class _File:
         """Close the connection after the last journal. A new journal may open it again."""
         if self._is_connected:
             with suppress(sqlite3.Error):
-                self._save()  # SQLite saves only if no other process has the file open
+                self._save_deleted_files()  # SQLite saves only if no other process has the file open
             self._disconnect()
         self._inode = None
 
@@ -248,6 +250,8 @@ class _File:
             abandon(self, self._inode or inode_of(self._path))
 
     def _refuse_lost_file(self) -> None:
+        """Raise JournalError if the file that this process has used is gone, or if this process must not use it any
+        more."""
         if not self.is_in_place():
             how = "replaced" if Path(self._path).exists() else "deleted or moved"
             raise JournalError(f"the journal {self._path} was {how} while it was in use: put it back")
@@ -259,7 +263,8 @@ class _File:
 
     def _wait_until_saved(self) -> None:
         """Another process may have the newest records in deleted files. Without them a tool could run twice."""
-        path, deadline = Path(self._path), time.monotonic() + BUSY_TIMEOUT_S
+        path = Path(self._path)
+        deadline = time.monotonic() + BUSY_TIMEOUT_S
         if self._path == ":memory:" or not path.exists() or _is_over_a_network(path):
             return
         while has_unsaved_user(path, "-shm"):
@@ -270,7 +275,8 @@ class _File:
                 )
             time.sleep(_BUSY_PAUSE_S)
 
-    def _save(self) -> None:
+    def _save_deleted_files(self) -> None:
+        """If a file beside the journal was deleted, copy its commits into the journal's own file."""
         if (deleted := self._side_files.deleted()) is not None:
             log.warning("a file of the journal was deleted while it was in use", path=deleted)
             self._side_files.save()
@@ -284,10 +290,11 @@ class _File:
                 self._path, isolation_level=None, check_same_thread=False, timeout=BUSY_TIMEOUT_S
             )
             unless_it_opens.callback(self._connection.close)
-            self._open()
+            self._configure()
             unless_it_opens.pop_all()
         self._side_files: SideFiles = SideFiles(self._connection, self._path, "")
-        self._inode, self._is_connected = inode_of(self._path), True
+        self._inode = inode_of(self._path)
+        self._is_connected = True
         self._unless_closed = weakref.finalize(self, self._side_files.abandon_if_outdated)
 
     def _disconnect(self) -> None:
@@ -295,9 +302,10 @@ class _File:
         self._unless_closed.detach()
         self._is_connected = False
 
-    def _open(self) -> None:
+    def _configure(self) -> None:
+        """Check a new connection's file, and set the modes in which a commit survives a loss of power."""
         execute = self._connection.execute
-        self._refuse_others(execute)  # first, so that another program's file is not changed
+        self._refuse_other_database(execute)  # first, so that another program's file is not changed
         if self._path != ":memory:":
             _keep_from_others(self._path)
         if self._path != ":memory:" and _is_over_a_network(Path(self._path)):
@@ -314,7 +322,7 @@ class _File:
         execute("PRAGMA wal_autocheckpoint = 0")
         execute("PRAGMA secure_delete = ON")  # a dropped answer must not stay in a free page
         execute("PRAGMA fullfsync = ON")  # macOS: fsync alone does not reach the disk
-        self._make()
+        self._create_or_check_tables()
 
     def _use_write_ahead_log(self) -> None:
         # If several processes open a new file, one of them sets the mode. SQLite does not let the others wait.
@@ -329,16 +337,16 @@ class _File:
             else:
                 return
 
-    def _make(self) -> None:
+    def _create_or_check_tables(self) -> None:
         with self.transaction() as execute:
-            if not self._refuse_others(execute):
+            if not self._refuse_other_database(execute):
                 for statement in TABLES:
                     execute(statement, {})
             ((version,),) = execute("SELECT version FROM epochfence_journal_format", {}).fetchall()
         if version != FORMAT:
             raise UsageError(f"the journal {self._path} has format {version}; this program knows {FORMAT}")
 
-    def _refuse_others(self, execute: Callable[..., sqlite3.Cursor]) -> bool:
+    def _refuse_other_database(self, execute: Callable[..., sqlite3.Cursor]) -> bool:
         """Whether the file is a journal already. Raises UsageError if it is another program's database."""
         names = execute("SELECT name FROM sqlite_master").fetchall()
         if names and ("epochfence_journal_format",) not in names:
@@ -407,13 +415,14 @@ class _Files:
     def _after_in_child(self) -> None:
         for file in self._all.values():
             file.abandon_if_inherited()
-        self._lock, self._all = threading.Lock(), weakref.WeakValueDictionary()
+        self._lock = threading.Lock()
+        self._all = weakref.WeakValueDictionary()
 
 
 _files = _Files()
 
 
-def _whole(path: str) -> str:
+def _absolute(path: str) -> str:
     """The path to which SQLite's write-ahead log belongs, also after a change of the working directory."""
     if path == ":memory:":
         return path
@@ -444,7 +453,8 @@ def _is_over_a_network(path: Path) -> bool:
         lines = _MOUNTS.read_text("utf-8", "surrogateescape").splitlines()
     except OSError:
         return False
-    where, innermost = path.resolve(), (0, "")
+    where = path.resolve()
+    innermost = (0, "")
     for line in lines:
         mount, _, source = line.partition(" - ")
         point = Path(re.sub(r"\\(\d{3})", lambda octal: chr(int(octal[1], 8)), mount.split()[4]))

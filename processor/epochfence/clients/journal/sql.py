@@ -59,6 +59,11 @@ class _Server(NamedTuple):
     timeline: int
     is_synchronous: int
 
+    def may_lose_writes_to(self, successor: "_Server") -> bool:
+        """Whether another server has taken over, and this one did not wait for a standby at its commits."""
+        is_same = (self.system, self.timeline) == (successor.system, successor.timeline)
+        return not is_same and not self.is_synchronous
+
 
 class _OtherServerError(Exception):
     """The journal is on another server than before."""
@@ -69,7 +74,7 @@ class _OtherServerError(Exception):
 
 
 class SqlJournal:
-    """See `epochfence.clients.journal.interfaces.Journal`. Threads may share it. It uses the engine's pool.
+    """A journal of gateways and compensators in PostgreSQL. Threads may share it. It uses the engine's pool.
 
     The tables (`epochfence_journal_*`) are created if they are missing, in the first schema of the search path.
     `asynchronous_standby`: what to do if the server has standbys and waits for none of them. Raises UsageError in this
@@ -107,7 +112,7 @@ class SqlJournal:
         self.losses = self.in_doubt_before_ms = 0
         try:
             self._knows_server = self._transactions.run(_knows_server, patience_s=0)
-            version, unheeded = self._transactions.run(self._make, patience_s=0)
+            version, unheeded = self._transactions.run(self._create_tables, patience_s=0)
         except SQLAlchemyError as error:
             raise _journal_error(error) from None
         if version != FORMAT:
@@ -122,36 +127,42 @@ class SqlJournal:
             log.warning(what)
         self.run(lambda execute: None)  # stores this server in the journal
 
-    def _make(self, connection: Connection) -> tuple[int, int]:
+    def _create_tables(self, connection: Connection) -> tuple[int, int]:
         """Create the tables if they are missing. Returns their format, and the number of standbys that no commit waits
         for."""
         execute = partial(_execute, connection)
         execute("SELECT pg_advisory_xact_lock(:lock)", {"lock": _MAKING})
-        ((there,),) = execute("SELECT to_regclass('epochfence_journal_format') IS NOT NULL", {}).fetchall()
-        for statement in () if there else TABLES:
-            execute(statement, {})
+        ((has_tables,),) = execute("SELECT to_regclass('epochfence_journal_format') IS NOT NULL", {}).fetchall()
+        if not has_tables:
+            for statement in TABLES:
+                execute(statement, {})
         ((version,),) = execute("SELECT version FROM epochfence_journal_format", {}).fetchall()
-        ((unheeded,),) = execute(_UNHEEDED_STANDBYS, {}).fetchall() if self._knows_server else ((0,),)
+        if not self._knows_server:
+            return version, 0
+        ((unheeded,),) = execute(_UNHEEDED_STANDBYS, {}).fetchall()
         return version, unheeded
 
     def starts(self, topic_id: str, runner: str, owner: str) -> SqlStartJournal:
-        """See Journal."""
+        """The journal of one gateway. From now on, an earlier process with the same owner is fenced."""
         return SqlStartJournal(self, topic_id, runner, owner)
 
     def done_keys(self, topic_id: str, name: str) -> SqlDoneJournal:
-        """See Journal."""
+        """The journal of one compensator."""
         return SqlDoneJournal(self, topic_id, name)
 
     def run(self, work: Callable[[Execute], Value]) -> Value:
-        """See Store. Raises JournalError."""
+        """Run `work` in a transaction, and return its result when the commit is durable. Raises JournalError.
+
+        If another server has the journal now, that server is recorded first, and then `work` runs.
+        """
         try:
             while True:
                 try:
                     return self._transactions.run(partial(self._work, work))
                 except _OtherServerError as other:
-                    self.in_doubt_before_ms = self._transactions.run(partial(self._meet, other.server))
+                    self.in_doubt_before_ms = self._transactions.run(partial(self._record_server, other.server))
                     before = self._server
-                    if before is not None and before[:2] != other.server[:2] and not before.is_synchronous:
+                    if before is not None and before.may_lose_writes_to(other.server):
                         self.losses += 1
                     self._server = other.server  # set last, because other threads go on when they see it
         except SQLAlchemyError as error:
@@ -171,6 +182,7 @@ class SqlJournal:
             raise _journal_error(error) from None
 
     def _work(self, work: Callable[[Execute], Value], connection: Connection) -> Value:
+        """Make the transaction durable and run `work` in it. Raises _OtherServerError if the server has changed."""
         execute = partial(_execute, connection)
         if not self._knows_server:
             execute(_DURABLE, {})
@@ -180,14 +192,14 @@ class SqlJournal:
             raise _OtherServerError(_Server(*where))
         return work(execute)
 
-    def _meet(self, server: _Server, connection: Connection) -> int:
+    def _record_server(self, server: _Server, connection: Connection) -> int:
         """Store this server in place of the last one. Returns the time before which starts may be lost."""
         execute = partial(_execute, connection)
         execute("SELECT pg_advisory_xact_lock(:lock)", {"lock": _MAKING})
-        left = self._last_server.read(execute)
-        *last, in_doubt_before_ms = (left.get(number, 0) for number in range(4))
+        stored = self._last_server.read(execute)
+        *last, in_doubt_before_ms = (stored.get(number, 0) for number in range(4))
         was = _Server(*last)
-        if was.system and was[:2] != server[:2] and not was.is_synchronous:
+        if was.system and was.may_lose_writes_to(server):
             in_doubt_before_ms = wall_clock_ms()
             log.warning("another database server has taken over, and may lack the newest starts of the journal")
         self._last_server.write(execute, dict(enumerate((*server, in_doubt_before_ms))))

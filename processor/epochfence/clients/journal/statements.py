@@ -103,7 +103,8 @@ class Store(Protocol):
 
 
 class SqlStartJournal:
-    """See `epochfence.clients.journal.interfaces.StartJournal`."""
+    """The starts of one runner, for one of its gateways (`owner`). Creating it fences an earlier process of the
+    owner."""
 
     def __init__(self, store: Store, topic_id: str, runner: str, owner: str) -> None:
         self._store = store
@@ -112,9 +113,11 @@ class SqlStartJournal:
         self._owed: dict[tuple[str, FenceToken], tuple[Start, RecordedAnswer | None]] = {}
         """Unsettled starts and their answers. They are recorded again after a loss."""
         self._generation: int = store.run(self._take_over)
-        self._losses, self._in_doubt_before_ms = store.losses, store.in_doubt_before_ms
+        self._losses = store.losses
+        self._in_doubt_before_ms = store.in_doubt_before_ms
 
     def _take_over(self, execute: Execute) -> int:
+        """Raise the generation in the owner's row, and return it."""
         execute(
             "INSERT INTO epochfence_journal_owners (topic_id, runner, owner, generation) "
             "VALUES (:topic_id, :runner, :owner, 0) ON CONFLICT DO NOTHING",
@@ -126,15 +129,15 @@ class SqlStartJournal:
         return int(rows[0][0])
 
     def positions(self) -> dict[int, int]:
-        """See Positions."""
+        """Partition -> offset where the reading begins after a restart."""
         return self._store.run(self._positions.read)
 
     def move(self, next_offsets: Mapping[int, int]) -> None:
-        """See Positions."""
+        """Replace the positions of these partitions."""
         self._run(lambda execute: self._positions.write(execute, next_offsets))
 
     def unsettled(self) -> list[Entry]:
-        """See StartJournal."""
+        """The owner's entries whose decisions were not read yet."""
 
         def read(execute: Execute) -> list[Entry]:
             rows = execute(f"{_ENTRY} WHERE {_OWN} AND owner = :owner AND settled_at_ms IS NULL", self._own)
@@ -145,25 +148,30 @@ class SqlStartJournal:
         return entries
 
     def begin(self, starts: Sequence[Start]) -> list[Entry | None]:
-        """See StartJournal."""
+        """Record starts, at most one for each call and token. Returns None for a recorded start, else the existing
+        entry.
+
+        A start from before a failover is recorded and also returned, because the journal may have lost an earlier one.
+        """
         tries = 0
 
         def record(execute: Execute) -> list[Entry | None]:
             nonlocal tries
             tries += 1
-            standing: dict[int, Entry | None] = {}
+            existing: dict[int, Entry | None] = {}
             # All gateways record in the same order, so that two of them do not wait for each other.
             for number in sorted(range(len(starts)), key=lambda number: starts[number][:2]):
-                standing[number] = self._begin(execute, starts[number], tries > 1)
-            return [standing[number] for number in range(len(starts))]
+                existing[number] = self._begin(execute, starts[number], tries > 1)
+            return [existing[number] for number in range(len(starts))]
 
-        found = self._run(record)
-        for start, entry in zip(starts, found, strict=True):
+        entries = self._run(record)
+        for start, entry in zip(starts, entries, strict=True):
             if entry is None or entry.start is start:
                 self._owed[_key(start)] = start, None
-        return found
+        return entries
 
     def _begin(self, execute: Execute, start: Start, again: bool) -> Entry | None:
+        """Record one start, and return what `begin` returns for it. `again`: this transaction has run before."""
         while not self._insert(execute, start):
             # Its owner may have deleted the entry between the two statements. Then the insert is tried again.
             for row in execute(f"{_ENTRY} WHERE {_TOKEN}", self._values(start)).fetchall():
@@ -171,10 +179,12 @@ class SqlStartJournal:
                 if again and (entry.start.execution_id, entry.owner) == (start.execution_id, self._own["owner"]):
                     return None  # the last try was committed without an answer
                 return entry
-        released_at_ms = start.released_at_ms or 0
-        return Entry(start, self._own["owner"], None) if released_at_ms < self._in_doubt_before_ms else None
+        if (start.released_at_ms or 0) < self._in_doubt_before_ms:
+            return Entry(start, self._own["owner"], None)
+        return None
 
     def _insert(self, execute: Execute, start: Start) -> bool:
+        """Insert a start. Returns False if its token has one already."""
         insert = (
             "INSERT INTO epochfence_journal_starts "
             "(topic_id, runner, call_id, incarnation, epoch, owner, execution_id) "
@@ -183,7 +193,7 @@ class SqlStartJournal:
         return bool(execute(insert, {**self._values(start), "execution_id": start.execution_id}).rowcount)
 
     def begin_again(self, start: Start) -> None:
-        """See StartJournal. Raises UsageError if the owner has no unanswered entry with this token."""
+        """Give the owner's unanswered entry with this token a new execution_id. Raises UsageError if there is none."""
 
         def record(execute: Execute) -> None:
             updated = execute(
@@ -198,7 +208,7 @@ class SqlStartJournal:
         self._owed[_key(start)] = start, None
 
     def answer(self, answers: Sequence[tuple[Start, RecordedAnswer]]) -> None:
-        """See StartJournal. Raises UsageError if the owner has not recorded the start."""
+        """Record answers to the owner's starts. Raises UsageError if the owner has not recorded a start."""
 
         def record(execute: Execute) -> None:
             for start, answer in answers:
@@ -210,10 +220,12 @@ class SqlStartJournal:
         self._owed |= {_key(start): (start, answer) for start, answer in answers}
 
     def _owes(self, start: Start) -> bool:
+        """Whether this process knows the start as its own and unsettled."""
         owed = self._owed.get(_key(start))
         return owed is not None and owed[0].execution_id == start.execution_id
 
     def _answer(self, execute: Execute, start: Start, answer: RecordedAnswer) -> bool:
+        """Store the answer in the row of the start. Returns False if the owner has no such row."""
         updated = execute(
             "UPDATE epochfence_journal_starts SET event_id = :event_id, outcome = :outcome, payload = :payload "
             f"WHERE {_TOKEN} AND owner = :owner AND execution_id = :execution_id",
@@ -228,7 +240,8 @@ class SqlStartJournal:
         return bool(updated.rowcount)
 
     def settle(self, starts: Sequence[Start], now_ms: int) -> None:
-        """See StartJournal."""
+        """Mark starts as settled, because the decisions about their answers were read. A second start is still
+        refused."""
 
         def record(execute: Execute) -> None:
             for start in starts:
@@ -243,12 +256,12 @@ class SqlStartJournal:
             self._owed.pop(_key(start), None)
 
     def erase(self, entries: Sequence[Start]) -> None:
-        """See ErasesAnswers."""
+        """Drop the answers of these settled starts, because they may have personal data. The starts stay."""
         statement = f"{_ERASE_ANSWER} WHERE {_TOKEN} AND owner = :owner AND settled_at_ms IS NOT NULL"
         self._run(lambda execute: [execute(statement, self._values(start)) for start in entries])
 
     def forget(self, settled_before_ms: int) -> int:
-        """See StartJournal."""
+        """Delete the owner's entries that were settled before this time. Returns their number."""
         statement = (
             f"DELETE FROM epochfence_journal_starts WHERE {_OWN} AND owner = :owner AND settled_at_ms < :before_ms"
         )
@@ -259,19 +272,21 @@ class SqlStartJournal:
         the name."""
         losses = self._losses
 
-        def whole(execute: Execute) -> Value:
+        def locked_work(execute: Execute) -> Value:
             nonlocal losses
             losses = self._store.losses
             if losses != self._losses:
                 self._record_again(execute)
-            self._hold(execute)
+            self._lock_owner(execute)
             return work(execute)
 
-        value = self._store.run(whole)
+        value = self._store.run(locked_work)
         self._losses = losses
         return value
 
     def _record_again(self, execute: Execute) -> None:
+        """After a failover that may have lost writes: record the owner, its unsettled starts and their answers
+        again."""
         execute(
             "INSERT INTO epochfence_journal_owners (topic_id, runner, owner, generation) "
             "VALUES (:topic_id, :runner, :owner, :generation) ON CONFLICT (topic_id, runner, owner) "
@@ -287,7 +302,7 @@ class SqlStartJournal:
         if len(owners) > 1:
             self._in_doubt_before_ms = self._store.in_doubt_before_ms
 
-    def _hold(self, execute: Execute) -> None:
+    def _lock_owner(self, execute: Execute) -> None:
         """Lock the owner's row until the end of the transaction. Raises FencedError if another process has taken over
         the name."""
         held = execute(
@@ -307,7 +322,7 @@ class SqlStartJournal:
 
 
 class SqlDoneJournal:
-    """See `epochfence.clients.journal.interfaces.DoneJournal`."""
+    """The compensation keys that are done. All compensators of a topic share them, but each has its own positions."""
 
     def __init__(self, store: Store, topic_id: str, name: str) -> None:
         self._store = store
@@ -315,54 +330,54 @@ class SqlDoneJournal:
         self._positions = Numbers(topic_id, f"done/{_name('name', name)}")
 
     def positions(self) -> dict[int, int]:
-        """See Positions."""
+        """Partition -> offset where the reading begins after a restart."""
         return self._store.run(self._positions.read)
 
     def move(self, next_offsets: Mapping[int, int]) -> None:
-        """See Positions."""
+        """Replace the positions of these partitions."""
         self._store.run(lambda execute: self._positions.write(execute, next_offsets))
 
     def done(self, keys: Sequence[str]) -> list[Done | None]:
-        """See DoneJournal."""
-        return self._store.run(lambda execute: [self._standing(execute, key) for key in keys])
+        """For each key its entry, or None if it is not done."""
+        return self._store.run(lambda execute: [self._read_done(execute, key) for key in keys])
 
     def finish(self, done: Sequence[Done], now_ms: int) -> list[Done]:
-        """See DoneJournal."""
+        """Record keys as done. Returns for each key the first entry, which may be of another execution."""
 
         def record(execute: Execute) -> list[Done]:
-            standing: dict[str, Done] = {}
-            for one in sorted(done, key=lambda one: one.key):  # in a fixed order, as in `begin`
+            first_of_key: dict[str, Done] = {}
+            for entry in sorted(done, key=lambda entry: entry.key):  # in a fixed order, as in `begin`
                 execute(
                     "INSERT INTO epochfence_journal_done (topic_id, key, execution_id, payload, done_at_ms) "
                     "VALUES (:topic_id, :key, :execution_id, :payload, :now_ms) ON CONFLICT DO NOTHING",
                     {
                         "topic_id": self._topic_id,
-                        "key": one.key.encode(),
-                        "execution_id": one.execution_id,
-                        "payload": one.payload,
+                        "key": entry.key.encode(),
+                        "execution_id": entry.execution_id,
+                        "payload": entry.payload,
                         "now_ms": now_ms,
                     },
                 )
-                found = self._standing(execute, one.key)
-                assert found is not None, "it was there, or was inserted"
-                standing[one.key] = found
-            return [standing[one.key] for one in done]
+                first = self._read_done(execute, entry.key)
+                assert first is not None, "it was there, or was inserted"
+                first_of_key[entry.key] = first
+            return [first_of_key[entry.key] for entry in done]
 
         return self._store.run(record)
 
     def forget(self, done_before_ms: int) -> int:
-        """See DoneJournal."""
+        """Delete the keys that were done before this time. Returns their number."""
         statement = "DELETE FROM epochfence_journal_done WHERE topic_id = :topic_id AND done_at_ms < :before_ms"
         before = {"topic_id": self._topic_id, "before_ms": done_before_ms}
         return self._store.run(lambda execute: execute(statement, before).rowcount)
 
     def erase(self, entries: Sequence[str]) -> None:
-        """See ErasesAnswers."""
+        """Drop the payloads of these keys, because they may have personal data. The keys stay done."""
         statement = "UPDATE epochfence_journal_done SET payload = NULL WHERE topic_id = :topic_id AND key = :key"
         values = [{"topic_id": self._topic_id, "key": key.encode()} for key in sorted(entries)]
-        self._store.run(lambda execute: [execute(statement, one) for one in values])
+        self._store.run(lambda execute: [execute(statement, of_key) for of_key in values])
 
-    def _standing(self, execute: Execute, key: str) -> Done | None:
+    def _read_done(self, execute: Execute, key: str) -> Done | None:
         rows = execute(
             "SELECT execution_id, payload FROM epochfence_journal_done WHERE topic_id = :topic_id AND key = :key",
             {"topic_id": self._topic_id, "key": key.encode()},

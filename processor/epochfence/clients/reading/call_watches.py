@@ -52,7 +52,7 @@ class Watches:
 
 
 class CallWatch:
-    """See `epochfence.clients.connections.interface.Watch`."""
+    """The committed decisions of one call since the watch began. As a context manager it ends with the block."""
 
     def __init__(self, watches: Watches, key: bytes) -> None:
         self.key = key
@@ -69,7 +69,8 @@ class CallWatch:
         self._watches.end(self)
 
     async def next(self) -> CommittedDecision:
-        """See Watch."""
+        """Wait for the next decision about the call. After the last one, this raises the error that has ended the
+        watch."""
         while not self._untaken:
             if self._failure is not None:
                 raise self._failure

@@ -41,7 +41,7 @@ class SharesReading(Protocol):
     """A connection that can share the reading with other processes."""
 
     def share(self, group: str, positions_of: Callable[[Sequence[int]], Mapping[int, int]]) -> SharedBatches:
-        """Join a group of readers. See `epochfence.clients.reading.group_reading`."""
+        """Join a group of readers that share the partitions. `positions_of` says where each partition begins."""
 
 
 class Decisions:
@@ -79,9 +79,9 @@ class Decisions:
         """
         async with _reading(self._connection, start or {}) as batches:
             async for batch in batches:
-                for found in batch.decisions:
-                    if self._wanted.fits(found.decision):
-                        yield found
+                for committed in batch.decisions:
+                    if self._wanted.fits(committed.decision):
+                        yield committed
                 if batch.caught_up and not follow:
                     return
 
@@ -111,33 +111,36 @@ class Decisions:
         if shared and not follow:
             raise UsageError("shared=True needs follow=True, because no process knows when the others are done")
         connection = self._connection
-        topic, topic_id = f"{connection.prefix}decisions", connection.decisions_topic_id
-        kept = View(engine, view, topic, topic_id, handler, self._wanted)
-        await _to_its_end(kept.create)
+        topic = f"{connection.prefix}decisions"
+        topic_id = connection.decisions_topic_id
+        stored_view = View(engine, view, topic, topic_id, handler, self._wanted)
+        await _in_thread_to_the_end(stored_view.create)
         try:
             if shared and isinstance(connection, SharesReading):
-                await self._apply_shared(kept, connection.share(view, kept.positions))
+                await self._apply_shared(stored_view, connection.share(view, stored_view.positions))
             else:
-                await self._apply_all(kept, follow)
+                await self._apply_all(stored_view, follow)
         except LogError as error:
-            raise LogError(f"{error}. {kept.standing()}") from None
+            raise LogError(f"{error}. {stored_view.describe_positions()}") from None
 
     async def _apply_all(self, view: "View", follow: bool) -> None:
+        """Apply the decisions of all partitions, from the positions in the database on."""
         numbers = range(self._connection.partition_count)
         while True:
-            positions = await _to_its_end(view.positions, numbers)
+            positions = await _in_thread_to_the_end(view.positions, numbers)
             async with _reading(self._connection, positions) as batches:
                 async for batch in batches:
-                    if not await _to_its_end(_apply_batch, view, batch):
+                    if not await _in_thread_to_the_end(_apply_batch, view, batch):
                         break  # another process has moved the position: read from there
                     if batch.caught_up and not follow:
                         return
 
     async def _apply_shared(self, view: "View", reading: SharedBatches) -> None:
+        """Apply the decisions of the partitions that the group gives to this process, without end."""
         try:
             while True:
                 batch = await reading.next()
-                if not await _to_its_end(_apply_batch, view, batch):
+                if not await _in_thread_to_the_end(_apply_batch, view, batch):
                     await reading.read_from_positions()
         finally:
             await reading.close()
@@ -157,16 +160,18 @@ async def _reading(connection: Connection, start: Mapping[int, int]) -> AsyncIte
 def _apply_batch(view: "View", batch: Batch) -> bool:
     """Apply a batch. Returns False if the view has another position than the batch."""
     of_partition: dict[int, list[CommittedDecision]] = {}
-    for found in batch.decisions:
-        of_partition.setdefault(found.partition, []).append(found)
-    return all(
-        view.apply(number, decisions[begin : begin + BATCH_MAX])
-        for number, decisions in of_partition.items()
-        for begin in range(0, len(decisions), BATCH_MAX)
-    )
+    for committed in batch.decisions:
+        of_partition.setdefault(committed.partition, []).append(committed)
+    for number, decisions in of_partition.items():
+        for begin in range(0, len(decisions), BATCH_MAX):
+            if not view.apply(number, decisions[begin : begin + BATCH_MAX]):
+                return False
+    return True
 
 
-async def _to_its_end(work: Callable[Parameters, Value], *args: Parameters.args, **named: Parameters.kwargs) -> Value:
+async def _in_thread_to_the_end(
+    work: Callable[Parameters, Value], *args: Parameters.args, **named: Parameters.kwargs
+) -> Value:
     """Run a function in a thread. If this is cancelled, it still waits, so that a transaction ends before its
     caller."""
     task = asyncio.ensure_future(in_thread(work, *args, **named))

@@ -44,7 +44,7 @@ class SharedReading(CommittedReading):
         self._failure: BaseException | None = None
         # With eager rebalancing, each rebalance takes all partitions away, and the positions are read again. They are
         # in a database, so nothing is lost.
-        self._consumer.subscribe([topic], on_assign=self._assigned, on_revoke=self._taken_away)
+        self._consumer.subscribe([topic], on_assign=self._begin_at_positions, on_revoke=self._give_up_partitions)
 
     async def next(self) -> Batch:
         """Return the new decisions after a tenth of a second at most. `caught_up` is always False, because others read
@@ -62,9 +62,10 @@ class SharedReading(CommittedReading):
         await asyncio.get_running_loop().run_in_executor(self._thread, self._begin_again)
 
     def _begin_again(self) -> None:
-        self._assigned(self._consumer, self._consumer.assignment())
+        self._begin_at_positions(self._consumer, self._consumer.assignment())
 
-    def _assigned(self, consumer: LastingConsumer, partitions: list[TopicPartition]) -> None:
+    def _begin_at_positions(self, consumer: LastingConsumer, partitions: list[TopicPartition]) -> None:
+        """Read these partitions from the caller's positions on. An error is kept for the next fetch."""
         try:
             numbers = sorted(partition.partition for partition in partitions)
             begin = self._positions_of(numbers)
@@ -77,6 +78,7 @@ class SharedReading(CommittedReading):
                 consumer.assign([])  # otherwise librdkafka reads from the group's offsets, which are not used
 
     def _a_little_earlier(self, consumer: LastingConsumer, number: int, offset: int) -> TopicPartition:
+        """Where to begin a partition, so that the reader sees the checkpoint before `offset`."""
         if offset <= 0:
             return TopicPartition(self._topic, number, OFFSET_BEGINNING)
         first = self._first_offset(consumer, number)
@@ -95,7 +97,7 @@ class SharedReading(CommittedReading):
                     raise
                 time.sleep(_ASK_AGAIN_S)
 
-    def _taken_away(self, consumer: LastingConsumer, _partitions: list[TopicPartition]) -> None:
+    def _give_up_partitions(self, consumer: LastingConsumer, _partitions: list[TopicPartition]) -> None:
         consumer.unassign()
 
     def _fetch(self) -> Fetched:
@@ -103,6 +105,6 @@ class SharedReading(CommittedReading):
         if self._failure is not None:
             raise self._failure
         # This is not in `next`, because the next fetch may already have other partitions.
-        found = self._sealed.of(fetched)
+        sealed = self._sealed.of(fetched)
         self.pause(self._sealed.to_pause(partition.partition for partition in self._consumer.assignment()))
-        return Fetched(found.records, found.next_offsets, fetched.at_end)
+        return Fetched(sealed.records, sealed.next_offsets, fetched.at_end)

@@ -44,7 +44,7 @@ class Position:
             # The record before it may have the checkpoint that the next run must continue (protocol, *The seal*).
             spans[number] = Span(max(first, offset - 1), end)
 
-    def passes(self, record: CommittedRecord) -> bool:
+    def move_past(self, record: CommittedRecord) -> bool:
         """Move behind the record. Returns False if the position was there already."""
         is_new = record.offset >= self.offsets[record.partition]
         if is_new:
@@ -92,18 +92,19 @@ def list_decisions(
         position.resume(log, spans)
         decoder = OutputDecoder(log.lookup)
         for record in log.read(spans, follow=follow):
-            if position.passes(record) and (key is None or record.key == key):
-                found = decision_of(log.topic, record, decoder)
-                if ledgers or not is_about_ledger(found.decision):
-                    yield found
+            if position.move_past(record) and (key is None or record.key == key):
+                committed = decision_of(log.topic, record, decoder)
+                if ledgers or not is_about_ledger(committed.decision):
+                    yield committed
 
 
 def _partitions(log: CommittedTopic, key: bytes | None, partition: int | None) -> list[int]:
+    """The partitions to read for a call's key and a chosen partition. Raises UsageError if they do not fit."""
     if partition is not None and partition >= log.partition_count:
         raise UsageError(f"{log.topic} has no partition {partition}: they are 0 to {log.partition_count - 1}")
     if key is None:
         return list(range(log.partition_count)) if partition is None else [partition]
-    home = partition_of(key, log.partition_count)
-    if partition not in (None, home):
-        raise UsageError(f"the call is in partition {home} of {log.topic}, not in {partition}")
-    return [home]
+    of_call = partition_of(key, log.partition_count)
+    if partition not in (None, of_call):
+        raise UsageError(f"the call is in partition {of_call} of {log.topic}, not in {partition}")
+    return [of_call]

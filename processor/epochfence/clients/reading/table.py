@@ -71,7 +71,8 @@ class TablePartition:
 
     def take(self, record: CommittedRecord, wanted: Callable[[CallRecord], bool] | None) -> None:
         """Add the next record of the topic. It replaces the earlier record with its key."""
-        key, value = record.key or b"", record.value
+        key = record.key or b""
+        value = record.value
         if key == CHECKPOINT_KEY:
             self.checkpoint = None if value is None else self._decode(key, value, self.decoder.checkpoint)
             return
@@ -79,9 +80,10 @@ class TablePartition:
             return
         self._values.pop(key, None)  # so that the new record is the last
         if value is not None:
-            self._values[key] = value if wanted is None else self._sifted(key, value, wanted)
+            self._values[key] = value if wanted is None else self._to_keep(key, value, wanted)
 
-    def _sifted(self, key: bytes, value: bytes, wanted: Callable[[CallRecord], bool]) -> bytes | Standing:
+    def _to_keep(self, key: bytes, value: bytes, wanted: Callable[[CallRecord], bool]) -> bytes | Standing:
+        """The bytes of a wanted record. Of any other record only its standing."""
         record = self._record(key, value)
         return value if wanted(record) else standing_of(record)
 

@@ -62,10 +62,10 @@ class _Position(NamedTuple):
     seq: int
 
 
-_NOTHING = _Position(0, 0)
+_NO_POSITION = _Position(0, 0)
 
 
-class _ElsewhereError(Exception):
+class _PositionMovedError(Exception):
     """The position in the database is not the expected one."""
 
 
@@ -82,9 +82,12 @@ class View:
         if not name or len(name) > _NAME_MAX or "\0" in name:
             raise UsageError(f"the name of a view has 1 to {_NAME_MAX} characters, and no NUL")
         self.name = name
-        self._engine, self._topic, self._topic_id = engine, topic, topic_id
+        self._engine = engine
+        self._topic = topic
+        self._topic_id = topic_id
         self._transactions = Transactions(engine)
-        self._handler, self._wanted = handler, wanted
+        self._handler = handler
+        self._wanted = wanted
         self._savepoints = False
         """Whether each statement of the handler gets a savepoint."""
         self._at: dict[int, _Position] = {}
@@ -115,10 +118,12 @@ class View:
         Raises LogError if a position belongs to an earlier topic of the same name.
         """
         with self._lock:
-            self._at |= self._transactions.run(lambda over: {number: self._read(over, number) for number in numbers})
-            return {number: self._at[number].next_offset for number in numbers if self._at[number] != _NOTHING}
+            self._at |= self._transactions.run(
+                lambda connection: {number: self._read(connection, number) for number in numbers}
+            )
+            return {number: self._at[number].next_offset for number in numbers if self._at[number] != _NO_POSITION}
 
-    def standing(self) -> str:
+    def describe_positions(self) -> str:
         """The positions of the view, for a message."""
         places = ", ".join(f"[{number}]@{at.next_offset}" for number, at in sorted(self._at.items()))
         return f"View {self.name!r} stands at {places or 'no position'}"
@@ -133,14 +138,15 @@ class View:
             return self._apply_fresh(number, decisions)
 
     def _apply_fresh(self, number: int, decisions: Sequence[CommittedDecision]) -> bool:
-        fresh = [found for found in decisions if found.decision.seq > self._at[number].seq]
+        """Apply those decisions that come after the view's position. Returns False if another process has moved it."""
+        fresh = [committed for committed in decisions if committed.decision.seq > self._at[number].seq]
         if not fresh:
             return True
         self._require_gapless(number, fresh)
         after = _Position(fresh[-1].offset + 1, fresh[-1].decision.seq)
         try:
             self._transactions.run(lambda connection: self._apply(connection, number, fresh, after))
-        except _ElsewhereError:
+        except _PositionMovedError:
             self.positions([number])
             return False
         except _AbortedError:
@@ -151,9 +157,11 @@ class View:
         return True
 
     def _apply(self, connection: Connection, number: int, fresh: Sequence[CommittedDecision], after: _Position) -> None:
+        """The work of one transaction: move the position, call the handler, and check that the transaction still
+        holds."""
         transaction = connection.get_transaction()
         if not self._move(connection, number, after):
-            raise _ElsewhereError
+            raise _PositionMovedError
         refuse_autocommit(connection)
         try:
             self._handle(connection, fresh)
@@ -169,15 +177,16 @@ class View:
             raise
 
     def _handle(self, connection: Connection, fresh: Sequence[CommittedDecision]) -> None:
-        for found in fresh:
-            if self._wanted.fits(found.decision):
+        for committed in fresh:
+            if self._wanted.fits(committed.decision):
                 with statements_apart(connection) if self._savepoints else nullcontext():
-                    self._handler(connection, found)
+                    self._handler(connection, committed)
 
     def _move(self, connection: Connection, number: int, after: _Position) -> bool:
+        """Set the stored position to `after`. Returns False if it was not the one that this object has read last."""
         believed = self._at[number]
         values = {"next_offset": after.next_offset, "seq": after.seq}
-        if believed == _NOTHING:
+        if believed == _NO_POSITION:
             try:
                 connection.execute(insert(self._table).values(**self._key(number), topic_id=self._topic_id, **values))
             except IntegrityError:
@@ -197,7 +206,7 @@ class View:
             select(columns.next_offset, columns.seq, columns.topic_id).where(*self._where(number))
         ).one_or_none()
         if row is None:
-            return _NOTHING
+            return _NO_POSITION
         if row.topic_id != self._topic_id:
             raise LogError(
                 f"view {self.name!r} stands at {self._topic}[{number}]@{row.next_offset}, and the topic was deleted "
@@ -214,9 +223,9 @@ class View:
 
     def _require_gapless(self, number: int, fresh: Sequence[CommittedDecision]) -> None:
         at = self._at[number]
-        for expected, found in enumerate(fresh, at.seq + 1):
-            if found.decision.seq != expected:
+        for expected, committed in enumerate(fresh, at.seq + 1):
+            if committed.decision.seq != expected:
                 raise LogError(
-                    f"{self._topic}[{number}]@{found.offset} has seq {found.decision.seq}, but view {self.name!r} "
-                    f"needs {expected} next: decisions are missing. `epochfence audit verify` shows which"
+                    f"{self._topic}[{number}]@{committed.offset} has seq {committed.decision.seq}, but view "
+                    f"{self.name!r} needs {expected} next: decisions are missing. `epochfence audit verify` shows which"
                 )

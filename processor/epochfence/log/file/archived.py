@@ -13,8 +13,12 @@ FOLDER_NOTE = "archive folder"
 ORDER = 255
 """In place of an input, this marks a message as an order. Its key is the order's word, and its value is JSON. The
 answer is a `Taken`, whose `partition` is 1 if the order must be repeated, and whose `offset` is the result."""
-FORGET, DROP, SWEEP, SHRINK = b"forget", b"drop", b"sweep", b"shrink"
-WRITE_ANEW, EMPTY_WAL = b"write anew", b"empty wal"
+FORGET = b"forget"
+DROP = b"drop"
+SWEEP = b"sweep"
+SHRINK = b"shrink"
+WRITE_ANEW = b"write anew"
+EMPTY_WAL = b"empty wal"
 
 
 class Step(NamedTuple):

@@ -13,11 +13,13 @@ _LOOK_EVERY_S = 0.05
 
 
 class FileCommittedLog:
-    """See CommittedTopic. A file has no open transactions and no void decisions, so this never waits."""
+    """Reads one topic of the processor. A file has no open transactions and no void decisions, so this never waits."""
 
     def __init__(self, path: Path, prefix: str, name: str, stop: Callable[[], bool]) -> None:
         """Raises UsageError if there is no log at `path`, or it has another prefix."""
-        self._log, self._name, self._stop = LogFile(path, prefix=prefix), name, stop
+        self._log = LogFile(path, prefix=prefix)
+        self._name = name
+        self._stop = stop
         self.topic = self._log.prefix + name
         self.partition_count = self._log.facts.partition_count
         self.lookup = FileSchemaLookup(path)
@@ -29,19 +31,19 @@ class FileCommittedLog:
         self._log.close()
 
     def all_of(self, partitions: Sequence[int]) -> dict[int, Span]:
-        """See CommittedTopic."""
+        """Everything that these partitions hold now."""
         return {
             number: Span(self._log.begin(self._name, number), self._log.end(self._name, number))
             for number in partitions
         }
 
     def from_now(self, partitions: Sequence[int]) -> dict[int, Span]:
-        """See CommittedTopic."""
+        """Empty spans at the present ends, for a reader that wants only new records."""
         ends = {number: self._log.end(self._name, number) for number in partitions}
         return {number: Span(end, end) for number, end in ends.items()}
 
     def read(self, spans: Mapping[int, Span], *, follow: bool = False) -> Iterator[CommittedRecord]:
-        """See CommittedTopic."""
+        """The records of the spans in the order of their times. With `follow` it goes on until `stop` returns True."""
         with errors_named(self._log.path):
             yield from self._read(spans)
             positions = {number: span.end for number, span in spans.items()}
@@ -61,7 +63,9 @@ class FileCommittedLog:
             yield record
 
     def _records(self, number: int, span: Span) -> Iterator[CommittedRecord]:
-        is_table = self._name == "epoch-table"  # its records can move during the reading
-        rows = self._log.table_rows(number) if is_table else self._log.rows(self._name, number, *span, whole=True)
+        if self._name == "epoch-table":  # its records can move during the reading, so the span does not count
+            rows = self._log.table_rows(number)
+        else:
+            rows = self._log.rows(self._name, number, *span, whole=True)
         for row in rows:
             yield CommittedRecord(number, *row)

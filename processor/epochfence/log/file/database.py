@@ -131,7 +131,8 @@ class LogFile:
     # ---- opening ----------------------------------------------------------------------------------------------------
 
     def _refuse_other_files(self) -> None:
-        application, version = self._one("PRAGMA application_id"), self._one("PRAGMA user_version")
+        application = self._one("PRAGMA application_id")
+        version = self._one("PRAGMA user_version")
         if application == 0 and version == 0 and self._one("SELECT count(*) FROM sqlite_master") == 0:
             return  # new, or its creation was interrupted
         if application != _APPLICATION:
@@ -332,7 +333,7 @@ class LogFile:
         )
 
     def pack(self, number: int, input_ends: InputEnds) -> bool:
-        """See `Records.pack`."""
+        """Pack the oldest loose records of a partition, if they are enough for a round. Returns whether they were."""
         return self._records.pack(number, input_ends)
 
     def write_anew(self) -> bool:
@@ -358,7 +359,7 @@ class LogFile:
     # ---- archiving --------------------------------------------------------------------------------------------------
 
     def drop(self, number: int, ends: Mapping[str, int], is_needed: Callable[[str, Row], bool]) -> None:
-        """See `Records.drop`."""
+        """Let each topic of a partition begin at its offset in `ends`. Earlier records that are needed are kept."""
         self._records.drop(number, ends, is_needed)
 
     def delete_kept(self, topic: str, number: int, offsets: Iterable[int]) -> None:

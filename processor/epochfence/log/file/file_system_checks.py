@@ -14,8 +14,10 @@ _HOST_KINDS = re.compile(r"virtiofs|9p|fakeowner|vboxsf|prl_fs|(fuse\.)?(grpcfus
 """Folders of the machine around a virtual one, as Docker Desktop mounts them. On both kinds SQLite's shared memory is
 not the same for everybody, and files were damaged within minutes."""
 _MOUNTS = Path("/proc/self/mountinfo")
-_AT_FDCWD, _STATX_BTIME = -100, 0x800
-_STATX_BYTES, _BTIME_AT = 256, 80
+_AT_FDCWD = -100
+_STATX_BTIME = 0x800
+_STATX_BYTES = 256
+_BTIME_AT = 80
 
 
 def unreachable(path: Path) -> UsageError:

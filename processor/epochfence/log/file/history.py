@@ -9,21 +9,24 @@ from epochfence.wire.fingerprint import fingerprint_key, is_under_its_key
 
 
 class FileHistory:
-    """See History, TimedHistory and SearchableHistory: partition `number`. For the thread of its LogFile."""
+    """The records of partition `number` in a file, with searches by time, key and content. For the thread of its
+    LogFile."""
 
     def __init__(self, number: int, log: LogFile) -> None:
-        self._number, self._log = number, log
+        self._number = number
+        self._log = log
 
     def _name(self, topic: str) -> str:
         return topic.removeprefix(self._log.prefix)
 
     def bounds(self, topic: str) -> Bounds:
-        """See History. Only an archive deletes records, so a missing one after the beginning is damage."""
+        """The first offset that is not archived, and the end. A record that is missing between them is damage."""
         name = self._name(topic)
         return Bounds(self._log.begin(name, self._number), self._log.end(name, self._number))
 
     def read(self, topic: str, start: int, end: int) -> Iterator[LogRecord]:
-        """See History. For `epoch-table` it gives everything from `start` on, because a record can move meanwhile."""
+        """The records from `start` to before `end`. Of `epoch-table` it gives all from `start` on, because a record can
+        move."""
         name = self._name(topic)
         if name == "epoch-table":
             return map(LogRecord._make, self._log.table_rows(self._number, start))
@@ -34,24 +37,24 @@ class FileHistory:
         return map(LogRecord._make, self._log.rows(self._name(topic), self._number, start, end))
 
     def offset_at(self, topic: str, timestamp_ms: int) -> int:
-        """See TimedHistory."""
+        """The offset of the first record at this time or later; otherwise the end."""
         return self._log.since(self._name(topic), self._number, timestamp_ms)
 
     def with_keys(self, topic: str, start: int, end: int, keys: Collection[bytes]) -> Iterator[LogRecord]:
-        """See SearchableHistory."""
+        """The records from `start` to before `end` that have one of these keys."""
         return map(LogRecord._make, self._log.of_keys(self._name(topic), self._number, start, end, keys))
 
     def containing(self, topic: str, start: int, end: int, parts: Collection[bytes]) -> Iterator[LogRecord]:
-        """See SearchableHistory."""
+        """The records from `start` to before `end` whose value contains one of these parts."""
         return map(LogRecord._make, self._log.containing(self._name(topic), self._number, start, end, parts))
 
     def unfinished(self) -> Iterator[LogRecord]:
-        """See SearchableHistory."""
+        """The records of `epoch-table`, apart from those of closed calls without a late effect."""
         return map(LogRecord._make, self._log.unfinished_rows(self._number))
 
 
 class FileSchemaLookup:
-    """Finds the schemas of other versions that have written to the log at `path`. See wire.codec.SchemaLookup."""
+    """Finds the schemas of other versions that have written to the log at `path`."""
 
     def __init__(self, path: Path) -> None:
         self._path = path

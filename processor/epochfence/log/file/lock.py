@@ -21,7 +21,8 @@ class ProcessorLock:
     """
 
     def __init__(self, path: Path, descriptor: int) -> None:
-        self._path, self.descriptor = _lock_path(path), descriptor
+        self._path = _lock_path(path)
+        self.descriptor = descriptor
         _ours.add(self)
 
     @classmethod
@@ -43,7 +44,8 @@ class ProcessorLock:
 
     def hand_over(self) -> None:
         """Close the descriptor. Another process has it too and keeps the lock."""
-        descriptor, self.descriptor = self.descriptor, -1
+        descriptor = self.descriptor
+        self.descriptor = -1
         if descriptor >= 0:
             os.close(descriptor)
 

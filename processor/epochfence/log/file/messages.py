@@ -78,25 +78,27 @@ def welcome(content: bytes) -> bytes:
     return _framed(WELCOME, content)
 
 
-def said(one: Said) -> bytes:
+def said(message: Said) -> bytes:
     """The message for an event."""
-    return _framed(SAY, _SAY.pack(one.number, one.input, len(one.key)) + one.key + one.value)
+    return _framed(SAY, _SAY.pack(message.number, message.input, len(message.key)) + message.key + message.value)
 
 
-def taken(one: Taken) -> bytes:
+def taken(message: Taken) -> bytes:
     """The message for an accepted event."""
-    return _framed(TAKEN, _TAKEN.pack(*one))
+    return _framed(TAKEN, _TAKEN.pack(*message))
 
 
-def refused(one: Refused) -> bytes:
+def refused(message: Refused) -> bytes:
     """The message for a refused event."""
-    return _framed(REFUSED, _REFUSED.pack(one.number, one.error.exit_code) + str(one.error).encode("utf-8", "replace"))
+    return _framed(
+        REFUSED, _REFUSED.pack(message.number, message.error.exit_code) + str(message.error).encode("utf-8", "replace")
+    )
 
 
-def decided(one: Decided) -> bytes:
+def decided(message: Decided) -> bytes:
     """The message for a decision."""
-    head = _DECIDED.pack(one.partition, one.offset, one.timestamp_ms, len(one.key))
-    return _framed(DECIDED, head + one.key + one.value)
+    head = _DECIDED.pack(message.partition, message.offset, message.timestamp_ms, len(message.key))
+    return _framed(DECIDED, head + message.key + message.value)
 
 
 class Messages:
@@ -108,7 +110,8 @@ class Messages:
     def of(self, piece: bytes) -> Iterator[Message]:
         """The messages that are complete now. Raises ClusterError for bytes that this program never sends."""
         self._pieces += piece
-        held, at = self._pieces, 0
+        held = self._pieces
+        at = 0
         try:
             while len(held) - at >= _HEAD.size:
                 length, kind = _HEAD.unpack_from(held, at)

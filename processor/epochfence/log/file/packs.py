@@ -8,6 +8,7 @@ not decode a record, and unpacking gives the same bytes again.
 import struct
 import zlib
 from collections.abc import Callable, Container, Iterable, Iterator, Sequence
+from itertools import islice
 from typing import NamedTuple
 
 Row = tuple[int, int, bytes, bytes]
@@ -64,17 +65,18 @@ def loans_of(decisions: Sequence[Row], inputs: Sequence[Sequence[Row]]) -> dict[
         for offset, _, key, event in rows:
             if not event or len(event) < _LENDS_FROM_BYTES or key not in by_key:
                 continue
-            middle, waiting = len(event) // 2, by_key[key]
+            middle = len(event) // 2
+            waiting = by_key[key]
             probe = event[middle : middle + _PROBE_BYTES]
-            for borrower in [one for one, _ in zip(waiting, range(_MOST_TRIES), strict=False)]:
+            for borrower in list(islice(waiting, _MOST_TRIES)):
                 value = waiting[borrower]
-                found = value.find(probe)
-                if found < 0:
+                probe_at = value.find(probe)
+                if probe_at < 0:
                     continue
-                before = _equal_bytes(event[:middle][::-1], value[:found][::-1])
-                length = before + _equal_bytes(event[middle:], value[found:])
+                before = _equal_bytes(event[:middle][::-1], value[:probe_at][::-1])
+                length = before + _equal_bytes(event[middle:], value[probe_at:])
                 if 4 * length >= len(event):  # a shorter part is no body, and another event may have more to lend
-                    loans[borrower] = Loan(input, offset, middle - before, length, found - before)
+                    loans[borrower] = Loan(input, offset, middle - before, length, probe_at - before)
                     del waiting[borrower]
     return loans
 
@@ -95,7 +97,8 @@ def packed(rows: Iterable[Row], loans: dict[int, Loan]) -> bytes:
         value = whole if loan is None else loan.cut(whole)
         head = _HEAD.pack(offset - last_offset, timestamp_ms - last_ms, _length(key), _length(value), loan is not None)
         parts += (head, b"" if loan is None else loan.to_bytes(), key or b"", value or b"")
-        last_offset, last_ms = offset, timestamp_ms
+        last_offset = offset
+        last_ms = timestamp_ms
     return zlib.compress(b"".join(parts), _LEVEL)
 
 
@@ -118,8 +121,11 @@ def unpacked(
     at = offset = timestamp_ms = 0
     while at < len(plain):
         step, step_ms, key_bytes, value_bytes, has_loan = _HEAD.unpack_from(plain, at)
-        offset, timestamp_ms, at = offset + step, timestamp_ms + step_ms, at + _HEAD.size
-        loan_at, start = at, at + _LOAN.size if has_loan else at
+        offset = offset + step
+        timestamp_ms = timestamp_ms + step_ms
+        at = at + _HEAD.size
+        loan_at = at
+        start = at + _LOAN.size if has_loan else at
         middle = start + key_bytes if key_bytes > 0 else start
         at = middle + value_bytes if value_bytes > 0 else middle
         if only is not None and offset != only:

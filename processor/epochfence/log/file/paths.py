@@ -18,8 +18,9 @@ from epochfence.text.input import at_home
 
 SCHEME = "file:"
 _DESCRIPTORS = Path("/proc/self/fd")
-_SOCKET_PATH_BYTES, _NAME_BYTES = 100, 24
+_SOCKET_PATH_BYTES = 100
 """A socket's path has 104 bytes on macOS and 108 on Linux."""
+_NAME_BYTES = 24
 
 
 def is_file(address: str) -> bool:

@@ -33,7 +33,8 @@ PACK_BYTES = 128 << 10
 """A round of packing takes at least this many bytes of decisions."""
 ALL = 1 << 62
 """Higher than every offset."""
-_MOST_RECORDS, _MOST_BYTES = 5_000, 4 << 20
+_MOST_RECORDS = 5_000
+_MOST_BYTES = 4 << 20
 """The most that is read at once, because the write-ahead log grows while a reader has the file open."""
 _PACKS_HELD = 6
 _GLANCES = 3
@@ -105,8 +106,8 @@ class Records:
     def begin(self, topic: str, number: int) -> int:
         """The first offset that is not archived."""
         with self.one_moment():
-            found = self._db.execute("SELECT value FROM about WHERE name = ?", (_begin_note(topic, number),)).fetchall()
-            return int(found[0][0]) if found else 0
+            noted = self._db.execute("SELECT value FROM about WHERE name = ?", (_begin_note(topic, number),)).fetchall()
+            return int(noted[0][0]) if noted else 0
 
     def _packed_to(self, topic: str, number: int) -> int:
         if not self._is_packed(topic):
@@ -134,22 +135,27 @@ class Records:
                     raise archived_meanwhile(topic, number, start)
                 pack = self._pack_after(topic, number, start)
                 if pack is None or start < pack.start:
-                    found, start = self._loose(topic, number, start, min(end, pack.start if pack else ALL), wanted)
+                    in_range, start = self._loose(topic, number, start, min(end, pack.start if pack else ALL), wanted)
                 else:
                     pack, may_have = self._skip_from(topic, number, pack, end, wanted)
                     only = start if end == start + 1 else None
                     rows = self._in_pack(topic, number, pack, wanted.keys, only) if may_have else []
-                    found = rows[bisect_left(rows, start, key=_OFFSET) : bisect_left(rows, end, key=_OFFSET)]
+                    in_range = rows[bisect_left(rows, start, key=_OFFSET) : bisect_left(rows, end, key=_OFFSET)]
                     start = pack.end
-            yield from found if keys is None and parts is None else filter(wanted.takes, found)
+            if keys is None and parts is None:
+                yield from in_range
+            else:
+                yield from filter(wanted.takes, in_range)
 
     def newest_first(self, topic: str, number: int, key: bytes, end: int) -> Iterator[Row]:
         """The records with a key before an offset, newest first."""
-        end, step = min(end, self.end(topic, number)), 1_000
+        end = min(end, self.end(topic, number))
+        step = 1_000
         while end > 0:
             start = max(0, end - step)
             yield from reversed(list(self.rows(topic, number, start, end, [key])))
-            end, step = start, 2 * step
+            end = start
+            step = 2 * step
 
     def value_at(self, topic: str, number: int, offset: int) -> bytes | None:
         """The value of one record, or None."""
@@ -168,26 +174,27 @@ class Records:
         with self.one_moment():
             column = "time_ms" if self._has_packs and topic != "schemas" else "timestamp_ms"
             loose = f'SELECT "offset" FROM "{topic}-{number}" WHERE "offset" >= ? AND {column} >= ? ORDER BY 1 LIMIT 1'
-            found = [offset for (offset,) in self._db.execute(loose, (self.begin(topic, number), timestamp_ms))]
+            offsets = [offset for (offset,) in self._db.execute(loose, (self.begin(topic, number), timestamp_ms))]
             if self._is_packed(topic):
                 first = f'SELECT start, "end" FROM "{topic}-{number}-packs" WHERE newest_ms >= ? ORDER BY 2 LIMIT 1'
                 for start, end in self._db.execute(first, (timestamp_ms,)).fetchall():
-                    found += (row[0] for row in self.rows(topic, number, start, end) if row[1] >= timestamp_ms)
-            return min(found) if found else self.end(topic, number)
+                    offsets += (row[0] for row in self.rows(topic, number, start, end) if row[1] >= timestamp_ms)
+            return min(offsets) if offsets else self.end(topic, number)
 
     def _loose(self, topic: str, number: int, start: int, end: int, wanted: "_Wanted") -> tuple[list[Row], int]:
         """Some loose records, and the offset to go on with."""
         statement = f'SELECT * FROM "{topic}-{number}" WHERE "offset" >= ? AND "offset" < ? {wanted.sql} ORDER BY 1'
-        found, size = [], 0
+        rows = []
+        size = 0
         cursor = self._db.execute(statement, (start, end, *wanted.values))
         for row in cursor:
-            found.append(row)
+            rows.append(row)
             size += len(row[3] or b"")
-            if len(found) >= _MOST_RECORDS or size >= _MOST_BYTES:
+            if len(rows) >= _MOST_RECORDS or size >= _MOST_BYTES:
                 end = row[0] + 1
                 break
         cursor.close()
-        return found, end
+        return rows, end
 
     def _pack_after(self, topic: str, number: int, offset: int) -> _Pack | None:
         """The pack with this offset, or else the next one."""
@@ -232,7 +239,8 @@ class Records:
         if rows is None:
             if only is not None:
                 self._glanced.append((topic, number, pack.end))
-                only = only if self._glanced.count(self._glanced[-1]) <= _GLANCES else None
+                if self._glanced.count(self._glanced[-1]) > _GLANCES:
+                    only = None
             is_part = keys is not None or only is not None
             lender = partial(self.event_of, number) if is_part else self._lender(number)
             try:
@@ -275,7 +283,9 @@ class Records:
         with self.one_moment():
             if not self._has_packs:
                 return False
-            decisions, size, ends = [], 0, None
+            decisions = []
+            size = 0
+            ends = None
             loose = f'SELECT * FROM "decisions-{number}" WHERE "offset" >= ? ORDER BY 1'
             cursor = self._db.execute(loose, (self._packed_to("decisions", number),))
             for row in cursor:
@@ -301,7 +311,8 @@ class Records:
                 self._write_pack(topic, number, round, rows, {})
 
     def _write_pack(self, topic: str, number: int, round: int, rows: list[Row], loans: dict[int, Loan]) -> None:
-        start, end = rows[0][0], rows[-1][0] + 1
+        start = rows[0][0]
+        end = rows[-1][0] + 1
         marks = packs.marks_to_bytes(packs.marks_of({row[2] for row in rows}))
         self._db.execute(
             f'INSERT INTO "{topic}-{number}-packs" VALUES (?, ?, ?, ?, ?, ?)',
@@ -313,14 +324,16 @@ class Records:
 
     def drop(self, number: int, ends: Mapping[str, int], is_needed: Callable[[str, Row], bool]) -> None:
         """Let each topic of a partition begin at its offset in `ends`. Earlier records that are needed are kept."""
-        execute, last_round = self._db.execute, 0
+        execute = self._db.execute
+        last_round = 0
         for topic, end in ends.items():
             statement = f'SELECT round FROM "{topic}-{number}-packs" WHERE start < ? ORDER BY "end" DESC LIMIT 1'
             last_round = max([last_round, *(round for (round,) in execute(statement, (end,)))])
         # Whole rounds are unpacked, so that no loan loses its event. The decisions are read before their events move.
         rest: dict[str, list[Row]] = {}
         for topic in reversed(PACKED_TOPICS):
-            table, begin = f'"{topic}-{number}-packs"', self.begin(topic, number)
+            table = f'"{topic}-{number}-packs"'
+            begin = self.begin(topic, number)
             unpacked_to = execute(f'SELECT ifnull(max("end"), 0) FROM {table} WHERE round <= ?', (last_round,))
             end = max(ends[topic], unpacked_to.fetchall()[0][0])
             kept = [row for row in self.rows(topic, number, begin, ends[topic]) if is_needed(topic, row)]
@@ -344,13 +357,17 @@ class _Wanted:
     """SQLite takes 32,766 values in one statement."""
 
     def __init__(self, keys: Collection[bytes] | None, parts: Collection[bytes] | None) -> None:
-        self.keys, self.parts = None if keys is None else set(keys), parts
+        self.keys = None if keys is None else set(keys)
+        self.parts = parts
         self.marks = None if keys is None else packs.marks_of(keys)
-        self.sql, self.values = "", list[bytes]()
+        self.sql = ""
+        self.values = list[bytes]()
         if keys is not None and len(keys) <= self._MOST_IN_SQL:
-            self.sql, self.values = f'AND "key" IN ({", ".join("?" * len(keys))})', list(keys)
+            self.sql = f'AND "key" IN ({", ".join("?" * len(keys))})'
+            self.values = list(keys)
         elif parts:
-            self.sql, self.values = f"AND ({' OR '.join(['instr(value, ?)'] * len(parts))})", list(parts)
+            self.sql = f"AND ({' OR '.join(['instr(value, ?)'] * len(parts))})"
+            self.values = list(parts)
 
     def takes(self, row: Row) -> bool:
         """Whether a record meets the condition."""

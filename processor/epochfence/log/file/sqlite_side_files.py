@@ -41,7 +41,9 @@ class SideFiles:
     """The files of a connection that has had its first transaction. `endings` names more of them."""
 
     def __init__(self, connection: sqlite3.Connection, path: Path | str, *endings: str) -> None:
-        self._connection, self._path, self._database = connection, str(path), inode_of(str(path))
+        self._connection = connection
+        self._path = str(path)
+        self._database = inode_of(str(path))
         names = () if path == ":memory:" else (f"{path}{ending}" for ending in ("-wal", "-shm", *endings))
         self._inodes = {name: status.st_ino for name in names if (status := _status(name)) is not None}
 
@@ -73,7 +75,8 @@ class SideFiles:
 
     def _is_outdated(self) -> bool:
         """Whether another process may have commits in a `-wal` or `-shm` that this connection does not have."""
-        wal, shm = f"{self._path}-wal", f"{self._path}-shm"
+        wal = f"{self._path}-wal"
+        shm = f"{self._path}-shm"
         status = _status(wal)
         if status is None or status.st_size == 0:
             return False

@@ -23,7 +23,8 @@ from epochfence.log.file.paths import address_of, open_socket, reach
 from epochfence.system.detached import read_report, start_module
 
 PROGRAM = "epochfence.engine.file"
-READY, REFUSED = "ready", "refused"
+READY = "ready"
+REFUSED = "refused"
 _START_S = 60.0
 _ASK_AGAIN_S = 0.01
 _ANSWER_S = 2.0
@@ -135,7 +136,8 @@ def connect_to_processor(path: Path, options: ProcessorOptions) -> socket.socket
     Raises the processor's error if it refuses the log, ClusterError if it does not answer in time. It blocks, so call
     it in a thread.
     """
-    until_s, killed = time.monotonic() + _START_S, 0
+    until_s = time.monotonic() + _START_S
+    killed = 0
     while True:
         try:
             connection = open_socket()

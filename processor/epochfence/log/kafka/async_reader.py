@@ -37,7 +37,8 @@ class CommittedReading:
         Raises the errors of `reader.raise_unless_passing`, and ClusterError if the system gives no thread.
         """
         with starting_a_thread():
-            ahead, self._ahead = self._ahead or self._thread.submit(self._ask), None
+            ahead = self._ahead or self._thread.submit(self._ask)
+            self._ahead = None
         fetched = await asyncio.wrap_future(ahead)
         self._ahead = self._thread.submit(self._ask)
         return fetched

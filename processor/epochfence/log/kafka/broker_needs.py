@@ -56,7 +56,8 @@ def broker_faults(shown: BrokerSettings, settings: Settings, topics: Container[s
             ("group.max.session.timeout.ms", "session_timeout_ms", True),
             ("group.min.session.timeout.ms", "session_timeout_ms", False),
         ):
-            limit, value = _number(values, name), getattr(settings, ours)
+            limit = _number(values, name)
+            value = getattr(settings, ours)
             if limit is not None and (value > limit if is_upper else value < limit):
                 change = "lower" if is_upper else "raise"
                 yield BrokerFault(number, f"{name} is {limit}, and {ours} is {value}: {change} {ours} to that limit")

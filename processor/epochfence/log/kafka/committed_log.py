@@ -136,17 +136,24 @@ class CommittedLog:
         self._consumer.unassign()
 
     def _take(self, record: CommittedRecord, spans: Mapping[int, Span], follow: bool, merge: TimeMerge) -> None:
-        number, end = record.partition, spans[record.partition].end
+        """Offer the records that this one seals to the merge. A span ends only after its last run is sealed."""
+        number = record.partition
+        end = spans[number].end
         if record.offset < end or follow or number in merge.unfinished:
-            for one in [record] if self._sealed is None else self._sealed.take(record):
-                merge.offer(one)
-        if record.offset + 1 >= end and not (self._sealed is not None and self._sealed.unsealed(number)):
+            if self._sealed is None:
+                merge.offer(record)
+            else:
+                for sealed in self._sealed.take(record):
+                    merge.offer(sealed)
+        waits_for_a_checkpoint = self._sealed is not None and self._sealed.unsealed(number)
+        if record.offset + 1 >= end and not waits_for_a_checkpoint:
             merge.reached_end(number)
 
     def _tell_unsealed(self, number: int) -> None:
-        if self._sealed is not None:
-            self._sealed.refuse_cut_off(number)
-        unsealed = [] if self._sealed is None else self._sealed.unsealed(number)
+        if self._sealed is None:
+            return
+        self._sealed.refuse_cut_off(number)
+        unsealed = self._sealed.unsealed(number)
         if unsealed:
             self._notify(
                 f"{self.topic}[{number}]: the last {len(unsealed)} decisions, from offset {unsealed[0].offset} on, do "

@@ -108,7 +108,8 @@ def _reason(error: KafkaError) -> str:
 
 
 def _refused(config: Mapping[str, Any], refusal: KafkaError) -> AccessError:
-    reason, where = _reason(refusal), config["bootstrap.servers"]
+    reason = _reason(refusal)
+    where = config["bootstrap.servers"]
     if refusal.code() == KafkaError._AUTHENTICATION:
         user = config.get("sasl.username", "us")
         return AccessError(
@@ -129,7 +130,8 @@ def _refused(config: Mapping[str, Any], refusal: KafkaError) -> AccessError:
 
 def _certificate_fault(config: Mapping[str, Any]) -> str | None:
     """The fault of the cluster's certificate in OpenSSL's words, because librdkafka does not name it."""
-    file, text = config.get("ssl.ca.location"), config.get("ssl.ca.pem")
+    file = config.get("ssl.ca.location")
+    text = config.get("ssl.ca.pem")
     for host, port in _addresses(config):
         try:
             trusting = ssl.create_default_context(cafile=file, cadata=text)
@@ -179,7 +181,8 @@ def _refuse_other_protocol(config: Mapping[str, Any]) -> None:
 def ask_listener(host: str, port: int) -> Listener | None:
     """Ask for SASL without TLS, then with it. None if the answer is not in Kafka's protocol."""
     anybody = ssl.create_default_context()  # this sends no secret, so it accepts any certificate
-    anybody.check_hostname, anybody.verify_mode = False, ssl.CERT_NONE
+    anybody.check_hostname = False
+    anybody.verify_mode = ssl.CERT_NONE
     for tls in (False, True):
         try:
             with socket.create_connection((host, port), _LISTENER_TIMEOUT_S) as plain:
@@ -202,7 +205,8 @@ def _mechanisms(size: bytes, connection: socket.socket) -> tuple[str, ...] | Non
         raise ValueError("no answer to this request")
     if error == _NO_SASL_HERE:
         return None
-    names, at = [], 10
+    names = []
+    at = 10
     for _ in range(count):
         (size_of_name,) = struct.unpack_from(">h", answer, at)
         names.append(answer[at + 2 : at + 2 + size_of_name].decode())

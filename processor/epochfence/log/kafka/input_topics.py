@@ -95,7 +95,8 @@ class InputTopics:
         """
         topic = self.topic_of(type(event))
         try:
-            key, value = key_of(event.call_id), encode_event(event)
+            key = key_of(event.call_id)
+            value = encode_event(event)
         except (ValueError, TypeError) as error:  # a number over 64 bits, half a character, or a wrong type
             raise UsageError(f"the event cannot be written: {error}") from None
         if len(key) + len(value) > INPUT_MESSAGE_MAX_BYTES:
@@ -109,7 +110,8 @@ class InputTopics:
 
     def error(self, outgoing: Outgoing, error: KafkaError) -> EpochfenceError:
         """The error for a record that was not acknowledged. After a ClusterError the caller may try again."""
-        topic, code = outgoing.topic, error.code()
+        topic = outgoing.topic
+        code = error.code()
         self._writable_s.pop(topic, None)  # the right may have been taken away
         if code == KafkaError.MSG_SIZE_TOO_LARGE:
             return self._too_large(topic, outgoing.size)

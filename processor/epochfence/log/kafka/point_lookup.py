@@ -147,7 +147,9 @@ class PointLookup:
         topic = self._facts.input_topics[INPUT_TOPICS.index("tool-calls")]
         with self._lock:
             record = self._first(topic, partition, offset)
-        event = None if record is None or record.offset != offset else self._tool_calls(record.key, record.value)
+        event = None
+        if record is not None and record.offset == offset:
+            event = self._tool_calls(record.key, record.value)
         if not isinstance(event, ToolCall):
             raise LogError(f"{topic}[{partition}]@{offset} does not exist any more, or is no ToolCall")
         return event
@@ -287,7 +289,9 @@ class PointLookup:
 def _around(places: list[_Place], seq: int, low: int, high: int) -> tuple[_Place, _Place | None]:
     """The nearest known places at or before a seq, and after it."""
     at = bisect_right(places, seq, key=attrgetter("seq"))
-    before = places[at - 1] if at and low <= places[at - 1].offset < high else _Place(0, min(low - 1, 0))
+    before = _Place(0, min(low - 1, 0))
+    if at and low <= places[at - 1].offset < high:
+        before = places[at - 1]
     is_after = at < len(places) and before.offset < places[at].offset < high  # a void decision may be out of order
     return before, places[at] if is_after else None
 

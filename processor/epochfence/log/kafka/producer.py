@@ -72,7 +72,7 @@ class EventProducer(ClientOwner):
         return len(self._pending) + len(self._unsent)
 
     def produce(self, topic: str, value: bytes, key: bytes, partition: int, on_delivery: Delivered) -> None:
-        """See Producer. Raises BufferError if the queue is full, or KafkaException."""
+        """Queue a record. `poll` calls `on_delivery`. Raises BufferError if the queue is full, or KafkaException."""
         with self._lock:
             if self._unsent:
                 raise BufferError("earlier records come first")
@@ -134,7 +134,8 @@ class EventProducer(ClientOwner):
         except (KafkaException, SystemError) as error:
             log.warning("a producer has failed: the next event opens another", why=str(error.__cause__ or error))
             with self._lock:
-                self._producer, last = None, self._count
+                self._producer = None
+                last = self._count
                 self._is_open.clear()
             with suppress(KafkaException, SystemError):
                 producer.flush(_LAST_REPORTS_S)
@@ -164,7 +165,8 @@ class EventProducer(ClientOwner):
         """Let another producer send all records without a result, in their order."""
         with self._lock:
             self._unsent.extendleft(reversed(self._pending.values()))
-            self._pending, self._ended = {}, None
+            self._pending = {}
+            self._ended = None
             log.warning("a producer is replaced", why=why, pending=len(self._unsent))
             producer.purge()
             if self._producer is not None and self._producer is not producer:

@@ -137,11 +137,12 @@ class KafkaHistory:
         self._answer_timeout_s = answer_timeout_s
 
     def bounds(self, topic: str) -> Bounds:
-        """See History. The admin client asks, because a read_committed consumer would get the last stable offset."""
+        """The first offset and the high watermark. A read_committed consumer would get the last stable offset
+        instead."""
         return Bounds(self._offset(topic, _EARLIEST), self._offset(topic, _LATEST))
 
     def offset_at(self, topic: str, timestamp_ms: int) -> int:
-        """See TimedHistory. The broker finds the offset in its index of times."""
+        """The offset of the first record at this time or later, by the broker's index; otherwise the high watermark."""
         latest = self._offset(topic, _LATEST)  # read first, so that records that arrive meanwhile are not lost
         found = self._offset(topic, OffsetSpec.for_timestamp(timestamp_ms))
         if found >= 0:
@@ -153,7 +154,7 @@ class KafkaHistory:
         return earliest if first is not None and first.timestamp_ms >= timestamp_ms else latest
 
     def stable_end(self, topic: str) -> int:
-        """See LiveHistory. This is Kafka's last stable offset."""
+        """The offset up to which `read` does not wait: Kafka's last stable offset."""
         return self._offset(topic, _LATEST, IsolationLevel.READ_COMMITTED)
 
     def _offset(self, topic: str, spec: OffsetSpec, level: IsolationLevel = IsolationLevel.READ_UNCOMMITTED) -> int:
@@ -162,7 +163,7 @@ class KafkaHistory:
         return list_offsets(what, self._admin, {asked: spec}, level, self._answer_timeout_s)[asked]
 
     def read(self, topic: str, start: int, end: int) -> Iterator[LogRecord]:
-        """See History."""
+        """The committed records from offset `start` to before `end`. This waits for open transactions there."""
         if start >= end:
             return
         reader = (self._readers or {}).get(topic) or CommittedReader(self._config, topic)
@@ -191,7 +192,10 @@ class KafkaHistory:
                 if reader.ends.get(self._number, -1) >= end:
                     return
         finally:
-            reader.consumer.close() if self._readers is None else reader.consumer.unassign()
+            if self._readers is None:
+                reader.consumer.close()
+            else:
+                reader.consumer.unassign()
 
     def _explain_silence(self, reader: CommittedReader, topic: str, end: int) -> None:
         log.warning(

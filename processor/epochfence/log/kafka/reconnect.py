@@ -168,16 +168,22 @@ class LastingConsumer(ClientOwner):
         self._is_closed = False
 
     def subscribe(self, topics: list[str], on_assign: Rebalanced, on_revoke: Rebalanced) -> None:
-        """See Consumer. The callbacks get this object."""
+        """Join the group for these topics. The callbacks get this object, and only for the consumer that is in use."""
 
         def is_in_use(consumer: Consumer) -> bool:
             return consumer is self._consumer and not self._is_closed
 
         def assigned(consumer: Consumer, partitions: list[TopicPartition]) -> None:
-            on_assign(self, partitions) if is_in_use(consumer) else consumer.assign([])
+            if is_in_use(consumer):
+                on_assign(self, partitions)
+            else:
+                consumer.assign([])
 
         def revoked(consumer: Consumer, partitions: list[TopicPartition]) -> None:
-            on_revoke(self, partitions) if is_in_use(consumer) else consumer.unassign()
+            if is_in_use(consumer):
+                on_revoke(self, partitions)
+            else:
+                consumer.unassign()
 
         def subscribe() -> None:
             self._consumer.subscribe(topics, on_assign=assigned, on_revoke=revoked)
@@ -186,23 +192,23 @@ class LastingConsumer(ClientOwner):
         subscribe()
 
     def assign(self, partitions: list[TopicPartition]) -> None:
-        """See Consumer."""
+        """Read these partitions from their offsets on. None of them is paused."""
         self._consumer.assign(partitions)
         self._assigned += 1
         self._positions = {(place.topic, place.partition): place.offset for place in partitions}
         self._paused = frozenset()
 
     def unassign(self) -> None:
-        """See Consumer."""
+        """Read no partition any more."""
         self._consumer.unassign()
         self._positions = {}
 
     def assignment(self) -> list[TopicPartition]:
-        """See Consumer."""
+        """The partitions that are read."""
         return self._consumer.assignment()
 
     def pause(self, partitions: list[TopicPartition]) -> None:
-        """See Consumer."""
+        """Fetch nothing of these partitions until `resume`, also after a new connection."""
         self._consumer.pause(partitions)
         places = [(place.topic, place.partition) for place in partitions]
         self._paused = self._paused.union(places)
@@ -210,12 +216,12 @@ class LastingConsumer(ClientOwner):
             self._hearing.paused(place)
 
     def resume(self, partitions: list[TopicPartition]) -> None:
-        """See Consumer."""
+        """Fetch these partitions again."""
         self._consumer.resume(partitions)
         self._paused = self._paused.difference((place.topic, place.partition) for place in partitions)
 
     def get_watermark_offsets(self, partition: TopicPartition, timeout_s: float) -> tuple[int, int]:
-        """See Consumer. This always asks the cluster."""
+        """The first offset of a partition and its end. This always asks the cluster."""
         return self._consumer.get_watermark_offsets(partition, timeout_s, cached=False)
 
     def take(self, most: int, patience_s: float) -> list[Message]:
@@ -237,7 +243,9 @@ class LastingConsumer(ClientOwner):
         for message in reversed(messages):
             if not untold:
                 return
-            place, offset, error = (message.topic() or "", message.partition() or 0), message.offset(), message.error()
+            place = (message.topic() or "", message.partition() or 0)
+            offset = message.offset()
+            error = message.error()
             if place in untold and offset is not None and (error is None or error.code() == KafkaError._PARTITION_EOF):
                 self._positions[place] = offset + 1 if error is None else offset
                 untold.discard(place)
@@ -250,7 +258,9 @@ class LastingConsumer(ClientOwner):
         if why is None:
             return
         log.warning("a consumer has lost the cluster and is replaced", why=why)
-        lost, self._consumer, self._hearing = self._consumer, open_client(Consumer, self._config), Hearing()
+        lost = self._consumer
+        self._consumer = open_client(Consumer, self._config)
+        self._hearing = Hearing()
         self._continue()
         _close_aside(partial(self._close, lost))
 
@@ -269,7 +279,7 @@ class LastingConsumer(ClientOwner):
         return self._positions[topic, number]
 
     def close(self) -> None:
-        """See Consumer."""
+        """Close the consumer once. A forked process leaves it to its parent."""
         if not self.is_inherited and not self._is_closed:
             self._is_closed = True
             self._close(self._consumer)
@@ -322,7 +332,8 @@ class _Requests:
 class _LastingAdmin(ClientOwner):
     def __init__(self, config: dict[str, Any], first: AdminClient | None) -> None:
         super().__init__()
-        self._config, self._asked_at_s = config, time.monotonic()
+        self._config = config
+        self._asked_at_s = time.monotonic()
         self._lock = threading.Lock()
         self._requests = _Requests()
         self._clients = {} if first is None else {self._requests: first}
@@ -349,7 +360,8 @@ class _LastingAdmin(ClientOwner):
             if self._requests.had_no_answer or time.monotonic() - self._asked_at_s > _IDLE_S:
                 self._requests = _Requests()
             self._drop_earlier()
-            requests, self._asked_at_s = self._requests, time.monotonic()
+            requests = self._requests
+            self._asked_at_s = time.monotonic()
             if requests not in self._clients:
                 self._clients[requests] = open_client(AdminClient, self._config)
             requests.add(asking)

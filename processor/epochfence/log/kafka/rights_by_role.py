@@ -16,7 +16,9 @@ from epochfence.log.kafka.errors import NOT_ALLOWED
 from epochfence.log.kafka.requests import ANSWER_TIMEOUT_S
 from epochfence.log.topics import DECISIONS, INPUT_TOPICS, OUTCOMES, Role, load_topic_specs, topic_name
 
-TOPIC, GROUP, TRANSACTIONAL_ID = "topic", "group", "transactional id"
+TOPIC = "topic"
+GROUP = "group"
+TRANSACTIONAL_ID = "transactional id"
 
 ROLES: Mapping[Role, str] = {
     "admin": "`topics apply`, `topics check`",
@@ -50,7 +52,11 @@ class Right(NamedTuple):
 
 def rights_of(role: Role, prefix: str) -> list[Right]:
     """The rights of a role for topics with this prefix, in the order of the topics."""
-    roles = {role, "operator"} if role == "repair" else {role, "auditor"} if role == "archiver" else {role}
+    roles = {role}
+    if role == "repair":
+        roles.add("operator")
+    elif role == "archiver":
+        roles.add("auditor")
     return [*_on_topics(roles, prefix), *_on_others(roles, prefix)]
 
 

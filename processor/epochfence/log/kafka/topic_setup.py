@@ -183,7 +183,8 @@ def apply_topics(
 
 def provide_outcomes(admin: AdminClient, prefix: str, where: str, needs: TopicNeeds) -> str:
     """Create the topic `outcomes` if it is missing, and return its full name. Raises the errors of `apply_topics`."""
-    spec, cluster = outcomes_spec(), _describe(admin, prefix, where)
+    spec = outcomes_spec()
+    cluster = _describe(admin, prefix, where)
     topic = topic_name(prefix, spec.name)
     described = admin.describe_topics(TopicCollection([topic]), request_timeout=ANSWER_TIMEOUT_S)[topic]
     if failed_with(described, KafkaError.UNKNOWN_TOPIC_OR_PART):
@@ -349,7 +350,8 @@ def _partition_differences(cluster: _Cluster, prefix: str, wanted: int | None) -
     most_common = Counter(counts.values()).most_common(1)
     expected = dict.fromkeys(counts, wanted or (most_common[0][0] if most_common else 0))
     if SCHEMAS in cluster.topics:
-        counts[SCHEMAS], expected[SCHEMAS] = cluster.partitions(SCHEMAS), load_topic_specs()[SCHEMAS].partitions
+        counts[SCHEMAS] = cluster.partitions(SCHEMAS)
+        expected[SCHEMAS] = load_topic_specs()[SCHEMAS].partitions
     return [
         Difference(
             topic_name(prefix, name),
@@ -366,7 +368,8 @@ def _partition_differences(cluster: _Cluster, prefix: str, wanted: int | None) -
 def _replication_differences(cluster: _Cluster, prefix: str, wanted: int | None) -> list[Difference]:
     differences = []
     for name in cluster.topics:
-        least, copies = wanted or cluster.default_replication(load_topic_specs()[name]), cluster.replication(name)
+        least = wanted or cluster.default_replication(load_topic_specs()[name])
+        copies = cluster.replication(name)
         if copies == wanted or (wanted is None and copies >= least and copies != 2):
             continue
         expected = str(wanted) if wanted else f"{max(least, 3) if copies == 2 else least} or more"
@@ -388,10 +391,12 @@ def _compare_settings(admin: AdminClient, prefix: str, cluster: _Cluster, needs:
     resources = [ConfigResource(ResourceType.TOPIC, full_name) for full_name in names]
     described = admin.describe_configs(resources, request_timeout=ANSWER_TIMEOUT_S) if resources else {}
     for resource, future in described.items():
-        topic, shown = resource.name, {}
+        topic = resource.name
+        shown = {}
         if not any(failed_with(future, code) for code in _NOT_SHOWN):
             shown = wait(f"read the settings of {topic}", future, f"DESCRIBE_CONFIGS on the topic {topic}")
-        spec, copies = load_topic_specs()[names[topic]], cluster.replication(names[topic])
+        spec = load_topic_specs()[names[topic]]
+        copies = cluster.replication(names[topic])
         for setting, expected in spec.topic_config(copies).items():
             value = shown[setting].value if setting in shown else None
             if value is None:
@@ -402,7 +407,8 @@ def _compare_settings(admin: AdminClient, prefix: str, cluster: _Cluster, needs:
             else:
                 remedy = "ask the cluster's owner to set it" if setting in needs.skipped else _FIX
                 if setting == MESSAGE_LIMIT:
-                    expected, remedy = str(needs.message_limit(spec.name)), f"{remedy}; or lower max_body_bytes"
+                    expected = str(needs.message_limit(spec.name))
+                    remedy = f"{remedy}; or lower max_body_bytes"
                 compared.differences.append(Difference(topic, setting, expected, str(value), remedy))
     return compared
 
