@@ -111,7 +111,7 @@ coverage: setup ## Name the branches of protocol/ that no quick test reaches: a 
 mutation: setup ## Change protocol/ in many small ways and see that a test fails each time: ten minutes or more
 	@$(BIN)/python -m tests.support.runner.mutation
 
-chaos: compiled ## Test every fault on real brokers, and write the table in docs/faults.md: three hours (FAULTS='leader cut' or FAULTS=--stale: only these)
+chaos: compiled ## Test every fault on real brokers, and write the table in tests/support/chaos/README.md: three hours (FAULTS='leader cut' or FAULTS=--stale: only these)
 	@EPOCHFENCE_TEST_PACKAGE=$(abspath $(COMPILED)) $(BIN)/python -m tests.support.chaos --write $(FAULTS)
 	@$(if $(FAULTS),,$(MAKE) --no-print-directory chaos-conversations)
 

@@ -10,9 +10,12 @@ from tests.support.logs.file_log import address, end_processors
 from tests.support.processes.verbs import ROOT, environment
 
 
-@pytest.mark.parametrize("page", ["late-effects.md", "rollback.md", "clients/calls.md"])
+@pytest.mark.parametrize("page", ["late-effects.md", "rollback.md", "clients/planner.md"])
 def test_the_program_of_a_page_prints_what_its_comments_say(page, tmp_path):
-    (program,) = re.findall(r"^```python\n(.*?)^```$", (ROOT / "docs" / page).read_text(), re.MULTILINE | re.DOTALL)
+    text = (
+        (ROOT / "docs" / page).read_text().rpartition("\n## Calls\n")[2]
+    )  # the planner's page has another program too
+    (program,) = re.findall(r"^```python\n(.*?)^```$", text, re.MULTILINE | re.DOTALL)
     variables = environment() | {"EPOCHFENCE_LOG": address(tmp_path)}
     try:
         printed = subprocess.check_output([sys.executable, "-c", program], env=variables, text=True, timeout=120)

@@ -1,7 +1,7 @@
 """One fenced call, for every door: its identity, its resources, its undo, and its conversation.
 
 `epochfence.agents` and the MCP proxy only translate to it. A planner's program can use `Calls` itself: see
-docs/clients/calls.md.
+docs/clients/planner.md.
 """
 
 from epochfence.calls.call import TAKEN_BACK, Ended, OuterCallEndedError, Request

@@ -3,7 +3,7 @@
     python -m tests.support.chaos [NAME...] [--stale] [--minutes N] [--alone] [--write] [--list]
 
 Without names: all, in order. Exit code 1 if any row has findings, did not come to its end, or recovered too late.
-With --write each row goes to docs/faults.md at once, so a later run with --stale continues after it.
+With --write each row goes to README.md here at once, so a later run with --stale continues after it.
 """
 
 import argparse
@@ -56,7 +56,7 @@ def main(arguments: list[str] | None = None) -> int:
     parser.add_argument("--minutes", type=float, default=math.inf, help="begin no further fault after this time")
     parser.add_argument("--list", action="store_true", help="only name them")
     parser.add_argument("--alone", action="store_true", help="on one broker; its rows are not written")
-    parser.add_argument("--write", action="store_true", help="write the table to docs/faults.md")
+    parser.add_argument("--write", action="store_true", help="write the table to README.md here")
     options = parser.parse_args(arguments)
     unknown = [name for name in options.names if name not in SCENARIOS]
     if unknown:

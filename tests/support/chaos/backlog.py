@@ -141,7 +141,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(description="A long backlog.")
     parser.add_argument("--events", type=int, default=10_000_000)
     parser.add_argument("--slow", type=int, default=200_000)
-    parser.add_argument("--write", action="store_true", help="write the figures to docs/faults.md")
+    parser.add_argument("--write", action="store_true", help="write the figures to README.md here")
     options = parser.parse_args()
     with theatre(WORKSHOP) as (brokers, proxy):
         parts = [

@@ -276,7 +276,7 @@ def main() -> int:
         return 0
     parser = argparse.ArgumentParser(description="Mutated engines on a real broker.")
     parser.add_argument("names", nargs="*", help=f"which of {', '.join(BROKEN)}; none: all")
-    parser.add_argument("--write", action="store_true", help="write the table to docs/faults.md")
+    parser.add_argument("--write", action="store_true", help="write the table to README.md here")
     options = parser.parse_args()
     rows, good = {}, True
     with provide(WORKSHOP) as cluster:

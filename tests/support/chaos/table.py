@@ -1,4 +1,4 @@
-"""The table of figures: lines for a person while it runs, and the pages in docs/."""
+"""The table of figures: lines for a person while it runs, and the page README.md beside this file."""
 
 import os
 import platform
@@ -12,7 +12,7 @@ from epochfence.broker.java import pom
 from epochfence.protocol.vocabulary import RULES_VERSION
 from tests.support.chaos.stage import Outcome
 
-PAGE = Path(__file__).resolve().parents[3] / "docs" / "faults.md"
+PAGE = Path(__file__).with_name("README.md")
 HEAD = (
     "| fault | inputs | findings | first decision, s | every partition, s | remark |",
     "|---|---|---|---|---|---|",
@@ -74,7 +74,7 @@ _MUTANTS_HEAD = (
 
 
 def write(outcomes: list[Outcome], order: list[str]) -> None:
-    """Put the rows into docs/faults.md. Rows of other faults stay as they are, or say that they were never run.
+    """Put the rows into README.md. Rows of other faults stay as they are, or say that they were never run.
 
     `order`: all faults, as they stand in the table.
     """
@@ -94,7 +94,7 @@ def write_backlog(text: str) -> None:
 
 def write_conversations(text: str) -> None:
     """The table of the conversations."""
-    _replace("make chaos-conversations", text, "one broker", PAGE.with_name("testing.md"))
+    _replace("make chaos-conversations", text, "one broker")
 
 
 def _rows(command: str) -> dict[str, str]:
@@ -109,12 +109,11 @@ def _put(command: str, head: tuple[str, ...], new: dict[str, str], order: list[s
     _replace(command, "\n".join([*head, *(rows[name] for name in order if name in rows)]))
 
 
-def _replace(command: str, text: str, brokers: str = "three brokers", page: Path | None = None) -> None:
-    page = page or PAGE
+def _replace(command: str, text: str, brokers: str = "three brokers") -> None:
     begin, end = (part.format(command) for part in _PART)
-    before, rest = page.read_text("utf-8").split(begin)
+    before, rest = PAGE.read_text("utf-8").split(begin)
     _, after = rest.split(end)
-    page.write_text(f"{before}{begin}\n\n{circumstances(brokers)}\n\n{text}\n\n{end}{after}", "utf-8")
+    PAGE.write_text(f"{before}{begin}\n\n{circumstances(brokers)}\n\n{text}\n\n{end}{after}", "utf-8")
 
 
 def circumstances(brokers: str = "three brokers") -> str:

@@ -31,7 +31,10 @@ Scene = Callable[[dict[str, Any], MemoryCluster], Coroutine[Any, Any, None]]
 
 
 def programs(name: str) -> list[str]:
-    return re.findall(r"^```python\n(.*?)^```$", (PAGES / name).read_text("utf-8"), re.MULTILINE | re.DOTALL)
+    """The programs in a section. `name` is the page and the section's heading, as in `gateway.md#Compensator`."""
+    page, heading = name.split("#")
+    section = (PAGES / page).read_text("utf-8").split(f"\n## {heading}\n")[1].partition("\n## ")[0]
+    return re.findall(r"^```python\n(.*?)^```$", section, re.MULTILINE | re.DOTALL)
 
 
 def defined_by(name: str) -> dict[str, Any]:
@@ -57,7 +60,7 @@ def test_the_planner_returns_what_the_log_holds(monkeypatch: pytest.MonkeyPatch,
         assert await page["turn"]("conversation 42") == "seat 12 is yours"
         assert await page["turn"]("conversation 42") == "seat 12 is yours"
 
-    cluster = act("planner.md", scene, monkeypatch, tmp_path)
+    cluster = act("planner.md#Planner", scene, monkeypatch, tmp_path)
     assert sum(found.decision.dispatch is not None for found in cluster.decisions()) == 1, "one start for both"
 
 
@@ -78,7 +81,7 @@ def test_the_gateway_serves_and_undoes(monkeypatch: pytest.MonkeyPatch, tmp_path
         await serving
         assert list(page["seats"]) == [12]
 
-    act("gateway.md", scene, monkeypatch, tmp_path)
+    act("gateway.md#ToolGateway", scene, monkeypatch, tmp_path)
 
 
 def test_the_compensator_undoes_its_own_call_only(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
@@ -97,7 +100,7 @@ def test_the_compensator_undoes_its_own_call_only(monkeypatch: pytest.MonkeyPatc
         await serving
         assert seats == {12: "order-7"}
 
-    act("compensator.md", scene, monkeypatch, tmp_path)
+    act("gateway.md#Compensator", scene, monkeypatch, tmp_path)
 
 
 def test_an_operator_has_calls_compensated_again(
@@ -123,7 +126,7 @@ def test_an_operator_has_calls_compensated_again(
             is_broken = False
             await page["undo_all"]("charge")
 
-    act("compensator.md", scene, monkeypatch, tmp_path)
+    act("gateway.md#Compensator", scene, monkeypatch, tmp_path)
     assert capsys.readouterr().out == "order-7 undone\n"
 
 
@@ -138,7 +141,7 @@ def test_decisions_are_applied_once(monkeypatch: pytest.MonkeyPatch, tmp_path: P
         await page["main"](database)
         await page["main"](database)
 
-    act("decisions.md", scene, monkeypatch, tmp_path)
+    act("decisions.md#Decisions", scene, monkeypatch, tmp_path)
     with create_engine(database).connect() as connection:
         assert connection.execute(text("SELECT call_id FROM orders")).scalars().all() == ["order-7"]
 
@@ -149,7 +152,7 @@ def run_of(epoch: int) -> ToolRun:
 
 def test_the_guard_refuses_a_late_write(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    page = defined_by("fence-guard.md")
+    page = defined_by("gateway.md#FenceGuard")
     engine = page["engine"]
     with engine.begin() as connection:
         connection.execute(text("CREATE TABLE seats (number INTEGER, call_id VARCHAR(40))"))

@@ -21,7 +21,7 @@ def page(tmp_path, monkeypatch):
     return page
 
 
-def test_the_manual_has_a_row_for_every_fault():
+def test_the_page_has_a_row_for_every_fault():
     text = table.PAGE.read_text("utf-8")
     assert [fault for fault in FAULTS if f"\n| {fault} | " not in text] == []
 

@@ -18,7 +18,7 @@ from epochfence.settings import Settings
 ROOT = Path(__file__).resolve().parents[3]
 DOCUMENTS = [
     *(ROOT / name for name in ("README.md", "CHANGELOG.md", "CONTRIBUTING.md")),
-    *(ROOT / folder / "README.md" for folder in ("topics", "tests/vectors")),
+    *(ROOT / folder / "README.md" for folder in ("topics", "tests/vectors", "tests/support/chaos")),
     *sorted((ROOT / "docs").rglob("*.md")),
 ]
 
@@ -71,9 +71,8 @@ def test_every_file_that_the_architecture_names_is_there() -> None:
 
 def test_every_decision_is_listed() -> None:
     folder = ROOT / "docs" / "decisions"
-    listed = re.findall(r"\((\d{4}-[\w-]+\.md)\)", (folder / "README.md").read_text("utf-8"))
-    assert listed == sorted(path.name for path in folder.glob("[0-9]*.md"))
-    assert [int(name[:4]) for name in listed] == list(range(1, len(listed) + 1))
+    listed = re.findall(r"\(([\w-]+\.md)\)", (folder / "README.md").read_text("utf-8"))
+    assert sorted([*listed, "README.md"]) == sorted(path.name for path in folder.glob("*.md"))
 
 
 @pytest.mark.parametrize("path", generate.pages(), ids=name_of)

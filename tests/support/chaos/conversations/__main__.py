@@ -53,7 +53,7 @@ def main() -> int:
     parser.add_argument("--without", choices=INGREDIENTS, action="append")
     parser.add_argument("--conversations", type=int, default=1000, help="of a run; a fifth without an ingredient")
     parser.add_argument("--seed", type=int, default=1)
-    parser.add_argument("--write", action="store_true", help="write the table to docs/testing.md")
+    parser.add_argument("--write", action="store_true", help="write the table to tests/support/chaos/README.md")
     given = parser.parse_args()
     if given.write and (given.framework or given.log or given.without):
         parser.error("--write replaces the whole table, so it needs all runs")
