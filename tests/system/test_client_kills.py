@@ -56,7 +56,7 @@ def points_of(lives: Lives) -> list[tuple[str | None, str]]:
     seen = {tuple(point) for point in json.loads(lives.path(f"{name}.lines").read_text())}
     recovered = "recovered"
     begins = next(
-        line for after, line in sorted(seen, key=str) if after == "_may_run" and line.startswith("statements")
+        line for after, line in sorted(seen, key=str) if after == "_claim_start" and line.startswith("statements")
     )
     assert lives.live({"name": recovered, "kill": begins, "after": "_answer"}) == -signal.SIGKILL
     assert lives.live({"name": recovered, "kill": None}) == 0, lives.said

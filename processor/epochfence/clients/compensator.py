@@ -222,7 +222,9 @@ class Compensator(DispatchLoop):
         self._keys: DoneJournal = await in_thread(self._journal.done_keys, topic_id, self.name)
         self._looking: Grouped[str, Done | None] = Grouped(self._keys.done)
         self._finishing: Grouped[tuple[Done, int], Done] = Grouped(self._record_done)
-        return await in_thread(self._keys.positions)
+        positions = await in_thread(self._keys.positions)
+        self._attention.begin_at(positions)
+        return positions
 
     async def _settle_earlier_starts(self) -> None:
         """Log how many calls wait to be undone. Their dispatches are still open, so nothing else is to do."""
