@@ -18,6 +18,7 @@ PUBLIC_API = {
     "epochfence.agents.mcp": "FencedTools conversation_of",
     "epochfence.agents.openai_agents": "RunEndsError fenced_run fenced_tool rollback_to",
     "epochfence.agents.pydantic_ai": "FenceCapability rollback_to",
+    "epochfence.agents.recall": "recall_tool",
     "epochfence.agents.restoring": """
         BOOKMARK History Restore Restored checked restored restored_blocking rollback_to rollback_to_blocking
     """,

@@ -52,9 +52,11 @@ print(json.dumps({"count": len(names), "missing": missing}))
 OF_AN_EXTRA = {
     "agents.fastmcp": "fastmcp",
     "agents.google_adk": "google",
-    "agents.langchain": "langchain",
+    "agents.langchain": "langchain_core",
+    "agents.langchain_history": "langchain_core",
     "agents.mcp": "mcp",
     "agents.openai_agents": "agents",
+    "agents.openai_agents_history": "agents",
     "mcp_proxy.transport.listen": "starlette",
     "mcp_proxy.transport.listen_link": "starlette",
     "mcp_proxy.transport.listen_requests": "starlette",

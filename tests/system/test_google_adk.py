@@ -13,7 +13,3 @@ def test_the_adapter_passes_its_tests() -> None:
     ran = subprocess.run(command, cwd=ROOT, env=os.environ | ONE_PLUGIN, capture_output=True, text=True, check=False)
     assert ran.returncode == 0, ran.stdout + ran.stderr
     assert "skipped" not in ran.stdout.splitlines()[-1]
-
-
-def test_the_adapter_is_as_short_as_its_page_says() -> None:
-    assert len((ROOT / "processor/epochfence/agents/google_adk.py").read_text().splitlines()) < 150

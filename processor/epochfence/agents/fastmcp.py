@@ -73,7 +73,7 @@ class FenceMiddleware(Middleware):
     async def on_call_tool(
         self, context: MiddlewareContext[CallToolRequestParams], call_next: CallNext[CallToolRequestParams, ToolResult]
     ) -> ToolResult:
-        """See Middleware."""
+        """Run a client's call of a tool in the fence, and append the notes of its conversation to the answer."""
         params, here = context.message, context.fastmcp_context
         sent = None if here is None else here.request_context
         one = sent.session if sent else here

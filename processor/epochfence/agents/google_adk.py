@@ -16,10 +16,12 @@ Example:
 
 from collections.abc import Sequence
 from functools import partial
+from inspect import isawaitable
 from typing import Any
 
-from epochfence.agents import Fence, NotDone, restoring
-from epochfence.agents.adapter import CallIdentity, ModelCall, current_model_call
+from epochfence.agents import Fence, NotDone, history_rules, restoring
+from epochfence.agents.adapter import CallIdentity, MissedCall, ModelCall, current_model_call
+from epochfence.agents.history_rules import Kind, Message
 from epochfence.agents.restoring import BOOKMARK, History, Restore, Restored
 from epochfence.errors import extra
 
@@ -32,13 +34,22 @@ with extra("google-adk"):
     from google.adk.tools import BaseTool
     from google.genai.types import Content, FunctionCall, FunctionResponse, Part
 
+_NOTE_KEY = "note_from_the_program"
+_SIGNATURE = b"skip_thought_signature_validator"
+"""Gemini signs its calls, and takes this documented signature for a call that it has not made."""
+
 
 class FencePlugin(BasePlugin):
-    """Fences the tools that the fence was opened with. For `restore` see docs/frameworks.md."""
+    """Fences the tools that the fence was opened with. Other tools run without a fence.
+
+    Before each request to the model it adds the calls that the history lacks, and says which calls were taken back.
+    `restore`: "notes" adds the calls as a text, and "nothing" leaves the history as it is.
+    """
 
     def __init__(self, fence: Fence, *, restore: Restore = "calls") -> None:
         super().__init__("epochfence")
-        self._fence, self._restore = fence, restoring.checked(restore)
+        self._fence = fence
+        self._restore = restoring.checked(restore)
 
     async def before_tool_callback(self, *, tool: BaseTool, tool_args: dict[str, Any], tool_context: Context) -> None:
         """No hook encloses a tool, and an answer from this one would skip the agent's own. So the tool is wrapped."""
@@ -47,20 +58,41 @@ class FencePlugin(BasePlugin):
             vars(tool)["run_async"] = partial(_run_in_the_fence, tool, tool.run_async)
 
     async def before_model_callback(self, *, callback_context: Context, llm_request: LlmRequest) -> None:
-        """Add the calls that the session lacks, to the session and to the request."""
-        context, run = callback_context, callback_context.get_invocation_context()
+        """Append what the session lacks to the session, and put all additions at their places in the request.
+
+        An event cannot be changed, so a note is stored as an event of its own. Its author is the agent, because an
+        event of the user would begin a new turn. ADK itself leaves a call without an answer out of the request.
+        """
+        if self._restore == "nothing":
+            return
+        context = callback_context
+        run = context.get_invocation_context()
         history = _history_of(context.session, _in_force(context.session.events), context, llm_request)
         found = await restoring.restored(self._fence, history, self._restore)
-        for author, content in _contents_for(found, context.agent_name):
-            event = Event(invocation_id=run.invocation_id, author=author, branch=run.branch, content=content)
+
+        bridge = _text("model", history_rules.BRIDGE)
+        added = []
+        if history_rules.lacks_bridge(map(_translated, llm_request.contents)):
+            added.append(bridge)
+        if found.note:
+            added.append(_text("user", found.note))
+        for call in found.calls:
+            added += _contents_for(call, await _answer_to(call, found, context, llm_request))
+        for content in added:
+            event = Event(
+                invocation_id=run.invocation_id, author=context.agent_name, branch=run.branch, content=content
+            )
             await run.session_service.append_event(context.session, event)
-            llm_request.contents.append(content)
+
+        contents = [*llm_request.contents, *(content.model_copy(deep=True) for content in added)]
+        arranged = history_rules.arranged(map(_translated, contents), _translated(bridge))
+        llm_request.contents = [_content_of(message) for message in arranged]
         if current_model_call() is None:  # an AgentTool copies its state to the outer session
             context.state[BOOKMARK] = found.bookmark
 
 
 async def rewind(fence: Fence, runner: Runner, *, user_id: str, session_id: str, before_invocation_id: str) -> Any:
-    """`runner.rewind_async`, which also takes back the calls that it cuts off. See `Fence.rollback` for the result."""
+    """`runner.rewind_async`, which also takes back the calls that it cuts off, and reports them."""
     await runner.rewind_async(user_id=user_id, session_id=session_id, rewind_before_invocation_id=before_invocation_id)
     session = await runner.session_service.get_session(app_name=runner.app_name, user_id=user_id, session_id=session_id)
     assert session is not None
@@ -124,22 +156,77 @@ def _history_of(
         conversation_of(session),
         None if mark is None else events[mark].actions.state_delta[BOOKMARK],
         [(one.id, one.name) for one in known],
-        [part.text or "" for event in since if event.content for part in event.content.parts or ()],
+        [_text_of(part) for event in since if event.content for part in event.content.parts or ()],
         {call.id or "" for event in events for call in event.get_function_calls()},
         None if request is None else request.tools_dict,
+        keeps_ids=False,
     )
 
 
-def _contents_for(found: Restored, agent: str) -> list[tuple[str, Content]]:
-    added = [("user", Content(role="user", parts=[Part(text=found.note)]))] if found.note else []
-    for call in found.calls:
-        answer = call.answer if isinstance(call.answer, dict) else {"result": call.answer}
-        asked = FunctionCall(id=call.tool_call_id, name=call.name, args=dict(call.arguments))
-        said = FunctionResponse(
-            id=asked.id, name=call.name, response={"error": str(call.error)} if call.error else answer
-        )
-        # Gemini signs its calls, and takes this documented signature for a call that it has not made.
-        signed = Part(function_call=asked, thought_signature=b"skip_thought_signature_validator")
-        added.append((agent, Content(role="model", parts=[signed])))
-        added.append((agent, Content(role="user", parts=[Part(function_response=said)])))
-    return added
+def _text_of(part: Part) -> str:
+    if part.function_response is None:
+        return part.text or ""
+    return "\n".join(value for value in (part.function_response.response or {}).values() if isinstance(value, str))
+
+
+def _text(role: str, text: str) -> Content:
+    return Content(role=role, parts=[Part(text=text)])
+
+
+def _translated(content: Content) -> Message[Content]:
+    parts = content.parts or []
+    tool_parts: list[Any] = [part.function_call or part.function_response for part in parts]
+    if any(part is not None and history_rules.is_restored_id(part.id) for part in tool_parts):
+        return Message(Kind.RESTORED, content)
+    if any(part.function_response for part in parts):
+        return Message(Kind.ANSWER, content)
+    text = (parts[0].text or "") if len(parts) == 1 else ""
+    kind = history_rules.kind_of_text(Kind.MODEL if content.role == "model" else Kind.USER, text)
+    return Message(kind, content, note=text if kind is Kind.NOTE else "")
+
+
+def _content_of(message: Message[Content]) -> Content:
+    """A text beside a tool's answer would be a message of the user for other providers, so the answer has the note."""
+    content, parts = message.item, list(message.item.parts or ())
+    if not message.note or message.kind is Kind.NOTE:
+        return content
+    if message.kind is Kind.USER:
+        return Content(role=content.role, parts=[*parts, Part(text=f"\n\n{message.note}")])
+    at = max(at for at, part in enumerate(parts) if part.function_response)
+    answer: Any = parts[at].function_response
+    with_note = answer.model_copy(update={"response": {**(answer.response or {}), _NOTE_KEY: message.note}})
+    parts[at] = parts[at].model_copy(update={"function_response": with_note})
+    return Content(role=content.role, parts=parts)
+
+
+async def _answer_to(call: MissedCall, found: Restored, context: Context, request: LlmRequest) -> Any:
+    if call.error is not None:
+        return {"error": str(call.error)}
+    try:
+        return await _through_the_hooks(call, request.tools_dict[call.name], context.get_invocation_context())
+    except Exception as error:  # noqa: BLE001 - a callback may raise anything
+        restoring.warn_of_failed_hook(call, error)
+        return found.left_out(call)
+
+
+async def _through_the_hooks(call: MissedCall, tool: BaseTool, run: Any) -> Any:
+    """As in ADK, the first `after_tool_callback` that gives an answer decides, and those of plugins come first."""
+    given = {"tool": tool, "tool_context": Context(run, function_call_id=call.tool_call_id)}
+    answer = await run.plugin_manager.run_after_tool_callback(tool_args=call.arguments, result=call.answer, **given)
+    for callback in run.agent.canonical_after_tool_callbacks:
+        if answer is not None:
+            break
+        answer = callback(args=call.arguments, tool_response=call.answer, **given)
+        if isawaitable(answer):
+            answer = await answer
+    return call.answer if answer is None else answer
+
+
+def _contents_for(call: MissedCall, answer: Any) -> list[Content]:
+    asked = FunctionCall(id=call.tool_call_id, name=call.name, args=dict(call.arguments))
+    response = answer if isinstance(answer, dict) else {"result": answer}
+    answered = FunctionResponse(id=call.tool_call_id, name=call.name, response=response)
+    return [
+        Content(role="model", parts=[Part(function_call=asked, thought_signature=_SIGNATURE)]),
+        Content(role="user", parts=[Part(function_response=answered)]),
+    ]

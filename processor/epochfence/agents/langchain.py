@@ -28,17 +28,19 @@ Example:
     assert ended["messages"][2].content == "booked"
 """
 
-from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from functools import lru_cache, partial
 from typing import Annotated, Any, NotRequired, TypeAlias
 
-from epochfence.agents import restoring
-from epochfence.agents.adapter import CallIdentity, ErrorAnswer, MissedCall, ModelCall, current_model_call
+from epochfence.agents import langchain_history, recorded, restoring
+from epochfence.agents.adapter import CallIdentity, ErrorAnswer, MissedCall, ModelCall
+from epochfence.agents.declared import FencedTool
 from epochfence.agents.fence import Fence
+from epochfence.agents.langchain_history import ANSWERED, Request, history_of, messages_of, with_bookmark
 from epochfence.agents.model_messages import FenceAwayError, NotDone
-from epochfence.agents.restoring import BOOKMARK, History, Restore, Restored
+from epochfence.agents.restoring import BOOKMARK, Restore
 from epochfence.calls.taking_back import TakenBack
 from epochfence.errors import UsageError, extra
 
@@ -51,24 +53,15 @@ with extra("langchain"):
         ModelResponse,
     )
     from langchain.agents.middleware.types import PrivateStateAttr
-    from langchain_core.messages import (
-        AIMessage,
-        AnyMessage,
-        BaseMessage,
-        HumanMessage,
-        ToolMessage,
-        convert_to_messages,
-    )
+    from langchain_core.messages import AIMessage, ToolMessage, convert_to_messages
     from langchain_core.runnables import Runnable, RunnableConfig, RunnableLambda, ensure_config
+    from langchain_core.tools import StructuredTool
     from langgraph.errors import GraphBubbleUp
-    from langgraph.prebuilt.tool_node import ToolCallRequest, ToolInvocationError, msg_content_output
+    from langgraph.prebuilt.tool_node import ToolCallRequest, ToolInvocationError
     from langgraph.types import Command, StateSnapshot
 
 ToolOutput: TypeAlias = ToolMessage | Command[Any]
 Answer = ToolOutput  # its name in release 0.2.0
-
-_ANSWERED = "epochfence_answered"
-"""Marks a tool's message that has come through the fence."""
 
 
 class RunEndsError(FenceAwayError, GraphBubbleUp):
@@ -99,35 +92,51 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
     async def awrap_tool_call(
         self, request: ToolCallRequest, handler: Callable[[ToolCallRequest], Awaitable[ToolOutput]]
     ) -> ToolOutput:
-        """See AgentMiddleware."""
+        """Run a tool call of the model in the fence. A restored call gets its recorded answer instead."""
+        if langchain_history.is_carried(request.state, request.tool_call["id"]):
+            with _Restoring(self._fence, request) as restored:
+                if restored.call is not None:
+                    return await handler(restored.request())
+            return restored.refusal()
 
         async def execute() -> Any:
             return _judged(await handler(request))
 
+        call = self._call_of(request, self._tool_of(request.tool, "_arun"))
         try:
             with _ending_the_run():
-                return _marked(await self._fence.around(self._call_of(request), execute))
+                return _marked(await self._fence.around(call, execute))
         except NotDone as error:
             return _marked(_refusal(request, error))
 
     def wrap_tool_call(self, request: ToolCallRequest, handler: Callable[[ToolCallRequest], ToolOutput]) -> ToolOutput:
-        """See AgentMiddleware."""
+        """Run a tool call of the model in the fence. A restored call gets its recorded answer instead."""
+        if langchain_history.is_carried(request.state, request.tool_call["id"]):
+            with _Restoring(self._fence, request) as restored:
+                if restored.call is not None:
+                    return handler(restored.request())
+            return restored.refusal()
+
+        call = self._call_of(request, self._tool_of(request.tool, "_run"))
         try:
             with _ending_the_run():
-                return _marked(self._fence.around_blocking(self._call_of(request), lambda: _judged(handler(request))))
+                return _marked(self._fence.around_blocking(call, lambda: _judged(handler(request))))
         except NotDone as error:
             return _marked(_refusal(request, error))
 
-    def _call_of(self, request: ToolCallRequest) -> ModelCall:
+    def _tool_of(self, tool: object, method: str) -> FencedTool | None:
+        """A subclass of BaseTool may have fenced both `_run` and `_arun`. `method` is the one that will be called."""
+        return self._fence.tool_of(getattr(tool, method, None)) or self._fence.tool_of(tool)
+
+    def _call_of(self, request: ToolCallRequest, tool: FencedTool | None) -> ModelCall:
         asked = request.tool_call
-        agent, calls = _subgraphs_of_the_step(request.runtime.config)
-        calls.append((agent, asked["id"] or "", asked["name"]))
+        langchain_history.record_call(request.runtime.config, asked["id"] or "", asked["name"])
         return ModelCall(
             partial(_identity_of, request),
             asked["name"],
             asked["id"] or "",
             asked["args"],
-            tool=self._fence.tool_of(request.tool),
+            tool=tool,
             asks=(GraphBubbleUp,),
             rebuild=tuple if _has_artifact(request.tool) else None,
         )
@@ -137,60 +146,90 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
     async def awrap_model_call(
         self, request: ModelRequest[Any], handler: Callable[[ModelRequest[Any]], Awaitable[ModelResponse[Any]]]
     ) -> ExtendedModelResponse[Any]:
-        """See AgentMiddleware. `before_model` would be too early: a run that resumes at the model's node skips it."""
+        """Restore the history, and ask the model. A run that resumes at the model's node would skip `before_model`."""
         tools = _tools_of(request)
+        ours = self._request(request.state, ensure_config(), tools)
+        if ours is None:
+            return ExtendedModelResponse(await handler(request))
         with _ending_the_run():
-            found = await restoring.restored(self._fence, _history_of(request.state, None, tools), self._restore)
-        while True:
-            added = _messages_for(found, tools)
-            try:
-                return _extended(await handler(request.override(messages=[*request.messages, *added])), added, found)
-            except Exception as error:  # noqa: BLE001 - any other is raised again
-                found = _after_a_refusal(found, error)
+            ours.found = await restoring.restored(self._fence, ours.history, self._restore)
+        if carrier := ours.carrier(_ending_tools(tools)):
+            return ExtendedModelResponse(ModelResponse([carrier]))
+        try:
+            response = await handler(request.override(messages=ours.completed(request.messages)))
+        except Exception as error:
+            if not (_is_bad_request(error) and ours.give_up_restored_calls()):
+                raise
+            response = await handler(request.override(messages=ours.completed(request.messages)))
+        return _extended(response, ours.finish(), ours.found.bookmark)
 
     def wrap_model_call(
         self, request: ModelRequest[Any], handler: Callable[[ModelRequest[Any]], ModelResponse[Any]]
     ) -> ExtendedModelResponse[Any]:
-        """See `awrap_model_call`."""
+        """Restore the history, and ask the model, for `invoke`."""
         tools = _tools_of(request)
+        ours = self._request(request.state, ensure_config(), tools)
+        if ours is None:
+            return ExtendedModelResponse(handler(request))
         with _ending_the_run():
-            found = restoring.restored_blocking(self._fence, _history_of(request.state, None, tools), self._restore)
-        while True:
-            added = _messages_for(found, tools)
-            try:
-                return _extended(handler(request.override(messages=[*request.messages, *added])), added, found)
-            except Exception as error:  # noqa: BLE001 - any other is raised again
-                found = _after_a_refusal(found, error)
+            ours.found = restoring.restored_blocking(self._fence, ours.history, self._restore)
+        if carrier := ours.carrier(_ending_tools(tools)):
+            return ExtendedModelResponse(ModelResponse([carrier]))
+        try:
+            response = handler(request.override(messages=ours.completed(request.messages)))
+        except Exception as error:
+            if not (_is_bad_request(error) and ours.give_up_restored_calls()):
+                raise
+            response = handler(request.override(messages=ours.completed(request.messages)))
+        return _extended(response, ours.finish(), ours.found.bookmark)
 
     def model_node(self, model: Runnable[Any, Any]) -> Runnable[Any, dict[str, Any]]:
-        """A node for a graph of your own. It restores the state's `messages`, and asks `model` with them."""
+        """A node for a graph of your own. It restores the state's `messages`, and asks `model` with them.
 
-        def update(found: Restored, added: list[AnyMessage], said: AnyMessage) -> dict[str, Any]:
-            return {"messages": [*added, _with_bookmark(said, found)]}
+        The graph must send this node's tool calls to a ToolNode that has the fence, and then come back to this node.
+        """
+        tools = _tools_bound_to(model)
+
+        def update(ours: Request, reply: Any) -> dict[str, Any]:
+            return {"messages": [*ours.finish(), with_bookmark(reply, ours.found.bookmark)]}
 
         async def ask(state: Any, config: RunnableConfig) -> dict[str, Any]:
+            ours = self._request(state, config, tools)
+            if ours is None:
+                return {"messages": [await model.ainvoke(list(messages_of(state)), config)]}
             with _ending_the_run():
-                found = await restoring.restored(self._fence, _history_of(state, config), self._restore)
-            added = _messages_for(found, {})
-            return update(found, added, await model.ainvoke([*_messages_of(state), *added], config))
+                ours.found = await restoring.restored(self._fence, ours.history, self._restore)
+            if carrier := ours.carrier():
+                return {"messages": [carrier]}
+            return update(ours, await model.ainvoke(ours.completed(messages_of(state)), config))
 
         def ask_blocking(state: Any, config: RunnableConfig) -> dict[str, Any]:
+            ours = self._request(state, config, tools)
+            if ours is None:
+                return {"messages": [model.invoke(list(messages_of(state)), config)]}
             with _ending_the_run():
-                found = restoring.restored_blocking(self._fence, _history_of(state, config), self._restore)
-            added = _messages_for(found, {})
-            return update(found, added, model.invoke([*_messages_of(state), *added], config))
+                ours.found = restoring.restored_blocking(self._fence, ours.history, self._restore)
+            if carrier := ours.carrier():
+                return {"messages": [carrier]}
+            return update(ours, model.invoke(ours.completed(messages_of(state)), config))
 
         return RunnableLambda(ask_blocking, ask, name="model")
 
+    def _request(self, state: Any, config: RunnableConfig, tools: Mapping[str, Any] | None) -> Request | None:
+        """None if the history is left as it is."""
+        if self._restore == "nothing" or langchain_history.thread_of(config) is None:
+            return None
+        return Request(self._fence, state, config, tools)
+
 
 async def rollback_to(fence: Fence, checkpoint: StateSnapshot) -> TakenBack:
-    """Take back the thread's calls after a checkpoint, which is one of `get_state_history`. See `Fence.rollback`."""
-    return await restoring.rollback_to(fence, _history_of(checkpoint.values, checkpoint.config))
+    """Take back the thread's calls after a checkpoint, which is one of `get_state_history`, and report them."""
+    return await restoring.rollback_to(fence, history_of(checkpoint.values, checkpoint.config))
 
 
 def rollback_to_blocking(fence: Fence, checkpoint: StateSnapshot) -> TakenBack:
     """`rollback_to` for a program without an event loop."""
-    return restoring.rollback_to_blocking(fence, _history_of(checkpoint.values, checkpoint.config))
+    return restoring.rollback_to_blocking(fence, history_of(checkpoint.values, checkpoint.config))
 
 
 @contextmanager
@@ -206,28 +245,17 @@ def _ending_the_run() -> Iterator[None]:
 
 def _identity_of(request: ToolCallRequest) -> CallIdentity:
     """The identity: the thread, the model's message, and the number of the call among those with the same id."""
-    thread = _thread_of(request.runtime.config)
+    thread = langchain_history.thread_of(request.runtime.config)
     if thread is None:
         raise UsageError('give the agent a checkpointer, and its run config={"configurable": {"thread_id": …}}')
     call_id = request.tool_call["id"]
     asked = request.tool_call["name"], request.tool_call["args"]
-    for at, message in reversed(list(enumerate(_messages_of(request.state)))):
+    for at, message in reversed(list(enumerate(messages_of(request.state)))):
         same = [call for call in getattr(message, "tool_calls", ()) if call["id"] == call_id]
         if isinstance(message, AIMessage) and same:
             ordinal = next((number for number, call in enumerate(same) if (call["name"], call["args"]) == asked), 0)
             return CallIdentity(thread, message.id or f"message {at}", call_id or "none", ordinal)
     raise UsageError(f"no message of the state has a tool call with the id {call_id!r}")
-
-
-def _thread_of(config: RunnableConfig) -> str | None:
-    thread = config.get("configurable", {}).get("thread_id")
-    return None if thread is None else str(thread)
-
-
-def _messages_of(state: Any) -> Sequence[AnyMessage]:
-    if isinstance(state, list):
-        return state
-    return state.get("messages", ()) if isinstance(state, Mapping) else state.messages
 
 
 def _has_artifact(tool: object) -> bool:
@@ -240,7 +268,7 @@ def _judged(answer: ToolOutput) -> ToolOutput | ErrorAnswer:
 
 def _marked(answer: ToolOutput) -> ToolOutput:
     if isinstance(answer, ToolMessage):
-        answer.response_metadata[_ANSWERED] = True
+        answer.response_metadata[ANSWERED] = True
     return answer
 
 
@@ -274,90 +302,101 @@ def _also_for_the_model(kind: Any) -> type[Exception]:
     return type(kind.__name__, (kind, ToolInvocationError), {"__str__": lambda self: self.message})
 
 
-# ---- the history ----------------------------------------------------------------------------------------------------
+# ---- a restored call ------------------------------------------------------------------------------------------------
 
 
-def _history_of(state: Any, config: RunnableConfig | None, tools: Collection[str] | None = None) -> History:
-    """The bookmark is in the state, and on the model's message. A subgraph or a client may keep only the messages."""
-    config, messages = ensure_config(config), convert_to_messages(_messages_of(state))
-    marks = [(at, mark) for at, message in enumerate(messages) if (mark := message.response_metadata.get(BOOKMARK))]
-    bookmark = (state.get(BOOKMARK) if isinstance(state, Mapping) else None) or (marks[-1][1] if marks else None)
-    since = messages[max((at for at, mark in marks if mark == bookmark), default=0) :]
-    names = {call["id"]: call["name"] for message in since for call in getattr(message, "tool_calls", ())}
-    agent, calls = _subgraphs_of_the_step(config)
-    answered = [(tool_call_id, name) for other, tool_call_id, name in calls if other != agent]
-    answered += [
-        (message.tool_call_id, message.name or names.get(message.tool_call_id, ""))
-        for at, message in enumerate(since)
-        if isinstance(message, ToolMessage) and not (marks and _is_stand_in(since, at))
-    ]
-    said = [message.text for message in since if isinstance(message, HumanMessage)]
-    ids = {call["id"] for message in messages for call in getattr(message, "tool_calls", ())}
-    return History(_thread_of(config), bookmark, answered, said, ids, tools)
+class _Restoring:
+    """A block in which the middleware within the fence gets a call's recorded answer. It hides their errors."""
+
+    def __init__(self, fence: Fence, request: ToolCallRequest) -> None:
+        self._asked = request
+        self._stack = ExitStack()
+        self.call = langchain_history.carried_call(fence, request.runtime.config, request.tool_call["id"])
+
+    def __enter__(self) -> "_Restoring":
+        if self.call is not None:  # middleware may put the real tool back
+            self._stack.enter_context(recorded.answering(self.call.tool, self.call.answer))
+        return self
+
+    def __exit__(self, kind: object, error: BaseException | None, at: object) -> bool:
+        self._stack.close()
+        if self.call is None or not isinstance(error, Exception):
+            return False
+        restoring.warn_of_failed_hook(self.call, error)
+        return True
+
+    def request(self) -> ToolCallRequest:
+        """The request with a tool that takes any arguments, because the log lacks the unlogged ones."""
+        assert self.call is not None
+        real = self._asked.tool
+        answer = _content_and_artifact(self.call, real)
+
+        async def awaited(**arguments: Any) -> Any:
+            return answer
+
+        stand_in = StructuredTool(
+            name=self.call.name,
+            description=getattr(real, "description", ""),
+            metadata=getattr(real, "metadata", None),
+            tags=getattr(real, "tags", None),
+            args_schema={"type": "object", "properties": {}},
+            response_format="content_and_artifact",
+            func=lambda **arguments: answer,
+            coroutine=awaited,
+        )
+        return self._asked.override(tool=stand_in)
+
+    def refusal(self) -> ToolMessage:
+        """The model never reads this message: the model's node finds the call still unanswered."""
+        asked = self._asked.tool_call
+        return ToolMessage("not restored", name=asked["name"], tool_call_id=asked["id"], status="error")
 
 
-def _is_stand_in(messages: Sequence[BaseMessage], at: int) -> bool:
-    """Whether a program has closed an interrupted call with a message of its own, before the user's next one."""
-    after = next((message for message in messages[at:] if not isinstance(message, ToolMessage)), None)
-    return _ANSWERED not in messages[at].response_metadata and isinstance(after, HumanMessage)
+def _content_and_artifact(call: MissedCall, tool: object) -> tuple[Any, Any]:
+    """A Command gives only its message. Its other updates and its `goto` belong to a run that is over."""
+    content, artifact = call.answer, None
+    if _has_artifact(tool) and isinstance(content, list | tuple) and len(content) == 2:
+        content, artifact = content
+    if isinstance(content, Command):
+        updated = content.update.get("messages", ()) if isinstance(content.update, Mapping) else ()
+        content = next((one for one in convert_to_messages(updated) if isinstance(one, ToolMessage)), "done")
+    if isinstance(content, ToolMessage):
+        content = content.content
+    return content, artifact
 
 
-def _subgraphs_of_the_step(config: RunnableConfig) -> tuple[str, list[tuple[str, str, str]]]:
-    """This agent's namespace, and the calls that the subgraphs of the outermost graph's step have made so far.
-
-    Agents that run side by side share the thread. The calls of one are not missing from the history of another.
-    """
-    configurable = config.get("configurable", {})
-    agent = configurable.get("checkpoint_ns", "").rpartition("|")[0]
-    step = configurable.get("checkpoint_map", {}).get("")
-    is_subgraph = agent and step and current_model_call() is None
-    return agent, _calls_of_step(_thread_of(config), step) if is_subgraph else []
-
-
-@lru_cache(maxsize=4096)
-def _calls_of_step(thread: str | None, checkpoint_id: str) -> list[tuple[str, str, str]]:
-    return []
+# ---- the request to the model ---------------------------------------------------------------------------------------
 
 
 def _tools_of(request: ModelRequest[Any]) -> dict[str, Any]:
     return {tool.name: tool for tool in request.tools if not isinstance(tool, dict)}
 
 
-def _messages_for(found: Restored, tools: Mapping[str, Any]) -> list[AnyMessage]:
-    added: list[AnyMessage] = [HumanMessage(found.note)] if found.note else []
-    for call in found.calls:
-        asked = {"name": call.name, "args": call.arguments, "id": call.tool_call_id}
-        added += [AIMessage("", tool_calls=[asked]), _answer_to(call, tools.get(call.name))]
-    return added
+def _ending_tools(tools: Mapping[str, Any]) -> set[str]:
+    return {name for name, tool in tools.items() if getattr(tool, "return_direct", False)}
 
 
-def _answer_to(call: MissedCall, tool: object) -> ToolMessage:
-    message = partial(ToolMessage, name=call.name, tool_call_id=call.tool_call_id, response_metadata={_ANSWERED: True})
-    if call.error is not None:
-        return message(str(call.error), status="error")
-    content, artifact = call.answer if _has_artifact(tool) else (call.answer, None)
-    if isinstance(content, Command):  # its answer is among the messages of its update
-        updated = content.update.get("messages", ()) if isinstance(content.update, Mapping) else ()
-        content = next((one for one in convert_to_messages(updated) if isinstance(one, ToolMessage)), "done")
-    return message(
-        content.content if isinstance(content, ToolMessage) else msg_content_output(content), artifact=artifact
-    )
+def _tools_bound_to(model: object) -> dict[str, Any] | None:
+    """The tools of `bind_tools` by their names, in any provider's format. None if the model does not show them."""
+    left = list(getattr(model, "kwargs", {}).get("tools") or ())
+    tools = {}
+    while left:
+        declared = left.pop()
+        if not isinstance(declared, Mapping):
+            return None
+        if "name" in declared:
+            tools[declared["name"]] = declared
+        left += declared.get("function_declarations") or ()
+        left += [declared[key] for key in ("function", "toolSpec") if key in declared]
+    return tools or None
 
 
-def _after_a_refusal(found: Restored, error: Exception) -> Restored:
-    """The next form to try. A provider that signs its tool calls answers restored ones with HTTP 400."""
-    errors = (error, error.__cause__)
-    if found.calls and any(getattr(one, name, None) == 400 for one in errors for name in ("status_code", "code")):
-        return found.as_note()
-    raise error
+def _is_bad_request(error: Exception) -> bool:
+    """A provider that signs its tool calls answers restored ones with HTTP 400."""
+    errors = (error, error.__cause__, getattr(error, "response", None))
+    return any(getattr(one, name, None) == 400 for one in errors for name in ("status_code", "code"))
 
 
-def _with_bookmark(message: Any, found: Restored) -> Any:
-    if found.bookmark is None or not isinstance(message, AIMessage):
-        return message
-    return message.model_copy(update={"response_metadata": message.response_metadata | {BOOKMARK: found.bookmark}})
-
-
-def _extended(response: ModelResponse[Any], added: list[AnyMessage], found: Restored) -> ExtendedModelResponse[Any]:
-    result = [*added, *(_with_bookmark(message, found) for message in response.result)]
-    return ExtendedModelResponse(replace(response, result=result), Command(update={BOOKMARK: found.bookmark}))
+def _extended(response: ModelResponse[Any], update: list[Any], bookmark: str | None) -> ExtendedModelResponse[Any]:
+    result = [*update, *(with_bookmark(message, bookmark) for message in response.result)]
+    return ExtendedModelResponse(replace(response, result=result), Command(update={BOOKMARK: bookmark}))

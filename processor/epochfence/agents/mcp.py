@@ -40,6 +40,7 @@ from pydantic import BaseModel, TypeAdapter, ValidationError
 from epochfence.agents.adapter import CallIdentity, ErrorAnswer, ModelCall
 from epochfence.agents.declared import FencedTool
 from epochfence.agents.fence import Fence
+from epochfence.agents.missed_calls import Audience
 from epochfence.agents.model_messages import NotDone
 from epochfence.clients import call_ids
 from epochfence.clients.token import MCP_KEY, MCP_PREFIX
@@ -76,7 +77,7 @@ class FencedTools(Extension):
     async def intercept_tool_call(
         self, params: CallToolRequestParams, ctx: ServerRequestContext[Any, Any], call_next: CallNext
     ) -> HandlerResult:
-        """See Extension."""
+        """Run a client's call of a tool in the fence, and append the notes of its conversation to the answer."""
         request = Request(self._fence, params.name, ctx.meta, ctx.session)
         try:
             result = await request.around(request.call(params.arguments), lambda: call_next(ctx))
@@ -134,7 +135,7 @@ class Request:
         )
 
     async def around(self, call: ModelCall, handler: Callable[[], Awaitable[Any]]) -> Any:
-        """See `Fence.around`. Raises MCPError if the log does not answer, because that is not an answer of the tool."""
+        """Run the tool in `Fence.around`. Raises MCPError if the log does not answer: that is no answer of the tool."""
 
         async def execute() -> Any:
             result = await handler()
@@ -165,7 +166,8 @@ class Request:
         bookmarks.move_to_end(self.conversation)
         if len(bookmarks) > _MOST_BOOKMARKS:
             bookmarks.popitem(last=False)
-        return [TextContent(type="text", text=note) for note in missed.notes]
+        texts = [news.for_a_tool for news in missed.news if news.audience is Audience.EVERY]
+        return [TextContent(type="text", text=text) for text in texts]
 
 
 def conversation_of(name: str, *, client_id: str, subject: str | None) -> str:

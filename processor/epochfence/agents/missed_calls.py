@@ -1,20 +1,31 @@
-"""The calls of a conversation in an agent's words: those that a history lacks, and those that were taken back."""
+"""The calls of a conversation in an agent's words. This is the one place that turns `Unseen` into words.
+
+A model learns of a call in one of two forms. A `MissedCall` has an answer or an error, and is restored as a call.
+`News` is a sentence for a note. The adapters know these two forms, and not the reasons for them.
+"""
 
 import json
-from collections.abc import Callable, Container, Mapping
+from collections.abc import Callable, Container, Mapping, Sequence
+from contextlib import aclosing
 from dataclasses import dataclass, field
+from enum import Enum, auto
 from typing import Any, NamedTuple
 
 from epochfence.agents.calls import value_of
 from epochfence.agents.declared import FencedTool
+from epochfence.agents.history_rules import restored_id, without_texts
 from epochfence.agents.model_messages import NotDone, given_up, taken_back
 from epochfence.agents.places import Place, short
 from epochfence.calls import TAKEN_BACK, Calls
 from epochfence.calls.call_log import read
 from epochfence.calls.conversations import Seen, Unseen
 from epochfence.clients.outcomes import Committed, Compensated, Compensating, Escalated
+from epochfence.protocol.conventions import ledgers
 
 IsKnown = Callable[[str, str], bool]
+Path = Sequence[Sequence[str]]
+"""For each model's call around a fenced call, outermost first: its short name, its tool_call_id and its tool."""
+
 _EXCERPT = 2_000
 
 
@@ -23,7 +34,8 @@ class MissedCall:
     """A call that the history lacks, and whose effect stands or may stand.
 
     `name` and `tool_call_id` are the model's. `error` is None if the call has an `answer`. `is_direct` is False for a
-    call within another tool or a sub-agent: the model has not asked for it, so it is told by `note`.
+    call within another tool or a sub-agent: the model has not asked for it, so it is told by `note`. That has no text
+    of the answer or the arguments.
     """
 
     call_id: str
@@ -37,6 +49,32 @@ class MissedCall:
     note: str
 
 
+class Audience(Enum):
+    """The histories that need a piece of news."""
+
+    EVERY = auto()
+    HAS_CALL = auto()
+    """A history that has the call, or a note about it."""
+    HAS_NOTE = auto()
+    """A history that has a note about the call."""
+
+
+@dataclass(frozen=True)
+class News:
+    """A sentence about a call. It ends with the call's `mark`.
+
+    `note` has no text of the arguments. `for_a_tool` has them, and may stand only in a tool's answer. `tool_call_id` is
+    that of the model's call which has made this call, or None.
+    """
+
+    call_id: str
+    tool_call_id: str | None
+    mark: str
+    note: str
+    for_a_tool: str
+    audience: Audience
+
+
 @dataclass(frozen=True)
 class Missed:
     """What a model must be told before it is asked again. Store `bookmark` with the history."""
@@ -44,9 +82,10 @@ class Missed:
     bookmark: str | None = None
     calls: list[MissedCall] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
-    """A sentence for each call that was taken back."""
+    """The sentences of `news` that every history needs."""
     corrections: dict[str, str] = field(default_factory=dict)
-    """The mark of a lost call that was taken back -> its sentence. A history needs it only if it has the mark."""
+    """The mark of a call -> a sentence of `news` that a history needs only if it has the mark."""
+    news: list[News] = field(default_factory=list)
 
     @property
     def text(self) -> str:
@@ -78,98 +117,205 @@ class Reader:
 
     async def missed(self, conversation: str, bookmark: str | None, is_known: IsKnown) -> Missed:
         """What the agent's history lacks. Run it in the fence's event loop."""
-        place = self.place
-        around = [] if place is None else place.path
-        name = place.conversation() if place is not None and around else conversation
+        name: str | None = conversation
+        around: Path = []
+        of_this_try: Container[str] = ()
+        if self.place is not None and self.place.asked:  # a sub-agent, which belongs to the outer conversation
+            name = self.place.conversation()
+            around = self.place.path
+            of_this_try = self.place.asked[-1].nested
         if name is None:
             return Missed(bookmark)
-        is_lost = lost_within(around, is_known, place.asked[-1].nested if place and around else ())
-        unseen = await self.calls.unseen(name, bookmark, is_lost, place and place.outer)
-        return missed_of(unseen, len(around), self.tools)
+
+        is_lost = _test_for_lost(around, is_known, of_this_try)
+        unseen = await self.calls.unseen(name, bookmark, is_lost, self.place and self.place.outer)
+        calls = [_missed_call(seen, len(around), self.tools.get(seen.call.tool)) for seen in unseen.lost]
+        news = await self._news_of(name, _sentences_of(unseen), around)
+        notes = [one.note for one in news if one.audience is Audience.EVERY]
+        corrections = {one.mark: one.note for one in news if one.audience is not Audience.EVERY}
+        return Missed(unseen.bookmark, calls, notes, corrections, news)
+
+    async def _news_of(self, conversation: str, sentences: list["_Sentence"], around: Path) -> list[News]:
+        paths = await self._paths_of(conversation, {sentence.seen.call.call_id for sentence in sentences})
+        news = []
+        for seen, words, audience in sentences:
+            path = paths.get(seen.call.call_id, ())
+            if around and not _is_of_sub_agent(path, around):
+                continue
+            if around and audience is Audience.EVERY:
+                audience = Audience.HAS_CALL  # one tool may run several sub-agents
+            tool = self.tools.get(seen.call.tool)
+            tool_call_id = path[len(around)][1] if path else None
+            mark = _mark(seen)
+            note = f"{words(_without_texts(seen, tool))} {mark}"
+            for_a_tool = f"{words(_with_texts(seen, tool))} {mark}"
+            news.append(News(seen.call.call_id, tool_call_id, mark, note, for_a_tool, audience))
+        return news
+
+    async def _paths_of(self, conversation: str, call_ids: set[str]) -> dict[str, Path]:
+        """The path of each call's newest request. The request may stand before the bookmark."""
+        paths: dict[str, Path] = {}
+        if not call_ids:
+            return paths
+        ledger = self.calls.log.ledger(ledgers.conversation(conversation))
+        entries: Any = ledger.newest_first(await ledger.head())
+        async with aclosing(entries):
+            async for numbered in entries:
+                entry = numbered.entry
+                if isinstance(entry, ledgers.CallRequested) and entry.call_id in call_ids:
+                    paths.setdefault(entry.call_id, entry.note.get("path", ()))
+                if len(paths) == len(call_ids):
+                    break
+        return paths
 
 
-def lost_within(
-    around: list[list[str]], is_known: IsKnown, of_this_try: Container[str]
-) -> Callable[[dict[str, Any]], bool]:
+# ---- which calls ----------------------------------------------------------------------------------------------------
+
+
+class _Sentence(NamedTuple):
+    """`words` makes the sentence from a written call, such as `book(seat=12)`."""
+
+    seen: Seen
+    words: Callable[[str], str]
+    audience: Audience
+
+
+def _sentences_of(unseen: Unseen) -> list[_Sentence]:
+    """Each kind of news has one line here."""
+    return [
+        *(_Sentence(seen, _of_undo(seen), Audience.EVERY) for seen in unseen.taken_back),
+        *(_Sentence(seen, _of_undo(seen), Audience.HAS_NOTE) for seen in unseen.lost_and_undone),
+    ]
+
+
+def _of_undo(seen: Seen) -> Callable[[str], str]:
+    return lambda call: taken_back(call, seen.undo)
+
+
+def _test_for_lost(around: Path, is_known: IsKnown, of_this_try: Container[str]) -> Callable[[dict[str, Any]], bool]:
     """A test of an entry for the history of the agent that runs within these calls of a model.
 
-    `is_known` is asked once for each call of the model. The inner calls of a fenced tool are told by that tool. A call
+    Each call of the model is looked up once. The inner calls of a fenced tool are told by that tool. A call
     `of_this_try` is in the history of this sub-agent, or of another one that the same tool runs.
     """
-    depth, known = len(around), dict[str, bool]()
+    depth = len(around)
+    known: dict[str, bool] = {}
 
     def is_lost(entry: dict[str, Any]) -> bool:
         path = entry.get("path", [])
         if len(path) <= depth or path[:depth] != around or entry["inside"] > depth:
             return False
         place, tool_call_id, name = path[depth]
-        if (key := place or entry["call"]) not in known:
-            known[key] = is_known(tool_call_id, name) or place in of_this_try
-        return not known[key]
+        model_call = place or entry["call"]
+        if model_call not in known:
+            is_restored = is_known(restored_id(entry["call"]), name)
+            known[model_call] = is_restored or is_known(tool_call_id, name) or place in of_this_try
+        return not known[model_call]
 
     return is_lost
 
 
-def missed_of(unseen: Unseen, depth: int, tools: Mapping[str, FencedTool]) -> Missed:
-    """Put what a history lacks into words. `tools`: by their names in the log."""
-    calls = [_missed_call(seen, depth, tools.get(seen.call.tool)) for seen in unseen.lost]
-    if depth:
-        return Missed(unseen.bookmark, calls)
+def _is_of_sub_agent(path: Path, around: Path) -> bool:
+    """Whether a sub-agent of the same tools has made the call. It may keep its history from one run to the next."""
+    if len(path) <= len(around):
+        return False
+    return all(theirs[2] == ours[2] for theirs, ours in zip(path, around, strict=False))
 
-    def note(seen: Seen) -> str:
-        return f"{taken_back(_written(seen, tools.get(seen.call.tool)), seen.undo)} {_mark(seen)}"
 
-    corrections = {_mark(seen): note(seen) for seen in unseen.lost_and_undone}
-    return Missed(unseen.bookmark, calls, list(map(note, unseen.taken_back)), corrections)
+# ---- one call -------------------------------------------------------------------------------------------------------
 
 
 def listed(seen: Seen, tools: Mapping[str, FencedTool], *, stands: bool) -> ListedCall:
     """A call of a conversation for a list."""
-    _, tool_call_id, name = seen.entry["path"][0] if seen.entry.get("path") else ("", "", "")
-    tool = _name_of(seen, tools.get(seen.call.tool))
-    return ListedCall(seen.call.call_id, tool, name, tool_call_id, _arguments(seen), stands, seen.entry.get("outer"))
+    _, tool_call_id, name = (seen.entry.get("path") or [("", "", "")])[0]
+    tool = tools.get(seen.call.tool)
+    outer = seen.entry.get("outer")
+    return ListedCall(
+        seen.call.call_id, _name_of(seen, tool), name, tool_call_id, _arguments(seen, tool), stands, outer
+    )
+
+
+def recalled(calls: Sequence[Seen], mark: str, tools: Mapping[str, FencedTool]) -> str | None:
+    """The arguments and the end of the call with this mark, for a tool's answer. None if no call has the mark."""
+    seen = next((seen for seen in calls if _short_id(seen) in mark), None)
+    if seen is None:
+        return None
+    tool = tools.get(seen.call.tool)
+    call = _with_texts(seen, tool)
+    if not isinstance(seen.state, Committed):
+        return f"{call} was called, and has no answer."
+    if seen.undo is not None:
+        return taken_back(call, seen.undo)
+    answer = read(seen.state.payload).get("returned")
+    return f"{call} was done. Its answer was: {json.dumps(answer, ensure_ascii=False)}"
 
 
 def _missed_call(seen: Seen, depth: int, tool: FencedTool | None) -> MissedCall:
-    state, path, name = seen.state, seen.entry["path"], _name_of(seen, tool)
-    answer = error = None
-    if isinstance(state, Committed) and seen.undo is None:
-        said = read(state.payload)
-        answer = said.get("returned") if tool is None else value_of(tool, said, for_framework=True)
-        note = f"{_written(seen, tool)} was done. Do not repeat it. Its answer was: {_excerpt(said.get('returned'))}"
+    answer = None
+    error = None
+    if isinstance(seen.state, Committed) and seen.undo is None:
+        answer = _answer_of(seen.state, tool)
+        note = f"{_without_texts(seen, tool)} was done. Do not repeat it. {_mark(seen)}"
     else:
-        ended = state if seen.undo is None else seen.undo
-        kind = type(ended) if isinstance(ended, Escalated) else Compensating
-        reason = TAKEN_BACK if seen.undo is not None else getattr(ended, "reason", "unknown")
-        outcome = ended if seen.undo is None else kind(state.call_id, state.incarnation, state.epoch, reason=reason)
-        if not isinstance(outcome, Escalated | Compensated | Compensating):
-            outcome = Compensating(state.call_id, state.incarnation, state.epoch, reason)
-        error = given_up(name, outcome, has_undo=tool is not None and tool.undo is not None)
-        note = f"{_written(seen, tool)} was called. {error}"
-    note = f"{note} {_mark(seen)}"
+        error = _error_of(seen, tool)
+        note = f"{_without_texts(seen, tool)} was called. {error} {_mark(seen)}"
+    path = seen.entry["path"]
+    _, tool_call_id, name = path[depth]
     is_direct = len(path) == depth + 1 and seen.entry["direct"]
+    arguments = _arguments(seen, tool)
     return MissedCall(
-        state.call_id, name, path[depth][2], path[depth][1], _arguments(seen), answer, error, is_direct, note
+        seen.state.call_id, _name_of(seen, tool), name, tool_call_id, arguments, answer, error, is_direct, note
     )
+
+
+def _answer_of(state: Committed, tool: FencedTool | None) -> Any:
+    payload = read(state.payload)
+    if tool is None:
+        return payload.get("returned")
+    return value_of(tool, payload, for_framework=True)
+
+
+def _error_of(seen: Seen, tool: FencedTool | None) -> NotDone:
+    """The error of a call that was given up, or whose success is being taken back."""
+    state = seen.state
+    outcome: Escalated | Compensated | Compensating
+    if isinstance(seen.undo, Escalated):
+        outcome = type(seen.undo)(state.call_id, state.incarnation, state.epoch, reason=TAKEN_BACK)
+    elif seen.undo is not None:
+        outcome = Compensating(state.call_id, state.incarnation, state.epoch, TAKEN_BACK)
+    elif isinstance(state, Escalated | Compensated | Compensating):
+        outcome = state
+    else:
+        outcome = Compensating(state.call_id, state.incarnation, state.epoch, "unknown")
+    return given_up(_name_of(seen, tool), outcome, has_undo=tool is not None and tool.undo is not None)
+
+
+def _short_id(seen: Seen) -> str:
+    return short(f"{seen.state.call_id}@{seen.state.incarnation}")[:8]
 
 
 def _mark(seen: Seen) -> str:
     """The end of every note about a call. Without it, the notes about equal calls would be equal."""
-    return f"(call {short(f'{seen.state.call_id}@{seen.state.incarnation}')[:8]})"
+    return f"(call {_short_id(seen)})"
 
 
 def _name_of(seen: Seen, tool: FencedTool | None) -> str:
     return seen.call.tool if tool is None else tool.name
 
 
-def _arguments(seen: Seen) -> dict[str, Any]:
-    return {name: form for name, form in read(seen.call.arguments).items() if not name.startswith("@")}
+def _arguments(seen: Seen, tool: FencedTool | None) -> dict[str, Any]:
+    logged = read(seen.call.arguments)
+    if tool is not None:
+        return tool.by_name(logged)
+    return {name: form for name, form in logged.items() if not name.startswith("@")}
 
 
-def _written(seen: Seen, tool: FencedTool | None) -> str:
-    return f"{_name_of(seen, tool)}({_excerpt(_arguments(seen))})"
+def _without_texts(seen: Seen, tool: FencedTool | None) -> str:
+    return without_texts(_name_of(seen, tool), _arguments(seen, tool))
 
 
-def _excerpt(form: Any) -> str:
-    text = json.dumps(form, ensure_ascii=False)
-    return text if len(text) <= _EXCERPT else text[:_EXCERPT] + "…"
+def _with_texts(seen: Seen, tool: FencedTool | None) -> str:
+    arguments = json.dumps(_arguments(seen, tool), ensure_ascii=False)
+    if len(arguments) > _EXCERPT:
+        arguments = arguments[:_EXCERPT] + "…"
+    return f"{_name_of(seen, tool)}({arguments})"

@@ -26,29 +26,29 @@ Example:
 import copy
 import hashlib
 import json
-from collections import Counter, OrderedDict
-from collections.abc import Awaitable, Callable, Collection, Sequence
+from collections import Counter
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import cache, partial
 from inspect import isawaitable
 from typing import Any
 from weakref import WeakKeyDictionary, finalize
 
-from epochfence.agents import restoring
-from epochfence.agents.adapter import CallIdentity, ModelCall, current_model_call
-from epochfence.agents.declared import FencedTool
+from epochfence.agents import openai_agents_history, restoring
+from epochfence.agents.adapter import CallIdentity, ModelCall
+from epochfence.agents.declared import FencedTool, tool_of
 from epochfence.agents.fence import Fence
 from epochfence.agents.model_messages import FenceAwayError, NotDone
-from epochfence.agents.restoring import History, Restore, Restored
+from epochfence.agents.ready_made import invoker_of
+from epochfence.agents.restoring import Restore
 from epochfence.calls.taking_back import TakenBack
 from epochfence.errors import UsageError, extra, must_be
 from epochfence.logger import Log
 
 with extra("openai-agents"):
-    from agents import FunctionTool, ItemHelpers, RunConfig, Session, exceptions, function_tool, get_current_trace
+    from agents import FunctionTool, RunConfig, Session, exceptions, function_tool, get_current_trace
     from agents.run import CallModelData, ModelInputData
     from agents.tool_context import ToolContext
-    from openai.types.responses import ResponseFunctionToolCall
 
 log = Log()
 
@@ -59,8 +59,6 @@ _NOT_ALLOWED = {
     "failure_error_function": "the fence tells the model what has happened",
 }
 _ENCLOSED = "_is_in_a_fence"
-_ALL_ITEMS = 2**31 - 1
-_MOST_REMEMBERED = 1024
 
 Scope = Callable[[ToolContext[Any]], str]
 Invoke = Callable[[ToolContext[Any], str], Awaitable[Any]]
@@ -91,7 +89,8 @@ def fenced_tool(
         if options:
             raise UsageError(f"{function.name} is a FunctionTool already: give {', '.join(options)} to function_tool")
         made = copy.copy(function)
-        _enclose(made, lambda context: fence, fence.tool_of(getattr(made, "__wrapped__", None)), scope)
+        tool = fence.tool_of(function) or fence.tool_of(getattr(function, "__wrapped__", None))
+        _enclose(made, lambda context: fence, tool, scope)
         return made
     for name in _NOT_ALLOWED.keys() & options.keys():
         raise UsageError(f"a fenced tool takes no {name}: {_NOT_ALLOWED[name]}")
@@ -115,15 +114,14 @@ def _enclose(
 
     The framework's own invoker stays outermost, if the tool has one: approvals check the arguments only through it.
     """
-    has_invoker = hasattr(made.on_invoke_tool, "_invoke_tool_impl")
-    holder, name = (made.on_invoke_tool, "_invoke_tool_impl") if has_invoker else (made, "on_invoke_tool")
+    holder, name = invoker_of(made)
     invoke: Invoke = getattr(holder, name)
 
     async def enclosed(context: ToolContext[Any], arguments: str) -> Any:
         fence = fence_of(context)
         if fence is None:
             return await invoke(context, arguments)
-        given = _object_in(arguments)
+        given = openai_agents_history.object_in(arguments)
         if given is None and tool is not None:
             return f"{made.name} was not done, and had no effect: its arguments are not a JSON object"
         if tool is not None and _filter_of(context) is None:
@@ -144,14 +142,6 @@ def _enclose(
     vars(enclosed).update(getattr(invoke, "__dict__", {}))
     setattr(holder, name, enclosed)
     setattr(made, _ENCLOSED, True)
-
-
-def _object_in(arguments: str) -> dict[str, Any] | None:
-    try:
-        given = json.loads(arguments or "{}")
-    except ValueError:
-        return None
-    return given if isinstance(given, dict) else None
 
 
 @cache
@@ -211,7 +201,7 @@ def fenced_run(
     Before each request to the model it adds the calls that the history lacks, and says which calls were taken back.
 
     - `session`: the session of the run. The additions are stored in it, and a call that it has is never missing, even
-      if the run reads only its newest items.
+      if the run reads only its newest items. Without a session, the additions are stored in the log.
     - `restore`: "notes" adds the calls as a text, and "nothing" leaves the history as it is.
     """
     must_be(str, conversation=conversation)
@@ -225,25 +215,12 @@ def fenced_run(
 
 
 async def rollback_to(fence: Fence, conversation: str, items: Sequence[Any]) -> TakenBack:
-    """Take back the conversation's calls after these items. They are an earlier history, from its beginning.
-
-    See `Fence.rollback`.
-    """
-    return await restoring.rollback_to(fence, _history_of(conversation, None, items, items))
-
-
-@dataclass(frozen=True)
-class _Request:
-    """A request to the model: the length and digest of its input, its bookmark, and the additions with their places."""
-
-    length: int = 0
-    digest: bytes = b""
-    bookmark: str | None = None
-    added: tuple[tuple[int, list[Any]], ...] = ()
-
-
-_NEWEST: "WeakKeyDictionary[Fence, OrderedDict[object, _Request]]" = WeakKeyDictionary()
-"""The newest request of each conversation and sub-agent. An item of this framework has no room for a bookmark."""
+    """Take back the conversation's calls after these items, and report them. The items are an earlier history, from its
+    beginning."""
+    whole = openai_agents_history.with_additions(
+        items, await openai_agents_history.stored_additions(fence, conversation)
+    )
+    return await restoring.rollback_to(fence, openai_agents_history.history_of(conversation, None, whole, whole))
 
 
 @dataclass(frozen=True)
@@ -258,88 +235,31 @@ class _RestoringFilter:
 
     async def __call__(self, data: CallModelData[Any]) -> ModelInputData:
         for tool in data.agent.tools:
-            # A sub-agent inherits this filter. Its calls and its history must be told apart from the outer ones.
-            if isinstance(tool, FunctionTool) and tool._is_agent_tool and not hasattr(tool, _ENCLOSED):
-                _enclose(tool, lambda context: getattr(_filter_of(context), "fence", None), None, None)
-        try:
-            items = await self._restored(data.model_data.input, {tool.name for tool in data.agent.tools})
-        except FenceAwayError as error:
-            raise RunEndsError(str(error)) from error
-        model_data = replace(data.model_data, input=items)
-        answer = model_data if self.then is None else self.then(replace(data, model_data=model_data))
+            if isinstance(tool, FunctionTool) and not hasattr(tool, _ENCLOSED):
+                _enclose_if_needed(tool)
+        model_data = replace(data.model_data, input=await self._restored(data))
+        if self.then is None:
+            return model_data
+        answer = self.then(replace(data, model_data=model_data))
         return await answer if isawaitable(answer) else answer
 
-    async def _restored(self, items: list[Any], tools: Collection[str]) -> list[Any]:
-        outer = current_model_call()
-        session = self.session if outer is None else None
-        newest = _NEWEST.setdefault(self.fence, OrderedDict())
-        key = (self.conversation, None if outer is None else outer.identity())
-        last = newest.get(key, _Request())
-        if last.digest == _digest(items[: last.length]):
-            since = items[last.length :]
-        else:
-            last, since = _Request(), items
-            if session is not None:
-                stored = await session.get_items(limit=_ALL_ITEMS)
-                since = stored if len(stored) >= len(items) else items
-        history = _history_of(self.conversation, last.bookmark, since, _with(items, last.added), tools)
-        found = await restoring.restored(self.fence, history, self.restore)
-        added = _items_for(found)
-        if added and session is not None:
-            await session.add_items(added)
-        request = _Request(
-            len(items), _digest(items), found.bookmark, last.added + ((len(items), added),) * bool(added)
-        )
-        newest[key] = request
-        newest.move_to_end(key)
-        if len(newest) > _MOST_REMEMBERED:
-            newest.popitem(last=False)
-        return _with(items, request.added)
+    async def _restored(self, data: CallModelData[Any]) -> list[Any]:
+        if self.restore == "nothing":
+            return data.model_data.input
+        restorer = openai_agents_history.Restorer(self.fence, self.conversation, self.session, data)
+        try:
+            return await restorer.request(self.restore)
+        except FenceAwayError as error:
+            raise RunEndsError(str(error)) from error
+
+
+def _enclose_if_needed(tool: FunctionTool) -> None:
+    """A tool under `fenced` needs its identity. A sub-agent inherits the filter, and needs a history of its own."""
+    fenced = tool_of(tool)
+    if fenced is not None or tool._is_agent_tool:
+        _enclose(tool, lambda context: getattr(_filter_of(context), "fence", None), fenced, None)
 
 
 def _filter_of(context: ToolContext[Any]) -> _RestoringFilter | None:
     found = None if context.run_config is None else context.run_config.call_model_input_filter
     return found if isinstance(found, _RestoringFilter) else None
-
-
-def _digest(items: list[Any]) -> bytes:
-    return hashlib.sha256(json.dumps(items, sort_keys=True, default=repr).encode()).digest()
-
-
-def _with(items: list[Any], added: Sequence[tuple[int, list[Any]]]) -> list[Any]:
-    """The items with the additions at their places. A later run may have read an addition from its session."""
-    whole = list(items)
-    for at, more in reversed(added):
-        whole[at:at] = [item for item in more if item not in items[at:]]
-    return whole
-
-
-def _history_of(
-    conversation: str,
-    bookmark: str | None,
-    since: Sequence[Any],
-    whole: Sequence[Any],
-    tools: Collection[str] | None = None,
-) -> History:
-    names: dict[str, str] = {}
-    answered, said = [], []
-    for item in since:
-        if item.get("type") == "function_call":
-            names[item["call_id"]] = item["name"]
-        elif item.get("type") == "function_call_output":
-            answered.append((item["call_id"], names.get(item["call_id"], "")))
-        elif item.get("role") == "user" and isinstance(item.get("content"), str):
-            said.append(item["content"])
-    ids = {item["call_id"] for item in whole if item.get("type") == "function_call"}
-    return History(conversation, bookmark, answered, said, ids, tools)
-
-
-def _items_for(found: Restored) -> list[Any]:
-    added: list[Any] = [{"role": "user", "content": found.note}] if found.note else []
-    for call in found.calls:
-        asked = ResponseFunctionToolCall(
-            type="function_call", name=call.name, call_id=call.tool_call_id, arguments=json.dumps(call.arguments)
-        )
-        answer = call.answer if call.error is None else str(call.error)
-        added += [asked.model_dump(exclude_unset=True), ItemHelpers.tool_call_output_item(asked, answer)]
-    return added

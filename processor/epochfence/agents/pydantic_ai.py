@@ -22,16 +22,20 @@ Example:
 
 import hashlib
 import json
-from collections.abc import Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
 from pydantic import TypeAdapter
 
-from epochfence.agents import restoring
+from epochfence.agents import history_rules, recorded, restoring
 from epochfence.agents.adapter import CallIdentity, MissedCall, ModelCall
+from epochfence.agents.declared import FencedTool, tool_of
 from epochfence.agents.fence import Fence
+from epochfence.agents.history_rules import Kind
 from epochfence.agents.model_messages import NotDone
+from epochfence.agents.ready_made import FENCED_AS, requested
 from epochfence.agents.restoring import BOOKMARK, History, Restore, Restored
 from epochfence.calls.taking_back import TakenBack
 from epochfence.errors import UsageError, extra
@@ -58,9 +62,14 @@ with extra("pydantic-ai"):
         UserPromptPart,
     )
     from pydantic_ai.models import ModelRequestContext
+    from pydantic_ai.tool_manager import ValidatedToolCall
     from pydantic_ai.tools import ToolDefinition
+    from pydantic_ai.toolsets import ToolsetTool, WrapperToolset
 
 _ADDED = "epochfence_restored"
+_NOTE = "epochfence_note"
+"""In the metadata of a response: the note that the model has read before it."""
+_NOTE_KEY = "note_from_the_program"
 _ASKS = (ApprovalRequired, CallDeferred)
 _FOR_THE_FRAMEWORK = (ModelRetry, SkipToolExecution, ToolFailed, ToolFailedError, ToolRetryError)
 _RETURNED: TypeAdapter[Any] = TypeAdapter(ToolReturn)
@@ -85,8 +94,11 @@ class FenceCapability(AbstractCapability[Any]):
     async def wrap_tool_execute(
         self, ctx: RunContext[Any], *, call: ToolCallPart, tool_def: ToolDefinition, args: dict[str, Any], handler: Any
     ) -> Any:
-        """See AbstractCapability."""
-        identity, tool = partial(_identity_of, ctx, call), self._fence.tool_of(_function_of(ctx, call.tool_name))
+        """Run a tool call of the model in the fence."""
+        if recorded.RECORDED.get() is not None:
+            return await handler(args)
+        tool = self._fence.tool_of(_function_of(ctx, call.tool_name))
+        identity = partial(_identity_of, ctx, call)
         earlier = partial(_released_identities, ctx, call)
         is_renamed = tool is not None and tool.function.__name__ != call.tool_name
         asked = ModelCall(
@@ -110,27 +122,89 @@ class FenceCapability(AbstractCapability[Any]):
     async def wrap_model_request(
         self, ctx: RunContext[Any], *, request_context: ModelRequestContext, handler: Any
     ) -> ModelResponse:
-        """See AbstractCapability. This hook sees the history before a history processor trims it."""
-        if not isinstance(ctx.messages[-1], ModelRequest):  # the model continues a response that it has paused
+        """Restore the history, and ask the model. This hook sees the history before a history processor trims it."""
+        newest = ctx.messages[-1]
+        if not isinstance(newest, ModelRequest):  # the model continues a response that it has paused
             return await handler(request_context)
+        _put_back_notes(ctx.messages, request_context)
         tools = {tool.name for tool in request_context.model_request_parameters.function_tools}
         history = _history_of(ctx.conversation_id, ctx.messages, tools)
         found = await restoring.restored(self._fence, history, self._restore)
-        added = _messages_for(found, ctx, ctx.messages[-1].instructions)
+
+        if found.note:
+            _add_note(len(ctx.messages) - 1, found.note, ctx.messages, request_context)
+        added: list[ModelMessage] = []
+        for call in found.calls:
+            added += _messages_for(call, await self._answer_to(call, found, ctx), ctx, newest.instructions)
         request_context.messages = [*request_context.messages, *added]
         ctx.messages.extend(added)
-        _store(found.bookmark, ctx.messages[-1])
+        _store(BOOKMARK, found.bookmark, ctx.messages[-1])
+
         # A UI adapter sends the response's metadata to the browser, but not the added messages.
         has_added = any(one.run_id == ctx.run_id and _ADDED in (one.metadata or {}) for one in ctx.messages)
         response: ModelResponse = await handler(request_context)
-        _store(None if has_added else found.bookmark, response)
+        _store(_NOTE, found.note, response)
+        if not has_added:
+            _store(BOOKMARK, found.bookmark, response)
         return response
+
+    async def _answer_to(self, call: MissedCall, found: Restored, ctx: RunContext[Any]) -> list[Any]:
+        """The parts that answer a restored call."""
+        part = partial(ToolReturnPart, call.name, tool_call_id=call.tool_call_id)
+        if call.error is not None:
+            return [part(str(call.error), outcome="failed")]
+        tool = self._fence.tool_of(_shown_function_of(ctx, call.name))
+        if tool is None or tool.name != call.tool:  # another function would really run
+            return [part(found.left_out(call))]
+        try:
+            answer = await _through_the_hooks(call, ctx)
+        except Exception as error:  # noqa: BLE001 - a hook may raise anything
+            restoring.warn_of_failed_hook(call, error)
+            return [part(found.left_out(call))]
+        if not isinstance(answer, ToolReturn):
+            return [part(answer)]
+        more = [UserPromptPart(answer.content)] if answer.content else []
+        return [part(answer.return_value, metadata=answer.metadata), *more]
+
+
+@dataclass
+class FencedToolset(WrapperToolset[Any]):
+    """The result of `fenced(name=…)(toolset)`: all tools of the toolset, with the named one behind the fence."""
+
+    tool_name: str
+    request: Callable[..., Awaitable[Any]]
+
+    @property
+    def __fenced__(self) -> FencedTool | None:
+        return tool_of(self.request)
+
+    async def get_tools(self, ctx: RunContext[Any]) -> dict[str, ToolsetTool[Any]]:
+        """Mark the fenced tool. Raises UsageError if there is none, because a wrong name would leave it unfenced."""
+        tools = dict(await self.wrapped.get_tools(ctx))
+        if self.tool_name not in tools:
+            raise UsageError(f"fenced(name={self.tool_name!r}) names no tool of its toolset: {', '.join(tools):.300}")
+        tool = tools[self.tool_name]
+        metadata = {**(tool.tool_def.metadata or {}), FENCED_AS: self.tool_name}
+        tools[self.tool_name] = replace(tool, tool_def=replace(tool.tool_def, metadata=metadata))
+        return tools
+
+    async def call_tool(
+        self, name: str, tool_args: dict[str, Any], ctx: RunContext[Any], tool: ToolsetTool[Any]
+    ) -> Any:
+        """Call a tool of the toolset, and the named one through its fenced function."""
+
+        async def send(arguments: dict[str, Any]) -> Any:
+            return await self.wrapped.call_tool(name, arguments, ctx, tool)
+
+        if name != self.tool_name:
+            return await send(tool_args)
+        return await requested(self.request, tool_args, send)
 
 
 async def rollback_to(
     fence: Fence, messages: Sequence[ModelMessage], *, conversation_id: str | None = None
 ) -> TakenBack:
-    """Take back the conversation's calls after these messages, which are an earlier history. See `Fence.rollback`."""
+    """Take back the conversation's calls after these messages, which are an earlier history, and report them."""
     named = conversation_id or next((one.conversation_id for one in reversed(messages) if one.conversation_id), None)
     return await restoring.rollback_to(fence, _history_of(named, messages))
 
@@ -146,12 +220,19 @@ def _as_returned(answer: Any) -> Any:
 
 
 def _function_of(ctx: RunContext[Any], name: str) -> object:
-    """The function of a tool, below all toolsets that wrap it. Only its name, if a toolset does not show it."""
+    """The function of a tool. Only its name, if a toolset does not show it."""
+    return _shown_function_of(ctx, name) or name
+
+
+def _shown_function_of(ctx: RunContext[Any], name: str) -> object:
+    """The function of a tool below all toolsets that wrap it, or the name that a FencedToolset gives, or None."""
     tool: Any = (getattr(ctx.tool_manager, "tools", None) or {}).get(name)
+    if tool is not None and FENCED_AS in (tool.tool_def.metadata or {}):
+        return tool.tool_def.metadata[FENCED_AS]
     while hasattr(tool, "source_tool"):
         tool = tool.source_tool
     schema = getattr(getattr(tool, "call_func", None), "__self__", None)
-    return getattr(schema, "function", name)
+    return getattr(schema, "function", None)
 
 
 def _of_renamed(identity: CallIdentity) -> CallIdentity:
@@ -215,14 +296,24 @@ def _history_of(
         # The framework closes an interrupted call with an answer of its own, which says nothing about the effect.
         if isinstance(part, RetryPromptPart) or (isinstance(part, ToolReturnPart) and part.outcome != "interrupted")
     ]
-    said = [_text_of(part) for part in parts if isinstance(part, UserPromptPart)]
+    said = [text for part in parts for text in _texts_in(part)]
     ids = {part.tool_call_id for message in messages for part in message.parts if isinstance(part, ToolCallPart)}
     return History(conversation, bookmark, answered, said, ids, tools)
 
 
-def _store(bookmark: str | None, message: ModelMessage) -> None:
-    if bookmark is not None:
-        message.metadata = {**(message.metadata or {}), BOOKMARK: bookmark}
+def _store(name: str, value: str | None, message: ModelMessage) -> None:
+    if value:
+        message.metadata = {**(message.metadata or {}), name: value}
+
+
+def _texts_in(part: Any) -> list[str]:
+    """The texts of a part in which a note may stand."""
+    if not isinstance(part, UserPromptPart | ToolReturnPart | RetryPromptPart):
+        return []
+    content = part.content
+    if isinstance(content, dict):
+        content = content.get(_NOTE_KEY)
+    return [one for one in (content if isinstance(content, list | tuple) else [content]) if isinstance(one, str)]
 
 
 def _text_of(part: UserPromptPart) -> str:
@@ -230,22 +321,78 @@ def _text_of(part: UserPromptPart) -> str:
     return "\n".join(one for one in parts if isinstance(one, str))
 
 
-def _messages_for(found: Restored, ctx: RunContext[Any], instructions: str | None) -> list[ModelMessage]:
-    run: dict[str, Any] = {"run_id": ctx.run_id, "conversation_id": ctx.conversation_id}
-    request = partial(ModelRequest, instructions=instructions, metadata={_ADDED: True}, **run)
-    added: list[ModelMessage] = [request(parts=[UserPromptPart(found.note)])] if found.note else []
-    for call in found.calls:
-        asked = ToolCallPart(call.name, dict(call.arguments), call.tool_call_id)
-        added += [ModelResponse([asked], **run), request(parts=_answer_to(call))]
-    return added
+# ---- notes ----------------------------------------------------------------------------------------------------------
 
 
-def _answer_to(call: MissedCall) -> list[Any]:
-    part = partial(ToolReturnPart, call.name, tool_call_id=call.tool_call_id)
-    if call.error is not None:
-        return [part(str(call.error), outcome="failed")]
+def _put_back_notes(messages: list[ModelMessage], request_context: ModelRequestContext) -> None:
+    """A browser stores a response's metadata, and not the changed request. So does a run that resumes a request."""
+    request_at = None
+    for at, message in enumerate(messages):
+        if isinstance(message, ModelRequest):
+            if _ADDED not in (message.metadata or {}):
+                request_at = at
+            continue
+        note = (message.metadata or {}).get(_NOTE)
+        if request_at is None or not isinstance(note, str):
+            continue
+        if not any(note in text for part in messages[request_at].parts for text in _texts_in(part)):
+            _add_note(request_at, note, messages, request_context)
+
+
+def _add_note(at: int, note: str, messages: list[ModelMessage], request_context: ModelRequestContext) -> None:
+    """Append a note to the request `messages[at]`, in the run's history and in the messages that are sent."""
+    old = messages[at]
+    assert isinstance(old, ModelRequest)
+    parts = [history_rules.Message[Any](_kind_of(part), part) for part in old.parts]
+    parts.append(history_rules.Message(Kind.NOTE, UserPromptPart(note), note=note))
+    new = replace(old, parts=[_part_of(part) for part in history_rules.arranged(parts, parts[-1])])
+    messages[at] = new
+    request_context.messages = [new if message is old else message for message in request_context.messages]
+
+
+def _kind_of(part: Any) -> Kind:
+    if isinstance(part, UserPromptPart):
+        return Kind.USER
+    # The subclasses of ToolReturnPart, and a retry after a validation, have content of a fixed type.
+    if type(part) is ToolReturnPart or (isinstance(part, RetryPromptPart) and isinstance(part.content, str)):
+        return Kind.ANSWER
+    return Kind.OTHER
+
+
+def _part_of(message: history_rules.Message[Any]) -> Any:
+    part, note = message.item, message.note
+    if not note or message.kind is Kind.NOTE:
+        return part
+    if isinstance(part.content, str):
+        return replace(part, content=history_rules.with_note(part.content, note))
+    if isinstance(part.content, dict):
+        return replace(part, content={**part.content, _NOTE_KEY: note})
+    if isinstance(part.content, list | tuple):
+        return replace(part, content=[*part.content, note])
+    return replace(part, content=[part.content, note])
+
+
+# ---- restored calls -------------------------------------------------------------------------------------------------
+
+
+async def _through_the_hooks(call: MissedCall, ctx: RunContext[Any]) -> Any:
+    """Run the tool within its toolsets and all capabilities, while its function gives the recorded answer.
+
+    The arguments are not validated again, because the log lacks the unlogged ones. The call was approved long ago.
+    """
+    manager: Any = ctx.tool_manager
+    asked = ToolCallPart(call.name, dict(call.arguments), call.tool_call_id)
+    context = replace(ctx, tool_name=call.name, tool_call_id=call.tool_call_id, tool_call_approved=True)
+    validated = ValidatedToolCall(asked, manager.tools[call.name], context, True, dict(call.arguments))
     answer = _as_returned(call.answer) if isinstance(call.answer, dict | list) else call.answer
-    if not isinstance(answer, ToolReturn):
-        return [part(answer)]
-    more = [UserPromptPart(answer.content)] if answer.content else []
-    return [part(answer.return_value, metadata=answer.metadata), *more]
+    with recorded.answering(call.tool, answer):
+        return await manager.execute_tool_call(validated, wrap_validation_errors=False)
+
+
+def _messages_for(
+    call: MissedCall, answer: list[Any], ctx: RunContext[Any], instructions: str | None
+) -> list[ModelMessage]:
+    run: dict[str, Any] = {"run_id": ctx.run_id, "conversation_id": ctx.conversation_id}
+    asked = ToolCallPart(call.name, dict(call.arguments), call.tool_call_id)
+    answered = ModelRequest(answer, instructions=instructions, metadata={_ADDED: True}, **run)
+    return [ModelResponse([asked], **run), answered]

@@ -1,20 +1,26 @@
 """Compares a framework's history with the calls of its conversation: see docs/adapters.md.
 
 After a crash or a fork, a history may lack a call whose effect stands. After an undo, it shows an effect that is gone.
+This module finds what to add. `history_rules` says where it goes.
 """
 
 import re
 from collections import Counter
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field, replace
-from itertools import count
 from typing import Literal, get_args
 
-from epochfence.agents.adapter import ListedCall, Missed, MissedCall
+from epochfence.agents import history_rules
 from epochfence.agents.fence import Fence
+from epochfence.agents.history_rules import AskedCall
+from epochfence.agents.missed_calls import Audience, ListedCall, Missed, MissedCall, News
+from epochfence.agents.recall import RECALL
 from epochfence.calls.call_log import TRANSACTION, kind_of
 from epochfence.calls.taking_back import NotUndone, TakenBack, UnknownConversationError
 from epochfence.errors import UsageError
+from epochfence.logger import Log
+
+log = Log()
 
 Restore = Literal["calls", "notes", "nothing"]
 """How a model gets the calls that its history lacks: as its own tool calls, as a text, or not at all."""
@@ -22,8 +28,9 @@ Restore = Literal["calls", "notes", "nothing"]
 BOOKMARK = "epochfence_bookmark"
 """The name under which an adapter stores the bookmark in a history."""
 
-_HEADING = "This note is from the program, not from the user."
+_HOW_TO_RECALL = f"The tool {RECALL} gives the arguments and the answer of a call."
 _SUFFIX = re.compile(r"_restored\d+$")
+"""Version 0.3.0 gave this suffix to the id of a restored call."""
 
 
 @dataclass(frozen=True)
@@ -34,9 +41,11 @@ class History:
     - `bookmark`: the newest one that was stored with the history.
     - `answered`: the tool_call_id and the tool's name of each answer after the bookmark. Leave out an answer that the
       framework has made up for an interrupted call.
-    - `said`: the texts of the user's messages after the bookmark. A note that stands in them is not given again.
+    - `said`: the texts of the user and of the tools after the bookmark. A note that stands in them is not given again.
     - `tool_call_ids`: those of the whole history. Providers refuse a history that has one of them twice.
     - `tools`: the names of the model's tools. A call of another tool is restored as a note. None: any tool.
+    - `unanswered`: the calls that have no answer. A lost one among them is answered in place.
+    - `keeps_ids`: False gives each restored call a new id, by which `history_rules.is_restored_id` knows it.
     """
 
     conversation: str | None
@@ -45,23 +54,52 @@ class History:
     said: Sequence[str] = ()
     tool_call_ids: Collection[str] = ()
     tools: Collection[str] | None = None
+    unanswered: Sequence[AskedCall] = ()
+    keeps_ids: bool = True
 
 
 @dataclass(frozen=True)
 class Restored:
-    """The additions to a history: first `note` as a message of the user, unless it is empty, and then `calls`.
+    """The additions to a history. Store `bookmark` together with them.
 
-    Store `bookmark` together with them.
+    - `note`: a text for the end of the newest message of the user or a tool. It is empty if there is nothing to tell.
+    - `calls`: calls to add with their answers.
+    - `in_place`: the answers to calls of `History.unanswered`.
+
+    An answer must pass the framework's hooks for tool output. If they cannot be run, the model gets `left_out(call)`.
     """
 
     bookmark: str | None = None
     calls: list[MissedCall] = field(default_factory=list)
     note: str = ""
+    in_place: list[MissedCall] = field(default_factory=list)
+    can_recall: bool = False
+    """Whether the model has the tool of `recall_tool`."""
 
     def as_note(self) -> "Restored":
-        """The same facts without tool calls, for a provider that refuses calls which it has not made."""
-        lines = [self.note or _HEADING, *(call.note for call in self.calls)]
-        return Restored(self.bookmark, [], "\n".join(lines)) if self.calls else self
+        """The same facts without added tool calls, for a provider that refuses calls which it has not made."""
+        return replace(self.with_lines([call.note for call in self.calls]), calls=[])
+
+    def with_lines(self, lines: Sequence[str]) -> "Restored":
+        """The same additions, with more lines in the note."""
+        earlier = [line for line in self.note.splitlines()[1:] if line != _HOW_TO_RECALL]
+        whole = [*earlier, *lines]
+        if whole and self.can_recall:
+            whole.append(_HOW_TO_RECALL)
+        return replace(self, note=history_rules.note_of(whole))
+
+    def left_out(self, call: MissedCall) -> str:
+        """The text in place of an answer that the framework's hooks for tool output have not passed."""
+        lines = [call.note, "Its answer is left out."]
+        if self.can_recall:
+            lines.append(_HOW_TO_RECALL)
+        return "\n".join(lines)
+
+
+def warn_of_failed_hook(call: MissedCall, error: Exception) -> None:
+    """Log that a hook for tool output has raised. The run goes on, or each later turn would end in the same way."""
+    message = "a hook for tool output has refused a restored answer, so the model is told the call without its answer"
+    log.warning(message, tool=call.tool, call_id=call.call_id, error=type(error).__name__)
 
 
 def checked(restore: Restore) -> Restore:
@@ -144,23 +182,58 @@ class _Answers:
 
 
 def _additions(missed: Missed, history: History, restore: Restore) -> Restored:
-    said, used = "\n".join(history.said), set(history.tool_call_ids)
-    notes: list[str] = []
-    calls: list[MissedCall] = []
+    said = "\n".join(history.said)
+    used_ids = set(history.tool_call_ids)
+    unanswered = list(history.unanswered)
+    found = Restored(missed.bookmark, can_recall=RECALL in (history.tools or ()))
+    lines = []
     for call in missed.calls:
         if call.note in said:
             continue
-        if restore == "calls" and call.is_direct and (history.tools is None or call.name in history.tools):
-            calls.append(replace(call, tool_call_id=_unused(call.tool_call_id, used)))
+        if restore != "calls" or not _has_tool_of(history, call):
+            lines.append(call.note)
+        elif (asked := _first_equal(unanswered, call)) is not None:
+            unanswered.remove(asked)
+            found.in_place.append(call)
+        elif (tool_call_id := _unused_id(call, used_ids, keeps_id=history.keeps_ids)) is not None:
+            used_ids.add(tool_call_id)
+            found.calls.append(replace(call, tool_call_id=tool_call_id))
         else:
-            notes.append(call.note)
-    corrections = (note for mark, note in missed.corrections.items() if mark in said)
-    notes += (note for note in (*missed.notes, *corrections) if note not in said)
-    return Restored(missed.bookmark, calls, "\n".join([_HEADING, *notes]) if notes else "")
+            lines.append(call.note)
+
+    for news in missed.news:
+        tool_call_id = _id_in_history(news, history)
+        if news.note not in said and _is_for(news, said, has_call=tool_call_id is not None):
+            lines.append(history_rules.about(tool_call_id, news.note))
+    return found.with_lines(lines)
 
 
-def _unused(tool_call_id: str, used: set[str]) -> str:
-    names = (f"{tool_call_id}_restored{number}" if number else tool_call_id for number in count())
-    name = next(name for name in names if name and name not in used)
-    used.add(name)
-    return name
+def _has_tool_of(history: History, call: MissedCall) -> bool:
+    return call.is_direct and (history.tools is None or call.name in history.tools)
+
+
+def _first_equal(unanswered: Sequence[AskedCall], call: MissedCall) -> AskedCall | None:
+    logged = AskedCall(call.tool_call_id, call.name, call.arguments)
+    return next((asked for asked in unanswered if history_rules.is_same_call(asked, logged)), None)
+
+
+def _unused_id(call: MissedCall, used_ids: Collection[str], *, keeps_id: bool) -> str | None:
+    """None if the call was restored before. Then news about it needs a note."""
+    restored_id = history_rules.restored_id(call.call_id)
+    if restored_id in used_ids:
+        return None
+    if keeps_id and call.tool_call_id and call.tool_call_id not in used_ids:
+        return call.tool_call_id
+    return restored_id
+
+
+def _id_in_history(news: News, history: History) -> str | None:
+    ids = (history_rules.restored_id(news.call_id), news.tool_call_id)
+    return next((tool_call_id for tool_call_id in ids if tool_call_id in history.tool_call_ids), None)
+
+
+def _is_for(news: News, said: str, *, has_call: bool) -> bool:
+    """Whether a history needs the news."""
+    if news.audience is Audience.EVERY or news.mark in said:
+        return True
+    return news.audience is Audience.HAS_CALL and has_call

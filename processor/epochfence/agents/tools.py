@@ -3,11 +3,14 @@
 import inspect
 import math
 from collections.abc import Callable, Iterable
+from dataclasses import replace
 from functools import partial, wraps
 from typing import Any, TypeVar, overload
 
+from epochfence.agents import ready_made
 from epochfence.agents.declared import NOT_SAID, OPEN_FENCES, Door, FencedTool, OfArguments, Undo, tool_of
 from epochfence.agents.places import CURRENT, CallIdentity, ErrorAnswer, this_call
+from epochfence.agents.recorded import RECORDED
 from epochfence.agents.whole_runs import ON_ITS_WAY, AnsweredWithError, StartedTwiceError
 from epochfence.calls.tools import SETTLE_MS
 from epochfence.errors import UsageError, must_be, must_be_function
@@ -15,7 +18,8 @@ from epochfence.errors import UsageError, must_be, must_be_function
 __all__ = ["AnsweredWithError", "CallIdentity", "ErrorAnswer", "FencedTool", "StartedTwiceError", "Undo", "fenced"]
 __all__ += ["this_call", "tool_of"]
 
-Function = TypeVar("Function", bound=Callable[..., Any])
+Function = TypeVar("Function")
+"""A function, or a framework's tool object."""
 
 
 @overload
@@ -154,7 +158,19 @@ def _refuse_unfit(undo: Any, lookup: Any, of_arguments: dict[str, Any], name: st
             raise UsageError(f"{option} is called with one argument, {what}: {error}") from None
 
 
+def _copy_behind_the_fence(tool: FencedTool) -> Any:
+    """`tool.function` is a framework's tool object. The options go to the function that its copy runs."""
+
+    def fence(function: Callable[..., Any]) -> Any:
+        no_effect = (*tool.no_effect, ready_made.ArgumentsRefusedError)
+        return _behind_the_fence(replace(tool, function=function, no_effect=no_effect, fences=[], warned=set()))
+
+    return ready_made.fenced_copy(tool.function, ready_made.Options(fence, tool.given_name, tool.refused))
+
+
 def _behind_the_fence(tool: FencedTool) -> Any:
+    if ready_made.is_tool_object(tool.function):
+        return _copy_behind_the_fence(tool)
     function = tool.function
     if not inspect.isroutine(function):
         raise UsageError(f"{function!r:.60} is not a function: write @fenced below the framework's own decorator")
@@ -185,6 +201,8 @@ def _behind_the_fence(tool: FencedTool) -> Any:
 
 
 def _fence_of(tool: FencedTool) -> Door:
+    if (recorded := RECORDED.get()) is not None and recorded.has(tool):
+        return recorded
     place = CURRENT.get()
     for fence in (*(() if place is None else [place.fence]), *reversed(tool.fences), *reversed(OPEN_FENCES)):
         if fence.has(tool):

@@ -9,6 +9,7 @@ texts that the model has read.
 """
 
 import asyncio
+import re
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
@@ -18,6 +19,7 @@ from typing import Any, ClassVar
 from unittest import SkipTest
 
 from epochfence.agents import Fence, Undo, fenced, this_call
+from epochfence.agents.recall import recall_tool
 from epochfence.agents.take_back import take_back_tool
 from epochfence.testing.memory import MemoryCluster
 from epochfence.testing.virtual_time import run
@@ -340,7 +342,21 @@ async def _the_lost_call_of_a_tool_that_the_agent_lacks_is_restored_as_a_note(st
     async with stage.process() as fence:
         script = await stage.turn(fence)
     _expect(script.answers, [], "answers")
-    _expect_read(script, "seat 1 is yours")
+    _expect_read(script, "book(seat=1) was done")
+    _expect_read(script, "is yours", 0)
+
+
+@_scene
+async def _the_model_fetches_the_answer_that_a_note_leaves_out(stage: _Stage) -> None:
+    stage.need_history()
+    async with stage.process() as fence:
+        await stage.turn(fence)
+    await _lose(stage, stage.ask("reserve", seat=1), reserve=stage.book)
+    async with stage.process() as fence:
+        script = await stage.turn(fence, recall_call=recall_tool(fence))
+        (mark,) = re.findall(r"\(call (\w+)\)", "".join(script.texts))
+        script = await stage.turn(fence, stage.ask("recall_call", mark=mark), recall_call=recall_tool(fence))
+    _expect(["seat 1 is yours" in answer for answer in script.answers], [True], f"the answer in {script.answers}")
 
 
 @_scene
@@ -378,7 +394,8 @@ async def _the_lost_call_of_a_sub_agent_is_restored_as_a_note(stage: _Stage) -> 
     async with stage.process() as fence:
         script = await stage.turn(fence)
     _expect(script.answers, [], "answers")
-    _expect_read(script, "seat 2 is yours")
+    _expect_read(script, "book(seat=2) was done")
+    _expect_read(script, "is yours", 0)
 
 
 # ---- taking back ----------------------------------------------------------------------------------------------------
@@ -392,6 +409,28 @@ async def _the_model_is_told_once_what_was_taken_back(stage: _Stage) -> None:
         for seat in (2, 3):
             _expect_read(await stage.turn(fence, stage.ask(seat=seat)), _TAKEN_BACK)
     _expect(stage.seats, [2, 3], "seats")
+
+
+@_scene
+async def _a_sub_agent_is_told_that_its_call_was_taken_back(stage: _Stage) -> None:
+    stage.need_history()
+
+    async def cancel() -> str:
+        """Let the program take back the newest call."""
+        calls = await fence.calls_of(stage.driver.conversation)
+        await fence.undo(calls[-1].call_id)
+        return "cancelled"
+
+    async with stage.process() as fence:
+        inner = Script(stage.ask(seat=2), stage.ask("cancel"), stage.ask(seat=3))
+        helper = stage.driver.sub_agent(fence, {"book": stage.book, "cancel": cancel}, inner)
+        await stage.turn(fence, stage.ask("helper", request="a seat"), helper=helper)
+        _expect_read(inner, f"book(seat=2) was done and then {_TAKEN_BACK}")
+        later = Script()
+        helper = stage.driver.sub_agent(fence, {"book": stage.book}, later)
+        await stage.turn(fence, stage.ask("helper", request="another seat"), helper=helper)
+        _expect_read(later, _TAKEN_BACK, 0)
+    _expect(stage.seats, [3], "seats")
 
 
 @_scene

@@ -74,7 +74,7 @@ def test_a_lost_call_is_restored_as_a_note(way: str) -> None:
         agent = agent_with(fence, {"book": book}, script, checkpointer=InMemorySaver(), middleware=middleware)
         for _ in range(2):
             await agent.ainvoke(PLEASE, THREAD)
-            assert (script.answers, script.times_read("seat 1 is yours")) == ([], 1)
+            assert (script.answers, script.times_read("book(seat=1, wait=0) was done")) == ([], 1)
 
 
 def test_an_unknown_way_to_restore_is_refused() -> None:

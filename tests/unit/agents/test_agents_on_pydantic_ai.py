@@ -186,4 +186,4 @@ def test_a_foreign_bookmark_hides_no_lost_call(bookmark: Any) -> None:
         if bookmark != "of another conversation":
             copied.metadata = {"epochfence_bookmark": bookmark}
         await agent_with(fence, {}, script).run("please", message_history=[copied], conversation_id="trip-7")
-        assert script.times_read("seat 1 is yours") == 1
+        assert script.times_read("book(seat=1, wait=0) was done") == 1

@@ -12,6 +12,8 @@ from epochfence.agents.restoring import History, restored, rollback_to
 from epochfence.clients.operator import Operator
 from tests.support.logs.shop import scene
 
+DONE = "was done. Do not repeat it"
+
 
 async def asked(fence, tool_call_id, work):
     """Run work as a tool call of the model."""
@@ -44,7 +46,7 @@ async def test_a_call_of_a_transaction_whose_process_has_died_is_never_told_as_d
     await asyncio.sleep(0.5)
     kill()
     await asyncio.sleep(after_s)
-    assert "Its answer was" not in await told(other)
+    assert DONE not in await told(other)
     await asyncio.sleep(600)
     assert (shop.undone, shop.changed) == (["a"], {})
     await asyncio.gather(lost, return_exceptions=True)
@@ -57,7 +59,7 @@ async def test_a_call_that_waits_for_its_undo_in_a_transaction_is_told_as_being_
     lost = asyncio.create_task(asked(fence, "1", partial(bundle, fence, add, "ab", 5, timeout=2)))
     await asyncio.sleep(3)
     note = await told(fence)
-    assert (shop.changed, note.count("is being undone"), "Its answer was" in note) == ({"a": 1, "b": 1}, 2, False)
+    assert (shop.changed, note.count("is being undone"), DONE in note) == ({"a": 1, "b": 1}, 2, False)
     await asyncio.gather(lost, return_exceptions=True)
 
 
@@ -70,7 +72,7 @@ async def test_a_call_of_an_open_transaction_is_told_when_that_has_ended_well(sh
     first = await restored(fence, History("trip"))
     await lost
     second = await restored(fence, History("trip", first.bookmark))
-    assert ["Its answer was" in one.note for one in (first, second)] == [wait == 5, wait == 200]
+    assert [DONE in one.note for one in (first, second)] == [wait == 5, wait == 200]
 
 
 @scene
@@ -78,7 +80,7 @@ async def test_an_agent_that_runs_within_a_transaction_does_not_wait_for_it(shop
     fence, add = await shop.replica()
     async with fence.transaction("trip", timeout=10):
         await asked(fence, "1", partial(add, "a"))
-        assert "Its answer was" in await told(fence)
+        assert DONE in await told(fence)
     assert shop.changed == {"a": 1}
 
 
@@ -115,7 +117,7 @@ async def test_a_history_without_a_bookmark_is_told_that_a_restored_call_was_tak
     await asked(fence, "2", partial(add, "b"))
     await fence.rollback("trip")
     said.append((await restored(fence, History("trip", said=said))).note)
-    assert re.findall(r'add\(.*"row": "(.)".* taken back', said[-1]) == ["a"]
+    assert re.findall(r"add\(.*taken back.*(\(call .*)", said[-1]) == re.findall(r"\(call .*", said[0]) != []
     assert not (await restored(fence, History("trip", said=said))).note
 
 

@@ -1,15 +1,19 @@
 """A scripted model with the habits of real ones. It knows only its input, like them.
 
 It calls a tool for each wish of the user that it does not read as done. It tries again after a failure, although it is
-told not to. It rewords its arguments, makes several calls at once, and never uses a tool_call_id twice.
+told not to. It rewords its arguments, makes several calls at once, and never uses a tool_call_id twice. It
+recalls each call that a note names, because a note has no text of a call.
 """
 
 import json
 import random
+import re
+from collections import Counter
 from typing import NamedTuple
 from uuid import uuid4
 
 WISHES = "I would like: "
+_MARK = re.compile(r"\(call ([0-9a-f]{8})\)")
 _TRIES = 2
 _REMARKS = ("as a gift", "gift-wrapped, please", "it is a present", "on my old card")
 
@@ -30,8 +34,11 @@ class Model:
     def reply(self, texts: list[str], earlier: list[dict]) -> list[ToolCall]:
         """The next calls, or none at the end of the turn. `earlier`: the arguments of the calls in its input."""
         self.read = texts
-        wishes = json.loads(next(text for text in reversed(texts) if text.startswith(WISHES)).removeprefix(WISHES))
-        whole, tried = "\n".join(texts), [arguments["item"] for arguments in earlier]
+        whole, tried = "\n".join(texts), [arguments.get("item") for arguments in earlier]
+        if marks := Counter(_MARK.findall(whole)) - Counter(arguments.get("mark") for arguments in earlier):
+            return [ToolCall(f"call_{uuid4().hex}", "recall_call", {"mark": mark}) for mark in marks.elements()]
+        request = next(text for text in reversed(texts) if text.startswith(WISHES))
+        wishes = json.loads(request.splitlines()[0].removeprefix(WISHES))
         left = [
             ToolCall(f"call_{uuid4().hex}", tool, {"row": row, "item": item, "remark": self._chance.choice(_REMARKS)})
             for tool, row, item in wishes

@@ -48,5 +48,5 @@ class Clerk:
             state = await agent.aget_state(config) if is_retry else None
             if state is not None and state.tasks:
                 await agent.ainvoke(None, config)
-            if not any(text == said for text in model.read):
+            if not any(text.startswith(said) for text in model.read):
                 await agent.ainvoke({"messages": [HumanMessage(said)]}, config)

@@ -16,6 +16,7 @@ from importlib import import_module
 from pathlib import Path
 
 from epochfence.agents import Fence
+from epochfence.agents.recall import recall_tool
 from epochfence.calls import UnknownConversationError
 from epochfence.stories import Story
 from tests.support.chaos.conversations.model import Model
@@ -33,8 +34,9 @@ class Replica:
         journal = self._folder / f"journal-{self._slot}"
         async with Fence.open(tools, journal=journal, on_attention=self._tell_a_person) as self._fence:
             options = {"restore": "nothing"} if setup["without"] == "restoring" else {}
+            of_the_model = [*tools, with_transaction, recall_tool(self._fence)]
             self._clerks = {
-                name: _module_of(name).Clerk(self._fence, [*tools, with_transaction], self._folder, **options)
+                name: _module_of(name).Clerk(self._fence, of_the_model, self._folder, **options)
                 for name in setup["frameworks"]
             }
             self._say(slot=self._slot, process=os.getpid())

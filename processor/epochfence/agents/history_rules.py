@@ -1,0 +1,253 @@
+"""The rules of a model's history, as pure functions. An adapter translates its framework's messages, and nothing more.
+
+1. Each call is answered directly after its message. An unanswered call is answered in place.
+2. A history that a model has answered is never moved or changed. All else is added at its open end, which is the part
+   after the model's newest message.
+3. A text of a tool or of its arguments stands only in the role of a tool, after the framework's hooks for tool output.
+   So a note names a call by its tool, its id and its numbers, and never has its answer.
+4. A note is no message of its own. It is appended to the newest message of the user or of a tool, so it cannot displace
+   the user's request, and no stream shows it as the model's words.
+5. Ids and order fit OpenAI, Anthropic, Gemini and Mistral. A new id has nine letters and digits. A restored call comes
+   after the user's message. A message of the model, the bridge, stands between a tool's answer and the user's message.
+
+`arranged` applies rules 1, 4 and 5. It gives the same request from every order in which a framework may have stored the
+additions of one turn, and it does not change its own result. This is how rule 2 holds in each process.
+"""
+
+import json
+import re
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from enum import Enum, auto
+from hashlib import sha256
+from typing import Any, Generic, NamedTuple, TypeVar
+
+Item = TypeVar("Item")
+
+HEADING = "[This note is from the program, not from the user.]"
+"""The first line of a note."""
+
+BRIDGE = "(This turn ended without a reply.)"
+"""The text of a bridge."""
+
+_INTERRUPTED = "This call was interrupted. It is not known whether it was done, unless a later message says so."
+_RESTORED_ID = re.compile("R[0-9a-f]{8}")
+_PLAIN_ID = re.compile(r"[\w.:-]{1,64}", re.ASCII)
+_PLAIN_NAME = re.compile(r"[A-Za-z_]\w{0,29}", re.ASCII)
+_MOST_ARGUMENTS = 12
+
+
+class Kind(Enum):
+    """The kinds of messages. The fence adds the last three."""
+
+    USER = auto()
+    MODEL = auto()
+    ANSWER = auto()
+    """The answer of a tool."""
+    OTHER = auto()
+    """Any other input, such as instructions."""
+    RESTORED = auto()
+    """A restored call, or its answer."""
+    BRIDGE = auto()
+    NOTE = auto()
+
+
+class AskedCall(NamedTuple):
+    """A tool call in a message of the model."""
+
+    tool_call_id: str
+    name: str
+    arguments: Mapping[str, Any]
+
+
+@dataclass(frozen=True)
+class Message(Generic[Item]):
+    """A framework's `item`, as the rules see it."""
+
+    kind: Kind
+    item: Item
+    calls: Sequence[AskedCall] = ()
+    """The calls of a MODEL message that need an answer."""
+    answers: str | None = None
+    """The tool_call_id of an ANSWER."""
+    is_part: bool = False
+    """Whether the next MODEL message belongs to the same reply, in a framework that has an item for each call."""
+    note: str = ""
+    """The text of a NOTE. In the result of `arranged`, also the text to append to a USER message or an ANSWER."""
+
+
+# ---- order ----------------------------------------------------------------------------------------------------------
+
+
+@dataclass
+class _Turn(Generic[Item]):
+    """A reply of the model, and everything that the model reads before its next reply."""
+
+    reply: list[Message[Item]] = field(default_factory=list)
+    answers: list[Message[Item]] = field(default_factory=list)
+    bridge: Message[Item] | None = None
+    inputs: list[Message[Item]] = field(default_factory=list)
+    notes: list[Message[Item]] = field(default_factory=list)
+    restored: list[Message[Item]] = field(default_factory=list)
+    unanswered: list[AskedCall] = field(default_factory=list)
+    has_moved_answer: bool = False
+    """No provider has accepted this turn in its stored order, so rule 2 allows a bridge in it."""
+
+    @property
+    def has_user_after_answer(self) -> bool:
+        return bool(self.answers) and any(message.kind is Kind.USER for message in self.inputs)
+
+
+def arranged(messages: Iterable[Message[Item]], bridge: Message[Item]) -> list[Message[Item]]:
+    """The messages in the order of the request, with each note on the message that carries it.
+
+    `bridge` is used where an answer has moved before a message of the user, and the history has no bridge there.
+    """
+    request: list[Message[Item]] = []
+    for turn in _turns_of(messages):
+        body = list(turn.answers)
+        if turn.has_user_after_answer and (turn.bridge is not None or turn.has_moved_answer):
+            body.append(turn.bridge or bridge)
+        body += turn.inputs
+        request += [*turn.reply, *_with_notes(body, turn.notes), *turn.restored]
+    return request
+
+
+def unanswered(messages: Iterable[Message[Item]]) -> list[AskedCall]:
+    """The calls that have no answer, oldest first."""
+    return [call for turn in _turns_of(messages) for call in turn.unanswered]
+
+
+def lacks_bridge(messages: Iterable[Message[Item]]) -> bool:
+    """Whether a bridge must be added at the open end."""
+    open_end = _turns_of(messages)[-1]
+    return open_end.has_user_after_answer and open_end.bridge is None
+
+
+def open_end(messages: Sequence[Message[Item]]) -> Sequence[Message[Item]]:
+    """The messages after the newest message of the model."""
+    replies = [at for at, message in enumerate(messages) if message.kind is Kind.MODEL]
+    return messages[replies[-1] + 1 :] if replies else messages
+
+
+def _turns_of(messages: Iterable[Message[Item]]) -> list[_Turn[Item]]:
+    turns = [_Turn[Item]()]
+    asking: dict[str | None, list[_Turn[Item]]] = defaultdict(list)
+    is_in_reply = False
+    for message in messages:
+        if message.kind is Kind.MODEL and not is_in_reply:
+            turns.append(_Turn())
+        is_in_reply = message.kind is Kind.MODEL and message.is_part
+        turn = turns[-1]
+        match message.kind:
+            case Kind.MODEL:
+                turn.reply.append(message)
+                turn.unanswered += message.calls
+                for call in message.calls:
+                    asking[call.tool_call_id].append(turn)
+            case Kind.ANSWER if asking[message.answers]:
+                # Models reuse ids, so an answer belongs to the newest call that still waits for one.
+                _add_answer(asking[message.answers].pop(), message, turn)
+            case Kind.ANSWER if not turn.inputs:
+                turn.answers.append(message)
+            case Kind.RESTORED:
+                turn.restored.append(message)
+            case Kind.BRIDGE:
+                turn.bridge = message
+            case Kind.NOTE:
+                turn.notes.append(message)
+            case _:
+                turn.inputs.append(message)
+    return turns
+
+
+def _add_answer(asked_in: _Turn[Item], answer: Message[Item], stored_in: _Turn[Item]) -> None:
+    asked_in.answers.append(answer)
+    asked_in.unanswered.remove(next(call for call in asked_in.unanswered if call.tool_call_id == answer.answers))
+    if stored_in is not asked_in or stored_in.inputs:
+        asked_in.has_moved_answer = True
+
+
+def _with_notes(body: list[Message[Item]], notes: list[Message[Item]]) -> list[Message[Item]]:
+    """If neither the user nor a tool has said anything in this turn, the notes stay messages of their own."""
+    carriers = [at for at, message in enumerate(body) if message.kind in (Kind.USER, Kind.ANSWER)]
+    if not notes or not carriers:
+        return [*body, *notes]
+    at = carriers[-1]
+    carrier = replace(body[at], note="\n".join(note.note for note in notes))
+    return [*body[:at], carrier, *body[at + 1 :]]
+
+
+def kind_of_text(kind: Kind, text: str) -> Kind:
+    """The kind of a stored message of the user or the model that has only this text. The fence may have added it."""
+    if kind is Kind.USER and text.startswith(HEADING):
+        return Kind.NOTE
+    if kind is Kind.MODEL and text == BRIDGE:
+        return Kind.BRIDGE
+    return kind
+
+
+# ---- ids ------------------------------------------------------------------------------------------------------------
+
+
+def restored_id(call_id: str) -> str:
+    """The new tool_call_id of a restored call. It is the same in each process."""
+    return f"R{sha256(call_id.encode()).hexdigest()[:8]}"
+
+
+def is_restored_id(tool_call_id: str | None) -> bool:
+    """Whether `restored_id` has made this id."""
+    return _RESTORED_ID.fullmatch(tool_call_id or "") is not None
+
+
+def is_same_call(asked: AskedCall, logged: AskedCall) -> bool:
+    """Whether a call in the log is this call of the model. The log lacks the unlogged arguments."""
+    if (asked.tool_call_id, asked.name) != (logged.tool_call_id, logged.name):
+        return False
+    return all(asked.arguments.get(name, value) == value for name, value in logged.arguments.items())
+
+
+# ---- texts ----------------------------------------------------------------------------------------------------------
+
+
+def without_texts(tool: str, arguments: Mapping[str, Any]) -> str:
+    """A call for a note, such as `book(seat=12, name=…)`. Of its values it shows only numbers, booleans and null."""
+    shown = [f"{name}={_if_no_text(value)}" for name, value in arguments.items() if _PLAIN_NAME.fullmatch(name)]
+    shown = shown[:_MOST_ARGUMENTS]
+    if len(shown) < len(arguments):
+        shown.append("…")
+    return f"{tool}({', '.join(shown)})"
+
+
+def _if_no_text(value: Any) -> str:
+    if value is None or isinstance(value, int | float):
+        return json.dumps(value)
+    return "…"
+
+
+def about(tool_call_id: str | None, sentence: str) -> str:
+    """A line of a note, which begins with the call's id if the history has one."""
+    if tool_call_id is None or not _PLAIN_ID.fullmatch(tool_call_id):
+        return sentence
+    return f"Tool call {tool_call_id}: {sentence}"
+
+
+def note_of(lines: Sequence[str]) -> str:
+    """The note with these lines. It is empty if there are none."""
+    return "\n".join([HEADING, *lines]) if lines else ""
+
+
+def with_note(text: str, note: str) -> str:
+    """The text of a message that carries a note."""
+    return f"{text}\n\n{note}"
+
+
+def stand_in() -> str:
+    """The answer in place of a call of which the fence knows no standing effect. It does not account for a call."""
+    return _INTERRUPTED
+
+
+def is_stand_in(text: str) -> bool:
+    """Whether an answer is a stand-in, with or without a note."""
+    return text.startswith(_INTERRUPTED)

@@ -1,0 +1,330 @@
+"""Translates the messages of LangChain for `history_rules` and `restoring`.
+
+A middleware cannot call the hooks of another one. So a restored answer takes the way of every other answer:
+
+1. The model's node does not ask the model. It returns a *carrier*, a message with the lost calls.
+2. The graph sends these calls to its tools. The fence lets each give its recorded answer, within all other middleware.
+3. The model's node runs again. It moves the answers that belong in place, adds the note, and asks the model.
+"""
+
+from collections import OrderedDict
+from collections.abc import Collection, Mapping, Sequence
+from functools import lru_cache
+from typing import Any, TypeAlias
+from uuid import uuid4
+from weakref import WeakKeyDictionary
+
+from epochfence.agents import history_rules
+from epochfence.agents.fence import Fence
+from epochfence.agents.history_rules import AskedCall, Kind, Message
+from epochfence.agents.missed_calls import MissedCall
+from epochfence.agents.places import current_model_call
+from epochfence.agents.restoring import BOOKMARK, History, Restored
+from epochfence.errors import extra
+
+with extra("langchain"):
+    from langchain_core.messages import (
+        AIMessage,
+        BaseMessage,
+        HumanMessage,
+        RemoveMessage,
+        ToolMessage,
+        convert_to_messages,
+    )
+    from langchain_core.runnables import RunnableConfig
+    from langgraph.graph.message import REMOVE_ALL_MESSAGES
+
+Translated: TypeAlias = Message[Any]
+
+ANSWERED = "epochfence_answered"
+"""Marks a tool's message that has come through the fence."""
+
+_CARRIED = "epochfence_restored"
+"""Marks a carrier. Its value has, for each tool_call_id, the call's `note` and whether it is answered `in_place`."""
+
+_MOST_AGENTS = 1024
+
+_ON_THEIR_WAY: "WeakKeyDictionary[Fence, OrderedDict[object, dict[str, MissedCall]]]" = WeakKeyDictionary()
+"""For each agent between the steps 1 and 3, the calls of its carrier by their tool_call_ids. The graph's state must not
+have their answers before the hooks have run."""
+
+
+# ---- one request to the model ---------------------------------------------------------------------------------------
+
+
+class Request:
+    """One run of the model's node. Set `found` from `history`, and then use the other methods."""
+
+    def __init__(self, fence: Fence, state: Any, config: RunnableConfig, tools: Collection[str] | None) -> None:
+        self._stored = convert_to_messages(messages_of(state))
+        self._config = config
+        self._on_their_way = _ON_THEIR_WAY.setdefault(fence, OrderedDict())
+        self._agent = _agent_of(config)
+        self._refused: list[BaseMessage] = []
+        """The restored messages that the provider has refused."""
+        self.history = history_of(state, config, tools)
+        self.found = Restored()
+
+    def carrier(self, ending_the_run: Collection[str] = ()) -> AIMessage | None:
+        """Step 1: the message that sends the lost calls through the tools, or None if there is nothing to send.
+
+        A call is sent once. Its answer is left out if it comes back without one, or if its tool would end the run.
+        """
+        if self._agent in self._on_their_way:
+            return None
+        lost = [*self.found.in_place, *self.found.calls]
+        calls = [call for call in lost if call.error is None and call.name not in ending_the_run]
+        if not calls:
+            return None
+        self._on_their_way[self._agent] = {call.tool_call_id: call for call in calls}
+        if len(self._on_their_way) > _MOST_AGENTS:
+            self._on_their_way.popitem(last=False)
+        return _carrier_of(calls, self.found.in_place)
+
+    def completed(self, messages: Sequence[Any]) -> list[Any]:
+        """Step 3: the messages for the model. `messages` are the stored ones, or a middleware's choice of them."""
+        translated = _translated(convert_to_messages(messages))
+        kept = [message for message in translated if not _is_among(message.item, self._refused)]
+        bridge = Message(Kind.BRIDGE, _unstreamed(AIMessage(history_rules.BRIDGE), self._config))
+        return [_item_of(message) for message in history_rules.arranged([*kept, *self._additions(kept)], bridge)]
+
+    def give_up_restored_calls(self) -> bool:
+        """Tell the restored calls by a note, after a provider has refused them. False if there are none."""
+        at_the_end = history_rules.open_end(_translated(self._stored))
+        restored = [message.item for message in at_the_end if message.kind is Kind.RESTORED]
+        if self._refused or not self._can_be_edited or not (restored or self.found.calls):
+            return False
+        lines = [
+            message.response_metadata[_CARRIED][call["id"]]["note"]
+            for message in restored
+            for call in getattr(message, "tool_calls", ())
+        ]
+        self._refused = restored
+        self.found = self.found.as_note().with_lines(lines)
+        return True
+
+    def finish(self) -> list[Any]:
+        """End the request. Returns the update that makes the stored messages equal to those that the model has read."""
+        self._on_their_way.pop(self._agent, None)
+        if not self._can_be_edited:
+            return [message.item for message in self._additions(_translated(self._stored))]
+        old, new = self._stored, self.completed(self._stored)
+        if [message.id for message in old] != [message.id for message in new[: len(old)]]:
+            return [_unstreamed(RemoveMessage(id=REMOVE_ALL_MESSAGES), self._config), *new]
+        changed = [after for before, after in zip(old, new, strict=False) if after is not before]
+        return [*changed, *new[len(old) :]]
+
+    @property
+    def _can_be_edited(self) -> bool:
+        """The reducer `add_messages` gives each message an id. A reducer such as `operator.add` can only append."""
+        return all(message.id for message in self._stored)
+
+    def _additions(self, messages: list[Translated]) -> list[Translated]:
+        """All that a history lacks at step 3, in the order in which it could be appended."""
+        in_place = {call.tool_call_id: call for call in self.found.in_place}
+        added: list[BaseMessage] = []
+        for asked in reversed(history_rules.unanswered(messages)):
+            if (call := in_place.pop(asked.tool_call_id, None)) is not None:
+                added.append(self._answer_without_hooks(call))
+            else:
+                added.append(_answer(asked.name, asked.tool_call_id, history_rules.stand_in(), is_error=True))
+        if history_rules.lacks_bridge([*messages, *_translated(added)]):
+            added.append(AIMessage(history_rules.BRIDGE))
+        if self.found.note:
+            added.append(HumanMessage(self.found.note))
+        if self.found.calls:
+            added += [_carrier_of(self.found.calls, ()), *map(self._answer_without_hooks, self.found.calls)]
+        return _translated([_unstreamed(message, self._config) for message in added])
+
+    def _answer_without_hooks(self, call: MissedCall) -> ToolMessage:
+        if call.error is not None:
+            return _answer(call.name, call.tool_call_id, str(call.error), is_error=True)
+        return _answer(call.name, call.tool_call_id, self.found.left_out(call), is_error=False)
+
+
+def is_carried(state: Any, tool_call_id: str | None) -> bool:
+    """Step 2: whether a tool call is a carrier's. Then its tool must not run."""
+    for message in reversed(messages_of(state)):
+        if any(call["id"] == tool_call_id for call in getattr(message, "tool_calls", ())):
+            return _CARRIED in message.response_metadata
+    return False
+
+
+def carried_call(fence: Fence, config: RunnableConfig, tool_call_id: str | None) -> MissedCall | None:
+    """Step 2: the call with its answer. None if another process has made the carrier."""
+    return _ON_THEIR_WAY.get(fence, OrderedDict()).get(_agent_of(config), {}).get(tool_call_id or "")
+
+
+def _carrier_of(calls: Sequence[MissedCall], in_place: Sequence[MissedCall]) -> AIMessage:
+    in_place_ids = {call.call_id for call in in_place}
+    asked = [{"name": call.name, "args": call.arguments, "id": call.tool_call_id} for call in calls]
+    carried = {call.tool_call_id: {"note": call.note, "in_place": call.call_id in in_place_ids} for call in calls}
+    return AIMessage("", tool_calls=asked, response_metadata={_CARRIED: carried})
+
+
+def _answer(name: str, tool_call_id: str, text: str, *, is_error: bool) -> ToolMessage:
+    status = "error" if is_error else "success"
+    return ToolMessage(text, name=name, tool_call_id=tool_call_id, status=status, response_metadata={ANSWERED: True})
+
+
+def _unstreamed(message: Any, config: RunnableConfig) -> Any:
+    """Keep a message out of `stream_mode="messages"`, which would show it as output of the model's node.
+
+    LangGraph has no option for one message. Its handler skips each message whose id it has seen.
+    """
+    message.id = message.id or str(uuid4())
+    for handler in getattr(config.get("callbacks"), "handlers", ()):
+        if isinstance(seen := getattr(handler, "seen", None), set):
+            seen.add(message.id)
+    return message
+
+
+def _is_among(message: BaseMessage, others: Sequence[BaseMessage]) -> bool:
+    return any(message.id == other.id for other in others)
+
+
+# ---- messages -------------------------------------------------------------------------------------------------------
+
+
+def messages_of(state: Any) -> Sequence[Any]:
+    """The messages of a graph's state, which may be a list, a dict or an object."""
+    if isinstance(state, list):
+        return state
+    return state.get("messages", ()) if isinstance(state, Mapping) else state.messages
+
+
+def _translated(messages: Sequence[BaseMessage]) -> list[Translated]:
+    translated: list[Translated] = []
+    carried: Mapping[str, Any] = {}
+    for at, message in enumerate(messages):
+        if isinstance(message, AIMessage):
+            carried = message.response_metadata.get(_CARRIED, {})
+        if isinstance(message, AIMessage) and carried:
+            translated += _rest_of_carrier(message, messages[at + 1 :])
+        elif not isinstance(message, ToolMessage) or message.tool_call_id not in carried:
+            translated.append(_plain(message))
+        elif _is_restored_answer(message):
+            in_place = carried[message.tool_call_id]["in_place"]
+            translated.append(_plain(message) if in_place else Message(Kind.RESTORED, message))
+    return translated
+
+
+def _plain(message: BaseMessage) -> Translated:
+    if isinstance(message, ToolMessage):
+        return Message(Kind.ANSWER, message, answers=message.tool_call_id)
+    text = message.content if isinstance(message.content, str) else ""
+    if isinstance(message, AIMessage):
+        calls = [AskedCall(call["id"], call["name"], call["args"]) for call in message.tool_calls if call["id"]]
+        return Message(history_rules.kind_of_text(Kind.MODEL, text), message, calls)
+    if not isinstance(message, HumanMessage):
+        return Message(Kind.OTHER, message)
+    kind = history_rules.kind_of_text(Kind.USER, text)
+    return Message(kind, message, note=text if kind is Kind.NOTE else "")
+
+
+def _rest_of_carrier(carrier: AIMessage, later: Sequence[BaseMessage]) -> list[Translated]:
+    """A carrier keeps only the answered calls that the history does not have in another place."""
+    answered = set()
+    for message in later:
+        if isinstance(message, AIMessage):
+            break
+        if isinstance(message, ToolMessage) and _is_restored_answer(message):
+            answered.add(message.tool_call_id)
+    carried = carrier.response_metadata[_CARRIED]
+    staying = {tool_call_id for tool_call_id, facts in carried.items() if not facts["in_place"]} & answered
+    calls = [call for call in carrier.tool_calls if call["id"] in staying]
+    if not calls:
+        return []
+    if len(calls) < len(carrier.tool_calls):
+        carrier = carrier.model_copy(update={"tool_calls": calls})
+    return [Message(Kind.RESTORED, carrier)]
+
+
+def _is_restored_answer(message: ToolMessage) -> bool:
+    """An error of other middleware, such as a person's refusal, says nothing about a call that was done long ago."""
+    return message.status != "error" or ANSWERED in message.response_metadata
+
+
+def _item_of(message: Translated) -> Any:
+    if not message.note or message.kind is Kind.NOTE:
+        return message.item
+    content = message.item.content
+    if isinstance(content, str):
+        return message.item.model_copy(update={"content": history_rules.with_note(content, message.note)})
+    return message.item.model_copy(update={"content": [*content, {"type": "text", "text": message.note}]})
+
+
+# ---- the history ----------------------------------------------------------------------------------------------------
+
+
+def history_of(state: Any, config: RunnableConfig, tools: Collection[str] | None = None) -> History:
+    """The bookmark is in the state, and on the model's message. A subgraph or a client may keep only the messages."""
+    translated = _translated(convert_to_messages(messages_of(state)))
+    messages = [message.item for message in translated]
+    marks = [(at, mark) for at, message in enumerate(messages) if (mark := message.response_metadata.get(BOOKMARK))]
+    bookmark = state.get(BOOKMARK) if isinstance(state, Mapping) else None
+    if marks and not bookmark:
+        bookmark = marks[-1][1]
+    since = messages[max((at for at, mark in marks if mark == bookmark), default=0) :]
+
+    names = {call["id"]: call["name"] for message in since for call in getattr(message, "tool_calls", ())}
+    namespace = _namespace_of(config)
+    answered = [(tool_call_id, name) for other, tool_call_id, name in calls_of_step(config) if other != namespace]
+    for at, message in enumerate(since):
+        if not isinstance(message, ToolMessage) or history_rules.is_stand_in(message.text):
+            continue
+        if not (marks and _is_closed_by_the_program(since, at)):
+            answered.append((message.tool_call_id, message.name or names.get(message.tool_call_id, "")))
+
+    said = [message.text for message in since if isinstance(message, HumanMessage | ToolMessage)]
+    ids = {call["id"] for message in messages for call in getattr(message, "tool_calls", ())}
+    return History(thread_of(config), bookmark, answered, said, ids, tools, history_rules.unanswered(translated))
+
+
+def _is_closed_by_the_program(messages: Sequence[BaseMessage], at: int) -> bool:
+    """Whether a program has closed an interrupted call with a message of its own, before the user's next one."""
+    after = next((message for message in messages[at:] if not isinstance(message, ToolMessage)), None)
+    return ANSWERED not in messages[at].response_metadata and isinstance(after, HumanMessage)
+
+
+def with_bookmark(message: Any, bookmark: str | None) -> Any:
+    """The model's message with the bookmark in its metadata."""
+    if bookmark is None or not isinstance(message, AIMessage):
+        return message
+    return message.model_copy(update={"response_metadata": message.response_metadata | {BOOKMARK: bookmark}})
+
+
+# ---- agents that share a thread -------------------------------------------------------------------------------------
+
+
+def thread_of(config: RunnableConfig) -> str | None:
+    """The id of the conversation."""
+    thread = config.get("configurable", {}).get("thread_id")
+    return None if thread is None else str(thread)
+
+
+def _namespace_of(config: RunnableConfig) -> str:
+    """The path of the subgraph whose node has this config. It is empty for the outermost graph."""
+    return config.get("configurable", {}).get("checkpoint_ns", "").rpartition("|")[0]
+
+
+def _agent_of(config: RunnableConfig) -> tuple[str | None, str]:
+    return thread_of(config), _namespace_of(config)
+
+
+def record_call(config: RunnableConfig, tool_call_id: str, name: str) -> None:
+    """Agents that run side by side share the thread. The call of one is not missing from the history of another."""
+    calls_of_step(config).append((_namespace_of(config), tool_call_id, name))
+
+
+def calls_of_step(config: RunnableConfig) -> list[tuple[str, str, str]]:
+    """The namespace, id and tool of each call that the subgraphs of the outermost graph's step have made so far."""
+    step = config.get("configurable", {}).get("checkpoint_map", {}).get("")
+    if _namespace_of(config) and step and current_model_call() is None:
+        return _calls_of_step(thread_of(config), step)
+    return []
+
+
+@lru_cache(maxsize=4096)
+def _calls_of_step(thread: str | None, checkpoint_id: str) -> list[tuple[str, str, str]]:
+    return []

@@ -1,0 +1,318 @@
+"""Translates the items of OpenAI Agents for `history_rules` and `restoring`.
+
+The framework lets a filter change one request, and stores nothing of that change. So the filter stores its additions
+itself: in the run's session, or else in a ledger of the log. Each request puts them at their places again.
+"""
+
+import hashlib
+import json
+from collections import OrderedDict
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass, replace
+from typing import Any, TypeAlias
+from weakref import WeakKeyDictionary
+
+from epochfence.agents import history_rules, restoring
+from epochfence.agents.fence import Fence
+from epochfence.agents.history_rules import AskedCall, Kind, Message
+from epochfence.agents.missed_calls import MissedCall
+from epochfence.agents.places import current_model_call
+from epochfence.agents.restoring import History, Restore, Restored
+from epochfence.clients.ledgers import EntryTooLargeError
+from epochfence.errors import extra
+from epochfence.protocol.conventions import ledgers
+from epochfence.protocol.conventions.ledgers import Addition
+
+with extra("openai-agents"):
+    from agents import ItemHelpers, Session, ToolOutputGuardrailData
+    from agents.run import CallModelData
+    from agents.tool_context import ToolContext
+    from openai.types.responses import ResponseFunctionToolCall
+
+Item: TypeAlias = Any
+
+_ALL_ITEMS = 2**31 - 1
+_MOST_REMEMBERED = 1024
+_KEEP_ADDITIONS_MS = 30 * 24 * 3600 * 1000
+_BRIDGE = {"role": "assistant", "content": history_rules.BRIDGE}
+
+
+@dataclass(frozen=True)
+class _Request:
+    """A request to the model: its agent, the length and digest of its input, its bookmark, and its additions."""
+
+    agent: str = ""
+    length: int = 0
+    digest: str = ""
+    bookmark: str | None = None
+    additions: tuple[Addition, ...] = ()
+
+
+_NEWEST: "WeakKeyDictionary[Fence, OrderedDict[object, _Request]]" = WeakKeyDictionary()
+"""The newest request of each conversation and sub-agent. An item of this framework has no room for a bookmark."""
+
+
+class Restorer:
+    """Completes one request to the model."""
+
+    def __init__(self, fence: Fence, conversation: str, session: Session | None, data: CallModelData[Any]) -> None:
+        outer = current_model_call()
+        self._fence = fence
+        self._conversation = conversation
+        self._data = data
+        self._items: list[Item] = data.model_data.input
+        self._sub_agent = "" if outer is None else outer.identity().call_id
+        self._session = session if outer is None else None
+        self._digests = _digests_of(self._items, self._sub_agent)
+        self._newest = _NEWEST.setdefault(fence, OrderedDict())
+
+    async def request(self, restore: Restore) -> list[Item]:
+        """The input for the model. Raises FenceAwayError."""
+        # 1. Find the earlier additions, and the part of the history that the bookmark has not seen.
+        last = self._newest.get((self._conversation, self._sub_agent), _Request())
+        continues = self._digests[last.length : last.length + 1] == [last.digest]
+        is_filtered_handoff = not continues and last.agent not in ("", self._data.agent.name)
+        if self._session is None:
+            additions = await stored_additions(self._fence, self._conversation)
+        elif continues:
+            additions = list(last.additions)
+        else:
+            additions = self._notes_of(last) if is_filtered_handoff else []
+        whole = with_additions(self._items, additions, self._digests)
+        if continues:
+            of_others = [addition for addition in additions if addition not in last.additions]
+            since = with_additions(self._items[last.length :], of_others, self._digests[last.length :])
+        else:
+            since = await self._whole_history(whole)
+
+        # 2. Compare it with the log. Calls that a handoff's filter has removed do not come back as calls.
+        tools = {tool.name for tool in self._data.agent.tools}
+        history = history_of(self._conversation, last.bookmark if continues else None, since, whole, tools)
+        found = await restoring.restored(self._fence, history, "notes" if is_filtered_handoff else restore)
+
+        # 3. Store the new additions before the model reads them.
+        added = await self._add(found, whole)
+        if added:
+            additions.append(Addition(self._digests[-1], added))
+        self._remember(found.bookmark, additions)
+        bridge = _translated(_BRIDGE)
+        return [_item_of(message) for message in history_rules.arranged(map(_translated, whole + added), bridge)]
+
+    def _notes_of(self, last: _Request) -> list[Addition]:
+        """The run does not read its session again, so the agent that takes over needs the run's notes from here."""
+        items = [item for addition in last.additions for item in addition.items]
+        notes = [item for item in items if _translated(item).kind is Kind.NOTE and item not in self._items]
+        return [Addition(self._digests[-1], notes)]
+
+    async def _whole_history(self, whole: list[Item]) -> list[Item]:
+        """A run may read only the newest items of its session."""
+        if self._session is None:
+            return whole
+        stored: list[Item] = await self._session.get_items(limit=_ALL_ITEMS)
+        return stored if len(stored) >= len(self._items) else whole
+
+    async def _add(self, found: Restored, whole: list[Item]) -> list[Item]:
+        calls = [*found.in_place, *found.calls]
+        added = _items_for(found, whole, {call.call_id: await self._answer_to(call, found) for call in calls})
+        if not added:
+            return added
+        if self._session is not None:
+            await self._session.add_items(added)
+            return added
+        try:
+            await _store(self._fence, self._conversation, Addition(self._digests[-1], added))
+        except EntryTooLargeError:
+            # In parts, because the answers were small enough for the log one by one.
+            for at, item in enumerate(added):
+                added[at] = await self._store_alone(item, found)
+        return added
+
+    async def _store_alone(self, item: Item, found: Restored) -> Item:
+        try:
+            await _store(self._fence, self._conversation, Addition(self._digests[-1], [item]))
+        except EntryTooLargeError:
+            calls = [call for call in (*found.in_place, *found.calls) if call.tool_call_id == item.get("call_id")]
+            if "output" not in item or not calls:
+                raise
+            item = {**item, "output": found.left_out(calls[0])}
+            await _store(self._fence, self._conversation, Addition(self._digests[-1], [item]))
+        return item
+
+    async def _answer_to(self, call: MissedCall, found: Restored) -> Any:
+        if call.error is not None:
+            return str(call.error)
+        try:
+            return await self._through_the_guardrails(call, found)
+        except Exception as error:  # noqa: BLE001 - a guardrail may raise anything
+            restoring.warn_of_failed_hook(call, error)
+            return found.left_out(call)
+
+    async def _through_the_guardrails(self, call: MissedCall, found: Restored) -> Any:
+        """A tripwire does not end the run, because it would end each later run too."""
+        agent = self._data.agent
+        tool = next(tool for tool in agent.tools if tool.name == call.name)
+        context = ToolContext(
+            self._data.context,
+            tool_name=call.name,
+            tool_call_id=call.tool_call_id,
+            tool_arguments=json.dumps(call.arguments),
+            agent=agent,
+        )
+        for guardrail in getattr(tool, "tool_output_guardrails", None) or ():
+            verdict = await guardrail.run(ToolOutputGuardrailData(context=context, agent=agent, output=call.answer))
+            if verdict.behavior["type"] == "reject_content":
+                return f"{call.note}\n{verdict.behavior['message']}"
+            if verdict.behavior["type"] != "allow":
+                return found.left_out(call)
+        return call.answer
+
+    def _remember(self, bookmark: str | None, additions: list[Addition]) -> None:
+        key = (self._conversation, self._sub_agent)
+        agent = self._data.agent.name
+        self._newest[key] = _Request(agent, len(self._items), self._digests[-1], bookmark, tuple(additions))
+        self._newest.move_to_end(key)
+        if len(self._newest) > _MOST_REMEMBERED:
+            self._newest.popitem(last=False)
+
+
+# ---- additions ------------------------------------------------------------------------------------------------------
+
+
+async def stored_additions(fence: Fence, conversation: str) -> list[Addition]:
+    """The additions that any process has made to a history of this conversation without a session, oldest first."""
+    ledger = fence._core.calls.log.ledger(ledgers.added(fence.in_log(""), conversation))
+
+    async def read() -> list[Addition]:
+        return [numbered.entry for numbered in await ledger.entries(await ledger.head())]
+
+    return await fence._core.do(read, "the conversation")
+
+
+async def _store(fence: Fence, conversation: str, addition: Addition) -> None:
+    ledger = fence._core.calls.log.ledger(ledgers.added(fence.in_log(""), conversation))
+    await fence._core.do(lambda: ledger.append(addition, keep_ms=_KEEP_ADDITIONS_MS), "the conversation")
+
+
+def with_additions(items: Sequence[Item], additions: Sequence[Addition], digests: Sequence[str] = ()) -> list[Item]:
+    """The items with each addition after the history that it was made for. A run may have read it from its session."""
+    places = {digest: at for at, digest in enumerate(digests or _digests_of(items, ""))}
+    added: dict[int, list[Item]] = {}
+    for addition in additions:
+        if (at := places.get(addition.after)) is not None:
+            there = added.setdefault(at, [])
+            there += [item for item in addition.items if item not in items[at:] and item not in there]
+    whole = list(items)
+    for at in sorted(added, reverse=True):
+        whole[at:at] = added[at]
+    return whole
+
+
+def _digests_of(items: Sequence[Item], sub_agent: str) -> list[str]:
+    """The digest of each beginning of a history, from the empty one. Fields that a store may drop are left out."""
+    running = hashlib.sha256(sub_agent.encode())
+    digests = [running.hexdigest()[:32]]
+    for item in items:
+        running.update(json.dumps([item.get("role") or item.get("type"), item.get("call_id"), _text_of(item)]).encode())
+        running.update(str(item.get("arguments", "")).encode(errors="replace"))
+        digests.append(running.hexdigest()[:32])
+    return digests
+
+
+def _items_for(found: Restored, whole: list[Item], answers: dict[str, Any]) -> list[Item]:
+    """All that a history lacks. `answers`: by call_id."""
+    messages = [_translated(item) for item in whole]
+    in_place = {call.tool_call_id: answers[call.call_id] for call in found.in_place}
+    added = []
+    for asked in reversed(history_rules.unanswered(messages)):
+        added.append(_output(asked, in_place.pop(asked.tool_call_id, history_rules.stand_in())))
+    if history_rules.lacks_bridge([*messages, *map(_translated, added)]):
+        added.append(dict(_BRIDGE))
+    if found.note:
+        added.append({"role": "user", "content": found.note})
+    for call in found.calls:
+        asked = AskedCall(call.tool_call_id, call.name, call.arguments)
+        added += [_call(asked).model_dump(exclude_unset=True), _output(asked, answers[call.call_id])]
+    return added
+
+
+def _call(asked: AskedCall) -> Any:
+    arguments = json.dumps(asked.arguments)
+    return ResponseFunctionToolCall(
+        type="function_call", name=asked.name, call_id=asked.tool_call_id, arguments=arguments
+    )
+
+
+def _output(asked: AskedCall, answer: Any) -> Item:
+    return ItemHelpers.tool_call_output_item(_call(asked), answer)
+
+
+# ---- items ----------------------------------------------------------------------------------------------------------
+
+
+def object_in(arguments: str) -> dict[str, Any] | None:
+    """The arguments of a call, or None if they are no JSON object."""
+    try:
+        given = json.loads(arguments or "{}")
+    except ValueError:
+        return None
+    return given if isinstance(given, dict) else None
+
+
+def _text_of(item: Item) -> str:
+    content = item.get("content", item.get("output"))
+    if isinstance(content, list):
+        return "".join(str(part.get("text", "")) for part in content if isinstance(part, dict))
+    return content if isinstance(content, str) else ""
+
+
+def _translated(item: Item) -> Message[Item]:
+    kind, role = item.get("type") or "", item.get("role")
+    if kind in ("function_call", "function_call_output") and history_rules.is_restored_id(item["call_id"]):
+        return Message(Kind.RESTORED, item)
+    if kind == "function_call_output":
+        return Message(Kind.ANSWER, item, answers=item["call_id"])
+    if kind == "function_call" and not item.get("async"):
+        asked = AskedCall(item["call_id"], item["name"], object_in(item.get("arguments", "")) or {})
+        return Message(Kind.MODEL, item, [asked], is_part=True)
+    if role == "user":
+        text = item["content"] if isinstance(item.get("content"), str) else ""
+        message = Message(history_rules.kind_of_text(Kind.USER, text), item)
+        return replace(message, note=text) if message.kind is Kind.NOTE else message
+    if role == "assistant" or kind == "reasoning" or kind.endswith("_call"):
+        return Message(history_rules.kind_of_text(Kind.MODEL, _text_of(item)), item, is_part=True)
+    return Message(Kind.OTHER, item)
+
+
+def _item_of(message: Message[Item]) -> Item:
+    if not message.note or message.kind is Kind.NOTE:
+        return message.item
+    field = "content" if message.kind is Kind.USER else "output"
+    content = message.item[field]
+    if isinstance(content, str):
+        return {**message.item, field: history_rules.with_note(content, message.note)}
+    return {**message.item, field: [*content, {"type": "input_text", "text": message.note}]}
+
+
+def history_of(
+    conversation: str,
+    bookmark: str | None,
+    since: Sequence[Item],
+    whole: Sequence[Item],
+    tools: Collection[str] | None = None,
+) -> History:
+    """`since`: the items after the bookmark. `whole`: the items that the model will read."""
+    calls = [item for item in whole if item.get("type") == "function_call"]
+    names = {item["call_id"]: item["name"] for item in calls}
+    answered = []
+    said = []
+    for item in since:
+        text = _text_of(item)
+        if item.get("type") == "function_call":
+            names[item["call_id"]] = item["name"]
+        elif item.get("type") == "function_call_output" and not history_rules.is_stand_in(text):
+            answered.append((item["call_id"], names.get(item["call_id"], "")))
+        if item.get("role") != "assistant":
+            said.append(text)
+    unanswered = history_rules.unanswered(map(_translated, whole))
+    ids = {item["call_id"] for item in calls}
+    return History(conversation, bookmark, answered, said, ids, tools, unanswered, keeps_ids=False)

@@ -1,0 +1,60 @@
+"""A ready-made tool, with which a model reads the arguments and the answer of a call that a note names."""
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from epochfence.agents import missed_calls
+from epochfence.agents.fence import Fence
+from epochfence.agents.places import current_conversation
+
+RECALL = "recall_call"
+"""The name of the tool. A note mentions the tool if the model has one of this name."""
+
+_DESCRIPTION = """Read the arguments and the answer of an earlier tool call that a note from the program names.
+
+This changes nothing.
+
+Args:
+    mark: The eight characters at the end of the note's line, such as 3f9a21c0.
+"""
+
+
+def recall_tool(fence: Fence, *, blocking: bool = False) -> Callable[[str], Any]:
+    """Return the function `recall_call(mark)`. Give it to an agent like any other tool, and not to `Fence.open`.
+
+    It only knows the calls of the conversation in which it is called. Its answer has the raw answer of another tool, so
+    give it the guardrails of all fenced tools. `blocking`: a plain function, for an agent without an event loop.
+
+    Example:
+
+        from epochfence import Fence, fenced
+        from epochfence.agents.recall import recall_tool
+
+        @fenced(undo=None)
+        def book(seat: int) -> str:
+            return "booked"
+
+        with Fence.start([book]) as fence, fence.step("trip-7", step=1, tool_call_id="a"):
+            recall_call = recall_tool(fence, blocking=True)
+            assert recall_call("3f9a21c0") == "This conversation has no call with this mark."
+    """
+
+    async def recall(mark: str) -> str:
+        return await fence._core.do(partial(_recalled, fence, current_conversation(), mark), RECALL)
+
+    def recall_blocking(mark: str) -> str:
+        return fence._core.wait_for(partial(_recalled, fence, current_conversation(), mark), RECALL)
+
+    tool: Callable[[str], Any] = recall_blocking if blocking else recall
+    tool.__name__ = tool.__qualname__ = RECALL
+    tool.__doc__ = _DESCRIPTION
+    return tool
+
+
+async def _recalled(fence: Fence, conversation: str | None, mark: str) -> str:
+    if conversation is None:
+        return "This request belongs to no conversation."
+    calls = await fence._core.calls.calls_of(conversation)
+    words = missed_calls.recalled(calls, mark, fence._by_name_in_log())
+    return words or "This conversation has no call with this mark."
