@@ -34,6 +34,7 @@ HOT = (
     "wire/routing.py",
     "wire/written/*.py",
     "log/running_hash.py",
+    "engine/fused/*.py",
     "engine/memory_table.py",
     "engine/merge.py",
     "engine/table_catch_up.py",

@@ -70,7 +70,7 @@ class Settings(BaseSettings):
     rules_version: int = Field(default=RULES_VERSION, ge=1, le=RULES_VERSION)
     """Version of the protocol's rules. Set an older version only during an upgrade."""
     commit_interval_ms: int = Field(default=100, ge=1, le=5_000)
-    """Longest time from the first decision of a transaction to its commit."""
+    """Longest time from the first decision of a transaction to its commit, unless the worker has a backlog."""
     transaction_timeout_ms: int = Field(default=10_000, ge=2_000, le=900_000)
     """The cluster ends the transaction of a stopped processor after this time."""
     session_timeout_ms: int = Field(default=10_000, ge=6_000, le=1_800_000)

@@ -1,9 +1,11 @@
 """Says whether the hot path, the code between the fetch of a record and its decision, runs as machine code."""
 
+from functools import cache
 from importlib.machinery import EXTENSION_SUFFIXES
 from importlib.util import find_spec
 
 
+@cache
 def is_compiled() -> bool:
     """Whether this installation has the machine code that hatch_build.py makes. It does not load that code."""
     spec = find_spec("epochfence.engine.task")

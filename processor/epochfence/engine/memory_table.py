@@ -14,12 +14,12 @@ from librt.vecs import append, vec
 from mypy_extensions import i32, i64
 
 from epochfence.engine.stored_table import is_late
-from epochfence.engine.table_writing import Change
+from epochfence.engine.table_writing import Change, ChangedCall, changes_of
 from epochfence.protocol.ledgers import is_ledger_key
 from epochfence.protocol.partition import Ended
 from epochfence.protocol.records import CallRecord
 from epochfence.wire.codec import FRAME_BYTES, frame
-from epochfence.wire.own_codecs import own_decoder, own_encoder
+from epochfence.wire.own_codecs import own_decoder
 from epochfence.wire.varint import read_long
 
 _NO_SLOT: Final = 0
@@ -102,7 +102,7 @@ class _Slots:
 
 
 class MemoryTable:
-    """See ClosedStore.
+    """A ClosedStore in memory.
 
     Each slot that is not free waits in one place: `_periods`, `_soon` or `_given`. It waits for its time or an earlier
     one, because it keeps its place when a ledger is prolonged or a call closes again.
@@ -120,20 +120,20 @@ class MemoryTable:
         """A heap of (time, slot) for the periods that have begun."""
         self._given: list[int] = []
         """The slots that `due` has named in this transaction."""
-        self._staged = Ended({}, [])
+        self._staged: list[ChangedCall] = []
         self._frame = frame("call_record")
-        self._encode, self._decode = own_encoder("call_record"), own_decoder("call_record")
+        self._decode = own_decoder("call_record")
 
     def records(self) -> Iterator[CallRecord]:
         """All records, with those of ledgers."""
         return (self._record(slot) for slot, body in enumerate(self._slots.bodies) if body)
 
     def late_calls(self) -> Iterator[CallRecord]:
-        """See ClosedStore."""
+        """The records of closed calls whose effect may still exist."""
         return (self._record(self._slots.find(call_id)) for call_id in sorted(self._late))
 
     def recall(self, call_id: str) -> CallRecord | None:
-        """See ClosedCalls."""
+        """The record of a closed call."""
         slot = self._slots.find(call_id)
         return None if slot == _NO_SLOT else self._record(slot)
 
@@ -143,20 +143,31 @@ class MemoryTable:
 
     def put(self, record: CallRecord, value: bytes = b"") -> None:
         """Keep a record if it is closed, or else remove its call. `value` is its row in the topic, if that is known."""
-        call_id, closed_at_ms, slots = record.call_id, record.closed_at_ms, self._slots
-        if closed_at_ms is None:
-            self.remove(call_id)
-            return
-        body = value[FRAME_BYTES:] if value.startswith(self._frame) else self._encode(record)
+        if record.closed_at_ms is not None and value.startswith(self._frame):
+            self.put_closed(record.call_id, value[FRAME_BYTES:], record.closed_at_ms, is_late(record))
+        else:
+            self._apply(ChangedCall(record.call_id, record))
+
+    def _apply(self, change: ChangedCall) -> None:
+        record = change.record
+        if record is None or record.closed_at_ms is None:
+            self.remove(change.call_id)
+        else:
+            self.put_closed(change.call_id, change.body(), record.closed_at_ms, is_late(record))
+
+    def put_closed(self, call_id: str, body: bytes, closed_at_ms: int, has_late_effect: bool) -> None:
+        """Keep a closed call. `body` is the Avro bytes of its record, without a header."""
+        slots = self._slots
         slot = slots.find(call_id)
         if slot != _NO_SLOT and slots.closed_at_ms[slot] <= closed_at_ms:
-            slots.bodies[slot], slots.closed_at_ms[slot] = body, closed_at_ms
+            slots.bodies[slot] = body
+            slots.closed_at_ms[slot] = closed_at_ms
         else:
             if slot != _NO_SLOT:  # only a repair gives a call an earlier time
                 self.remove(call_id)
             self._wait(slots.add(call_id, body, closed_at_ms))
             self.closed_calls += not is_ledger_key(call_id)
-        if is_late(record):
+        if has_late_effect:
             self._late.add(call_id)
         elif self._late:
             self._late.discard(call_id)
@@ -172,7 +183,7 @@ class MemoryTable:
     # ---- forgetting -----------------------------------------------------------------------------------------------
 
     def due(self, before_ms: int) -> list[tuple[int, str]]:
-        """See ClosedCalls."""
+        """(closed_at_ms, call_id) of the calls that closed before `before_ms`, oldest first."""
         slots, found = self._slots, []
         while self._next_periods and self._next_periods[0] * _PERIOD_MS < before_ms:
             for slot in self._periods.pop(heapq.heappop(self._next_periods)):
@@ -202,19 +213,22 @@ class MemoryTable:
     # ---- a transaction --------------------------------------------------------------------------------------------
 
     def stage(self, ended: Ended, rows: list[Change]) -> None:
-        """See ClosedStore. It needs no rows, because most transactions do not write the topic."""
-        self._staged = ended
+        """Prepare the changes of a transaction. It needs no rows, because most transactions do not write the topic."""
+        self.stage_changes(changes_of(ended))
+
+    def stage_changes(self, changes: list[ChangedCall]) -> None:
+        """Like `stage`, for a caller that needs the bytes of these records too."""
+        self._staged = changes
 
     def commit(self) -> None:
-        """See ClosedStore."""
-        for record in self._staged.changed.values():
-            self.put(record)
-        for call_id in self._staged.forgotten:
-            self.remove(call_id)
+        """Apply the prepared changes."""
+        for change in self._staged:
+            self._apply(change)
         self.undo()
 
     def undo(self) -> None:
-        """See ClosedStore."""
+        """Drop the prepared changes. The slots that were due wait again, or are released if their calls are gone."""
         for slot in self._given:
             self._wait(slot)
-        self._staged, self._given = Ended({}, []), []
+        self._staged = []
+        self._given = []

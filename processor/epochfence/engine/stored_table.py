@@ -18,7 +18,7 @@ A ledger is stored like a closed call, but it is not counted. Its key begins wit
 from collections.abc import Iterable, Iterator
 from typing import Final, Protocol
 
-from epochfence.engine.table_writing import Change, changes_of, table_rows
+from epochfence.engine.table_writing import Change, changes_of, rows_of
 from epochfence.errors import StoreError
 from epochfence.protocol.decisions import Checkpoint
 from epochfence.protocol.ledgers import is_ledger_key
@@ -263,7 +263,7 @@ class StoredTable:
 
 def keep(table: ClosedStore, ended: Ended, checkpoint: Checkpoint) -> None:
     """Write a committed transaction that was folded again."""
-    table.stage(ended, table_rows(changes_of(ended), checkpoint))
+    table.stage(ended, list(rows_of(changes_of(ended), checkpoint)))
     table.commit()
 
 

@@ -4,6 +4,9 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Final
 
+from epochfence.engine.fused.reading import Reader
+from epochfence.engine.fused.rows import closing_time_ms
+from epochfence.engine.hot_path import is_compiled
 from epochfence.engine.memory_table import MemoryTable
 from epochfence.engine.stored_table import ClosedStore, TableStore
 from epochfence.engine.table_writing import Change
@@ -12,7 +15,7 @@ from epochfence.log.interface import History, TopicFacts, further_back
 from epochfence.logger import Log
 from epochfence.protocol.decisions import Checkpoint
 from epochfence.protocol.records import CallRecord
-from epochfence.wire.codec import CHECKPOINT_KEY, OutputDecoder
+from epochfence.wire.codec import CHECKPOINT_KEY, FRAME_BYTES, OutputDecoder
 from epochfence.wire.errors import DecodeError
 
 log = Log()
@@ -52,6 +55,8 @@ class TableTopic:
         self._name = facts.table_topic
         self._outputs = outputs
         self._progress = progress
+        self._reader = Reader()
+        self._is_fused = is_compiled()
 
     def load(self, *, believe: bool) -> Table:
         """Load the table into memory. With `believe` False it takes only the checkpoint. Raises TableFaultError."""
@@ -84,6 +89,10 @@ class TableTopic:
         records.pop(call_id, None)
         if value is None:
             closed.remove(call_id)
+            return
+        closed_at_ms = closing_time_ms(self._reader, key, value) if self._is_fused else None
+        if closed_at_ms is not None:
+            closed.put_closed(call_id, value[FRAME_BYTES:], closed_at_ms, has_late_effect=False)
             return
         record = self._outputs.record(value)
         if record.call_id != call_id:  # no processor has written it. A table that is built again must delete its key

@@ -6,14 +6,17 @@ would also be written three times. So most transactions do not write the tables.
 one partition at a time. If no events come, a transaction of its own does.
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import Final, NamedTuple
+
+from mypy_extensions import mypyc_attr
 
 from epochfence.log.interface import TABLE_MAX_BEHIND
 from epochfence.protocol.decisions import Checkpoint
 from epochfence.protocol.partition import Ended
 from epochfence.protocol.records import CallRecord
-from epochfence.wire.codec import CHECKPOINT_KEY, encode_checkpoint, encode_record
+from epochfence.wire.codec import CHECKPOINT_KEY, encode_checkpoint, frame
+from epochfence.wire.own_codecs import own_encoder
 
 _SHORT_MAX_BEHIND: Final = 2_000
 """The limit while transactions are short. A long list of calls would delay the readers."""
@@ -24,55 +27,90 @@ _DUE_FROM: Final = 0.5
 long."""
 TABLE_QUIET_S: Final = 0.05
 """After this time without events a transaction only for the tables delays no decision."""
+_FRAME: Final = frame("call_record")
+_ENCODE: Final = own_encoder("call_record")
 
 Change = tuple[bytes, bytes | None]
 """(key, value). None deletes the key."""
 
 
+@mypyc_attr(acyclic=True)
+class ChangedCall:
+    """The new state of a call or a ledger. A record of None means that it is forgotten.
+
+    The topic and the closed calls in memory need the same bytes at different times, so they are kept here.
+    """
+
+    def __init__(self, call_id: str, record: CallRecord | None) -> None:
+        self.call_id = call_id
+        self.record = record
+        self._body: bytes | None = None
+
+    def body(self) -> bytes:
+        """The Avro bytes of the record, without a header."""
+        body = self._body
+        if body is None:
+            body = self._body = _ENCODE(self.record)
+        return body
+
+    def row(self) -> Change:
+        """Its row in the topic."""
+        return self.call_id.encode(), None if self.record is None else _FRAME + self.body()
+
+
 def table_row(call_id: str, record: CallRecord | None) -> Change:
     """The row for a call. A record of None means that the call is forgotten."""
-    return call_id.encode(), None if record is None else encode_record(record)
+    return ChangedCall(call_id, record).row()
 
 
 def table_rows(changes: Mapping[str, CallRecord | None], checkpoint: Checkpoint) -> list[Change]:
-    """The rows for these changes, by call_id.
+    """The rows for these records by call_id, between those of the checkpoint."""
+    return list(rows_of([ChangedCall(call_id, record) for call_id, record in changes.items()], checkpoint))
+
+
+def rows_of(changes: list[ChangedCall], checkpoint: Checkpoint) -> Iterator[Change]:
+    """The rows of a transaction with these changes. Each is made when it is needed, so it is still in the CPU's cache.
 
     The first row deletes the old checkpoint, and the last one writes the new checkpoint. So if only a part of the
     transaction becomes visible, the table has no checkpoint (protocol, *The seal*).
     """
-    return [
-        (CHECKPOINT_KEY, None),
-        *(table_row(call_id, record) for call_id, record in changes.items()),
-        (CHECKPOINT_KEY, encode_checkpoint(checkpoint)),
-    ]
+    yield (CHECKPOINT_KEY, None)
+    for change in changes:
+        yield change.row()
+    yield (CHECKPOINT_KEY, encode_checkpoint(checkpoint))
 
 
-def changes_of(ended: Ended) -> dict[str, CallRecord | None]:
+def changes_of(ended: Ended) -> list[ChangedCall]:
     """The changes of a transaction, changed calls before forgotten ones."""
-    return {**ended.changed, **dict.fromkeys(ended.forgotten)}
+    changes = [ChangedCall(call_id, record) for call_id, record in ended.changed.items()]
+    changes += [ChangedCall(call_id, None) for call_id in dict.fromkeys(ended.forgotten)]
+    return changes
 
 
 class TableLag:
     """The committed changes that a partition's table lacks."""
 
     def __init__(self) -> None:
-        self._lacks: dict[str, CallRecord | None] = {}
+        self._lacks: dict[str, ChangedCall] = {}
         self.is_behind = False
         """Whether the table lacks a transaction, even one without changed calls, because its checkpoint is then old."""
 
-    def with_changes(self, changes: dict[str, CallRecord | None]) -> dict[str, CallRecord | None]:
+    def with_changes(self, changes: list[ChangedCall]) -> list[ChangedCall]:
         """Everything that the table lacks, with these changes, in the order of the last change."""
         if not self._lacks:
             return changes
-        older = {call_id: record for call_id, record in self._lacks.items() if call_id not in changes}
-        return {**older, **changes}
+        older = self._lacks.copy()
+        for change in changes:
+            older.pop(change.call_id, None)
+        return [*older.values(), *changes]
 
-    def add(self, changes: dict[str, CallRecord | None]) -> None:
+    def add(self, changes: list[ChangedCall]) -> None:
         """Add committed changes that the table does not have."""
         self.is_behind = True
-        for call_id, record in changes.items():
-            self._lacks.pop(call_id, None)  # to move it to the end
-            self._lacks[call_id] = record
+        for change in changes:
+            if change.call_id in self._lacks:
+                del self._lacks[change.call_id]  # to move it to the end
+            self._lacks[change.call_id] = change
 
     def clear(self) -> None:
         """The table is complete."""

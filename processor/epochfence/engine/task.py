@@ -11,30 +11,28 @@ from dataclasses import dataclass, field
 from itertools import chain
 from typing import NamedTuple
 
+from epochfence.engine.fused.path import KNOWN_RULES, Answered, FusedPath
+from epochfence.engine.hot_path import is_compiled
 from epochfence.engine.memory_table import MemoryTable
 from epochfence.engine.merge import InputRecord, Merge
 from epochfence.engine.stored_table import ClosedStore
-from epochfence.engine.table_writing import Change, Lacks, TableLag, changes_of, table_rows
+from epochfence.engine.table_writing import Change, ChangedCall, Lacks, TableLag, changes_of, rows_of
 from epochfence.errors import ClusterError
 from epochfence.log.interface import Sink, TopicFacts
 from epochfence.log.running_hash import RunningChain
 from epochfence.protocol.admission import Parameters
-from epochfence.protocol.decisions import Checkpoint, InputPosition, stated_topic_id
+from epochfence.protocol.decisions import Checkpoint, Decision, InputPosition, stated_topic_id
 from epochfence.protocol.events import Event, Input
 from epochfence.protocol.ledgers import is_about_ledger, is_ledger_key
 from epochfence.protocol.partition import Ended, Partition
 from epochfence.protocol.records import CallRecord
 from epochfence.protocol.seal import Head
-from epochfence.protocol.vocabulary import Reason, Verdict
 from epochfence.wire.codec import (
     DecisionEncoder,
     EventDecoder,
     undecodable_call_id,
 )
 from epochfence.wire.routing import lies_in
-
-Answered = tuple[Verdict, Reason, bool]
-"""(verdict, reason, whether the decision names an orphaned effect)."""
 
 
 class Committed(NamedTuple):
@@ -44,6 +42,8 @@ class Committed(NamedTuple):
     """Its changes of the table."""
     decided: dict[Answered, int]
     """How many decisions of each kind, without those about ledgers."""
+    fell_back: int = 0
+    """How many of its records the fold has decided, and not the fused path."""
 
 
 @dataclass(slots=True)
@@ -69,7 +69,10 @@ class TaskState:
 
 
 class PartitionTask:
-    """Decides partition `number` of the inputs. One thread owns it."""
+    """Decides partition `number` of the inputs. One thread owns it.
+
+    `fused` says whether the fused path decides the records that it knows. By default it does if it is compiled.
+    """
 
     def __init__(
         self,
@@ -78,6 +81,8 @@ class PartitionTask:
         parameters: Parameters,
         decoders: tuple[EventDecoder, ...],
         state: TaskState,
+        *,
+        fused: bool | None = None,
     ) -> None:
         self.number = number
         self.merge = Merge(state.next_offsets)
@@ -85,16 +90,19 @@ class PartitionTask:
         self._parameters = parameters
         self._decoders = decoders
         self._encoder = DecisionEncoder(state.partition.rules_version)
-        self._topic_bytes = tuple(topic.encode() for topic in facts.input_topics)
+        self._topic_bytes = [topic.encode() for topic in facts.input_topics]
         self._partition = state.partition
+        self._fused: FusedPath | None = None
+        if (is_compiled() if fused is None else fused) and state.partition.rules_version in KNOWN_RULES:
+            self._fused = FusedPath(number, facts, state.partition)
         self._chain = state.chain
         self._stored = state.stored
         self._partition.keep_closed_in(state.stored)
         self._committed_offsets = list(state.next_offsets)
         self._next_offsets = list(state.next_offsets)
-        self._held: tuple[bytes, bytes] | None = None
-        """(key, body) of the newest decision. It waits, because the last one of a transaction carries the
-        checkpoint."""
+        self._held: bytes | None = None
+        """The body of the newest decision. It waits, because the last one of a transaction carries the checkpoint."""
+        self._held_key = b""
         self._sealed: Checkpoint | None = None
         self._last: Checkpoint | None = None
         """The checkpoint of the last commit by this task."""
@@ -107,8 +115,11 @@ class PartitionTask:
         self._writes_table = False
         """Whether the last `seal` also wrote the table."""
         self._ended = Ended({}, [])
+        self._changes: list[ChangedCall] = []
+        """The changes of `_ended`, with their bytes."""
         self._decided: dict[Answered, int] = {}
         """The decisions of the open transaction, counted by kind."""
+        self._fell_back = 0
         self.blocked_by: ClusterError | None = None
         """Why the next record cannot be decided yet, or None."""
         self.calls = state.calls
@@ -170,37 +181,66 @@ class PartitionTask:
         self.blocked_by = None
         records = self.merge.take(limit)
         tail = self._encoder.tail(now_ms, None)
+        if self._fused is not None:
+            self._fused.begin_batch()
         full_at = self._bytes + room_bytes
-        for count, record in enumerate(records):
-            if self._bytes >= full_at:
-                self.merge.put_back(records[count:])
-                return count
-            try:
-                event = self._decoders[record.input](record.key, record.value)
-            except ClusterError as error:
-                self.blocked_by = error
-                self.merge.put_back(records[count:])
-                return count
-            held, self._held = self._held, self._decide_one(record, event)
-            if held is not None:
-                self._write(held, tail, sink)
-        return len(records)
+        count = 0
+        while count < len(records) and self._bytes < full_at and self._decide_one(records[count], tail, sink):
+            count += 1
+        if count < len(records):
+            self.merge.put_back(records[count:])
+        if self._fused is not None:
+            self._fused.move_counts_to(self._decided)
+        return count
 
-    def _decide_one(self, record: InputRecord, event: Event | None) -> tuple[bytes, bytes]:
-        number = record.input
+    def _decide_one(self, record: InputRecord, tail: bytes, sink: Sink) -> bool:
+        """Returns False if the record must wait for its schema."""
+        key, value = record.key, record.value
+        if self._fused is not None and key is not None and value is not None:
+            body = self._fused.decide(record, key, value)
+            if body is not None:
+                self._add_input(record)
+                self._add_decision(key, body, tail, sink)
+                return True
+        try:
+            event = self._decoders[record.input](key, value)
+        except ClusterError as error:
+            self.blocked_by = error
+            return False
+        decision = self._fold(record, event)
+        self._add_input(record)
+        self._add_decision(decision.call_id.encode(), self._encoder.body(decision), tail, sink)
+        return True
+
+    def _fold(self, record: InputRecord, event: Event | None) -> Decision:
         event_id = "" if event is None else event.event_id
-        at = Input(self._facts.input_topics[number], self.number, record.offset, record.timestamp_ms, event_id)
+        at = Input(self._facts.input_topics[record.input], self.number, record.offset, record.timestamp_ms, event_id)
         in_its_partition = lies_in(self.number, record.key, self._facts.partition_count)
         named = undecodable_call_id(record.key, record.value) if event is None else event.call_id
         decision = self._partition.decide(event, record.key, named, in_its_partition, at)
-        body = self._encoder.body(decision)
-        self._chain.add_decision(body)
-        self._chain.add_input(self._topic_bytes[number], record.offset, record.key, record.value)
-        self._next_offsets[number] = record.offset + 1
+        self._fell_back += 1
         if decision.call_seq or not is_about_ledger(decision):
             answered = decision.verdict, decision.reason, decision.orphaned_effect
             self._decided[answered] = self._decided.get(answered, 0) + 1
-        return decision.call_id.encode(), body
+        return decision
+
+    def _add_input(self, record: InputRecord) -> None:
+        number = record.input
+        self._chain.add_input(self._topic_bytes[number], record.offset, record.key, record.value)
+        self._next_offsets[number] = record.offset + 1
+
+    def _add_decision(self, key: bytes, body: bytes, tail: bytes, sink: Sink) -> None:
+        """Hold this decision back, and write the one that was held."""
+        self._chain.add_decision(body)
+        self._write_held(tail, sink)
+        self._held_key = key
+        self._held = body
+
+    def _write_held(self, tail: bytes, sink: Sink) -> None:
+        if self._held is not None:
+            value = self._encoder.value(self._held, tail)
+            self._bytes += len(value)
+            sink.decision(self.number, self._held_key, value)
 
     def pass_over(self, number: int, to_offset: int, now_ms: int, sink: Sink) -> None:
         """Decide REPAIRED: skip the deleted records of an input from its next offset to before `to_offset`.
@@ -209,12 +249,8 @@ class PartitionTask:
         """
         at = Input(self._facts.input_topics[number], self.number, self._next_offsets[number], 0, "")
         decision = self._partition.repaired(at)
-        body = self._encoder.body(decision)
-        self._chain.add_decision(body)
         self._next_offsets[number] = to_offset
-        held, self._held = self._held, (decision.call_id.encode(), body)
-        if held is not None:
-            self._write(held, self._encoder.tail(now_ms, None), sink)
+        self._add_decision(b"", self._encoder.body(decision), self._encoder.tail(now_ms, None), sink)
 
     def configure(self, parameters: Parameters) -> None:
         """The next checkpoint states these parameters, and the transactions after it use them."""
@@ -227,31 +263,30 @@ class PartitionTask:
         without new decisions. Returns the number of call records that were written.
         """
         if self._held is not None:
-            self._end(self._held, now_ms, sink)
+            self._end(now_ms, sink)
         # A store on disk gets closed calls with their commit. It must never be ahead of the topic that it copies.
         self._writes_table = with_table or not isinstance(self._stored, MemoryTable)
         checkpoint = self._sealed or self._last
         has_part = self._sealed is not None or self.is_table_behind
-        rows: list[Change] = []
-        if self._writes_table and has_part and checkpoint is not None:
-            rows = table_rows(self._lag.with_changes(changes_of(self._ended)), checkpoint)
+        if self._sealed is not None and isinstance(self._stored, MemoryTable):
+            self._stored.stage_changes(self._changes)
+        if not self._writes_table or not has_part or checkpoint is None:
+            return 0
+        changes = self._lag.with_changes(self._changes)
+        rows: Iterable[Change] = rows_of(changes, checkpoint)
+        if self._sealed is not None and not isinstance(self._stored, MemoryTable):
+            rows = list(rows)
+            self._stored.stage(self._ended, rows)
         for key, value in rows:
             sink.table(self.number, key, value)
-        if self._sealed is not None:
-            self._stored.stage(self._ended, rows)
-        return max(0, len(rows) - 2)
+        return len(changes)
 
-    def _end(self, held: tuple[bytes, bytes], now_ms: int, sink: Sink) -> None:
+    def _end(self, now_ms: int, sink: Sink) -> None:
         self._ended = self._partition.end_transaction(now_ms, self._parameters)
+        self._changes = changes_of(self._ended)
         self._sealed = self._checkpoint()
-        self._write(held, self._encoder.tail(now_ms, self._sealed), sink)
+        self._write_held(self._encoder.tail(now_ms, self._sealed), sink)
         self._held = None
-
-    def _write(self, held: tuple[bytes, bytes], tail: bytes, sink: Sink) -> None:
-        key, body = held
-        value = self._encoder.value(body, tail)
-        self._bytes += len(value)
-        sink.decision(self.number, key, value)
 
     def _checkpoint(self) -> Checkpoint:
         partition, facts = self._partition, self._facts
@@ -273,9 +308,9 @@ class PartitionTask:
             self._lag.clear()
             self._table_seq, self._bytes = self.seq, 0
         elif self._sealed is not None:
-            self._lag.add(changes_of(self._ended))
-        committed = Committed(self._ended, self._decided)
-        self._ended, self._decided = Ended({}, []), {}
+            self._lag.add(self._changes)
+        committed = Committed(self._ended, self._decided, self._fell_back)
+        self._begin_transaction()
         if self._sealed is not None:
             self._stored.commit()  # before the partition drops closed calls from memory
             self._partition.commit()
@@ -295,5 +330,13 @@ class PartitionTask:
         self._next_offsets = list(self._committed_offsets)
         self._held = None
         self._sealed = None
-        self._ended, self._decided = Ended({}, []), {}
+        self._begin_transaction()
         self.merge.clear(self._next_offsets)
+
+    def _begin_transaction(self) -> None:
+        self._ended = Ended({}, [])
+        self._changes = []
+        self._decided = {}
+        self._fell_back = 0
+        if self._fused is not None:
+            self._fused.move_counts_to({})  # an error may have interrupted `decide`

@@ -10,6 +10,7 @@ waited for the grace itself, because its answer may be in a backlog.
 """
 
 import heapq
+from collections import deque
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final
@@ -33,11 +34,14 @@ class _Watched:
     """When this process first saw the epoch, on the monotonic clock."""
     begun_then: bool
     """Whether the epoch began at that moment. Then stream time says nothing more about its age."""
+    is_scheduled: bool
+    """Whether it was put into the heaps."""
 
     def __init__(self, record: CallRecord, seen_s: float, begun_then: bool) -> None:
         self.record = record
         self.seen_s = seen_s
         self.begun_then = begun_then
+        self.is_scheduled = False
 
 
 class Watchdog:
@@ -46,6 +50,9 @@ class Watchdog:
     def __init__(self, grace_ms: int, records: Iterable[CallRecord], now_s: float) -> None:
         self._grace_ms = grace_ms
         self._open: dict[str, _Watched] = {}
+        self._in_grace: deque[tuple[float, list[str]]] = deque()
+        """(when seen, call_ids) of new epochs, oldest first. None is due in its first grace, and most end in it. So
+        most never get into the two heaps."""
         self._by_clock: list[tuple[float, str]] = []
         """(when due on the monotonic clock, call_id). It may contain epochs that have ended."""
         self._by_stream_time: list[tuple[int, str]] = []
@@ -55,19 +62,33 @@ class Watchdog:
     def observe(self, records: Iterable[CallRecord], now_s: float, *, begin_now: bool = False) -> None:
         """Take over the committed state of these records. `begin_now` says that new epochs have just begun, and do not
         come from a backlog."""
+        begun: list[str] = []
         for record in records:
             if not is_open(record):
-                self._open.pop(record.call_id, None)
+                if record.call_id in self._open:
+                    del self._open[record.call_id]
                 continue
             watched = self._open.get(record.call_id)
             if watched is not None and _same_epoch(watched.record, record):
                 watched.record = record
                 continue
             self._open[record.call_id] = _Watched(record, now_s, begin_now)
-            allowed_ms = record.timeout_ms + self._grace_ms
-            heapq.heappush(self._by_clock, (now_s + allowed_ms / 1000, record.call_id))
-            if not begin_now:
-                heapq.heappush(self._by_stream_time, (record.live_since_ms + allowed_ms, record.call_id))
+            begun.append(record.call_id)
+        if begun:
+            self._in_grace.append((now_s, begun))
+
+    def _schedule(self, now_s: float) -> None:
+        """Put the epochs into the heaps that are still open after their first grace."""
+        while self._in_grace and self._in_grace[0][0] + self._grace_ms / 1000 <= now_s:
+            for call_id in self._in_grace.popleft()[1]:
+                watched = self._open.get(call_id)
+                if watched is None or watched.is_scheduled:
+                    continue
+                watched.is_scheduled = True
+                allowed_ms = watched.record.timeout_ms + self._grace_ms
+                heapq.heappush(self._by_clock, (watched.seen_s + allowed_ms / 1000, call_id))
+                if not watched.begun_then:
+                    heapq.heappush(self._by_stream_time, (self._allowed_until_ms(watched.record), call_id))
 
     def forget(self, call_ids: Iterable[str]) -> None:
         """Drop calls that the table has forgotten."""
@@ -77,13 +98,17 @@ class Watchdog:
     @property
     def next_due_s(self) -> float | None:
         """When the next epoch may be due. None if none is open."""
-        return self._by_clock[0][0] if self._by_clock else None
+        times_s = [self._by_clock[0][0]] if self._by_clock else []
+        if self._in_grace:
+            times_s.append(self._in_grace[0][0] + self._grace_ms / 1000)
+        return min(times_s, default=None)
 
     def due(self, now_s: float, stream_time_ms: int, most: int = _EVERY) -> list[CallRecord]:
         """The records whose live epoch should end now. Each is due again after another grace.
 
         It returns at most `most`. The others are due at the next call.
         """
+        self._schedule(now_s)
         while self._by_stream_time and self._by_stream_time[0][0] <= stream_time_ms:
             call_id = heapq.heappop(self._by_stream_time)[1]
             watched = self._open.get(call_id)
@@ -128,8 +153,8 @@ def timeout_of(record: CallRecord, source: str, now_ms: int) -> Timeout:
 
 def is_open(record: CallRecord) -> bool:
     """Whether an answer is expected in the live epoch. An ESCALATED call waits for a person instead."""
-    return record.status in (Status.INFLIGHT, Status.COMPENSATING) or record.cleanup_in_flight
+    return record.status is Status.INFLIGHT or record.status is Status.COMPENSATING or record.cleanup_in_flight
 
 
 def _same_epoch(one: CallRecord, other: CallRecord) -> bool:
-    return (one.incarnation, one.live_epoch) == (other.incarnation, other.live_epoch)
+    return one.live_epoch == other.live_epoch and one.incarnation == other.incarnation

@@ -1,7 +1,7 @@
 """Checks that must hold after every step of the fold. If one fails, the fold has a bug and the partition stops."""
 
 from epochfence.protocol.decisions import Decision
-from epochfence.protocol.ledgers import LedgerStep, ledger_of
+from epochfence.protocol.ledgers import LedgerStep
 from epochfence.protocol.records import CallRecord
 from epochfence.protocol.vocabulary import Action, Kind, Reason, Status, Verdict
 
@@ -34,12 +34,24 @@ def _broken_ledger(before: CallRecord | None, step: LedgerStep) -> str | None:
         return "a decision about a ledger speaks of a call"
     if step.record is None:
         return None
-    old, new = ledger_of(before), ledger_of(step.record)
-    if new.incarnation is None or (before is not None and new.incarnation != old.incarnation):
+    return broken_ledger_change(before, step.record, decision.seq)
+
+
+def broken_ledger_change(before: CallRecord | None, after: CallRecord, seq: int) -> str | None:
+    """The rule that the change of a ledger's record in decision `seq` breaks, or None.
+
+    It reads the fields as `ledgers.ledger_of` does, which is too slow for each request.
+    """
+    old_entries = 0 if before is None else before.live_epoch
+    old_newest_seq = 0 if before is None else before.commit_seq or 0
+    was_closed = before is not None and before.settled_epoch is not None
+    if after.incarnation is None or (before is not None and after.incarnation != before.incarnation):
         return "the incarnation of a ledger changed"
-    if old.closed and (new.entries != old.entries or not new.closed):
+    if was_closed and (after.live_epoch != old_entries or after.settled_epoch is None):
         return "a closed ledger changed"
-    if (new.entries, new.newest_seq) not in ((old.entries, old.newest_seq), (old.entries + 1, decision.seq)):
+    has_same_entries = after.live_epoch == old_entries and (after.commit_seq or 0) == old_newest_seq
+    has_new_entry = after.live_epoch == old_entries + 1 and after.commit_seq == seq
+    if not has_same_entries and not has_new_entry:
         return "the entries of a ledger changed, other than by a new entry in this decision"
     return None
 
@@ -55,13 +67,14 @@ def _broken(before: CallRecord | None, after: CallRecord | None, decision: Decis
         if decision.call_seq != 1 or decision.verdict not in (Verdict.OPEN, Verdict.FENCE):
             return "a record began with neither OPEN nor FENCE"
     elif after is not before:
-        broken = _broken_transition(before, after, decision)
+        broken = broken_transition(before, after, decision.verdict, decision.dispatch is not None)
         if broken:
             return broken
     return _broken_state(after, decision)
 
 
-def _broken_transition(before: CallRecord, after: CallRecord, decision: Decision) -> str | None:
+def broken_transition(before: CallRecord, after: CallRecord, verdict: Verdict, has_dispatch: bool) -> str | None:
+    """The rule that the change of a call's record breaks, or None."""
     if after.live_epoch < before.live_epoch:
         return "the live epoch fell"
     if after.live_epoch > before.live_epoch + 1:
@@ -75,13 +88,24 @@ def _broken_transition(before: CallRecord, after: CallRecord, decision: Decision
     if after.call_seq != before.call_seq + 1:
         return "call_seq has a gap"
     committed_now = before.committed_epoch is None and after.committed_epoch is not None
-    if committed_now != (decision.verdict is Verdict.COMMIT):
+    if committed_now != (verdict is Verdict.COMMIT):
         return "a COMMIT and the record's commit do not go together"
     if committed_now and after.committed_epoch != before.live_epoch:
         return "an epoch committed that was not live"
     raised = after.live_epoch > before.live_epoch
-    if raised != (decision.dispatch is not None):
+    if raised != has_dispatch:
         return "an epoch was raised without a dispatch, or a dispatch without a fence"
+    return None
+
+
+def broken_record(after: CallRecord) -> str | None:
+    """The rule that the record of a call breaks by itself, or None."""
+    if (after.committed_epoch is None) != (after.status is not Status.COMMITTED):
+        return "COMMITTED and a committed epoch do not go together"
+    if after.status is Status.INFLIGHT and (after.kind is not Kind.CALL or after.live_epoch >= after.max_epochs):
+        return "an INFLIGHT call has no epoch left for its compensation"
+    if after.status in (Status.COMPENSATING, Status.ESCALATED) and after.kind is not Kind.COMPENSATION:
+        return "a call is compensated in a CALL epoch"
     return None
 
 
@@ -89,12 +113,8 @@ def _broken_state(after: CallRecord, decision: Decision) -> str | None:
     dispatch = decision.dispatch
     if decision.live_epoch != after.live_epoch or decision.status is not after.status:
         return "the decision has another state than the record"
-    if (after.committed_epoch is None) != (after.status is not Status.COMMITTED):
-        return "COMMITTED and a committed epoch do not go together"
-    if after.status is Status.INFLIGHT and (after.kind is not Kind.CALL or after.live_epoch >= after.max_epochs):
-        return "an INFLIGHT call has no epoch left for its compensation"
-    if after.status in (Status.COMPENSATING, Status.ESCALATED) and after.kind is not Kind.COMPENSATION:
-        return "a call is compensated in a CALL epoch"
+    if broken := broken_record(after):
+        return broken
     if dispatch is None:
         return None
     if (dispatch.epoch, dispatch.incarnation) != (after.live_epoch, after.incarnation):

@@ -125,12 +125,26 @@ class Partition:
             after, decision = fold(before, event, at, seq, self.parameters.max_body_bytes, self.rules_version)
             check_step(before, after, decision)
             if after is not None:
-                self._before.setdefault(event.call_id, before)
-                self.calls[event.call_id] = after
+                self.replace_call(before, after)
         self.seq = seq
-        if counts_for_stream_time and (self._newest_ms is None or at.timestamp_ms > self._newest_ms):
-            self._newest_ms = at.timestamp_ms
+        if counts_for_stream_time:
+            self.note_time(at.timestamp_ms)
         return decision
+
+    def replace_call(self, before: CallRecord | None, after: CallRecord) -> None:
+        """Take the new record of a call into the transaction. `before` is the one that `record` has given."""
+        self._before.setdefault(after.call_id, before)
+        self.calls[after.call_id] = after
+
+    def replace_ledger(self, before: CallRecord | None, after: CallRecord, keep_ms: int) -> None:
+        """Take the new record of a ledger into the transaction, and keep the ledger for at least `keep_ms`."""
+        self.replace_call(before, after)
+        self._keep_ms[after.call_id] = max(keep_ms, self._keep_ms.get(after.call_id, 0))
+
+    def note_time(self, timestamp_ms: int) -> None:
+        """The transaction has decided a record with this broker timestamp. Its end moves the stream time."""
+        if self._newest_ms is None or timestamp_ms > self._newest_ms:
+            self._newest_ms = timestamp_ms
 
     def _decide_request(self, event: ToolCall, at: Input, seq: int) -> Decision:
         key = key_in_table(event.call_id)
@@ -138,9 +152,7 @@ class Partition:
         step = fold_ledger(before, event, at, seq, self.parameters, self.rules_version)
         check_ledger_step(before, step)
         if step.record is not None:
-            self._before.setdefault(key, before)
-            self.calls[key] = step.record
-            self._keep_ms[key] = max(event.timeout_ms, self._keep_ms.get(key, 0))
+            self.replace_ledger(before, step.record, event.timeout_ms)
         return step.decision
 
     def take_up_ledger(self, record: CallRecord) -> None:
@@ -191,8 +203,9 @@ class Partition:
             if record.closed_at_ms is None and record.closed:
                 # This transaction created the record, and no other code has it yet. So it may still change.
                 record.closed_at_ms = self.stream_time_ms
-                self._closed.append((self.stream_time_ms, call_id))
-                self._enqueued += 1
+                if self._elsewhere is None:  # a store keeps the order of forgetting itself
+                    self._closed.append((self.stream_time_ms, call_id))
+                    self._enqueued += 1
         self._date_ledgers()
         forgotten = self._forget()
         if parameters is not None:

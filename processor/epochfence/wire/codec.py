@@ -9,6 +9,8 @@ from collections.abc import Callable
 from functools import cache
 from typing import Any, Final, NamedTuple, Protocol, cast
 
+from librt.strings import BytesWriter
+
 from epochfence.protocol.decisions import Checkpoint, Decision
 from epochfence.protocol.events import Event, ToolCall
 from epochfence.protocol.ledgers import PREFIX, key_in_table
@@ -193,7 +195,7 @@ def _tail(decided_at_ms: int, checkpoint: Checkpoint | None, encode: Encoder) ->
 
 
 class DecisionEncoder:
-    """Encodes decisions under one version of the rules. The chain and the topic share one encoding.
+    """Encodes decisions under one version of the rules. The chain and the topic share one encoding. One thread owns it.
 
     Under rules 1 the bytes are those of the first release. So old and new processors in one cluster can fold each
     other's decisions again and get the same chain.
@@ -207,6 +209,7 @@ class DecisionEncoder:
         self._encode = own_encoder(form)
         self._frame = frame(form)
         self._encode_checkpoint = checkpoint_encoders()[self._frame[2:]]
+        self._value = BytesWriter()
 
     def body(self, decision: Decision) -> bytes:
         """The bytes that the chain covers: without a header, with decided_at_ms as 0 and checkpoint as null."""
@@ -220,7 +223,13 @@ class DecisionEncoder:
 
     def value(self, body: bytes, tail: bytes) -> bytes:
         """The value for the topic, made from `body` and `tail`."""
-        return b"".join((self._frame, body[:-2], tail))
+        value = self._value
+        value.truncate(0)
+        value.write(self._frame)
+        value.write(body)
+        value.truncate(len(value) - 2)
+        value.write(tail)
+        return value.getvalue()
 
 
 def encode_record(record: CallRecord) -> bytes:

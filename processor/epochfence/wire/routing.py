@@ -5,9 +5,12 @@ librdkafka's default is CRC32, which gives another partition. Records that are s
 
 import sys
 from collections.abc import Callable
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from epochfence.errors import UsageError, must_be
+
+if TYPE_CHECKING:
+    from mypy_extensions import i64  # a machine integer in compiled code
 
 _FACTOR: Final = 0x5BD1E995
 _MASK: Final = 0xFFFFFFFF
@@ -16,16 +19,27 @@ _MASK: Final = 0xFFFFFFFF
 def murmur2_partition(key: bytes, partition_count: int) -> int:
     """Like `confluent_kafka.murmur2`, which releases before 2.13 do not have. The algorithm is Kafka's
     Utils.murmur2."""
-    value = 0x9747B28C ^ len(key)
-    whole = len(key) & ~3
-    for at in range(0, whole, 4):
-        word = int.from_bytes(key[at : at + 4], "little") * _FACTOR & _MASK
+    length: i64 = len(key)
+    value: i64 = 0x9747B28C ^ length
+    at: i64 = 0
+    while at + 4 <= length:
+        word = _little_endian(key, at, at + 4) * _FACTOR & _MASK
         word = (word ^ word >> 24) * _FACTOR & _MASK
         value = value * _FACTOR & _MASK ^ word
-    if whole < len(key):
-        value = (value ^ int.from_bytes(key[whole:], "little")) * _FACTOR & _MASK
+        at += 4
+    if at < length:
+        value = (value ^ _little_endian(key, at, length)) * _FACTOR & _MASK
     value = (value ^ value >> 13) * _FACTOR & _MASK
-    return ((value ^ value >> 15) & 0x7FFFFFFF) % partition_count
+    return int((value ^ value >> 15) & 0x7FFFFFFF) % partition_count
+
+
+def _little_endian(data: bytes, start: "i64", end: "i64") -> "i64":
+    number: i64 = 0
+    while end > start:
+        end -= 1
+        byte: i64 = data[end]
+        number = number << 8 | byte
+    return number
 
 
 def _first_murmur2(key: bytes, partition_count: int) -> int:

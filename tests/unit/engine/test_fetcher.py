@@ -68,3 +68,12 @@ def test_a_cluster_that_does_not_answer_says_nothing_of_a_record(monkeypatch: py
     with socket.create_server(("127.0.0.1", 0)) as silent:
         config = reader_config(load_settings(), f"127.0.0.1:{silent.getsockname()[1]}")
         assert can_be_read(config, TopicPartition(RESULTS, 0, 7))
+
+
+def test_undecided_records_are_those_that_wait_and_those_that_are_not_fetched_yet() -> None:
+    state = TaskState(Partition(Parameters()), RunningChain(), [0, 2, 0, 1])
+    facts = TopicFacts(INPUT_TOPICS, INPUT_TOPICS, "", "", "", 1)
+    task = PartitionTask(0, facts, Parameters(), event_decoders(NoLookup()), state)
+    fetcher = Fetcher(Inbox(Came(0)), INPUT_TOPICS, {})
+    fetcher.fetch({0: task}, 0.0, lambda: False)
+    assert fetcher.undecided(task) == 2 + 0 + 2 + 1  # each input ends at offset 2

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from epochfence.engine.table_writing import TABLE_QUIET_S, Lacks, TableLag, TablePace
+from epochfence.engine.table_writing import TABLE_QUIET_S, ChangedCall, Lacks, TableLag, TablePace
 from epochfence.log.interface import TABLE_MAX_BEHIND
 
 FEW = Lacks(1, 100)
@@ -51,8 +51,11 @@ def test_the_tables_are_written_alone_once_nothing_comes_any_more() -> None:
 
 
 def test_the_call_that_was_changed_last_is_written_last() -> None:
+    def changes(*call_ids: str) -> list[ChangedCall]:
+        return [ChangedCall(call_id, None) for call_id in call_ids]
+
     lag = TableLag()
-    lag.add({"a": None, "b": None})
-    lag.add({"a": None})
-    assert list(lag.with_changes({})) == ["b", "a"]
-    assert list(lag.with_changes({"b": None, "c": None})) == ["a", "b", "c"]
+    lag.add(changes("a", "b"))
+    lag.add(changes("a"))
+    assert [change.call_id for change in lag.with_changes([])] == ["b", "a"]
+    assert [change.call_id for change in lag.with_changes(changes("b", "c"))] == ["a", "b", "c"]

@@ -109,6 +109,7 @@ def test_a_clean_up_without_epochs_left_is_asked_for_once() -> None:
 def test_a_young_epoch_is_not_asked_for_when_the_time_of_an_old_one_comes() -> None:
     """By stream time it is overdue; but what it waits for may lie in a backlog, for a grace on the own clock."""
     dog = watchdog(fold(CALL))
+    assert dog.due(GRACE_MS / 1000, 0) == []  # the first epoch now waits for DUE_S
     long_ago_ms = 0
     dog.observe([fold(CALL, TIMEOUT, timestamp_ms=long_ago_ms)], now_s=DUE_S - 1)
     overdue_ms = long_ago_ms + TIMEOUT_MS + GRACE_MS

@@ -30,6 +30,8 @@ DOUBT_S: Final = 1.0
 STANDSTILL_S: Final = 1.0
 """If a fetch returns so much later than the one before, no end is believed. It is far above any `patience_s`."""
 _BATCH: Final = 4_000
+_SLICE: Final = 250
+"""A batch is taken in slices whose messages fit into the CPU's cache."""
 _BUFFERED_MAX_RECORDS: Final = 400_000
 _BUFFERED_MAX_BYTES: Final = 256 << 20
 """The limit for all merges of the process together."""
@@ -135,11 +137,16 @@ class Fetcher:
             self._listen(tasks)
             return 0
         self._take(tasks, [message])
-        messages = self._consumer.consume(_BATCH, 0)
-        if assigned():
-            return 0
-        self._take(tasks, messages)
-        return 1 + len(messages)
+        fetched = 1
+        while fetched < _BATCH:
+            messages = self._consumer.consume(_SLICE, 0)
+            if assigned():
+                return 0
+            self._take(tasks, messages)
+            fetched += len(messages)
+            if len(messages) < _SLICE:
+                break
+        return fetched
 
     def _listen(self, tasks: Tasks) -> None:
         """Raise ClusterError if the consumer has lost the cluster and a new consumer has not."""
@@ -311,6 +318,16 @@ class Fetcher:
                     offset = max(offset, self._ends.get((number, task.number), 0))
                 offsets[self._topics[number], task.number] = offset
         return offsets
+
+    def undecided(self, task: PartitionTask) -> int:
+        """About how many records of the partition wait for their decision, by the high watermarks of the last fetch."""
+        undecided = 0
+        for number in range(len(self._topics)):
+            high_watermark: int = self._consumer.get_watermark_offsets(
+                self._partition((number, task.number)), cached=True
+            )[1]
+            undecided += task.merge.buffered(number)[0] + max(0, high_watermark - self._known(task, number))
+        return undecided
 
     # ---- back-pressure --------------------------------------------------------------------------------------------
 

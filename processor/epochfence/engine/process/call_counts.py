@@ -49,7 +49,7 @@ class CallCounts:
                 _keep(self._for_a_person, call_id, state_of_record(record) is State.NEEDS_A_PERSON)
                 if len(self._tools) < TOOLS:
                     self._tools.add(record.tool)
-            elif self._may_stand.pop(call_id, None) is not None:
+            elif self._may_stand and self._may_stand.pop(call_id, None) is not None:
                 self._for_a_person.discard(call_id)
             if record.closed_at_ms is not None and record.closed:
                 self._forget(call_id)
@@ -62,9 +62,10 @@ class CallCounts:
             _keep(self._escalated, call_id, record.status is Status.ESCALATED)
 
     def _forget(self, call_id: str) -> None:
-        self._open.pop(call_id, None)
-        self._unsettled.discard(call_id)
-        self._escalated.discard(call_id)
+        if call_id in self._open:
+            del self._open[call_id]
+        _keep(self._unsettled, call_id, False)
+        _keep(self._escalated, call_id, False)
 
     @property
     def open(self) -> int:
@@ -101,5 +102,5 @@ class CallCounts:
 def _keep(calls: set[str], call_id: str, wanted: bool) -> None:
     if wanted:
         calls.add(call_id)
-    else:
+    elif calls:
         calls.discard(call_id)

@@ -59,6 +59,7 @@ class Metrics(Collector):
         self._decided: Counter[tuple[str, str]] = Counter()
         self._double_compensations = 0
         self._orphaned_effects = 0
+        self._fell_back = 0
         self._aborted = 0
         self._watchdog_timeouts = 0
         self._throttled_s = {"consumer": 0.0, "producer": 0.0}
@@ -117,6 +118,7 @@ class Metrics(Collector):
     def committed(self, number: int, committed: Committed) -> None:
         """A transaction of the partition is committed."""
         with self._lock:
+            self._fell_back += committed.fell_back
             for (verdict, reason, orphaned_effect), count in committed.decided.items():
                 self._decided[verdict, reason] += count
                 self._orphaned_effects += count if orphaned_effect else 0
@@ -244,6 +246,7 @@ class Metrics(Collector):
         for name, text, count in (
             ("double_compensations", "Compensations that ran twice for one key.", self._double_compensations),
             ("orphaned_effects", "Committed decisions that name an orphaned effect.", self._orphaned_effects),
+            ("fallback_events", "Committed decisions that the fold has made, and not the fused path.", self._fell_back),
             ("aborted_transactions", "Transactions that were aborted and decided again.", self._aborted),
             ("watchdog_timeouts", "Timeouts that the watchdog has sent.", self._watchdog_timeouts),
         ):

@@ -5,8 +5,9 @@ It connects the tasks (task.py) to Kafka in a loop:
 1. *Fetch.* Records go to the merges of their tasks. End-of-partition events say that an input has no more records.
 2. *Decide.* Each task decides the next records. Its first write opens a transaction.
    Under a quota, the next transaction may have to wait (pace.py).
-3. *Commit* if no input waits, the commit interval is over, or the transaction is full. Each task seals. The offsets of
-   the inputs are sent with the group's generation. Most transactions leave `epoch-table` for later (table_writing.py).
+3. *Commit* if no input waits, the transaction is full, or its time is over (commit_interval.py). Each task seals. The
+   offsets of the inputs are sent with the group's generation. Most transactions leave `epoch-table` for later
+   (table_writing.py).
 4. *After an abort* every task undoes its changes, and all partitions are fetched again from their last commit. That
    includes partitions without decisions, because their fetched records may have been dropped. The log may contain a
    part of the aborted transaction (protocol, *The seal*). So each partition with writes in it is compared with the log
@@ -27,6 +28,7 @@ from confluent_kafka import Consumer, KafkaException, Producer, ThrottleEvent, T
 from confluent_kafka.admin import AdminClient
 
 from epochfence.engine.hot_path import hot_path
+from epochfence.engine.kafka.commit_interval import BACKLOG_RECORDS, commit_interval
 from epochfence.engine.kafka.consumer_errors import PartitionFaultError, place_of_bug
 from epochfence.engine.kafka.fetching import Fetcher
 from epochfence.engine.kafka.hang_guard import Overseer
@@ -198,7 +200,7 @@ class Worker:
         self._slot, self._announce, self._metrics = slot, announce, metrics
         self._tell, self._duty = tell, Duty.SOMETHING
         self._stopping = metrics.health.turning(stopping)
-        self._commit_interval_s = settings.commit_interval_ms / 1000
+        self._interval = commit_interval(settings.commit_interval_ms, settings.transaction_timeout_ms)
         self._give_up_s = settings.transaction_timeout_ms / 1000
         """The time to finish while partitions are given up. After it the cluster ends the transaction itself."""
         admin = open_admin(settings, bootstrap)
@@ -387,9 +389,15 @@ class Worker:
     def _is_time_to_commit(self, dry: bool) -> bool:
         if self._uncommitted_since is None:
             return False
-        return (
-            dry or self._transactions.is_full or time.monotonic() - self._uncommitted_since >= self._commit_interval_s
-        )
+        open_s = time.monotonic() - self._uncommitted_since
+        if dry or self._transactions.is_full or open_s >= self._interval.under_backlog_s:
+            return True
+        return open_s >= self._interval.usual_s and not self._has_backlog()
+
+    def _has_backlog(self) -> bool:
+        """Records that cannot be decided do not count."""
+        running = [task for task in self._tasks.values() if task.number not in self._halts.reasons]
+        return sum(self._fetcher.undecided(task) for task in running if task.blocked_by is None) >= BACKLOG_RECORDS
 
     def _commit(self, *, with_tables: bool = False) -> None:
         """Commit all decisions, and the tables that are due. After an AbortedError the caller must undo and rewind.

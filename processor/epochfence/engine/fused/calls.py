@@ -1,0 +1,202 @@
+"""The rows of the fold's table that the fused path knows. As in protocol/fold.py, the given record does not change.
+
+| row | event | record |
+|---|---|---|
+| 1 | ToolCall | none |
+| 11 | the first late success | compensating, or compensated |
+| 17 | Timeout that is not an operator's | INFLIGHT, with the policy COMPENSATE |
+| 23 | Result SUCCESS, or a FAILURE that is certain | INFLIGHT |
+| 24, 25, 26 | Compensation OK in the live epoch | any, unless it is a double compensation |
+"""
+
+from typing import Final
+
+from epochfence.engine.fused.digests import digest_of, digest_of_call
+from epochfence.engine.fused.events import ANY_INCARNATION, EventFields
+from epochfence.engine.fused.reading import UnusualError
+from epochfence.protocol.events import MAX_MAX_EPOCHS, MAX_TIMEOUT_MS, MIN_MAX_EPOCHS
+from epochfence.protocol.records import CallRecord, RememberedOrphan, body_digest
+from epochfence.protocol.vocabulary import (
+    CommittedBy,
+    EventType,
+    Kind,
+    Orphans,
+    Outcome,
+    Policy,
+    Reason,
+    Status,
+    Verdict,
+)
+
+
+class Case:
+    """What a decision says beside the state of its call. `number` is the index in CASES."""
+
+    def __init__(self, number: int, verdict: Verdict, reason: Reason, has_dispatch: bool, is_orphan: bool) -> None:
+        self.number = number
+        self.verdict = verdict
+        self.reason = reason
+        self.has_dispatch = has_dispatch
+        self.is_orphan = is_orphan
+
+
+OPENED: Final = Case(0, Verdict.OPEN, Reason.NONE, has_dispatch=True, is_orphan=False)
+FENCED: Final = Case(1, Verdict.FENCE, Reason.NONE, has_dispatch=True, is_orphan=False)
+COMMITTED: Final = Case(2, Verdict.COMMIT, Reason.NONE, has_dispatch=False, is_orphan=False)
+SETTLED: Final = Case(3, Verdict.SETTLE, Reason.NONE, has_dispatch=False, is_orphan=False)
+DUPLICATE: Final = Case(4, Verdict.REJECT, Reason.DUPLICATE, has_dispatch=False, is_orphan=False)
+LATE_AND_REPORTED: Final = Case(5, Verdict.REJECT, Reason.STALE_EPOCH, has_dispatch=False, is_orphan=True)
+LATE_AND_COMPENSATED: Final = Case(6, Verdict.REJECT, Reason.STALE_EPOCH, has_dispatch=True, is_orphan=True)
+CASES: Final = [OPENED, FENCED, COMMITTED, SETTLED, DUPLICATE, LATE_AND_REPORTED, LATE_AND_COMPENSATED]
+
+
+def open_call(call_id: str, event: EventFields, seq: int, offset: int, timestamp_ms: int) -> CallRecord:
+    """Row 1: the record of a new call after its first dispatch. Raises UnusualError for a ToolCall out of range."""
+    if not (1 <= event.timeout_ms <= MAX_TIMEOUT_MS and MIN_MAX_EPOCHS <= event.max_epochs <= MAX_MAX_EPOCHS):
+        raise UnusualError
+    if not event.tool or not event.runner or (event.policy is Policy.REPLAY and not event.idempotency_key):
+        raise UnusualError
+    return CallRecord(
+        call_id=call_id,
+        incarnation=offset,
+        seq=seq,
+        call_seq=1,
+        opened_at_ms=timestamp_ms,
+        live_epoch=1,
+        live_since_ms=timestamp_ms,
+        kind=Kind.CALL,
+        status=Status.INFLIGHT,
+        committed_epoch=None,
+        committed_by=None,
+        committed_outcome=None,
+        commit_seq=None,
+        content_digest=None,
+        call_digest=digest_of_call(event.tool, event.body, event.idempotency_key),
+        tool=event.tool.decode(),
+        arguments=event.body,
+        idempotency_key=event.idempotency_key.decode(),
+        policy=event.policy,
+        orphans=event.orphans,
+        timeout_ms=event.timeout_ms,
+        max_epochs=event.max_epochs,
+        runner=event.runner.decode(),
+        suspected=False,
+        evidence=None,
+        unsettled=False,
+        orphan_epoch=None,
+        remembered_orphans=(),
+        key_number=0,
+        key_first_epoch=None,
+        first_ok_execution=None,
+        settled_epoch=None,
+        calls_sent=1,
+        compensations_sent=0,
+        closed_at_ms=None,
+    )
+
+
+def change_call(after: CallRecord, event: EventFields, timestamp_ms: int) -> Case:
+    """Apply a Timeout, Result or Compensation to `after`, a copy of the call's record that has its new seq.
+
+    Raises UnusualError for a row that is not listed above. The copy is of no use then.
+    """
+    incarnation = after.incarnation
+    if incarnation is None or (event.incarnation != incarnation and event.incarnation != ANY_INCARNATION):
+        raise UnusualError
+    if event.epoch < after.live_epoch and event.kind is EventType.RESULT:
+        return _reject_late_success(after, event, timestamp_ms)
+    if event.epoch != after.live_epoch:
+        raise UnusualError
+    if event.kind is EventType.RESULT:
+        return _commit_result(after, event)
+    if event.kind is EventType.TIMEOUT:
+        return _fence(after, timestamp_ms)
+    return _accept_compensation(after, event)
+
+
+def _fence(after: CallRecord, timestamp_ms: int) -> Case:
+    """Row 17."""
+    if after.status is not Status.INFLIGHT or after.policy is not Policy.COMPENSATE:
+        raise UnusualError
+    _raise_compensation(after, timestamp_ms)
+    return FENCED
+
+
+def _raise_compensation(after: CallRecord, timestamp_ms: int) -> None:
+    """Raise the epoch, with a new key: the call has none yet, or an orphan has just come."""
+    if after.live_epoch >= after.max_epochs:
+        raise UnusualError
+    after.live_epoch += 1
+    after.live_since_ms = timestamp_ms
+    after.kind = Kind.COMPENSATION
+    after.closed_at_ms = None
+    if after.status is not Status.COMMITTED:
+        after.status = Status.COMPENSATING
+    after.key_number += 1
+    after.key_first_epoch = after.live_epoch
+    after.first_ok_execution = None
+    after.compensations_sent += 1
+
+
+def _commit_result(after: CallRecord, event: EventFields) -> Case:
+    """Row 23."""
+    if after.status is not Status.INFLIGHT:
+        raise UnusualError
+    if event.outcome is Outcome.FAILURE and (event.epoch != 1 or after.suspected):
+        raise UnusualError
+    _commit(after, CommittedBy.RESULT, event.outcome)
+    after.content_digest = body_digest(event.body)
+    if event.outcome is Outcome.SUCCESS and after.orphans is Orphans.REPORT:
+        after.arguments = None  # no later dispatch needs them
+    return COMMITTED
+
+
+def _commit(after: CallRecord, by: CommittedBy, outcome: Outcome) -> None:
+    after.status = Status.COMMITTED
+    after.committed_epoch = after.live_epoch
+    after.committed_by = by
+    after.committed_outcome = outcome
+    after.commit_seq = after.seq
+
+
+def _reject_late_success(after: CallRecord, event: EventFields, timestamp_ms: int) -> Case:
+    """Row 11, for the first orphan of a call that has no success of its own."""
+    is_compensated = after.committed_outcome is Outcome.OK
+    if after.status is not Status.COMPENSATING and not is_compensated:
+        raise UnusualError
+    if event.outcome is not Outcome.SUCCESS or after.remembered_orphans:
+        raise UnusualError
+    after.evidence = event.body
+    after.remembered_orphans = (RememberedOrphan(digest_of(event.execution_id), event.outcome),)
+    if after.orphans is Orphans.COMPENSATE:
+        after.unsettled = True
+        after.orphan_epoch = after.live_epoch
+        _raise_compensation(after, timestamp_ms)
+        return LATE_AND_COMPENSATED
+    if is_compensated:
+        if after.arguments is None:  # rules 1 may have dropped them
+            raise UnusualError
+        after.orphan_epoch = after.live_epoch
+        after.closed_at_ms = None
+    return LATE_AND_REPORTED
+
+
+def _accept_compensation(after: CallRecord, event: EventFields) -> Case:
+    """Rows 24 to 26."""
+    if after.kind is not Kind.COMPENSATION or after.key_first_epoch is None:
+        raise UnusualError
+    execution = digest_of(event.execution_id)
+    first_execution = after.first_ok_execution
+    if first_execution is not None and first_execution != execution:
+        raise UnusualError
+    after.first_ok_execution = execution
+    if after.live_epoch_is_done:
+        return DUPLICATE
+    orphan_epoch = after.orphan_epoch
+    if orphan_epoch is None or after.live_epoch > orphan_epoch:
+        after.unsettled = False
+    if after.status is Status.COMMITTED:
+        after.settled_epoch = after.live_epoch
+        return SETTLED
+    _commit(after, CommittedBy.COMPENSATION, Outcome.OK)
+    return COMMITTED

@@ -1,0 +1,189 @@
+"""Writes the bytes of a decision that the chain covers. The order of the fields is that of schemas/decision.avsc."""
+
+from enum import StrEnum
+from typing import Final
+
+from librt.strings import BytesWriter
+
+from epochfence.engine.fused.calls import CASES, Case
+from epochfence.engine.fused.events import EventFields
+from epochfence.engine.merge import InputRecord
+from epochfence.protocol.records import CallRecord
+from epochfence.protocol.vocabulary import (
+    Action,
+    Cause,
+    CommittedBy,
+    EventType,
+    Kind,
+    Outcome,
+    Reason,
+    Status,
+    Verdict,
+)
+from epochfence.wire.appending import put_bytes, put_int, put_long, put_string
+from epochfence.wire.varint import write_int, write_long
+
+_NULL: Final = 0
+_PRESENT: Final = 2
+"""The two branches of a union with null."""
+
+
+def _encoded(symbol: StrEnum) -> bytes:
+    return write_long(list(type(symbol)).index(symbol))
+
+
+def _in_unions(symbols: list[StrEnum]) -> dict[StrEnum | None, bytes]:
+    return {None: bytes([_NULL]), **{symbol: bytes([_PRESENT]) + _encoded(symbol) for symbol in symbols}}
+
+
+_EVENTS: Final[dict[EventType, bytes]] = {kind: _encoded(kind) for kind in EventType}
+_OUTCOMES: Final = _in_unions(list(Outcome))
+_CAUSES: Final = _in_unions(list(Cause))
+_STATUSES: Final = _in_unions(list(Status))
+_COMMITTED_BY: Final = _in_unions(list(CommittedBy))
+_VERDICTS_AND_REASONS: Final = [_encoded(case.verdict) + _encoded(case.reason) for case in CASES]
+_CALL: Final = _encoded(Action.CALL)
+_COMPENSATE: Final = _encoded(Action.COMPENSATE)
+
+_NO_CLAIMS: Final = bytes(4)
+"""From `epoch` to `execution_id`."""
+_NO_COMMIT: Final = bytes(4)
+"""From `committed_epoch` to `commit_seq`."""
+_ABOUT_LEDGER: Final = b"\0" + _encoded(Verdict.UNRECOGNIZED) + _encoded(Reason.NONE) + _EVENTS[EventType.UNRECOGNIZED]
+"""From `call_seq` to `event`."""
+_NO_CALL: Final = bytes(9)
+"""From `incarnation` to `orphaned_effect`."""
+_NO_TIME_AND_CHECKPOINT: Final = bytes(2)
+
+
+class DecisionWriter:
+    """Writes the decisions of partition `number`. `input_topics` has the order of INPUT_TOPICS."""
+
+    def __init__(self, number: int, input_topics: tuple[str, ...], rules_version: int) -> None:
+        self._out = BytesWriter()
+        self._rules_version = write_int(rules_version)
+        names = [topic.encode() for topic in input_topics]
+        self._places = [write_long(len(name)) + name + write_int(number) for name in names]
+        """`input.topic` and `input.partition` of each input."""
+
+    def about_call(self, at: InputRecord, key: bytes, event: EventFields, case: Case, after: CallRecord) -> bytes:
+        """The decision about an event of a call. `after` is the new record."""
+        out = self._begin(after.seq, key)
+        put_long(out, after.call_seq)
+        out.write(_VERDICTS_AND_REASONS[case.number])
+        _put_claims(out, event)
+        self._put_input(at, event)
+        _put_state(out, after)
+        out.append(1 if case.is_orphan else 0)
+        has_payload = case.verdict is Verdict.COMMIT and event.kind is EventType.RESULT
+        _put_optional_bytes(out, event.body if has_payload else None)
+        tool = after.tool.encode()
+        if case.has_dispatch:
+            out.append(_PRESENT)
+            _put_dispatch(out, after, tool)
+        else:
+            out.append(_NULL)
+        return self._end(tool)
+
+    def about_ledger(self, at: InputRecord, key: bytes, event: EventFields, seq: int, answer: bytes) -> bytes:
+        """The decision about a request to a ledger."""
+        out = self._begin(seq, key)
+        out.write(_ABOUT_LEDGER)
+        out.write(_NO_CLAIMS)
+        self._put_input(at, event)
+        out.write(_NO_CALL)
+        _put_optional_bytes(out, answer)
+        out.append(_NULL)  # dispatch
+        return self._end(None)
+
+    def _begin(self, seq: int, key: bytes) -> BytesWriter:
+        out = self._out
+        out.truncate(0)
+        put_long(out, seq)
+        put_bytes(out, key)
+        return out
+
+    def _put_input(self, at: InputRecord, event: EventFields) -> None:
+        out = self._out
+        out.write(self._places[at.input])
+        put_long(out, at.offset)
+        put_long(out, at.timestamp_ms)
+        put_bytes(out, event.event_id)
+
+    def _end(self, tool: bytes | None) -> bytes:
+        out = self._out
+        out.write(self._rules_version)
+        _put_optional_bytes(out, tool)
+        out.write(_NO_TIME_AND_CHECKPOINT)
+        return out.getvalue()
+
+
+def _put_claims(out: BytesWriter, event: EventFields) -> None:
+    """From `event` to `execution_id`."""
+    out.write(_EVENTS[event.kind])
+    if event.kind is EventType.TOOL_CALL:
+        out.write(_NO_CLAIMS)
+        return
+    out.append(_PRESENT)
+    put_long(out, event.epoch)
+    if event.kind is EventType.TIMEOUT:
+        out.append(_NULL)
+        out.write(_CAUSES[event.cause])
+        out.append(_NULL)
+    else:
+        out.write(_OUTCOMES[event.outcome])
+        out.append(_NULL)
+        _put_optional_bytes(out, event.execution_id)
+
+
+def _put_state(out: BytesWriter, after: CallRecord) -> None:
+    """From `incarnation` to `unsettled`."""
+    _put_optional_long(out, after.incarnation)
+    put_long(out, after.live_epoch)
+    out.write(_STATUSES[after.status])
+    if after.status is Status.COMMITTED:
+        _put_optional_long(out, after.committed_epoch)
+        out.write(_COMMITTED_BY[after.committed_by])
+        out.write(_OUTCOMES[after.committed_outcome])
+        _put_optional_long(out, after.commit_seq)
+    else:
+        out.write(_NO_COMMIT)
+    out.append(1 if after.unsettled else 0)
+
+
+def _put_dispatch(out: BytesWriter, after: CallRecord, tool: bytes) -> None:
+    """The dispatch of the live epoch."""
+    is_call = after.kind is Kind.CALL
+    out.write(_CALL if is_call else _COMPENSATE)
+    put_bytes(out, tool)
+    _put_optional_bytes(out, after.arguments)
+    put_long(out, after.live_epoch)
+    put_long(out, after.incarnation or 0)
+    if is_call:
+        _put_optional_bytes(out, after.runner.encode())
+        put_string(out, after.effective_key)
+        out.append(_NULL)  # call_idempotency_key
+        out.append(_NULL)  # evidence
+    else:
+        out.append(_NULL)  # runner
+        put_string(out, after.compensation_key)
+        _put_optional_bytes(out, after.effective_key.encode())
+        _put_optional_bytes(out, after.evidence)
+    put_long(out, after.timeout_ms)
+    put_int(out, after.calls_sent if is_call else after.compensations_sent)
+
+
+def _put_optional_long(out: BytesWriter, value: int | None) -> None:
+    if value is None:
+        out.append(_NULL)
+    else:
+        out.append(_PRESENT)
+        put_long(out, value)
+
+
+def _put_optional_bytes(out: BytesWriter, value: bytes | None) -> None:
+    if value is None:
+        out.append(_NULL)
+    else:
+        out.append(_PRESENT)
+        put_bytes(out, value)

@@ -1,0 +1,154 @@
+"""Reads the four events into one object that is used again for each. The order of the fields is that of schemas/."""
+
+from typing import Final
+
+from mypy_extensions import i64
+
+from epochfence.engine.fused.reading import Reader, UnusualError, begins_with
+from epochfence.protocol.events import MAX_LABEL_BYTES, MAX_LABEL_NAME_BYTES, MAX_LABELS
+from epochfence.protocol.vocabulary import Cause, EventType, Orphans, Outcome, Policy
+from epochfence.wire.codec import FRAME_BYTES, frame
+from epochfence.wire.data_files import schema_in
+from epochfence.wire.schemas import INPUT_TOPICS
+
+ANY_INCARNATION: Final = -1
+"""The incarnation of a Timeout that names none."""
+
+_TOOL_CALLS: Final = INPUT_TOPICS.index("tool-calls")
+_TIMEOUTS: Final = INPUT_TOPICS.index("timeouts")
+_RESULTS: Final = INPUT_TOPICS.index("results")
+
+_TOOL_CALL: Final = frame("tool_call")
+_TOOL_CALL_WITHOUT_LABELS: Final = frame(schema_in(1, "tool_call"))
+_TIMEOUT: Final = frame("timeout")
+_RESULT: Final = frame("result")
+_COMPENSATION: Final = frame("compensation")
+
+# The symbols that this path knows. Each list is the beginning of the enum in the schema.
+_POLICIES: Final = [Policy.COMPENSATE, Policy.REPLAY]
+_ORPHANS: Final = [Orphans.REPORT, Orphans.COMPENSATE]
+_CAUSES: Final = [Cause.DEADLINE, Cause.CANCELLED, Cause.WATCHDOG]
+_RESULT_OUTCOMES: Final = [Outcome.SUCCESS, Outcome.FAILURE]
+_COMPENSATION_OUTCOMES: Final = [Outcome.OK]
+
+
+class EventFields:
+    """The record that was read last. A field that its event does not have keeps an older value. Texts are UTF-8."""
+
+    def __init__(self) -> None:
+        self._reader = Reader()
+        self.kind = EventType.NONE
+        self.event_id = b""
+        self.body: bytes | None = None
+        """The arguments or the payload."""
+        self.occurred_at_ms = 0
+        # Of a ToolCall.
+        self.tool = b""
+        self.idempotency_key = b""
+        self.timeout_ms = 0
+        self.policy = Policy.COMPENSATE
+        self.orphans = Orphans.REPORT
+        self.max_epochs = 0
+        self.runner = b""
+        # Of the other three.
+        self.epoch = 0
+        self.incarnation = 0
+        self.cause = Cause.DEADLINE
+        self.execution_id = b""
+        self.outcome = Outcome.SUCCESS
+
+    def read(self, input: int, key: bytes, value: bytes) -> None:
+        """Read a value of the input with this index in INPUT_TOPICS. Its call_id must equal the key.
+
+        Raises the errors of Reader.
+        """
+        reader = self._reader
+        reader.begin(value, FRAME_BYTES)
+        if input == _TOOL_CALLS:
+            has_labels = begins_with(value, _TOOL_CALL)
+            self._read_ids(key, value, _TOOL_CALL if has_labels else _TOOL_CALL_WITHOUT_LABELS)
+            self._read_tool_call()
+            if has_labels:
+                self._skip_labels()
+        elif input == _TIMEOUTS:
+            self._read_ids(key, value, _TIMEOUT)
+            self._read_timeout()
+        elif input == _RESULTS:
+            self._read_ids(key, value, _RESULT)
+            self._read_answer(EventType.RESULT, _RESULT_OUTCOMES)
+        else:
+            self._read_ids(key, value, _COMPENSATION)
+            self._read_answer(EventType.COMPENSATION, _COMPENSATION_OUTCOMES)
+        reader.end()
+
+    def _read_ids(self, key: bytes, value: bytes, header: bytes) -> None:
+        if not begins_with(value, header):
+            raise UnusualError
+        self.event_id = self._reader.text()
+        self._reader.skip_equal(key)
+
+    def _read_tool_call(self) -> None:
+        reader = self._reader
+        self.kind = EventType.TOOL_CALL
+        self.tool = reader.text()
+        self._read_body()
+        self.idempotency_key = reader.text()
+        self.timeout_ms = reader.number()
+        self.policy = _POLICIES[reader.index(len(_POLICIES))]
+        self.orphans = _ORPHANS[reader.index(len(_ORPHANS))]
+        self.max_epochs = reader.number()
+        self.runner = reader.text()
+        self._read_origin()
+
+    def _skip_labels(self) -> None:
+        """Check the labels against their limits. They must be in one block."""
+        reader = self._reader
+        count = reader.number()
+        if count < 0 or count > MAX_LABELS:
+            raise UnusualError
+        for _ in range(count):
+            if reader.skip_text() > MAX_LABEL_NAME_BYTES or reader.skip_text() > MAX_LABEL_BYTES:
+                raise UnusualError
+        if count > 0 and reader.number() != 0:
+            raise UnusualError
+
+    def _read_timeout(self) -> None:
+        reader = self._reader
+        self.kind = EventType.TIMEOUT
+        self._read_epoch()
+        self.incarnation = self._not_negative() if reader.is_present() else ANY_INCARNATION
+        self.cause = _CAUSES[reader.index(len(_CAUSES))]
+        self.body = None
+        self._read_origin()
+
+    def _read_answer(self, kind: EventType, outcomes: list[Outcome]) -> None:
+        reader = self._reader
+        self.kind = kind
+        self._read_epoch()
+        self.incarnation = self._not_negative()
+        self.execution_id = reader.text()
+        self.outcome = outcomes[reader.index(len(outcomes))]
+        self._read_body()
+        self._read_origin()
+        if not self.execution_id or (self.body is None and self.outcome is Outcome.SUCCESS):
+            raise UnusualError
+
+    def _read_epoch(self) -> None:
+        if not self._reader.is_present():
+            raise UnusualError
+        self.epoch = self._reader.number()
+        if self.epoch < 1:
+            raise UnusualError
+
+    def _not_negative(self) -> i64:
+        number = self._reader.number()
+        if number < 0:
+            raise UnusualError
+        return number
+
+    def _read_body(self) -> None:
+        self.body = self._reader.blob() if self._reader.is_present() else None
+
+    def _read_origin(self) -> None:
+        self._reader.skip_text()  # source
+        self.occurred_at_ms = self._reader.number()

@@ -1,0 +1,132 @@
+"""The requests to ledgers that the fused path knows: all that are not refused. protocol/ledgers.py has the rules."""
+
+from typing import Final
+
+from librt.strings import BytesWriter
+from mypy_extensions import i64, u8
+
+from epochfence.engine.fused.digests import digest_of_entry
+from epochfence.engine.fused.events import EventFields
+from epochfence.engine.fused.reading import UnusualError
+from epochfence.protocol.admission import Parameters
+from epochfence.protocol.events import Input
+from epochfence.protocol.ledgers import APPEND, CLOSE, HEAD, MAX_KEEP_MS, Said, fold_ledger, request
+from epochfence.protocol.records import CallRecord, copy_record
+from epochfence.protocol.vocabulary import RULES_VERSION
+
+_APPEND: Final = APPEND.encode()
+_HEAD: Final = HEAD.encode()
+_CLOSE: Final = CLOSE.encode()
+_WORDS: Final[dict[Said, bytes]] = {said: said.value.encode() for said in Said}
+_COUNT_DIGITS: Final = 18
+
+
+def _record_without_entries() -> CallRecord:
+    """A record from the fold, for the fields that are the same in all ledgers."""
+    closing = request("", "name", CLOSE, None, None, 0, "", 0)
+    record = fold_ledger(None, closing, Input("", 0, 0, 0, ""), 0, Parameters(), RULES_VERSION).record
+    assert record is not None
+    record.settled_epoch = None
+    record.call_seq = 0
+    return record
+
+
+_WITHOUT_ENTRIES: Final = _record_without_entries()
+
+
+class LedgerRequest:
+    """The request that was decided last. In a ledger's record, `live_epoch` counts the entries, `commit_seq` is the seq
+    of the newest one, `content_digest` is its digest, and a `settled_epoch` means that the ledger is closed."""
+
+    def __init__(self) -> None:
+        self.record: CallRecord | None = None
+        """The new record, or None if the request changes nothing."""
+        self.answer = b""
+        """The payload of the decision."""
+        self._limits = b""
+        self._text = BytesWriter()
+
+    def state_limits(self, parameters: Parameters) -> None:
+        """Each answer ends its first line with these parameters."""
+        self._limits = f" {parameters.retention_ms} {parameters.max_body_bytes}\n".encode()
+
+    def decide(
+        self, key: str, before: CallRecord | None, event: EventFields, seq: int, offset: int, timestamp_ms: int
+    ) -> None:
+        """Set `record` and `answer`. `key` is the ledger's key in the table. Raises UnusualError if it is malformed."""
+        if not 0 <= event.timeout_ms <= MAX_KEEP_MS:
+            raise UnusualError
+        after = copy_record(_WITHOUT_ENTRIES if before is None else before)
+        previous_seq = after.commit_seq or 0
+        if before is None:
+            after.call_id = key
+            after.incarnation = offset
+            after.opened_at_ms = timestamp_ms
+        after.seq = seq
+        after.call_seq += 1
+        after.live_since_ms = timestamp_ms
+        said = _apply(after, event)
+        is_prolonged = said is Said.READ and before is not None and event.timeout_ms > 0
+        is_changed = said is Said.ENTERED or said is Said.CLOSED or is_prolonged
+        self.record = after if is_changed else None
+        self._write_line(said, after, before is not None or is_changed, previous_seq)
+        if said is Said.ENTERED:
+            self._text.write(event.body or b"")
+        self.answer = self._text.getvalue()
+
+    def _write_line(self, said: Said, after: CallRecord, exists: bool, previous_seq: int) -> None:
+        text = self._text
+        text.truncate(0)
+        text.write(_WORDS[said])
+        if exists:
+            _write_decimal(text, after.incarnation or 0)
+        else:
+            text.write(b" -1")
+        _write_decimal(text, after.live_epoch)
+        text.write(b" open" if after.settled_epoch is None else b" closed")
+        _write_decimal(text, previous_seq)
+        text.write(self._limits)
+
+
+def _apply(after: CallRecord, event: EventFields) -> Said:
+    body = event.body
+    if body is not None and event.tool == _APPEND:
+        return _append(after, event, body)
+    if body is not None or event.idempotency_key:
+        raise UnusualError
+    if event.tool == _HEAD:
+        return Said.READ
+    if event.tool != _CLOSE:
+        raise UnusualError
+    after.settled_epoch = after.live_epoch
+    return Said.CLOSED
+
+
+def _append(after: CallRecord, event: EventFields, body: bytes) -> Said:
+    expected = event.idempotency_key
+    if expected and (len(expected) > _COUNT_DIGITS or not expected.isdigit()):
+        raise UnusualError
+    entry = digest_of_entry(event.event_id, body)
+    newest = after.content_digest
+    if event.event_id and newest is not None and entry == newest:
+        return Said.REPEATED
+    if after.settled_epoch is not None:
+        return Said.TOO_LATE
+    if expected and int(expected) != after.live_epoch:
+        return Said.OTHER_COUNT
+    after.live_epoch += 1
+    after.commit_seq = after.seq
+    after.content_digest = entry
+    return Said.ENTERED
+
+
+def _write_decimal(text: BytesWriter, number: i64) -> None:
+    """Append a space and the digits of a number that is not negative."""
+    text.append(32)
+    _write_digits(text, number)
+
+
+def _write_digits(text: BytesWriter, number: i64) -> None:
+    if number >= 10:
+        _write_digits(text, number // 10)
+    text.append(u8(48 + number % 10))

@@ -1,0 +1,135 @@
+"""Takes one record through the fused path: admission, the row, the invariants, the decision, and then the change."""
+
+from typing import Final
+
+from epochfence.engine.fused.calls import CASES, OPENED, Case, change_call, open_call
+from epochfence.engine.fused.decisions import DecisionWriter
+from epochfence.engine.fused.events import EventFields
+from epochfence.engine.fused.ledgers import LedgerRequest
+from epochfence.engine.fused.reading import UnusualError, begins_with
+from epochfence.engine.merge import InputRecord
+from epochfence.log.interface import TopicFacts
+from epochfence.protocol.events import MAX_CALL_ID_BYTES
+from epochfence.protocol.invariants import broken_ledger_change, broken_record, broken_transition
+from epochfence.protocol.ledgers import PREFIX, key_in_table
+from epochfence.protocol.partition import Partition
+from epochfence.protocol.records import CallRecord, copy_record
+from epochfence.protocol.vocabulary import EventType, Reason, Verdict
+from epochfence.wire.codec import MAX_RECORD_BYTES
+from epochfence.wire.routing import murmur2_partition
+
+KNOWN_RULES: Final = (3,)
+"""The versions of the rules under which this path gives the decisions of the fold."""
+
+Answered = tuple[Verdict, Reason, bool]
+"""(verdict, reason, whether the decision names an orphaned effect)."""
+
+_LEDGER_PREFIX: Final = PREFIX.encode()
+
+
+class FusedPath:
+    """The fused path of partition `number`, whose rules must be among KNOWN_RULES."""
+
+    def __init__(self, number: int, facts: TopicFacts, partition: Partition) -> None:
+        self._number = number
+        self._partition_count = facts.partition_count
+        self._partition = partition
+        self._event = EventFields()
+        self._request = LedgerRequest()
+        self._writer = DecisionWriter(number, facts.input_topics, partition.rules_version)
+        self._counts = [0] * len(CASES)
+        self._retention_ms = 0
+        self._max_body_bytes = 0
+
+    def begin_batch(self) -> None:
+        """Take over the partition's parameters, which change only between transactions."""
+        parameters = self._partition.parameters
+        self._retention_ms = parameters.retention_ms
+        self._max_body_bytes = parameters.max_body_bytes
+        self._request.state_limits(parameters)
+
+    def move_counts_to(self, decided: dict[Answered, int]) -> None:
+        """Add the numbers of the decisions about calls since the last time."""
+        for case in CASES:
+            if self._counts[case.number]:
+                answered = case.verdict, case.reason, case.is_orphan
+                decided[answered] = decided.get(answered, 0) + self._counts[case.number]
+                self._counts[case.number] = 0
+
+    def decide(self, at: InputRecord, key: bytes, value: bytes) -> bytes | None:
+        """Decide a record and change the partition. Returns the bytes of the decision that the chain covers.
+
+        Returns None if the fold must decide the record. Nothing has changed then.
+        """
+        try:
+            self._admit(at, key, value)
+            call_id = key.decode()
+            if self._event.kind is not EventType.TOOL_CALL:
+                return self._change(at, key, call_id)
+            if self._event.max_epochs == 0:
+                return self._answer_request(at, key, call_id)
+            return self._open(at, key, call_id)
+        except (UnusualError, IndexError, UnicodeDecodeError):
+            return None
+
+    def _admit(self, at: InputRecord, key: bytes, value: bytes) -> None:
+        """Read the event, and check all that calls and ledgers have in common."""
+        if not 0 < len(key) <= MAX_CALL_ID_BYTES or key[0] == 0 or len(key) + len(value) > MAX_RECORD_BYTES:
+            raise UnusualError
+        if murmur2_partition(key, self._partition_count) != self._number:
+            raise UnusualError
+        event = self._event
+        event.read(at.input, key, value)
+        body = event.body
+        if body is not None and len(body) > self._max_body_bytes:
+            raise UnusualError
+        if event.kind is EventType.TOOL_CALL and at.timestamp_ms - event.occurred_at_ms > self._retention_ms:
+            raise UnusualError
+
+    def _open(self, at: InputRecord, key: bytes, call_id: str) -> bytes:
+        if self._partition.record(call_id) is not None:
+            raise UnusualError
+        after = open_call(call_id, self._event, self._partition.seq + 1, at.offset, at.timestamp_ms)
+        return self._accept(at, key, OPENED, None, after)
+
+    def _change(self, at: InputRecord, key: bytes, call_id: str) -> bytes:
+        before = self._partition.record(call_id)
+        if before is None:
+            raise UnusualError
+        after = copy_record(before)
+        after.seq = self._partition.seq + 1
+        after.call_seq += 1
+        case = change_call(after, self._event, at.timestamp_ms)
+        if broken_transition(before, after, case.verdict, case.has_dispatch) is not None:
+            raise UnusualError
+        return self._accept(at, key, case, before, after)
+
+    def _accept(self, at: InputRecord, key: bytes, case: Case, before: CallRecord | None, after: CallRecord) -> bytes:
+        if broken_record(after) is not None:
+            raise UnusualError
+        decision = self._writer.about_call(at, key, self._event, case, after)
+        self._partition.replace_call(before, after)
+        self._counts[case.number] += 1
+        self._advance(at)
+        return decision
+
+    def _answer_request(self, at: InputRecord, key: bytes, call_id: str) -> bytes:
+        if len(key) == len(_LEDGER_PREFIX) or not begins_with(key, _LEDGER_PREFIX):
+            raise UnusualError
+        table_key = key_in_table(call_id)
+        before = self._partition.record(table_key)
+        seq = self._partition.seq + 1
+        request = self._request
+        request.decide(table_key, before, self._event, seq, at.offset, at.timestamp_ms)
+        decision = self._writer.about_ledger(at, key, self._event, seq, request.answer)
+        after = request.record
+        if after is not None:
+            if broken_ledger_change(before, after, seq) is not None:
+                raise UnusualError
+            self._partition.replace_ledger(before, after, self._event.timeout_ms)
+        self._advance(at)
+        return decision
+
+    def _advance(self, at: InputRecord) -> None:
+        self._partition.seq += 1
+        self._partition.note_time(at.timestamp_ms)

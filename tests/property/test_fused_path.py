@@ -1,0 +1,246 @@
+"""The fused path writes the bytes of the fold: decisions, checkpoints with both chains, table rows, and the store."""
+
+import json
+import random
+from collections import Counter
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from epochfence.audit.export_archive import DirectoryArchive
+from epochfence.engine.fused.calls import CASES
+from epochfence.engine.fused.path import KNOWN_RULES
+from epochfence.engine.fused.reading import Reader, UnusualError
+from epochfence.engine.fused.rows import closing_time_ms
+from epochfence.engine.stored_table import is_late
+from epochfence.log.interface import TopicFacts
+from epochfence.protocol import ledgers
+from epochfence.protocol.admission import Parameters
+from epochfence.protocol.events import Event
+from epochfence.protocol.records import CallRecord, RememberedOrphan
+from epochfence.protocol.vocabulary import RULES_VERSION, Orphans, Outcome, Status
+from epochfence.wire.codec import MAX_RECORD_BYTES, NoLookup, OutputDecoder, encode_record
+from epochfence.wire.errors import DecodeError
+from epochfence.wire.routing import partition_of
+from tests.support.logs.both_paths import Arrived, BothPaths, arrived, damaged_at, live_at_random
+from tests.support.logs.builders import Log, call, compensation, result, timeout
+from tests.support.logs.memory_log import FACTS
+
+TESTS = Path(__file__).parents[1]
+VECTORS = sorted((TESTS / "vectors" / "logs").glob("*.json"))
+HISTORIES = sorted(path.parent for path in (TESTS / "replay" / "golden").glob("*/manifest.json"))
+OUTPUTS = OutputDecoder(NoLookup())
+
+
+def request(action: str, body: bytes | None = None, expect: int | None = None, event_id: str = "r") -> Event:
+    return ledgers.request(event_id, "conversation/1", action, body, expect, 40_000, "agent", 0)
+
+
+FENCED = call(labels={"conversation": "1"}, orphans=Orphans.COMPENSATE, idempotency_key="")
+STORIES = {
+    "in time": [call(), result(1)],
+    "failed": [FENCED, result(1, Outcome.FAILURE)],
+    "reported": [call(), timeout(1), result(1), compensation(2), compensation(2)],
+    "reported after the undo": [call(), timeout(1, incarnation=0), compensation(2), result(1)],
+    "cleaned up": [FENCED, timeout(1), compensation(2), result(1), compensation(3)],
+    "a ledger": [
+        request(ledgers.HEAD),
+        request(ledgers.APPEND, b"first"),
+        request(ledgers.APPEND, b"first"),
+        request(ledgers.APPEND, b"second", 7),
+        request(ledgers.APPEND, b"second", 1),
+        request(ledgers.HEAD),
+        request(ledgers.CLOSE),
+        request(ledgers.APPEND, b"third"),
+    ],
+}
+
+
+def told(events: list[Event], parameters: Parameters | None = None, **options: object) -> BothPaths:
+    both = BothPaths(parameters or Parameters(), **options)
+    for event in events:
+        both.decide(arrived(event), 5)
+        both.commit()
+    return both
+
+
+def test_the_fused_path_knows_the_newest_rules() -> None:
+    assert RULES_VERSION in KNOWN_RULES, "compare engine/fused with the new rules, then add their version"
+
+
+@pytest.mark.parametrize("name", STORIES)
+def test_no_event_of_a_usual_call_falls_back(name: str) -> None:
+    for on_disk in (False, True):
+        assert told(STORIES[name], on_disk=on_disk).fell_back == 0
+
+
+def test_each_event_that_falls_back_is_counted_once() -> None:
+    both = told([call(), call(), result(2)])
+    both.decide(arrived(call()), 5)
+    both.abort()
+    both.commit()
+    assert both.fell_back == 2
+
+
+def test_older_rules_are_left_to_the_fold() -> None:
+    for version in set(range(1, RULES_VERSION)) - set(KNOWN_RULES):
+        assert told([*STORIES["in time"], *STORIES["a ledger"]], Parameters(rules_version=version)).fell_back == 10
+
+
+def test_a_record_that_is_too_large_to_be_read_is_not_opened() -> None:
+    size = sum(len(part) for part in arrived(call(source="s" * 1_000_000))[1:])
+    fitting = call(source="s" * (1_000_000 + MAX_RECORD_BYTES - size))
+    assert told([fitting]).fell_back == 0
+    assert told([replace(fitting, source=fitting.source + "s")]).fell_back == 1
+
+
+def test_ids_that_admission_refuses_are_not_opened() -> None:
+    """Here each id is in the right partition, because there is only one."""
+    nameless = replace(request(ledgers.CLOSE), call_id=ledgers.PREFIX)
+    assert told([call(call_id=""), call(call_id="\0"), call(call_id="x" * 257), nameless]).fell_back == 4
+
+
+def test_late_successes_that_look_usual_and_are_not() -> None:
+    assert told([call(), timeout(1), result(0)]).fell_back == 1
+    both = told([call(), timeout(1), compensation(2)])
+    for side in (both.fused, both.folded):
+        side.closed.put(replace(side.partition.record("7"), arguments=None))  # as rules 1 have left it
+    both.decide(arrived(result(1)), 5)
+    both.commit()
+    assert both.fell_back == 1
+
+
+def test_a_length_outside_of_the_value_is_not_followed() -> None:
+    for value in (b"\x01a", b"\x04a"):
+        reader = Reader()
+        reader.begin(value, 0)
+        with pytest.raises(UnusualError):
+            reader.skip_bytes()
+
+
+def test_random_and_damaged_events() -> None:
+    """Each case of the fused path and each answer of a ledger must occur, or the comparison would prove little."""
+    met: Counter[object] = Counter()
+    for seed in range(4):
+        both = live_at_random(seed, 1_500, on_disk=seed == 3)
+        assert 0 < both.fell_back < len(both.decisions) * 0.7
+        for decision in map(OUTPUTS.decision, both.decisions):
+            answer = ledgers.ledger_answer(decision)
+            met[answer.said if answer else None] += 1
+            met[decision.verdict, decision.reason, decision.dispatch is not None, decision.orphaned_effect] += 1
+    assert all(met[said] for said in ledgers.Said)
+    assert all(met[case.verdict, case.reason, case.has_dispatch, case.is_orphan] for case in CASES)
+
+
+@pytest.mark.once
+@pytest.mark.parametrize("seed", range(100, 104))
+def test_many_random_and_damaged_events(seed: int) -> None:
+    live_at_random(seed, 5_000, on_disk=seed % 2 == 0)
+
+
+@pytest.mark.once
+@pytest.mark.parametrize("name", STORIES)
+def test_each_damage_of_each_byte_of_an_event(name: str) -> None:
+    both = BothPaths(Parameters())
+    for record in map(arrived, STORIES[name]):
+        for at in range(len(record.value)):
+            for value in damaged_at(record.value, at):
+                both.decide(record._replace(value=value), 5)
+                both.seal()
+                both.abort()
+        both.decide(record, 5)
+        both.commit()
+
+
+def test_the_vectors() -> None:
+    """Their inputs, under the newest rules. Vectors of these rules also have the bytes that must come out."""
+    compared = 0
+    for vector in (json.loads(path.read_text("utf-8")) for path in VECTORS):
+        *topics, decisions = vector["topic_ids"]
+        *ids, decisions_id = vector["topic_ids"].values()
+        facts = TopicFacts(tuple(topics), tuple(ids), decisions, decisions_id, "table", vector["partition_count"])
+        parameters = Parameters(**vector["parameters"])
+        both = BothPaths(parameters._replace(rules_version=RULES_VERSION), number=vector["partition"], facts=facts)
+        records = [record for transaction in vector["transactions"] for record in transaction["records"]]
+        for transaction in vector["transactions"]:
+            for said in (record["input"] for record in transaction["records"] if record["input"]):
+                key, value = (None if said[part] is None else bytes.fromhex(said[part]) for part in ("key", "value"))
+                record = Arrived(topics.index(said["topic"]), key, value)
+                both.decide(record, said["timestamp_ms"], said["offset"], transaction["now_ms"])
+            both.commit(transaction["now_ms"])
+        if parameters.rules_version == RULES_VERSION and all(record["input"] for record in records):
+            assert [value.hex() for value in both.decisions] == [record["decision_value"] for record in records]
+            compared += len(records) - both.fell_back
+    assert compared > 100
+
+
+@pytest.mark.parametrize("history", HISTORIES, ids=lambda path: path.name)
+def test_the_inputs_of_an_old_history(history: Path) -> None:
+    archive = DirectoryArchive(history)
+    fused = 0
+    for number in archive.partitions:
+        log, topics = archive.partition(number), archive.facts.input_topics
+        inputs = {(topic, one.offset): one for topic in topics for one in log.read(topic, *log.bounds(topic))}
+        both = BothPaths(Parameters(retention_ms=2_000), number=number, facts=archive.facts, lookup=archive.lookup)
+        for logged in log.read(archive.facts.decisions_topic, *log.bounds(archive.facts.decisions_topic)):
+            decision = OUTPUTS.decision(logged.value)
+            if said := inputs.get((decision.input.topic, decision.input.offset)):
+                record = Arrived(topics.index(decision.input.topic), said.key, said.value)
+                both.decide(record, said.timestamp_ms, said.offset)
+            if decision.checkpoint is not None:
+                both.commit()
+        fused += len(both.decisions) - both.fell_back
+    assert fused > 0
+
+
+def test_keys_of_each_length_are_routed_as_librdkafka_routes_them() -> None:
+    chance, facts = random.Random(1), FACTS._replace(partition_count=3)
+    both = BothPaths(Parameters(), number=2, facts=facts)
+    ids = {"".join(chance.choices("aé中😀", k=length)) for length in range(1, 30) for _ in range(5)}
+    for call_id in sorted(ids):
+        both.decide(arrived(call(call_id=call_id)), 5)
+    both.commit()
+    assert both.fell_back == sum(partition_of(call_id.encode(), 3) != 2 for call_id in ids)
+
+
+# ---- the rows at a start ----------------------------------------------------------------------------------------
+
+
+def closed(*events: Event, **changes: object) -> CallRecord:
+    return replace(Log(*events).record, closed_at_ms=1_700_000_000_000, **changes)
+
+
+def assert_row_is_read_as_by_the_decoder(key: bytes, value: bytes) -> int | None:
+    closed_at_ms = closing_time_ms(Reader(), key, value)
+    if closed_at_ms is not None:
+        try:
+            record = OUTPUTS.record(value)
+        except DecodeError as error:
+            raise AssertionError(f"a row that does not decode was accepted: {error}") from None
+        assert (record.call_id.encode(), record.closed_at_ms, is_late(record)) == (key, closed_at_ms, False)
+    return closed_at_ms
+
+
+def test_a_row_is_accepted_only_without_an_effect_that_may_stand() -> None:
+    undone = closed(call(), timeout(1), compensation(2))
+    orphans = (RememberedOrphan(bytes(32), Outcome.SUCCESS),)
+    usual = [closed(call(), result(1)), undone, replace(undone, remembered_orphans=orphans)]
+    others = [
+        replace(undone, closed_at_ms=None),
+        replace(undone, unsettled=True),
+        replace(undone, status=Status.ESCALATED),
+        replace(undone, orphan_epoch=2),
+        replace(undone, remembered_orphans=orphans, arguments=None, seq=99),
+        replace(undone, call_id="8"),
+    ]
+    assert all(assert_row_is_read_as_by_the_decoder(b"7", encode_record(record)) for record in usual)
+    assert not any(assert_row_is_read_as_by_the_decoder(b"7", encode_record(record)) for record in others)
+
+
+def test_no_damage_of_a_row_is_accepted_that_the_decoder_refuses() -> None:
+    value = encode_record(closed(call(), timeout(1), result(1), compensation(2)))
+    damages = [damaged for at in range(len(value)) for damaged in damaged_at(value, at)]
+    accepted = [assert_row_is_read_as_by_the_decoder(b"7", damaged) is not None for damaged in damages]
+    assert any(accepted)
+    assert not all(accepted)
