@@ -18,14 +18,16 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from bench import agent_latency, latency, machine, made_table
-from bench.backlog import Backlog, fill
-from bench.client_latency import quantiles
-from bench.contestants import ours, pass_through
-from bench.processes import ROOT, running
-from bench.stage import Stage, broker, new_stage
-from bench.throughput import measure
-from bench.workload import HUGE, LARGE, SMALL
+from bench.calls import agent_latency
+from bench.calls.client_latency import quantiles
+from bench.harness import machine, made_table
+from bench.harness.backlog import Backlog, fill
+from bench.harness.contestants import ours, pass_through
+from bench.harness.processes import ROOT, running
+from bench.harness.stage import Stage, broker, new_stage
+from bench.harness.workload import HUGE, LARGE, SMALL
+from bench.processor import latency
+from bench.processor.throughput import measure
 
 EXPECTED = ROOT / "bench" / "expected.json"
 _EVENTS = {SMALL: 300_000, LARGE: 80_000, HUGE: 20_000}

@@ -4,10 +4,10 @@ from pathlib import Path
 
 import pytest
 
-from bench import agreement
-from bench.java_build import find_javac
-from bench.stage import Stage
-from bench.workload import SMALL
+from bench.harness.java_build import find_javac
+from bench.harness.stage import Stage
+from bench.harness.workload import SMALL
+from bench.processor import agreement
 from epochfence.broker.java import find_java, find_maven
 from epochfence.errors import UsageError
 from epochfence.settings import load_settings

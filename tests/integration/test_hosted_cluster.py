@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource, NewTopic
 
-from bench.java_build import find_javac
+from bench.harness.java_build import find_javac
 from epochfence.broker import java
 from epochfence.clients import MemoryJournal, blocking
 from epochfence.errors import UsageError

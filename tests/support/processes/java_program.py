@@ -4,7 +4,7 @@ import os
 import subprocess
 from pathlib import Path
 
-from bench.java_build import class_path
+from bench.harness.java_build import class_path
 from epochfence.broker.java import find_java
 from epochfence.errors import UsageError
 from tests.support.servers.cluster import cannot

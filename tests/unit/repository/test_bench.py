@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
+import json
+import random
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import replace
@@ -10,15 +13,20 @@ from pathlib import Path
 
 import pytest
 
-from bench import check, latency, report, throughput
+from bench import check
 from bench.__main__ import SECTIONS
-from bench.backlog import Expectations, first_fault, noted
-from bench.profile_stages import PARAMETERS, by_partition, time_stages, time_task
-from bench.release_comparison import Row, Timed
-from bench.watching import Look, second_half
-from bench.workload import PARTITIONS, SMALL, records
+from bench.calls.release_comparison import Row, Timed
+from bench.harness import report
+from bench.harness.backlog import Expectations, first_fault, noted
+from bench.harness.watching import Look, second_half
+from bench.harness.workload import FENCED, PARTITIONS, SMALL, Mix, fenced_story, records
+from bench.processor import latency, release, throughput
+from bench.processor.profile_paths import PARAMETERS, by_partition, profile
+from epochfence import Fence, fenced
+from epochfence.log.file.database import LogFile
 from epochfence.protocol.decisions import Decision
-from epochfence.protocol.events import Input
+from epochfence.protocol.events import Event, Input, ToolCall
+from epochfence.protocol.ledgers import Said, is_request, ledger_answer
 from epochfence.protocol.partition import Partition
 from epochfence.protocol.vocabulary import Reason, Verdict
 from epochfence.wire.codec import DecisionEncoder, NoLookup, event_decoders
@@ -28,13 +36,13 @@ from epochfence.wire.schemas import INPUT_TOPICS
 LAG_CALLS = 200
 
 
-def decided(count: int) -> tuple[list[Decision], Expectations]:
+def decided(count: int, mix: Mix = SMALL) -> tuple[list[Decision], Expectations]:
     """The decision about each record of the data set, in the order of sending, and what the data set expects."""
     partitions = [Partition(PARAMETERS) for _ in range(PARTITIONS)]
     decoders = event_decoders(NoLookup())
     offsets: Counter[tuple[int, int]] = Counter()
     decisions, expected = [], {}
-    for sent in noted(records(SMALL, count, lag_calls=LAG_CALLS), "", expected):
+    for sent in noted(records(mix, count, lag_calls=LAG_CALLS), "", expected):
         offset = offsets[sent.input, sent.partition]
         offsets[sent.input, sent.partition] += 1
         event = decoders[sent.input](sent.key, sent.value)
@@ -76,10 +84,65 @@ def test_the_data_set_is_the_same_each_time() -> None:
     assert list(records(SMALL, 500)) == list(records(SMALL, 500))
 
 
-def test_the_profile_decides_every_record() -> None:
-    parts = by_partition(records(SMALL, 500))
-    assert time_task(parts) > 0
-    assert all(seconds > 0 for seconds in time_stages(parts).values())
+@pytest.mark.parametrize("mix", [SMALL, FENCED], ids=lambda mix: mix.name)
+def test_the_profile_decides_every_record_and_none_falls_back(mix: Mix) -> None:
+    parts = by_partition(records(mix, 2_000, lag_calls=50))
+    assert profile(parts, fused=True)[1:] == (2_000, 0)
+    assert profile(parts, fused=False)[1:] == (2_000, 2_000)
+
+
+def test_the_fenced_calls_are_decided_as_they_tell_and_no_request_is_refused() -> None:
+    decisions, expected = decided(5_000, FENCED)
+    assert first_fault(encoded(decisions), expected) is None
+    assert {answer.said for answer in map(ledger_answer, decisions) if answer} == {Said.ENTERED, Said.READ}
+    assert Verdict.SETTLE in {decision.verdict for decision in decisions}
+
+
+def test_the_fenced_calls_have_the_events_that_a_fence_sends(tmp_path: Path) -> None:
+    @fenced(undo=lambda call: None)
+    async def reserve_seat(seat: str) -> str:
+        return seat
+
+    async def call_once() -> None:
+        async with Fence.open([reserve_seat], connection=f"file:{tmp_path}/log") as fence:
+            with fence.step("thread", step=1, tool_call_id="call_1"):
+                await reserve_seat("1A")
+
+    def shape(event: Event) -> tuple[object, ...]:
+        if not isinstance(event, ToolCall):
+            return (type(event).__name__,)
+        entry = json.loads(event.arguments) if is_request(event) else {}
+        kind = event.call_id.split("/")[is_request(event)]
+        return kind, event.tool, event.orphans, event.max_epochs, event.idempotency_key, *event.labels, *entry
+
+    asyncio.run(call_once())
+    log = LogFile(tmp_path / "log")
+    sent = [
+        decode(key, value)
+        for topic, decode in zip(INPUT_TOPICS, event_decoders(NoLookup()), strict=True)
+        for number in range(log.facts.partition_count)
+        for _, _, key, value in log.rows(topic, number, 0, 9)
+    ]
+    log.close()
+    requests, _, story_of = fenced_story(0, b"{}", 0, random.Random(1))
+    assert Counter(map(shape, sent)) == Counter(map(shape, [*requests, *(event for event, _ in story_of(0))]))
+
+
+def test_the_readme_states_the_ratio_of_the_page(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    readme = report.README.read_text("utf-8")
+    small = report.PAGE.read_text("utf-8").partition(report.begin("small"))[2].partition(report.END)[0]
+    assert set(report.RATIO_TO_STREAMS.findall(small)) <= {report.RATIO_TO_STREAMS.search(readme)[0]}
+    monkeypatch.setattr(report, "README", tmp_path / "README.md")
+    report.README.write_text(readme, "utf-8")
+    report.write_ratio_to_readme(throughput.render(runs("epochfence", 77_000) + runs("Kafka Streams", 10_000)))
+    assert report.RATIO_TO_STREAMS.findall(report.README.read_text("utf-8")) == [
+        "7.7 times the warm rate of Kafka Streams"
+    ]
+
+
+def test_a_row_beside_the_release_has_a_ratio_only_with_both_figures() -> None:
+    assert release.row("start", {"old": 6.0, "new": 3.0}) == ["start", 6.0, 3.0, 0.5]
+    assert release.row("start", {"old": None, "new": 3.0}) == ["start", None, 3.0, None]
 
 
 def test_a_run_with_a_wrong_missing_repeated_or_unreadable_decision_does_not_count() -> None:

@@ -1,0 +1,39 @@
+"""A lane of fenced calls, with an undo, a journal and a log in a file."""
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from itertools import count
+from pathlib import Path
+
+from bench.calls.durable import lanes
+from epochfence.agents import Fence, fenced
+
+
+async def undo(call: object) -> None:
+    """No call is given up, so this never runs."""
+    raise SystemExit("a call was undone")
+
+
+@fenced(undo=undo, timeout=lanes.STEP_TIMEOUT_S)
+async def step(lane: str) -> bool:
+    """The tool."""
+    return await lanes.tool(lane)
+
+
+@asynccontextmanager
+async def started() -> AsyncIterator[lanes.Lane]:
+    """The fence starts its processor."""
+    async with Fence.open([step], connection=f"file:{Path('log').resolve()}", journal="journal.sqlite") as fence:
+
+        async def lane(name: str) -> int:
+            for steps in count(1):
+                with fence.step(name, step=steps, tool_call_id="call_0"):
+                    if not await step(name):
+                        break
+            return steps
+
+        yield lane
+
+
+if __name__ == "__main__":
+    lanes.main(started())

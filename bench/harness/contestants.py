@@ -1,0 +1,90 @@
+"""Who is measured, and how each is started."""
+
+import sys
+import uuid
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from bench.harness import java_program
+from bench.harness.processes import ROOT
+from bench.harness.report import count
+from bench.harness.stage import Stage
+
+_OWN_JAVA_OPTIONS = {"JDK_JAVA_OPTIONS": ""}
+"""Inherited options would change what is measured, and Java does not start with two collectors."""
+_HEAP = ("-Xms4g", "-Xmx4g")
+
+
+@dataclass(frozen=True)
+class Contestant:
+    """`command` makes the command line that decides what is on a stage, with its files in a directory.
+
+    `readies` is how often it says `ready`.
+    """
+
+    name: str
+    command: Callable[[Stage, Path], list[str]]
+    readies: int = 1
+    environment: dict[str, str] = field(default_factory=dict)
+    decides: bool = True
+    """False if it only copies its inputs."""
+
+
+def pass_through() -> Contestant:
+    """A transaction of librdkafka's in which nothing is decided: the ceiling."""
+    return Contestant(
+        "pass-through",
+        lambda stage, directory: [sys.executable, "-m", "bench.processor.pass_through", *stage.where],
+        decides=False,
+    )
+
+
+def ours(workers: int, commit_interval_ms: int | None = None, *, interpreted: bool = False) -> Contestant:
+    """The processor as a person starts it; `interpreted`: this tree's source, whatever was compiled."""
+
+    def command(stage: Stage, directory: Path) -> list[str]:
+        options = ["--workers", str(workers), "--metrics-address", "", *stage.where]
+        return [sys.executable, "-m", "epochfence", "run", *options]
+
+    name = f"epochfence, {count(workers, 'worker')}{', interpreted' if interpreted else ''}"
+    environment = {}
+    if commit_interval_ms is not None:
+        name += f", commits every {commit_interval_ms} ms"
+        environment["EPOCHFENCE_COMMIT_INTERVAL_MS"] = str(commit_interval_ms)
+    if interpreted:
+        environment["PYTHONPATH"] = str(ROOT / "processor")
+    return Contestant(name, command, readies=workers, environment=environment)
+
+
+def profiled(file: Path) -> Contestant:
+    """The processor with clocks at its parts, which it writes to `file` at the end."""
+
+    def command(stage: Stage, directory: Path) -> list[str]:
+        options = ["--worker", "0", "--metrics-address", "", *stage.where]
+        return [sys.executable, "-m", "bench.processor.profile_run", str(file), "run", *options]
+
+    return Contestant("epochfence, profiled", command)
+
+
+def kafka_streams(
+    threads: int, commit_interval_ms: int = 1_000, *, cache: bool = False, collector: str = "Parallel"
+) -> Contestant:
+    """The same fold as a processor of Kafka Streams, exactly_once_v2. Each start is an application of its own."""
+
+    def command(stage: Stage, directory: Path) -> list[str]:
+        application = f"{stage.prefix}streams-{uuid.uuid4().hex[:6]}"
+        settings = {
+            "bootstrap.servers": stage.bootstrap,
+            "application.id": application,
+            "state.dir": directory / application,
+            "num.stream.threads": threads,
+            "commit.interval.ms": commit_interval_ms,
+            # A thread that waits for records does not commit. So it must not wait longer than the interval.
+            "poll.ms": min(100, max(1, commit_interval_ms)),
+            **({} if cache else {"statestore.cache.max.bytes": 0}),
+        }
+        told = [f"{name}={value}" for name, value in settings.items()]
+        return java_program.command([*_HEAP, f"-XX:+Use{collector}GC"], stage.prefix, str(stage.partitions), *told)
+
+    return Contestant(f"Kafka Streams, {count(threads, 'thread')}", command, environment=_OWN_JAVA_OPTIONS)

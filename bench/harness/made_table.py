@@ -1,0 +1,93 @@
+"""A table of any size without the hours in which it would have come about: written as the processor writes it."""
+
+import time
+from collections.abc import Iterator
+
+from confluent_kafka import Producer
+
+from bench.harness.stage import Stage
+from bench.harness.workload import random_bodies
+from epochfence.log.interface import TopicFacts
+from epochfence.log.kafka.options import OUTPUT_MESSAGE_MAX_BYTES, sender_config
+from epochfence.log.kafka.topic_facts import topic_facts
+from epochfence.log.running_hash import START
+from epochfence.log.topics import topic_name
+from epochfence.protocol.admission import Parameters
+from epochfence.protocol.decisions import Checkpoint, InputPosition, about_no_record
+from epochfence.protocol.events import Input, Result, ToolCall
+from epochfence.protocol.fold import fold
+from epochfence.protocol.records import CallRecord
+from epochfence.protocol.vocabulary import Orphans, Outcome, Policy, Reason
+from epochfence.wire.codec import CHECKPOINT_KEY, DecisionEncoder, encode_checkpoint, encode_record
+from epochfence.wire.routing import partition_of
+
+_FLUSH_EVERY = 100_000
+_RULES_VERSION = 3
+"""The last release must start on the table too."""
+_MAX_BODY_BYTES = Parameters().max_body_bytes
+
+
+def write(stage: Stage, calls: int, *, closed: bool, body_bytes: int) -> None:
+    """Write a table of `calls` calls, and of each partition the one decision whose checkpoint says that it is whole."""
+    now_ms = time.time_ns() // 1_000_000
+    producer = Producer(
+        {
+            **sender_config(stage.settings, stage.bootstrap),
+            "linger.ms": 20,
+            "batch.size": 1_000_000,
+            "queue.buffering.max.messages": 2 * _FLUSH_EVERY,
+            "queue.buffering.max.kbytes": 524_288,
+            "message.max.bytes": OUTPUT_MESSAGE_MAX_BYTES,
+        }
+    )
+    table = topic_name(stage.prefix, "epoch-table")
+    for number, record in enumerate(_records(calls, now_ms, closed, body_bytes)):
+        key = record.call_id.encode()
+        producer.produce(table, encode_record(record), key, partition_of(key, stage.partitions))
+        if number % _FLUSH_EVERY == 0:
+            producer.flush()
+    facts = topic_facts(stage.admin, stage.prefix)
+    encoder = DecisionEncoder(_RULES_VERSION)
+    for partition in range(stage.partitions):
+        checkpoint = _checkpoint(facts, now_ms)
+        at = Input(facts.input_topics[0], partition, 0, now_ms, "")
+        body = encoder.body(about_no_record(None, "", at, 1, Reason.UNDECODABLE, False, _RULES_VERSION))
+        producer.produce(table, encode_checkpoint(checkpoint), CHECKPOINT_KEY, partition)
+        producer.produce(facts.decisions_topic, encoder.value(body, encoder.tail(now_ms, checkpoint)), b"", partition)
+    producer.flush()
+
+
+def _records(calls: int, now_ms: int, closed: bool, body_bytes: int) -> Iterator[CallRecord]:
+    bodies = random_bodies(body_bytes)
+    for number in range(calls):
+        call_id = f"{number:032x}"
+        body = bodies[number % len(bodies)]
+        call = ToolCall(
+            f"{call_id}/open", call_id, "reserve_seat", body, f"key-{call_id}", 2_592_000_000, Policy.COMPENSATE,
+            Orphans.REPORT, 8, "gateway", "planner-1", now_ms,
+        )  # fmt: skip
+        at = Input("tool-calls", 0, number, now_ms, call.event_id)
+        record, _ = fold(None, call, at, 1, _MAX_BODY_BYTES)
+        if closed:
+            result = Result(
+                f"{call_id}/result", call_id, 1, number, f"{call_id}/1", Outcome.SUCCESS, body, "gateway-1", now_ms
+            )
+            record, _ = fold(record, result, at, 1, _MAX_BODY_BYTES)
+        assert record is not None
+        if closed:
+            record.closed_at_ms = now_ms
+        yield record
+
+
+def _checkpoint(facts: TopicFacts, now_ms: int) -> Checkpoint:
+    parameters = Parameters()
+    return Checkpoint(
+        seq=1,
+        inputs=tuple(InputPosition(*known, 0) for known in zip(facts.input_topics, facts.input_topic_ids, strict=True)),
+        decisions_topic_id=facts.decisions_topic_id,
+        partition_count=facts.partition_count,
+        stream_time_ms=now_ms,
+        retention_ms=parameters.retention_ms,
+        max_body_bytes=parameters.max_body_bytes,
+        chain=START,
+    )

@@ -1,0 +1,77 @@
+"""How figures get into docs/performance.md: each section stands between two markers, and noise is left out."""
+
+import argparse
+import re
+import statistics
+from collections.abc import Iterable, Sequence
+
+from bench.harness.processes import ROOT
+
+PAGE = ROOT / "docs" / "performance.md"
+README = ROOT / "README.md"
+RATIO_TO_STREAMS = re.compile(r"[\d.]+ times the warm rate of Kafka Streams")
+"""The README repeats these words of the section `small`."""
+END = "<!-- end of the measured part -->"
+MOST_SPREAD = 1.3
+"""A figure is noise if its highest round is more than this times its lowest."""
+
+Cell = str | int | float | None
+
+
+def begin(section: str) -> str:
+    """The marker in front of a section."""
+    return f"<!-- made by `python -m bench --write {section}` -->"
+
+
+def write(section: str, text: str) -> None:
+    """Replace one section of the page."""
+    before, marker, rest = PAGE.read_text("utf-8").partition(begin(section))
+    _, end, after = rest.partition(END)
+    if not end:
+        raise SystemExit(f"{PAGE} has no section between {begin(section)} and {END}")
+    PAGE.write_text(f"{before}{marker}\n\n{text.strip()}\n\n{END}{after}", "utf-8")
+
+
+def write_ratio_to_readme(text: str) -> None:
+    """Give the README the ratio to Kafka Streams that this section states. A section without one changes nothing."""
+    stated = RATIO_TO_STREAMS.search(text)
+    if stated is not None:
+        README.write_text(RATIO_TO_STREAMS.sub(stated[0], README.read_text("utf-8")), "utf-8")
+
+
+def steady(rounds: Iterable[float | None]) -> float | None:
+    """The median of the rounds. None if a round has no figure, or if the rounds differ too much."""
+    given = list(rounds)
+    values = [value for value in given if value is not None]
+    if not values or len(values) < len(given) or min(values) <= 0 or max(values) > MOST_SPREAD * min(values):
+        return None
+    return float(statistics.median(values))
+
+
+def table(head: Sequence[str], rows: Sequence[Sequence[Cell]]) -> str:
+    """A table of Markdown, without the columns that have no figure."""
+    kept = [number for number in range(len(head)) if any(row[number] is not None for row in rows)]
+    lines = [head, ["---"] * len(head), *rows]
+    return "".join(f"| {' | '.join(cell(line[number]) for number in kept)} |\n" for line in lines)
+
+
+def cell(value: Cell) -> str:
+    """A count is exact. A measured figure has two digits, because a third one would be noise."""
+    if value is None:
+        return "–"
+    if isinstance(value, float):
+        rounded = float(f"{value:.2g}")
+        return f"{rounded:,.0f}" if rounded >= 10 else f"{rounded:#.2g}"
+    return f"{value:,}" if isinstance(value, int) else value
+
+
+def positive(text: str) -> int:
+    """The value of an option that counts something."""
+    if not text.isdecimal() or int(text) < 1:
+        raise argparse.ArgumentTypeError(f"{text!r} is not a whole number from 1")
+    return int(text)
+
+
+def count(number: int, what: str) -> str:
+    """Such as `1 round` and `2 rounds`."""
+    return f"{number:,} {what}{'' if number == 1 else 's'}"
