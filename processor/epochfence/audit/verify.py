@@ -68,7 +68,7 @@ from epochfence.protocol.partition import Partition
 from epochfence.protocol.seal import Head
 from epochfence.protocol.vocabulary import RULES_VERSION, Reason, Verdict
 from epochfence.replay.sealed_runs import LoggedDecision
-from epochfence.replay.walk import InputRecord, Inputs, Place, Skipped, Walk, unknown_schema
+from epochfence.replay.walk import InputRecord, Inputs, InputSearch, Skipped, Walk, unknown_schema
 from epochfence.system.gc_tuning import spare_the_collector
 from epochfence.wire.codec import (
     EventDecoder,
@@ -130,15 +130,15 @@ class Answers:
         expected = 0 if number is None else self._walk.inputs.next_offsets[number]
         place, said, skipped = self._walk.answer(decision)
         self.undecided(skipped)
-        if place is Place.NO_INPUT:
+        if place is InputSearch.NO_INPUT:
             self._no_input(logged, decision)
-        elif place is Place.DECIDED:
+        elif place is InputSearch.DECIDED:
             what = f"{at.topic}@{at.offset} was decided before, or skipped"
             differing = difference("input.offset", at.offset, expected)
             self._report(FindingKind.DOUBLE_DECISION, logged.offset, decision, what, *differing)
-        elif place is Place.DELETED:
+        elif place is InputSearch.DELETED:
             self.deleted += 1
-        elif place is Place.NOWHERE:
+        elif place is InputSearch.NOWHERE:
             assert number is not None
             what = f"it answers {at.topic}@{at.offset}, where there is no record"
             differing = difference("input.offset", at.offset, self._walk.inputs.head_offset(number))
@@ -148,7 +148,7 @@ class Answers:
             what = f"it answers {at.topic}@{at.offset} at {at.timestamp_ms} ms, and the record has {came_ms} ms"
             differing = difference("input.timestamp_ms", at.timestamp_ms, came_ms)
             self._report(FindingKind.MISSING_INPUT, logged.offset, decision, what, *differing)
-        return said, said is None and place is not Place.DECIDED
+        return said, said is None and place is not InputSearch.DECIDED
 
     def _no_input(self, logged: LoggedDecision, decision: Decision) -> None:
         at = decision.input

@@ -35,7 +35,7 @@ from epochfence.protocol.vocabulary import (
     Status,
     Verdict,
 )
-from epochfence.replay.walk import InputRecord, Inputs, Place, Walk, unknown_schema
+from epochfence.replay.walk import InputRecord, Inputs, InputSearch, Walk, unknown_schema
 from epochfence.wire.codec import event_decoders
 from epochfence.wire.routing import partition_of
 
@@ -421,10 +421,10 @@ class _Comparison:
         if decision.reason is Reason.REPAIRED:
             return None  # about deleted records, without an event
         place, answered, _ = self._walk.answer(decision)
-        if place is Place.NOWHERE:
+        if place is InputSearch.NOWHERE:
             self._walk.inputs.extend()  # written while the log was read
             place, answered, _ = self._walk.answer(decision)
-        if answered is None and place is not Place.DELETED:
+        if answered is None and place is not InputSearch.DELETED:
             raise self._contradiction(decision, "it answers a record that does not exist")
         if is_marked(decision):
             return None

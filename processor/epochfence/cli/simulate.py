@@ -13,7 +13,7 @@ from epochfence.cli.fold import RulesVersion, parameters_in_force
 from epochfence.errors import UsageError
 from epochfence.simulation.controls import WHAT_IS_WRONG, control_named
 from epochfence.simulation.policies import LEGEND, narrow, side_by_side, table
-from epochfence.simulation.simulate import Run, as_json, report
+from epochfence.simulation.simulate import TraceResult, as_json, report
 from epochfence.simulation.simulate import simulate as run_trace
 from epochfence.simulation.traces import ALL, EIGHT, TEMPLATE, Trace, from_chunks, named
 from epochfence.text.input import chunks_of
@@ -91,7 +91,7 @@ def simulate(
     raise typer.Exit(min(_print(runs, as_one_json), MAX_EXIT_CODE))
 
 
-def _print(runs: list[Run], as_one_json: bool) -> int:
+def _print(runs: list[TraceResult], as_one_json: bool) -> int:
     """Print the runs. Returns the number of failed ones."""
     failed = sum(bool(run.failures) for run in runs)
     if as_one_json:
@@ -131,7 +131,7 @@ def _traces(
     return ALL if everything else EIGHT
 
 
-def _name_what_is_no_event(run: Run) -> None:
+def _name_what_is_no_event(run: TraceResult) -> None:
     if len(run.not_events) == len(run.trace.lines):
         why = f": line 1: {run.not_events[0][1]}" if run.not_events else ": it is empty"
         raise UsageError(f"no line of {run.trace.name} is an event{why}")

@@ -17,7 +17,8 @@ from dataclasses import dataclass
 from itertools import islice
 
 from epochfence.call_view import CallView, State, state_after
-from epochfence.clients.connections.interface import Connection, LooksBack
+from epochfence.clients.connections.interface import Connection
+from epochfence.clients.connections.log_reader import reader_of
 from epochfence.clients.handlers import call_function
 from epochfence.clients.round_trip import end_tasks
 from epochfence.errors import EpochfenceError, must_be_function
@@ -37,7 +38,8 @@ AttentionFunction = Callable[[Story], object]
 _AT_ONCE = 16
 _LOOK_BACK_S = 30.0
 _FUNCTION_S = 60.0
-_RETRY_FIRST_S, _RETRY_MAX_S = 1.0, 60.0
+_RETRY_FIRST_S = 1.0
+_RETRY_MAX_S = 60.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,36 +112,43 @@ class Attention:
         """Note the positions that an earlier start has stored. That start may have raised alarms."""
         self._is_resumed = bool(positions)
 
-    def take(self, found: CommittedDecision) -> None:
+    def take(self, committed: CommittedDecision) -> None:
         """Take the next decision of its partition."""
-        decision = found.decision
+        decision = committed.decision
         call = self._troubled.get(decision.call_id)
         if call is None or not call.is_continued_by(decision):
-            self._take_untroubled(found)
+            self._take_untroubled(committed)
         elif call.take(decision):
-            self._follow_change(call, found)
+            self._follow_change(call, committed)
 
-    def _take_untroubled(self, found: CommittedDecision) -> None:
-        decision = found.decision
+    def _take_untroubled(self, committed: CommittedDecision) -> None:
+        """Begin to follow a call if it needs a person now.
+
+        After a restart, a call that ends may have had its alarm from the earlier start. So it is queued for an
+        all-clear, unless this start has read that it was given up.
+        """
+        decision = committed.decision
         state = state_after(decision)
         if state is State.NEEDS_A_PERSON and self._is_ours(decision.tool or ""):
             call = self._troubled[decision.call_id] = CallView.of(decision.call_id, [decision])
-            self._follow_change(call, found)
+            self._follow_change(call, committed)
         elif state is not None and self._gives_all_clear and self._is_resumed and self._is_ours(decision.tool or ""):
             if _gives_up(decision):
                 self._given_up.add(decision.call_id)
             elif decision.event is EventType.COMPENSATION and not state.is_open:
                 if decision.call_id not in self._given_up:
-                    self._queue(found)  # its story will show whether it has needed a person
+                    self._queue(committed)  # its story will show whether it has needed a person
                 self._given_up.discard(decision.call_id)
 
-    def _follow_change(self, call: CallView, found: CommittedDecision) -> None:
+    def _follow_change(self, call: CallView, committed: CommittedDecision) -> None:
+        """Queue the alarm of a call that needs a person. Otherwise drop a waiting alarm, and queue the all-clear at its
+        end."""
         call_id = call.call_id
         if call.state is State.NEEDS_A_PERSON:
             self._unlogged[call_id] = call.tool
             if self._is_resumed and not self._has_caught_up:
                 self._note_alarm(call_id)
-            self._queue(found)
+            self._queue(committed)
             return
         self._unlogged.pop(call_id, None)
         self._untold.pop(call_id, None)
@@ -149,16 +158,16 @@ class Attention:
         del self._troubled[call_id]
         self._given_up.discard(call_id)
         if call_id in self._alarmed:
-            self._queue(found)
+            self._queue(committed)
 
     def _note_alarm(self, call_id: str) -> None:
         if self._gives_all_clear:
             self._alarmed.add(call_id)
 
-    def _queue(self, found: CommittedDecision) -> None:
+    def _queue(self, committed: CommittedDecision) -> None:
         if self._function is not None:
-            self._untold[found.decision.call_id] = found
-            self._untried.add(found.decision.call_id)
+            self._untold[committed.decision.call_id] = committed
+            self._untried.add(committed.decision.call_id)
 
     def tell(self) -> None:
         """Begin to tell the calls. Call this when `take` has got all committed decisions."""
@@ -175,8 +184,8 @@ class Attention:
     def held(self, positions: Mapping[int, int]) -> dict[int, int]:
         """The positions, moved back to the first decision of each partition that is not told yet."""
         earliest = dict(positions)
-        for found in self._untold.values():
-            earliest[found.partition] = min(found.offset, earliest.get(found.partition, found.offset))
+        for committed in self._untold.values():
+            earliest[committed.partition] = min(committed.offset, earliest.get(committed.partition, committed.offset))
         return earliest
 
     async def finish(self) -> None:
@@ -190,11 +199,13 @@ class Attention:
         await end_tasks([] if self._telling is None else [self._telling])
 
     async def _tell_all(self) -> None:
+        """Call the user's function for the queued calls, 16 at a time. If only failed ones are left, pause between
+        rounds."""
         pause_s = _RETRY_FIRST_S
         try:
             while self._untold:
                 self._wake.clear()
-                waiting = (found for found in self._untold.values() if self._is_next(found))
+                waiting = (committed for committed in self._untold.values() if self._is_next(committed))
                 batch = list(islice(waiting, _AT_ONCE))
                 told = await asyncio.gather(*map(self._tell_one, batch))
                 self._tried.set()
@@ -206,36 +217,39 @@ class Attention:
         finally:
             self._tried.set()
 
-    def _is_next(self, found: CommittedDecision) -> bool:
+    def _is_next(self, committed: CommittedDecision) -> bool:
         """A new call comes before a second try."""
-        return not self._untried or found.decision.call_id in self._untried
+        return not self._untried or committed.decision.call_id in self._untried
 
-    async def _tell_one(self, found: CommittedDecision) -> bool:
-        call_id = found.decision.call_id
+    async def _tell_one(self, committed: CommittedDecision) -> bool:
+        """Try to tell one call, and return whether that worked. After an error it goes to the end of the queue."""
+        call_id = committed.decision.call_id
         is_told = True
         try:
-            await self._call_function(found)
+            await self._call_function(committed)
         except Exception as error:  # noqa: BLE001 - the function is the user's
             log.error("on_attention raised, and is called again later", call_id=call_id, error=type(error).__name__)
             is_told = False
-        if self._untold.get(call_id) is found:
+        if self._untold.get(call_id) is committed:
             self._untried.discard(call_id)
             del self._untold[call_id]
             if is_told:
                 self._moved()
             else:
-                self._untold[call_id] = found  # behind the others
+                self._untold[call_id] = committed  # behind the others
         return is_told
 
-    async def _call_function(self, found: CommittedDecision) -> None:
+    async def _call_function(self, committed: CommittedDecision) -> None:
+        """Read the call's story, and give it to the user's function as an alarm, or as the all-clear of an earlier
+        alarm."""
         assert self._function is not None
-        call_id = found.decision.call_id
-        if self._untold.get(call_id) is not found:
+        call_id = committed.decision.call_id
+        if self._untold.get(call_id) is not committed:
             return  # a newer decision has come since the batch was chosen
         is_alarm = call_id in self._troubled
         if is_alarm:
             self._note_alarm(call_id)
-        story = await story_up_to(self._connection, found)
+        story = await story_up_to(self._connection, committed)
         has_had_alarm = call_id in self._alarmed or story.has_needed_a_person
         if is_alarm or (has_had_alarm and not story.state.is_open):
             async with timeout(_FUNCTION_S):
@@ -254,16 +268,15 @@ def log_options(connection: Connection) -> str:
     return str(getattr(connection, "log_options", ""))
 
 
-async def story_up_to(connection: Connection, found: CommittedDecision) -> Story:
+async def story_up_to(connection: Connection, committed: CommittedDecision) -> Story:
     """The story of a call up to this decision. If earlier records cannot be read in time, it lacks their facts."""
-    story = Story(found.decision.call_id, log_options=log_options(connection))
-    incarnation = found.decision.incarnation
+    story = Story(committed.decision.call_id, log_options=log_options(connection))
+    incarnation = committed.decision.incarnation
     with suppress(EpochfenceError, TimeoutError):
         async with timeout(_LOOK_BACK_S):
             if incarnation is not None:
-                story.take_tool_call(await connection.tool_call(found.partition, incarnation))
-            if isinstance(connection, LooksBack):
-                for earlier in await connection.decisions_before(found, lambda _: False):
-                    story.take(earlier.decision)
-    story.take(found.decision)
+                story.take_tool_call(await connection.tool_call(committed.partition, incarnation))
+            for earlier in await reader_of(connection).decisions_before(committed, lambda _: False):
+                story.take(earlier.decision)
+    story.take(committed.decision)
     return story

@@ -285,6 +285,7 @@ class Compensator(DispatchLoop):
         )
 
     def _log_remaining_work(self) -> None:
+        """Warn at the end if calls are not undone yet, or if undecided events may still release an undo."""
         calls = self._calls_to_undo()
         if calls:
             what = "the compensator stops before all calls are undone"
@@ -334,7 +335,7 @@ class Compensator(DispatchLoop):
         if done is not None:
             self._erase_later(done)
             await self._answer(opened, done.execution_id, Outcome.OK, done.payload)
-        elif self._open.standing(opened.call_id, opened.token) is not None:
+        elif self._open.under_token(opened.call_id, opened.token) is not None:
             await self._compensate(function, opened, dispatch)
 
     def _erase_later(self, done: Done) -> None:
@@ -395,6 +396,7 @@ class Compensator(DispatchLoop):
     async def _answer(
         self, opened: OpenDispatch, execution_id: str, outcome: Outcome, payload: bytes | None, why: str = ""
     ) -> None:
+        """Send a Compensation under the dispatch's token. `why` is the reason of a failed or unknown outcome."""
         event = Compensation(
             new_id(why),
             opened.call_id,

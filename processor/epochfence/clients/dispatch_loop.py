@@ -330,10 +330,10 @@ class DispatchLoop(ABC):
     def _enqueue_fresh(self) -> None:
         """Queue the dispatches that have opened since the last time. If most turns are of ended dispatches, drop
         these."""
-        for opened in self._open.fresh():
+        for opened in self._open.take_fresh():
             self._enqueue(opened)
         if len(self._queue) > 2 * len(self._open) + _STALE_MAX:
-            self._queue = [turn for turn in self._queue if self._open.standing(turn.call_id, turn.token)]
+            self._queue = [turn for turn in self._queue if self._open.under_token(turn.call_id, turn.token)]
             heapify(self._queue)
 
     def _enqueue(self, opened: OpenDispatch) -> None:
@@ -348,7 +348,7 @@ class DispatchLoop(ABC):
                 self._wake_at(self._queue[0].not_before_s)
                 return None
             turn = heappop(self._queue)
-            opened = self._open.standing(turn.call_id, turn.token)
+            opened = self._open.under_token(turn.call_id, turn.token)
             if opened is None or (self._last_calls is not None and turn.call_id not in self._last_calls):
                 continue
             if self.one_at_a_time_of_a_call and turn.call_id in self._running.values():
@@ -394,7 +394,7 @@ class DispatchLoop(ABC):
 
     async def _dispatch(self, opened: OpenDispatch) -> Dispatch:
         """The dispatch with its bodies. Large bodies are read again from the log."""
-        dispatch = self._open.let_go(opened)
+        dispatch = self._open.take_bodies(opened)
         if dispatch is None:
             committed = await retry(lambda: self._connection.decision(opened.partition, opened.seq))
             dispatch = committed.decision.dispatch

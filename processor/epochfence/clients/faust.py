@@ -255,6 +255,7 @@ class _CommittedThread(driver.AIOKafkaConsumerThread):
     """Faust's consumer thread, but always with `read_committed`. Faust itself uses it only for exactly-once apps."""
 
     def _create_worker_consumer(self, transport: Any) -> Any:
+        """Create Faust's consumer with read_committed. Raises UsageError if this version of Faust ignores that."""
         consumer: Any = self.consumer
         before = consumer.in_transaction
         consumer.in_transaction = True  # only the isolation level depends on it here
@@ -302,7 +303,7 @@ class _CommittedConsumer(driver.Consumer):
             await super().seek(partition, offset)
 
     async def seek_wait(self, partitions: Any) -> None:
-        """See `seek`."""
+        """Move several partitions, and note the offsets, so that their seals can begin again there."""
         with self._seeking(partitions):
             await super().seek_wait(partitions)
 
@@ -322,6 +323,10 @@ class _CommittedConsumer(driver.Consumer):
         return {place: records for place, records in counting.items() if records}
 
     async def _that_count(self, place: Any, records: list[Any]) -> list[Any]:
+        """Of these records of a partition, those that a checkpoint seals. Raises LogError if decisions are missing.
+
+        Records of other topics than `decisions` pass unchanged.
+        """
         transport: Any = self.transport
         topic = transport.decision_topics.get(place.topic)
         if topic is None or not records:

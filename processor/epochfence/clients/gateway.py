@@ -135,7 +135,7 @@ class ToolGateway(DispatchLoop):
         for start, answer in list(self._unread.values()):
             self._start_task(self._send(start, answer))
         for key, start in self._unanswered.items():
-            opened = self._open.standing(*key)
+            opened = self._open.under_token(*key)
             if opened is not None and opened.tool in self._idempotent:
                 self._to_run_again[key] = start
             else:
@@ -147,7 +147,7 @@ class ToolGateway(DispatchLoop):
 
     def _answer_fenced_repetitions(self) -> None:
         """Answer UNKNOWN for starts that were fenced before they could run again."""
-        for key in [key for key in self._to_run_again if self._open.standing(*key) is None]:
+        for key in [key for key in self._to_run_again if self._open.under_token(*key) is None]:
             self._answer_unknown(self._to_run_again.pop(key))
 
     async def _end(self) -> None:
@@ -183,7 +183,7 @@ class ToolGateway(DispatchLoop):
         start = Start(opened.call_id, opened.token, new_id(), opened.decided_at_ms)
         if not await self._claim_start(start, opened):
             return
-        if self._open.standing(opened.call_id, opened.token) is None:
+        if self._open.under_token(opened.call_id, opened.token) is None:
             await self._answer_not_run(start)
             return
         run = ToolRun(

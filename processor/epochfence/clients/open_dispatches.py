@@ -56,7 +56,7 @@ class OpenDispatches:
         self._offsets: dict[int, dict[int, None]] = {}
         """Partition -> offsets of its open dispatches, ascending."""
         self._fresh: dict[str, OpenDispatch] = {}
-        """call_id -> dispatch that `fresh` has not returned yet."""
+        """call_id -> dispatch that `take_fresh` has not returned yet."""
         self._next_offsets: dict[int, int] = {}
 
     def __len__(self) -> int:
@@ -65,17 +65,17 @@ class OpenDispatches:
     def __iter__(self) -> Iterator[OpenDispatch]:
         return iter(self._of_call.values())
 
-    def take(self, found: CommittedDecision) -> None:
+    def take(self, committed: CommittedDecision) -> None:
         """Take the next decision of its partition."""
-        decision = found.decision
+        decision = committed.decision
         if decision.status is None:  # it is about no call
             return
-        standing = self._of_call.get(decision.call_id)
-        if standing is not None and ends_dispatch(decision, standing.action, standing.token):
-            self._drop(standing)
+        opened = self._of_call.get(decision.call_id)
+        if opened is not None and ends_dispatch(decision, opened.action, opened.token):
+            self._drop(opened)
         dispatch = released_by(decision)
         if dispatch is not None and self._wanted(dispatch):
-            self._add(found, dispatch)
+            self._add(committed, dispatch)
 
     def read_up_to(self, next_offsets: Mapping[int, int]) -> None:
         """Set for each partition the offset up to which `take` has got all decisions."""
@@ -88,20 +88,21 @@ class OpenDispatches:
 
     def leave(self, call_id: str, token: FenceToken) -> None:
         """End a dispatch that gets no answer."""
-        if (opened := self.standing(call_id, token)) is not None:
+        if (opened := self.under_token(call_id, token)) is not None:
             self._drop(opened)
 
-    def _add(self, found: CommittedDecision, dispatch: Dispatch) -> None:
+    def _add(self, committed: CommittedDecision, dispatch: Dispatch) -> None:
+        """Open a dispatch. Its bodies stay in memory only if they fit below the limit."""
         fits = self._held_bytes + _body_bytes(dispatch) <= self._held_max_bytes
         opened = OpenDispatch(
-            found.decision.call_id,
+            committed.decision.call_id,
             dispatch.action,
             dispatch.tool,
             FenceToken(dispatch.incarnation, dispatch.epoch),
-            found.partition,
-            found.offset,
-            found.decision.seq,
-            found.timestamp_ms,
+            committed.partition,
+            committed.offset,
+            committed.decision.seq,
+            committed.timestamp_ms,
             dispatch.attempt,
             dispatch.timeout_ms,
             dispatch if fits else None,
@@ -117,17 +118,17 @@ class OpenDispatches:
         if self._fresh.get(opened.call_id) is opened:
             del self._fresh[opened.call_id]
 
-    def fresh(self) -> Iterator[OpenDispatch]:
+    def take_fresh(self) -> Iterator[OpenDispatch]:
         """The dispatches that were not returned before, in the order of their decisions."""
         while self._fresh:
             yield self._fresh.pop(next(iter(self._fresh)))
 
-    def standing(self, call_id: str, token: FenceToken) -> OpenDispatch | None:
+    def under_token(self, call_id: str, token: FenceToken) -> OpenDispatch | None:
         """The dispatch with this token, or None if it is not open."""
         opened = self._of_call.get(call_id)
         return opened if opened is not None and opened.token == token else None
 
-    def let_go(self, opened: OpenDispatch) -> Dispatch | None:
+    def take_bodies(self, opened: OpenDispatch) -> Dispatch | None:
         """Return the dispatch with its bodies, and remove the bodies from memory. None if they were not there."""
         dispatch = opened.dispatch
         self._held_bytes -= opened.held_bytes

@@ -113,6 +113,8 @@ class Transactions:
                 log.info("a transaction is run again", state=state, kind=type(error.orig).__name__)
 
     def _connect(self) -> Connection:
+        """A connection from the engine's pool. The pool is emptied after a fork, and if it has given a dead
+        connection."""
         if os.getpid() != self._process:  # a forked process must not use its parent's connections
             self._engine.dispose(close=False)
             self._process = os.getpid()

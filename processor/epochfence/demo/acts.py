@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from epochfence.audit.archive import ClusterArchive, read_decisions
 from epochfence.audit.verify import prove
 from epochfence.demo.fenced import act_fenced
-from epochfence.demo.journal import Journal, Step
+from epochfence.demo.journal import SceneJournal, SceneStep
 from epochfence.demo.naive import LastWriter, NaiveCompensator, NaivePlanner, NaiveTool, Participant, Scene
 from epochfence.demo.stage import act
 from epochfence.demo.story import IN_TIME, LATE, writes
@@ -21,7 +21,7 @@ from epochfence.settings import Settings
 _SCENE_TIMEOUT_S = 45.0
 _PARTITIONS = load_topic_specs()["decisions"].partitions
 
-Show = Callable[[Step], None]
+Show = Callable[[SceneStep], None]
 
 
 @dataclass(frozen=True)
@@ -65,7 +65,7 @@ def _decisions(archive: ClusterArchive, number: int) -> Iterator[Decision]:
 
 def _scene(settings: Settings, bootstrap: str, show: Show, check: Callable[[], None]) -> Scene:
     world = World()
-    return Scene(settings, bootstrap, _PARTITIONS, world, Journal(world, show, check))
+    return Scene(settings, bootstrap, _PARTITIONS, world, SceneJournal(world, show, check))
 
 
 @contextmanager

@@ -12,7 +12,7 @@ from epochfence.clients.gateway import ToolGateway
 from epochfence.clients.handlers import ToolRun
 from epochfence.clients.journal.file import MemoryJournal
 from epochfence.clients.planner import Planner, Terms
-from epochfence.demo.journal import Place
+from epochfence.demo.journal import RecordPlace
 from epochfence.demo.naive import Scene
 from epochfence.demo.story import CALLS, DEADLINE_MS, IN_TIME, LATE, SLOW_ANSWER_MS, TOOL, Call, conclude, writes
 from epochfence.demo.world import Record
@@ -139,7 +139,7 @@ class _Telling:
     async def append(self, event: Event) -> Appended:
         async with self._lock:
             at = await self._connection.append(event)
-            place = Place(at.topic.removeprefix(self.prefix), at.partition, at.offset)
+            place = RecordPlace(at.topic.removeprefix(self.prefix), at.partition, at.offset)
             who, what = _in_words(event)
             self._scene.journal.tell(event.call_id, who, what, send=lambda: place)
         return at
@@ -155,7 +155,7 @@ class _Telling:
 
     async def tell(self, found: CommittedDecision) -> None:
         async with self._lock:
-            self._scene.journal.tell_decision(found.decision, Place(DECISIONS, found.partition, found.offset))
+            self._scene.journal.tell_decision(found.decision, RecordPlace(DECISIONS, found.partition, found.offset))
 
 
 class _TellingWatch(Watch):

@@ -23,7 +23,7 @@ class Tone(Enum):
     BAD = "bad"
 
 
-class Place(NamedTuple):
+class RecordPlace(NamedTuple):
     """A record: topic without its prefix, partition, offset."""
 
     topic: str
@@ -35,29 +35,31 @@ class Place(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Step:
+class SceneStep:
     """An action of a participant. `at_ms` counts from the beginning of the scene."""
 
     at_ms: int
     call_id: str
     who: str
     what: str
-    place: Place | None
+    place: RecordPlace | None
     sight: Sight
     tone: Tone
 
 
-class Journal:
+class SceneJournal:
     """The steps of a scene. `show` gets each step as it happens. `check` raises if the scene cannot continue."""
 
-    def __init__(self, world: World, show: Callable[[Step], None], check: Callable[[], None] = lambda: None) -> None:
-        self.steps: list[Step] = []
+    def __init__(
+        self, world: World, show: Callable[[SceneStep], None], check: Callable[[], None] = lambda: None
+    ) -> None:
+        self.steps: list[SceneStep] = []
         self._world = world
         self._show = show
         self._check = check
         self._began = time.monotonic()
         self._changed = threading.Condition()
-        self._decided: set[Place] = set()
+        self._decided: set[RecordPlace] = set()
         self._failure: EpochfenceError | None = None
 
     def tell(
@@ -67,7 +69,7 @@ class Journal:
         what: str,
         *,
         act: Callable[[], None] = lambda: None,
-        send: Callable[[], Place] | None = None,
+        send: Callable[[], RecordPlace] | None = None,
     ) -> None:
         """Record an action: `act` changes the world, `send` writes a record.
 
@@ -78,7 +80,7 @@ class Journal:
             place = None if send is None else send()
             self._add(call_id, who, what, place, Tone.PLAIN)
 
-    def tell_decision(self, decision: Decision, place: Place) -> None:
+    def tell_decision(self, decision: Decision, place: RecordPlace) -> None:
         """Record a decision. The first client that reads it does this before it acts."""
         with self._changed:
             if place not in self._decided:
@@ -86,10 +88,10 @@ class Journal:
                 tone = Tone.GOOD if decision.verdict in (Verdict.COMMIT, Verdict.REJECT) else Tone.PLAIN
                 self._add(decision.call_id, "processor", _in_words(decision), place, tone)
 
-    def _add(self, call_id: str, who: str, what: str, place: Place | None, tone: Tone) -> None:
+    def _add(self, call_id: str, who: str, what: str, place: RecordPlace | None, tone: Tone) -> None:
         at_ms = int((time.monotonic() - self._began) * 1000)
         sight = self._world.seen_by(call_id)
-        step = Step(at_ms, call_id, who, what, place, sight, Tone.BAD if sight.is_ghost else tone)
+        step = SceneStep(at_ms, call_id, who, what, place, sight, Tone.BAD if sight.is_ghost else tone)
         self.steps.append(step)
         self._show(step)
         self._changed.notify_all()

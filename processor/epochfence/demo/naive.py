@@ -9,7 +9,7 @@ from typing import Any
 
 from confluent_kafka import Consumer, KafkaError, Message, Producer, TopicPartition
 
-from epochfence.demo.journal import Journal, Place
+from epochfence.demo.journal import RecordPlace, SceneJournal
 from epochfence.demo.story import CALLS, DEADLINE_MS, SLOW_ANSWER_MS, TOOL, Call, write
 from epochfence.demo.world import Record, World
 from epochfence.engine.kafka.consumer_errors import fetch_fault, is_end_of_partition
@@ -38,7 +38,7 @@ class Scene:
     bootstrap: str
     partition_count: int
     world: World
-    journal: Journal
+    journal: SceneJournal
 
 
 class Participant:
@@ -56,18 +56,18 @@ class Participant:
 
     # ---- for the roles ------------------------------------------------------------------------------------------
 
-    def handle(self, value: Any, place: Place) -> None:
+    def handle(self, value: Any, place: RecordPlace) -> None:
         """Handle an event."""
 
     def tick(self) -> None:
         """Check the time."""
 
-    def send(self, event: Event) -> Place:
+    def send(self, event: Event) -> RecordPlace:
         """Write an event to its topic. Returns its place after the cluster has acknowledged it."""
-        outcome: list[KafkaError | Place] = []
+        outcome: list[KafkaError | RecordPlace] = []
 
         def delivered(error: KafkaError | None, message: Message) -> None:
-            outcome.append(error or Place(topic, message.partition() or 0, message.offset() or 0))
+            outcome.append(error or RecordPlace(topic, message.partition() or 0, message.offset() or 0))
 
         topic = TOPIC_OF_EVENT[type(event)]
         self._producer.produce(
@@ -75,7 +75,7 @@ class Participant:
         )
         self._producer.flush(ANSWER_TIMEOUT_S)
         answer = outcome[0] if outcome else None
-        if isinstance(answer, Place):
+        if isinstance(answer, RecordPlace):
             return answer
         what = f"write to {topic_name(self._prefix, topic)}"
         raise as_person_reads(what, answer) if answer is not None else no_answer(what, "it was not acknowledged")
@@ -120,7 +120,7 @@ class Participant:
             if fault is not None:
                 raise fault
             return
-        place = Place(topic, message.partition() or 0, message.offset() or 0)
+        place = RecordPlace(topic, message.partition() or 0, message.offset() or 0)
         self.handle(self._events[topic](message.key(), message.value()), place)
 
 
@@ -161,7 +161,7 @@ class NaivePlanner(Participant):
         what = f"asks for {call.seat}, deadline {DEADLINE_MS} ms"
         self.scene.journal.tell(call.call_id, "planner", what, send=lambda: self.send(event))
 
-    def handle(self, value: Event, place: Place) -> None:
+    def handle(self, value: Event, place: RecordPlace) -> None:
         if isinstance(value, ToolCall):
             self._deadlines[value.call_id] = (time.monotonic() + DEADLINE_MS / 1000, place.offset)
         else:
@@ -185,7 +185,7 @@ class NaiveTool(Participant):
         super().__init__(scene)
         self._under_way: list[tuple[float, Result]] = []
 
-    def handle(self, value: ToolCall, place: Place) -> None:
+    def handle(self, value: ToolCall, place: RecordPlace) -> None:
         call, world = CALLS[value.call_id], self.scene.world
         event_id = _new_id()
         answer = Result(
@@ -218,7 +218,7 @@ class NaiveCompensator(Participant):
 
     topics = ("timeouts",)
 
-    def handle(self, value: Timeout, place: Place) -> None:
+    def handle(self, value: Timeout, place: RecordPlace) -> None:
         assert value.incarnation is not None, "the naive planner tells it"
         world, call_id = self.scene.world, value.call_id
         key = f"{call_id}@{value.incarnation}"
@@ -244,7 +244,7 @@ class LastWriter(Participant):
 
     topics = ("results", "compensations")
 
-    def handle(self, value: Any, place: Place) -> None:
+    def handle(self, value: Any, place: RecordPlace) -> None:
         record = Record.HELD if isinstance(value, Result) else Record.RELEASED
         write(self.scene.journal, self.scene.world, value.call_id, record)
 

@@ -9,7 +9,7 @@ from rich.text import Text
 
 from epochfence.broker import ProvidedCluster, provide_cluster
 from epochfence.demo.acts import fenced_half, gather, naive_half
-from epochfence.demo.journal import Step, Tone
+from epochfence.demo.journal import SceneStep, Tone
 from epochfence.demo.stage import interruptible, own_prefix
 from epochfence.demo.verdict import Check, Evidence, seat
 from epochfence.engine.process.temporary_processor import Processor, topics
@@ -49,7 +49,7 @@ class Teller:
             self.say(_row([name for name, _ in _COLUMNS]), "dim")
         self._call_id = None
 
-    def step(self, step: Step) -> None:
+    def step(self, step: SceneStep) -> None:
         """Print a step."""
         if step.call_id != self._call_id:
             self._call_id = step.call_id

@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from typing import NamedTuple
 
-from epochfence.demo.journal import Journal
+from epochfence.demo.journal import SceneJournal
 from epochfence.demo.world import Record, World
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.vocabulary import CommittedBy, EventType, Outcome, Verdict
@@ -28,7 +28,7 @@ LATE = Call("7", "seat 12", tool_is_slow=True)
 CALLS = {call.call_id: call for call in (IN_TIME, LATE)}
 
 
-def conclude(journal: Journal, world: World, decision: Decision) -> None:
+def conclude(journal: SceneJournal, world: World, decision: Decision) -> None:
     """The application's conclusion from a committed decision."""
     if decision.verdict is Verdict.COMMIT:
         by_result = decision.committed_by is CommittedBy.RESULT
@@ -38,14 +38,14 @@ def conclude(journal: Journal, world: World, decision: Decision) -> None:
         journal.tell(decision.call_id, "application", "writes nothing: a rejection commits nothing")
 
 
-def write(journal: Journal, world: World, call_id: str, record: Record) -> None:
+def write(journal: SceneJournal, world: World, call_id: str, record: Record) -> None:
     """Write the application's record of a reservation."""
     ghost = world.seen_by(call_id)._replace(record=record).is_ghost
     what = f"writes {record}{': a ghost write' if ghost else ''}"
     journal.tell(call_id, "application", what, act=lambda: world.write_record(call_id, record))
 
 
-def writes(journal: Journal, call_id: str, times: int) -> Callable[[], bool]:
+def writes(journal: SceneJournal, call_id: str, times: int) -> Callable[[], bool]:
     """Whether the application has written about the call this many times."""
 
     def seen() -> bool:

@@ -18,16 +18,16 @@ from epochfence.protocol.decisions import Checkpoint, Decision
 from epochfence.protocol.ledgers import key_in_table, ledger_answer
 from epochfence.protocol.vocabulary import Reason
 from epochfence.replay.sealed_runs import LoggedDecision
-from epochfence.replay.walk import InputRecord, Inputs, Place, Walk
+from epochfence.replay.walk import InputRecord, Inputs, InputSearch, Walk
 from epochfence.wire.codec import EventDecoder, OutputDecoder
 
 _ADVISORY: Final = ("decided_at_ms", "checkpoint")
 _COMPARED: Final = tuple(field.name for field in fields(Decision) if field.name not in _ADVISORY)
 _PLACES: Final = {
-    Place.DELETED: "no record any more",
-    Place.DECIDED: "an earlier decision about it",
-    Place.NOWHERE: "nothing",
-    Place.NO_INPUT: "no such input of this partition",
+    InputSearch.DELETED: "no record any more",
+    InputSearch.DECIDED: "an earlier decision about it",
+    InputSearch.NOWHERE: "nothing",
+    InputSearch.NO_INPUT: "no such input of this partition",
 }
 
 

@@ -40,7 +40,7 @@ def logged_decision(record: LogRecord, decoder: OutputDecoder) -> LoggedDecision
     return LoggedDecision(record.offset, record.timestamp_ms, decision, None, record)
 
 
-class Run(NamedTuple):
+class DecisionRun(NamedTuple):
     """Decisions that one checkpoint seals, or void decisions (protocol, *The seal*)."""
 
     decisions: list[LoggedDecision]
@@ -74,7 +74,7 @@ class DecisionReader:
 
     def runs(
         self, bounds: Bounds, head: Head | None = None, goes_on: Callable[[], None] | None = None
-    ) -> Iterator[Run]:
+    ) -> Iterator[DecisionRun]:
         """The decisions in these offsets, one run at a time. A record that is no decision is a run of its own.
 
         `head` is the checkpoint before them, if it is known. If `goes_on` is given and the last transaction is not
@@ -88,17 +88,17 @@ class DecisionReader:
             for logged in self.read_to_checkpoint(bounds.high_watermark):
                 yield from _completed_runs(seal, logged)
         if seal.unsealed:
-            yield Run(seal.unsealed, False, seal.cut_off)
+            yield DecisionRun(seal.unsealed, False, seal.cut_off)
 
 
-def _completed_runs(seal: Seal[LoggedDecision], logged: LoggedDecision) -> Iterator[Run]:
+def _completed_runs(seal: Seal[LoggedDecision], logged: LoggedDecision) -> Iterator[DecisionRun]:
     """The runs that this decision completes."""
     if logged.decision is None:
-        yield Run([logged], True, seal.cut_off)
+        yield DecisionRun([logged], True, seal.cut_off)
         return
     sealed = seal.take(logged, logged.decision.seq, logged.decision.checkpoint)
     void = seal.take_void()
     if void:
-        yield Run(void, False, seal.cut_off)
+        yield DecisionRun(void, False, seal.cut_off)
     if sealed:
-        yield Run(sealed, True)
+        yield DecisionRun(sealed, True)

@@ -143,7 +143,7 @@ class Inputs:
 # ---- the record that a decision answers -------------------------------------------------------------------------
 
 
-class Place(Enum):
+class InputSearch(Enum):
     """The result of looking for the input record that a decision names."""
 
     NEXT = auto()
@@ -178,7 +178,7 @@ class InputRecord(NamedTuple):
 class Answered(NamedTuple):
     """The record that a decision answers. `said` is set if `place` is NEXT."""
 
-    place: Place
+    place: InputSearch
     said: InputRecord | None = None
     skipped: Skipped | None = None
     """Records before it that have no decision."""
@@ -207,18 +207,18 @@ class Walk:
         at, inputs = decision.input, self.inputs
         number = self.number_of(at)
         if number is None:
-            return Answered(Place.NO_INPUT)
+            return Answered(InputSearch.NO_INPUT)
         if 0 <= at.offset < inputs.next_offsets[number]:
-            return Answered(Place.DECIDED)
+            return Answered(InputSearch.DECIDED)
         if 0 <= at.offset < inputs.earliest[number]:
             inputs.pass_by(number, at.offset)
-            return Answered(Place.DELETED)
+            return Answered(InputSearch.DELETED)
         skipped = inputs.go_to(number, at.offset) if inputs.head_offset(number) != at.offset else None
         if inputs.head_offset(number) != at.offset:
-            return Answered(Place.NOWHERE, None, skipped)
+            return Answered(InputSearch.NOWHERE, None, skipped)
         record = inputs.take(number)
         assert record is not None
-        return Answered(Place.NEXT, self._said(number, record, decision), skipped)
+        return Answered(InputSearch.NEXT, self._said(number, record, decision), skipped)
 
     def number_of(self, at: Input) -> int | None:
         """The index of the input topic that a decision names; None if it is not an input of this partition."""

@@ -6,7 +6,7 @@ from typing import Any
 
 from epochfence.protocol.events import Compensation, Event, Result, Timeout
 from epochfence.protocol.fold import ROWS
-from epochfence.simulation.explorer import Counterexample, Explored, Happened
+from epochfence.simulation.explorer import Counterexample, CounterexampleStep, Explored
 from epochfence.simulation.explorer_events import WRONG_INCARNATION
 from epochfence.simulation.world import WHAT_IS_PROMISED, Settings
 from epochfence.wire.jsonl import to_json
@@ -124,7 +124,7 @@ def as_json(explored: Explored) -> dict[str, Any]:
     }
 
 
-def _line(step: Happened) -> str:
+def _line(step: CounterexampleStep) -> str:
     if step.step is None:
         return f"{step.actor}: {step.what}"
     decided = step.step.said or "an invariant of the fold broke"
@@ -172,7 +172,7 @@ def diagram(counterexample: Counterexample) -> str:
     return "\n".join(lines) + "\n"
 
 
-def _arrows(step: Happened) -> Sequence[str]:
+def _arrows(step: CounterexampleStep) -> Sequence[str]:
     if step.step is None:
         return [f"Note over {step.actor}: {_plain(step.what)}"]
     arrows = [f"{step.actor}->>processor: {_plain(step.what)}", f"Note over processor: {_plain(step.step.said)}"]

@@ -18,7 +18,7 @@ from epochfence.protocol.events import Compensation, Event, Result, ToolCall
 from epochfence.protocol.records import CallRecord
 from epochfence.protocol.vocabulary import Action, CommittedBy, Outcome, Status
 from epochfence.simulation import explorer_events
-from epochfence.simulation.explorer_fold import NO_RECORD, Folding, Step
+from epochfence.simulation.explorer_fold import NO_RECORD, Folding, FoldResult
 from epochfence.simulation.world import Asked, Executions, Outside, PendingAnswer, Settings, moves, start
 
 NO_BOUND = 2**62
@@ -30,13 +30,13 @@ State = tuple[int, int, int]
 """(record, outside, answers on their way): two numbers and a set of bits."""
 
 
-class Happened(NamedTuple):
+class CounterexampleStep(NamedTuple):
     """A step of a counterexample: a decided event, or an action of a participant."""
 
     actor: str
     what: str
     event: Event | None
-    step: Step | None
+    step: FoldResult | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,7 +44,7 @@ class Counterexample:
     """A shortest series of steps that breaks a property."""
 
     why: str
-    steps: tuple[Happened, ...]
+    steps: tuple[CounterexampleStep, ...]
 
 
 @dataclass(slots=True)
@@ -96,7 +96,7 @@ class Explorer:
         self._answers: list[Event] = []
         self._answer_bits: dict[PendingAnswer, int] = {}
         # Results that were computed once.
-        self._steps: dict[tuple[int, int], Step] = {}
+        self._steps: dict[tuple[int, int], FoldResult] = {}
         self._delivered: dict[tuple[int, int], list[_Edge]] = {}
         self._asked: dict[int, list[_Edge]] = {}
         self._moved: dict[int, list[tuple[int, int]]] = {}
@@ -221,14 +221,14 @@ class Explorer:
                     edges.append(self._edge(self._step(record, number), 1 << number))
         return edges
 
-    def _step(self, record: int, answer: int) -> Step:
+    def _step(self, record: int, answer: int) -> FoldResult:
         step = self._steps.get((record, answer))
         if step is None:
             step = self._steps[record, answer] = self._folding.step(record, self._answers[answer])
             self.rows.add(step.row)
         return step
 
-    def _edge(self, step: Step, answer: int = 0, hostile: bool = False) -> _Edge:
+    def _edge(self, step: FoldResult, answer: int = 0, hostile: bool = False) -> _Edge:
         return _Edge(step.after, self._dispatch(step.dispatch), answer, step.commits_result, step.broken, hostile)
 
     def _ask(self, record: int) -> list[_Edge]:
@@ -341,18 +341,18 @@ class Explorer:
 
     def _steps_on(
         self, way: list[State], beyond: State | None = None, broken: str | None = None
-    ) -> tuple[Happened, ...]:
+    ) -> tuple[CounterexampleStep, ...]:
         path = way if beyond is None else [*way, beyond]
         last = len(path) - 2
         return tuple(self._happened(path[i], path[i + 1], broken if i == last else None) for i in range(len(path) - 1))
 
-    def _happened(self, before: State, after: State, broken: str | None) -> Happened:
+    def _happened(self, before: State, after: State, broken: str | None) -> CounterexampleStep:
         """The step that leads from one state to the other."""
         record, outside, answers = before
         for move in moves(self._outsides[outside], self.settings):
             bits = sum(self._bit(answer) for answer in set(move.answers))
             if (record, self._outside(move.after), answers | bits) == after and broken is None:
-                return Happened(move.actor, move.what, None, None)
+                return CounterexampleStep(move.actor, move.what, None, None)
         said = [(event, 0) for event, _ in self._said(record)]
         said += [(event, 1 << n) for n, event in enumerate(self._answers) if answers >> n & 1]
         for event, bit in said:
@@ -361,7 +361,7 @@ class Explorer:
             outsides = {self._release(o, dispatch) if dispatch else o for o in self._reachable(outside)}
             fits = step.after == after[0] and after[1] in outsides and after[2] in (answers, answers & ~bit)
             if fits and (broken is None or step.broken == broken or (step.broken is None and step.commits_result)):
-                return Happened(event.source, _what(event), event, step)
+                return CounterexampleStep(event.source, _what(event), event, step)
         raise AssertionError("a step of the counterexample cannot be found again")
 
     def _reachable(self, outside: int) -> set[int]:

@@ -25,7 +25,7 @@ NO_RECORD = 0
 """The number of a call that has no record yet."""
 
 
-class Step(NamedTuple):
+class FoldResult(NamedTuple):
     """The result of an event on a record."""
 
     after: int
@@ -52,7 +52,7 @@ class Folding:
         self.folds = 0
         """How often the production fold ran."""
 
-    def step(self, number: int, event: Event) -> Step:
+    def step(self, number: int, event: Event) -> FoldResult:
         """Decide an event on a record. An InvariantError is not raised, but becomes a broken property."""
         before = self.records[number]
         self.folds += 1
@@ -65,10 +65,10 @@ class Folding:
             decision = decide(partition, event)
         except InvariantError as error:
             why = str(error).rpartition(" (")[0]  # without the place in the log, which does not exist here
-            return Step(number, None, False, row.number, f"an invariant of the fold: {why}", "")
+            return FoldResult(number, None, False, row.number, f"an invariant of the fold: {why}", "")
         after = partition.calls.get(self.call.call_id)
         admitted = decision.call_seq > 0 or row.number in (6, 7)
-        return Step(
+        return FoldResult(
             self.number_of(after),
             decision.dispatch,
             decision.verdict is Verdict.COMMIT and decision.committed_outcome is not Outcome.OK,

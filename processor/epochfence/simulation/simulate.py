@@ -21,7 +21,7 @@ MAX_FAILURES_TOLD = 5
 
 
 @dataclass(frozen=True, slots=True)
-class Run:
+class TraceResult:
     """The result of a trace."""
 
     trace: Trace
@@ -37,7 +37,7 @@ class Run:
         return is_broken(self.naive)
 
 
-def simulate(trace: Trace, control: Control | None = None, parameters: Parameters | None = None) -> Run:
+def simulate(trace: Trace, control: Control | None = None, parameters: Parameters | None = None) -> TraceResult:
     """Run one trace. A line that is no event gets a decision, as in `fold`, and the run continues."""
     parameters = parameters or Parameters()
     fold = line_fold(control, parameters)
@@ -54,7 +54,7 @@ def simulate(trace: Trace, control: Control | None = None, parameters: Parameter
             events.append(None)
             not_events.append((number, str(error)))
     failures = (*_never_opened(events, decisions, parameters), *check(events, decisions, parameters.max_body_bytes))
-    return Run(trace, decisions, tuple(last_writer(events)), failures, tuple(not_events))
+    return TraceResult(trace, decisions, tuple(last_writer(events)), failures, tuple(not_events))
 
 
 def _never_opened(
@@ -71,7 +71,7 @@ def _never_opened(
         yield Failure(0, "no call ever opened: the trace has no tool_call")
 
 
-def report(run: Run) -> list[str]:
+def report(run: TraceResult) -> list[str]:
     """The lines that `epochfence simulate` prints about a run."""
     lines = (
         f"TRACE {run.trace.name}",
@@ -111,7 +111,7 @@ def _naive_snapshot(write: NaiveWrite) -> str:
     return f"{write.call_id} {write.state or '-'}" + " ghost_write" * write.ghost
 
 
-def as_json(run: Run) -> dict[str, Any]:
+def as_json(run: TraceResult) -> dict[str, Any]:
     """A run as JSON data: the decisions in the JSON form, without a clock's time."""
     return {
         "trace": run.trace.name,

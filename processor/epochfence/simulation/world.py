@@ -87,7 +87,7 @@ class Settings:
         return self.idempotent or self.policy is Policy.REPLAY
 
 
-class Run(IntEnum):
+class ExecutionState(IntEnum):
     """The state of one execution of a CALL dispatch."""
 
     RUNNING = 1
@@ -107,7 +107,7 @@ class Executions(NamedTuple):
     epoch: int
     failed: bool
     """The gateway has answered FAILURE for this token, so it must not start again."""
-    runs: tuple[Run, ...]
+    runs: tuple[ExecutionState, ...]
 
 
 class Asked(NamedTuple):
@@ -137,7 +137,7 @@ class Outside(NamedTuple):
     def at_rest(self) -> bool:
         """Whether no execution can still have an effect or an answer. (A dispatch that never started may wait for
         ever.)"""
-        moving = (Run.RUNNING, Run.LANDED, Run.GIVEN_UP)
+        moving = (ExecutionState.RUNNING, ExecutionState.LANDED, ExecutionState.GIVEN_UP)
         return not any(run in moving for call in self.calls for run in call.runs)
 
 
@@ -179,37 +179,41 @@ def moves(outside: Outside, settings: Settings) -> Iterator[Move]:
 def _gateway(outside: Outside, call: Executions, settings: Settings) -> Iterator[Move]:
     again = settings.idempotent or settings.broken is Promise.STARTED_ONCE
     if not call.failed and len(call.runs) < (settings.deliveries if again else 1):
-        started = call._replace(runs=(*call.runs, Run.RUNNING))
+        started = call._replace(runs=(*call.runs, ExecutionState.RUNNING))
         yield Move("gateway", f"starts the call of epoch {call.epoch}", _with_call(outside, started), ())
     for number, run in enumerate(call.runs):
-        if run is Run.RUNNING:
+        if run is ExecutionState.RUNNING:
             yield from _running(outside, call, number, settings)
-        elif run is Run.LANDED:
+        elif run is ExecutionState.LANDED:
             yield from _landed(outside, call, number, settings)
-        elif run is Run.GIVEN_UP:
+        elif run is ExecutionState.GIVEN_UP:
             yield _ended(outside, call, number, "dies without an effect")
             if not _is_refused(outside, call, settings):
-                after = _ended(outside, call, number, "has its effect without an answer", Run.HAD_EFFECT)
+                after = _ended(outside, call, number, "has its effect without an answer", ExecutionState.HAD_EFFECT)
                 yield after._replace(after=_effect_lands(after.after, call.epoch, settings))
 
 
 def _running(outside: Outside, call: Executions, number: int, settings: Settings) -> Iterator[Move]:
     unreported, unfinished = _may_go_silent(settings)
     if not _is_refused(outside, call, settings):
-        landed = _ended(outside, call, number, "has its effect", Run.LANDED)
+        landed = _ended(outside, call, number, "has its effect", ExecutionState.LANDED)
         yield landed._replace(after=_effect_lands(landed.after, call.epoch, settings))
     others = call.runs[:number] + call.runs[number + 1 :]
-    if all(run is Run.OVER for run in others) or not settings.keeps(Promise.FAILURE_HONEST):
-        yield _ended(outside, call._replace(failed=True), number, "fails", Run.OVER, settings, Outcome.FAILURE)
-    yield _ended(outside, call, number, "ends without an effect", Run.OVER, settings, Outcome.UNKNOWN)
+    if all(run is ExecutionState.OVER for run in others) or not settings.keeps(Promise.FAILURE_HONEST):
+        yield _ended(
+            outside, call._replace(failed=True), number, "fails", ExecutionState.OVER, settings, Outcome.FAILURE
+        )
+    yield _ended(outside, call, number, "ends without an effect", ExecutionState.OVER, settings, Outcome.UNKNOWN)
     if unreported:
         yield _ended(outside, call, number, "dies without an effect, unreported")
     if unfinished:
-        yield _ended(outside, call, number, "is given up while it runs", Run.GIVEN_UP, settings, Outcome.UNKNOWN)
+        yield _ended(
+            outside, call, number, "is given up while it runs", ExecutionState.GIVEN_UP, settings, Outcome.UNKNOWN
+        )
 
 
 def _landed(outside: Outside, call: Executions, number: int, settings: Settings) -> Iterator[Move]:
-    had = Run.HAD_EFFECT
+    had = ExecutionState.HAD_EFFECT
     yield _ended(outside, call, number, "is answered", had, settings, Outcome.SUCCESS)
     yield _ended(outside, call, number, "is answered by a gateway that forgot", had, settings, Outcome.UNKNOWN)
     if settings.duplicates:
@@ -249,7 +253,7 @@ def _ended(
     call: Executions,
     number: int,
     what: str,
-    run: Run = Run.OVER,
+    run: ExecutionState = ExecutionState.OVER,
     settings: Settings | None = None,
     *outcomes: Outcome,
 ) -> Move:

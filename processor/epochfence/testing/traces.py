@@ -20,7 +20,7 @@ from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import ToolCall
 from epochfence.protocol.vocabulary import Cause, Orphans, Outcome, Policy
 from epochfence.simulation.controls import Control, control_named
-from epochfence.simulation.simulate import Run, report, simulate
+from epochfence.simulation.simulate import TraceResult, report, simulate
 from epochfence.simulation.traces import Trace as Lines
 from epochfence.simulation.traces import from_chunks
 from epochfence.wire.jsonl import LineError, read_event, to_json
@@ -30,7 +30,7 @@ from epochfence.wire.jsonl import LineError, read_event, to_json
 class Checked:
     """The result of `epochfence simulate` for a trace."""
 
-    run: Run
+    run: TraceResult
 
     @property
     def holds(self) -> bool:

@@ -16,7 +16,7 @@ from epochfence.protocol.vocabulary import Action, CommittedBy, Orphans, Outcome
 from epochfence.simulation.controls import Control
 from epochfence.simulation.last_writer import is_broken, last_writer
 from epochfence.simulation.properties import RULES, check
-from epochfence.simulation.simulate import MAX_FAILURES_TOLD, Run, as_json, report, simulate
+from epochfence.simulation.simulate import MAX_FAILURES_TOLD, TraceResult, as_json, report, simulate
 from epochfence.simulation.traces import ALL, EIGHT, FURTHER, THREE_QUESTIONS, from_file, named
 from tests.support.logs.builders import HELD, Log, call, compensation, result, timeout
 
@@ -108,7 +108,7 @@ def test_it_is_broken_on_these_of_the_eight() -> None:
 # ---- the control -------------------------------------------------------------------------------------------------
 
 
-def without_the_fence(name: str) -> Run:
+def without_the_fence(name: str) -> TraceResult:
     return simulate(named(name), Control.NO_FENCE)
 
 

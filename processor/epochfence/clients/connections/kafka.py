@@ -214,6 +214,8 @@ class KafkaConnection(LogConnection):
         await self._in_lookup_thread(self._check_rights, role)
 
     def _check_rights(self, role: Role) -> None:
+        """Ask the cluster once for each role which rights it lacks, and warn. Raises AccessError if an agent may not
+        write."""
         if role in self._checked_roles:
             return
         prefix = self._settings.topic_prefix

@@ -282,6 +282,8 @@ class _File:
             self._side_files.save()
 
     def _connect(self) -> None:
+        """Open the file, and create it for its owner alone if it is missing. Note its inodes, to notice a deletion
+        later."""
         with ExitStack() as unless_it_opens:
             if self._path != ":memory:":
                 _create_for_owner(self._path)

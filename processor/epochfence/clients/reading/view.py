@@ -201,6 +201,7 @@ class View:
         return bool(moved.rowcount)
 
     def _read(self, connection: Connection, number: int) -> _Position:
+        """The stored position of a partition. Raises LogError if it belongs to an earlier topic of the same name."""
         columns = self._table.c
         row = connection.execute(
             select(columns.next_offset, columns.seq, columns.topic_id).where(*self._where(number))

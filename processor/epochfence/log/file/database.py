@@ -131,9 +131,9 @@ class LogFile:
     # ---- opening ----------------------------------------------------------------------------------------------------
 
     def _refuse_other_files(self) -> None:
-        application = self._one("PRAGMA application_id")
-        version = self._one("PRAGMA user_version")
-        if application == 0 and version == 0 and self._one("SELECT count(*) FROM sqlite_master") == 0:
+        application = self._query_value("PRAGMA application_id")
+        version = self._query_value("PRAGMA user_version")
+        if application == 0 and version == 0 and self._query_value("SELECT count(*) FROM sqlite_master") == 0:
             return  # new, or its creation was interrupted
         if application != _APPLICATION:
             raise UsageError(f"{self.path} is a database of another program: name another file")
@@ -141,12 +141,14 @@ class LogFile:
             raise UsageError(f"{self.path} was written by a newer epochfence: use that version")
 
     def _create(self, prefix: str, format: int, partitions: int) -> None:
-        if self._one("PRAGMA page_count") == 0:
+        """Set the modes in which a commit survives a loss of power, and create the tables and schemas that are
+        missing."""
+        if self._query_value("PRAGMA page_count") == 0:
             self._db.execute("PRAGMA auto_vacuum = INCREMENTAL")  # so that free pages can leave the file
         # EXTRA is like FULL, and also syncs the folder. Otherwise a power cut could bring back the journal of the new
         # file, and SQLite would undo everything in the file.
         self._db.execute("PRAGMA synchronous = EXTRA")
-        if self._one("PRAGMA journal_mode = WAL") != "wal":
+        if self._query_value("PRAGMA journal_mode = WAL") != "wal":
             raise UsageError(
                 f"{self.path}: the file system has no shared memory, which the log needs: name another file"
             )
@@ -154,7 +156,7 @@ class LogFile:
         self._db.execute(f"PRAGMA wal_autocheckpoint = {_WAL_PAGES}")
         self._db.execute(f"PRAGMA journal_size_limit = {4 * _WAL_PAGES * 4096}")
         with self.transaction():
-            if self._one("PRAGMA application_id") == 0:
+            if self._query_value("PRAGMA application_id") == 0:
                 self._create_tables(prefix, partitions)
                 if format > 1:
                     self.upgrade()
@@ -195,14 +197,14 @@ class LogFile:
     @property
     def format(self) -> int:
         """The format of the file."""
-        return int(self._one("PRAGMA user_version"))
+        return int(self._query_value("PRAGMA user_version"))
 
     def upgrade(self) -> None:
         """Give a file of format 1 the tables of format 2, in the open transaction. No record moves yet."""
         if self.format >= FORMAT:
             return
         execute = self._db.execute
-        for number in range(self._one("SELECT partitions FROM topics WHERE name = 'decisions'")):
+        for number in range(self._query_value("SELECT partitions FROM topics WHERE name = 'decisions'")):
             self._records.create_packs(number)
             execute(f'ALTER TABLE "epoch-table-{number}" ADD COLUMN loan BLOB')
             # A reader of 0.2.0 may have the file open. Without this column it fails, and does not skip the packs.
@@ -211,9 +213,9 @@ class LogFile:
         execute(f"PRAGMA user_version = {FORMAT}")
 
     def _read_facts(self) -> None:
-        if self._one("PRAGMA application_id") == 0:
+        if self._query_value("PRAGMA application_id") == 0:
             raise UsageError(f"{self.path} holds no log yet")
-        self.prefix: str = self._one("SELECT value FROM about WHERE name = 'topic prefix'")
+        self.prefix: str = self._query_value("SELECT value FROM about WHERE name = 'topic prefix'")
         ids = dict(self._db.execute("SELECT name, id FROM topics"))
         self.facts = TopicFacts(
             tuple(self.prefix + topic for topic in INPUT_TOPICS),
@@ -221,7 +223,7 @@ class LogFile:
             f"{self.prefix}decisions",
             ids["decisions"],
             f"{self.prefix}epoch-table",
-            self._one("SELECT partitions FROM topics WHERE name = 'decisions'"),
+            self._query_value("SELECT partitions FROM topics WHERE name = 'decisions'"),
         )
 
     def note(self, name: str, value: str) -> str | None:
@@ -233,18 +235,18 @@ class LogFile:
 
     def noted(self, name: str) -> str | None:
         """A fact that `note` has stored."""
-        found = self._all("SELECT value FROM about WHERE name = ?", name)
+        found = self._query_rows("SELECT value FROM about WHERE name = ?", name)
         return str(found[0][0]) if found else None
 
-    def _one(self, statement: str, *values: object) -> Any:
+    def _query_value(self, statement: str, *values: object) -> Any:
         with sqlite_use:
             return self._db.execute(statement, values).fetchone()[0]
 
-    def _all(self, statement: str, *values: object) -> list[Any]:
+    def _query_rows(self, statement: str, *values: object) -> list[Any]:
         with sqlite_use:
             return self._db.execute(statement, values).fetchall()
 
-    def _each(self, statement: str, *values: object) -> Iterator[Any]:
+    def _stream_rows(self, statement: str, *values: object) -> Iterator[Any]:
         """The rows of one moment, a few at a time."""
         with sqlite_use:
             cursor = self._db.execute(statement, values)
@@ -352,7 +354,7 @@ class LogFile:
         with sqlite_use, errors_named(self.path):
             self._db.execute(f"PRAGMA busy_timeout = {_READERS_MS}")
             try:
-                return not self._one("PRAGMA wal_checkpoint(TRUNCATE)")
+                return not self._query_value("PRAGMA wal_checkpoint(TRUNCATE)")
             finally:
                 self._db.execute(f"PRAGMA busy_timeout = {int(_BUSY_S * 1000)}")
 
@@ -369,22 +371,22 @@ class LogFile:
     def shrink(self) -> bool:
         """Give some free pages back to the file system, outside of a transaction. Returns whether more are left."""
         with self.transaction():
-            free = self._one("PRAGMA freelist_count")
+            free = self._query_value("PRAGMA freelist_count")
             for _ in range(min(free, _FREE_AT_ONCE)):  # Python runs one step of this statement, and so frees one page
                 self._db.execute("PRAGMA incremental_vacuum(1)").fetchall()
-            left = self._one("PRAGMA freelist_count")
+            left = self._query_value("PRAGMA freelist_count")
         with errors_named(self.path):
-            self._all("PRAGMA wal_checkpoint(PASSIVE)")
+            self._query_rows("PRAGMA wal_checkpoint(PASSIVE)")
         return bool(0 < left < free)
 
     def is_in_table(self, number: int, key: bytes) -> bool:
         """Whether `epoch-table` has a row with this key."""
-        return bool(self._all(f'SELECT 1 FROM "epoch-table-{number}" WHERE "key" = ?', key))
+        return bool(self._query_rows(f'SELECT 1 FROM "epoch-table-{number}" WHERE "key" = ?', key))
 
     def closed_at_ms(self, number: int, place: int) -> int | None:
         """The closing time of the row at this place in the order of closing, or None if fewer rows have one."""
         rows = f'SELECT closed_at_ms FROM "epoch-table-{number}" WHERE closed_at_ms IS NOT NULL'
-        found = self._all(f"{rows} ORDER BY 1 LIMIT 1 OFFSET ?", place)
+        found = self._query_rows(f"{rows} ORDER BY 1 LIMIT 1 OFFSET ?", place)
         return int(found[0][0]) if found else None
 
     def kept_decisions(self, number: int, start: int) -> list[Row]:
@@ -392,14 +394,14 @@ class LogFile:
         in_table = f'"key" IN (SELECT "key" FROM "epoch-table-{number}")'
         statement = f'SELECT * FROM "decisions-{number}" WHERE "offset" >= ? AND "offset" < ? AND {in_table} ORDER BY 1'
         with self._records.one_moment():
-            return self._all(statement, start, self.begin("decisions", number))
+            return self._query_rows(statement, start, self.begin("decisions", number))
 
     # ---- reading ----------------------------------------------------------------------------------------------------
 
     @property
     def size_bytes(self) -> int:
         """The size of the file, once it has all commits."""
-        return int(self._one("PRAGMA page_count") * self._one("PRAGMA page_size"))
+        return int(self._query_value("PRAGMA page_count") * self._query_value("PRAGMA page_size"))
 
     def begin(self, topic: str, number: int) -> int:
         """The first offset that is not archived."""
@@ -431,17 +433,17 @@ class LogFile:
     def table_rows(self, number: int, start: int = 0, most: int = -1) -> Iterator[Row]:
         """The records of `epoch-table`, all from the same moment, because they can move. `most` limits their number."""
         statement = f'SELECT * FROM "epoch-table-{number}" WHERE "offset" >= ? ORDER BY 1 LIMIT ?'
-        return (self._whole(number, row) for row in self._each(statement, start, most))
+        return (self._whole(number, row) for row in self._stream_rows(statement, start, most))
 
     def unfinished_rows(self, number: int) -> Iterator[Row]:
         """Like `table_rows`, without the closed calls that have no late effect. Two indexes find them."""
         rows = f'SELECT * FROM "epoch-table-{number}"'
-        found = self._each(f"{rows} WHERE closed_at_ms IS NULL UNION ALL {rows} WHERE is_late")
+        found = self._stream_rows(f"{rows} WHERE closed_at_ms IS NULL UNION ALL {rows} WHERE is_late")
         return (self._whole(number, row) for row in found)
 
     def in_table(self, number: int, condition: str, *values: object) -> list[tuple[bytes, bytes, int | None]]:
         """(key, value, closed_at_ms) of the rows of `epoch-table` that meet an SQL condition."""
-        found = self._all(f'SELECT * FROM "epoch-table-{number}" WHERE {condition}', *values)
+        found = self._query_rows(f'SELECT * FROM "epoch-table-{number}" WHERE {condition}', *values)
         return [(row[2], self._whole(number, row)[3], row[4]) for row in found]
 
     def _whole(self, number: int, row: tuple[Any, ...]) -> Row:
@@ -460,18 +462,20 @@ class LogFile:
     def closed_before(self, number: int, before_ms: int) -> list[tuple[int, bytes]]:
         """(closed_at_ms, key) of the calls that closed before `before_ms`, oldest first."""
         statement = f'SELECT closed_at_ms, "key" FROM "epoch-table-{number}" WHERE closed_at_ms < ? ORDER BY 1'
-        return self._all(statement, before_ms)
+        return self._query_rows(statement, before_ms)
 
     def count_closed(self, number: int) -> int:
         """The number of closed calls in `epoch-table`. The keys of ledgers begin with NUL."""
         count = f'SELECT count(*) FROM "epoch-table-{number}" WHERE'
-        ledgers = self._one(f"""{count} "key" < x'01' AND +closed_at_ms IS NOT NULL""")  # + chooses the index of keys
-        return int(self._one(f"{count} closed_at_ms IS NOT NULL") - ledgers)
+        ledgers = self._query_value(
+            f"""{count} "key" < x'01' AND +closed_at_ms IS NOT NULL"""
+        )  # + chooses the index of keys
+        return int(self._query_value(f"{count} closed_at_ms IS NOT NULL") - ledgers)
 
     def count_closed_between(self, number: int, start_ms: int, end_ms: int) -> int:
         """The number of calls that closed in this range of stream time, and whose row was not written after it."""
         closed = """closed_at_ms >= ?1 AND closed_at_ms < ?2 AND time_ms < ?2 AND +"key" >= x'01'"""
-        return int(self._one(f'SELECT count(*) FROM "epoch-table-{number}" WHERE {closed}', start_ms, end_ms))
+        return int(self._query_value(f'SELECT count(*) FROM "epoch-table-{number}" WHERE {closed}', start_ms, end_ms))
 
     def of_key(self, topic: str, number: int, key: bytes, end: int = ALL) -> Iterator[Row]:
         """The records with a key before an offset, newest first."""
@@ -489,7 +493,7 @@ class LogFile:
 
     def damage(self) -> str:
         """The damage that SQLite finds in the file, or an empty text."""
-        found = [str(row[0]) for row in self._all("PRAGMA quick_check(3)")]
+        found = [str(row[0]) for row in self._query_rows("PRAGMA quick_check(3)")]
         return "" if found == ["ok"] else "; ".join(found)
 
 
@@ -513,6 +517,7 @@ class DiskError(ClusterError):
 
 
 def _operational(path: Path, error: sqlite3.OperationalError) -> EpochfenceError:
+    """The error for a person that SQLite's error stands for, such as a full disk or a missing right."""
     name = getattr(error, "sqlite_errorname", "")
     if name.startswith("SQLITE_FULL"):
         return _full(path)

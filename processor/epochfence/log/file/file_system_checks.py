@@ -34,6 +34,7 @@ def refuse_unfit(path: Path) -> None:
 
 
 def _refuse_unfit(path: Path) -> None:
+    """Raise UsageError if a log at this path could not be written, or would be damaged."""
     folder = path.parent
     if not folder.is_dir():
         raise UsageError(f"{path}: there is no folder {folder}")

@@ -108,6 +108,7 @@ def _reason(error: KafkaError) -> str:
 
 
 def _refused(config: Mapping[str, Any], refusal: KafkaError) -> AccessError:
+    """The error for a login or a TLS handshake that has failed, with the options to check."""
     reason = _reason(refusal)
     where = config["bootstrap.servers"]
     if refusal.code() == KafkaError._AUTHENTICATION:

@@ -312,6 +312,7 @@ _ACKNOWLEDGED_BY_ALL = {
 
 
 def _merge(settings: Settings, bootstrap: str, *, tuned: dict[str, Any], fixed: dict[str, Any]) -> dict[str, Any]:
+    """A client's options. The user's `[kafka]` overrides `tuned`, and `fixed` overrides both. Raises UsageError."""
     for name, value in settings.kafka.items():
         if name in PROTECTED and (name, value) != ("bootstrap.servers", bootstrap):
             raise UsageError(f"[kafka] must not set {name}: {PROTECTED[name]}")

@@ -126,6 +126,7 @@ class EventProducer(ClientOwner):
             self._is_open.clear()
 
     def _serve(self, serve: Callable[[Producer], int]) -> None:
+        """Poll or flush the producer. If it has failed for good, take its last reports and drop it."""
         producer = self._producer
         if producer is None:
             return

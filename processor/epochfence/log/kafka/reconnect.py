@@ -83,6 +83,8 @@ class Hearing:
         return why if is_lost else None
 
     def _suspicion(self, consumer: Consumer, positions: Mapping[Place, int]) -> str | None:
+        """A sign that the consumer has lost the cluster, or None: records that were there at the last check have not
+        come, or it gets no answer."""
         late = [place for place, before in self._unread.items() if positions.get(place) == before]
         self._unread = {}
         if late:
@@ -251,6 +253,8 @@ class LastingConsumer(ClientOwner):
                 untold.discard(place)
 
     def _listen(self) -> None:
+        """If a check is due and shows that the consumer has lost the cluster, go on with a new one at the same
+        places."""
         if not self._hearing.is_due:
             return
         fetched = {place: offset for place, offset in self._positions.items() if place not in self._paused}
@@ -355,6 +359,8 @@ class _LastingAdmin(ClientOwner):
                 del self._clients[requests]
 
     def _ask(self, name: str, *arguments: Any, **options: Any) -> Any:
+        """Call a method of the admin client. A client that was idle for long, or has got no answer, is replaced
+        first."""
         asking: Future[None] = Future()  # while it is open, no other thread drops the client
         with self._lock:
             if self._requests.had_no_answer or time.monotonic() - self._asked_at_s > _IDLE_S:

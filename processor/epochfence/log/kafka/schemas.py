@@ -105,6 +105,7 @@ class TopicSchemaLookup:
         return found
 
     def _patiently(self, ask: Callable[[], Returned]) -> Returned:
+        """Ask within a time limit. After a failure, further lookups raise ClusterError at once for a while."""
         now = time.monotonic()
         if now < self._silent_until:
             raise ClusterError("the source of a writer's schema did not answer a moment ago")

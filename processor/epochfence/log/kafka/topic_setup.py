@@ -386,6 +386,7 @@ def _replication_differences(cluster: _Cluster, prefix: str, wanted: int | None)
 
 
 def _compare_settings(admin: AdminClient, prefix: str, cluster: _Cluster, needs: TopicNeeds) -> Comparison:
+    """Sort each setting of each topic into good, different, or not shown by the cluster."""
     compared = Comparison()
     names = {topic_name(prefix, name): name for name in cluster.topics}
     resources = [ConfigResource(ResourceType.TOPIC, full_name) for full_name in names]
@@ -414,6 +415,7 @@ def _compare_settings(admin: AdminClient, prefix: str, cluster: _Cluster, needs:
 
 
 def _fix_config(admin: AdminClient, brokers: list[int], compared: Comparison) -> list[str]:
+    """Correct the settings that may be corrected, and wait until every broker has them. Returns a line for each."""
     done = []
     # Another program may just have corrected a good setting. Then other brokers still have the old value.
     wanted = {topic: dict(settings) for topic, settings in compared.good.items()}
