@@ -7,7 +7,8 @@ from importlib import import_module
 PUBLIC_API = {
     "epochfence": "Fence connect fenced",
     "epochfence.agents": """
-        CallIdentity Fence FenceAwayError FencedTool NotDone RepeatedCallWarning ToolChangedError Undo fenced this_call
+        CallIdentity Fence FenceAwayError FencedTool NotDone RepeatedCallWarning ToolChangedError Undo
+        carry fenced this_call
     """,
     "epochfence.agents.adapter": """
         CallIdentity ErrorAnswer ListedCall Missed MissedCall ModelCall current_conversation current_model_call

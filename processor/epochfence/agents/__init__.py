@@ -12,12 +12,14 @@ if TYPE_CHECKING:
     from epochfence.agents.fence import Fence
     from epochfence.agents.likeness import ToolChangedError
     from epochfence.agents.model_messages import FenceAwayError, NotDone, RepeatedCallWarning
+    from epochfence.agents.places import carry
     from epochfence.agents.tools import CallIdentity, FencedTool, Undo, fenced, this_call
 else:
     _NAMES = {
         "fence": "Fence",
         "likeness": "ToolChangedError",
         "model_messages": "FenceAwayError NotDone RepeatedCallWarning",
+        "places": "carry",
         "tools": "CallIdentity FencedTool Undo fenced this_call",
     }
     __getattr__, __dir__ = import_when_used(__name__, _NAMES)
@@ -31,6 +33,7 @@ __all__ = [
     "RepeatedCallWarning",
     "ToolChangedError",
     "Undo",
+    "carry",
     "fenced",
     "this_call",
 ]

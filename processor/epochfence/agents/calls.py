@@ -5,12 +5,14 @@ import inspect
 import sys
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, suppress
+from functools import partial
 from typing import Any, TypeVar
 
 from epochfence.agents import places
 from epochfence.agents.arguments import Given
 from epochfence.agents.core_access import Core, running_loop
 from epochfence.agents.declared import NOT_SAID, Door, FencedTool
+from epochfence.agents.hosts import warn_of_unknown_place
 from epochfence.agents.identities import identity_of, what_of
 from epochfence.agents.keys import key_text
 from epochfence.agents.likeness import ToolChangedError
@@ -22,14 +24,15 @@ from epochfence.agents.model_messages import (
     no_effect,
 )
 from epochfence.agents.values import StoredValue, ValueChangedError, declared_error, described, json_form, lacks_parts
-from epochfence.calls import BusyError, Ended, OuterCallEndedError, Request, RunningCall, Tool
+from epochfence.calls import BusyError, Calls, Ended, OuterCallEndedError, Request, RunningCall, Tool
 from epochfence.calls.call_log import read
 from epochfence.calls.core import Started
 from epochfence.calls.runs import Phase
+from epochfence.calls.transactions import InnerCall
 from epochfence.clients.bodies import as_bytes
 from epochfence.clients.handlers import NoEffect, OfLoop, end_of, hide_in_message
 from epochfence.clients.ledgers import EntryTooLargeError
-from epochfence.clients.outcomes import Committed, Failed
+from epochfence.clients.outcomes import Committed, Compensating, Failed
 from epochfence.clients.round_trip import CallRefusedError
 from epochfence.errors import MisplacedError, UsageError
 from epochfence.log.interface import TooLargeError
@@ -73,7 +76,7 @@ class FencedCall:
         only_owner: Any = NOT_SAID,
     ) -> None:
         self._fence, self._core, self.tool, self._in_core = fence, core, tool, in_core
-        self._place = place = places.CURRENT.get()
+        self._place = place = places.current()
         self._asked = place.asked[-1] if place is not None and place.is_asked else None
         call = None if self._asked is None else self._asked.call
         self.is_direct = call is not None and call.tool is not None and call.tool.name == tool.name
@@ -92,8 +95,12 @@ class FencedCall:
         """The value or the error of the function, if this call has run it."""
         self.not_done: NotDone | None = None
         self.is_abandoned = self.has_ended = False
+        self._transaction = place.transaction if place is not None and place.outer_fence is fence else None
+        self._in_transaction: InnerCall | None = None
+        self._key_id = self._identity.first_id if self._identity.is_key else ""
         if self._asked is not None:
             self._asked.inside.append(self)
+        warn_of_unknown_place(core, tool, place)
 
     # ---- the request ------------------------------------------------------------------------------------------------
 
@@ -204,11 +211,38 @@ class FencedCall:
             raise _BeforeFailedError from error
 
     async def _in_home(self, request: Request) -> Ended:
+        calls, callers = self._core.calls, self._core.callers_of_keys
+        if self._transaction is not None:
+            await self._transaction.until_calls_may_start()
         if self.is_abandoned:
             raise OuterCallEndedError
-        self._started = self._core.calls.start(request)
-        self._started = await self._core.calls.wait(self._started)
+        self._started = started = calls.start(request)
+        if self._transaction is not None:
+            self._in_transaction = InnerCall(self.tool.name, started.task, partial(_take_back, calls, started))
+            self._transaction.add(self._in_transaction)
+        callers[self._key_id] += 1
+        try:
+            self._started = await calls.wait(started)
+        finally:
+            callers[self._key_id] -= 1
+            if not callers[self._key_id]:
+                del callers[self._key_id]
+            if not started.task.done():
+                self._abandon_in_transaction()
         return self._started
+
+    def _abandon_after_end(self) -> None:
+        if self._in_transaction is not None and self._in_transaction.task.done():
+            self._abandon_in_transaction()
+
+    def _abandon_in_transaction(self) -> None:
+        """Tell the transaction that the caller will not get the answer. Call this in the fence's event loop."""
+        inner, self._in_transaction = self._in_transaction, None
+        if self._transaction is None or inner is None:
+            return
+        if self._key_id and self._core.callers_of_keys[self._key_id]:
+            return  # another caller gets the answer of this key
+        self._transaction.abandon(inner, may_be_repeated=self.is_direct)
 
     @contextmanager
     def _ending(self) -> Iterator[None]:
@@ -217,6 +251,9 @@ class FencedCall:
             yield
         except asyncio.CancelledError:
             self.is_abandoned = True
+            if self._transaction is not None:
+                # The call may have ended in the fence's event loop, with its answer on the way to this one.
+                self._core.soon(self._abandon_after_end)
             raise
         except (BusyError, OuterCallEndedError, _BeforeFailedError, CallRefusedError, TooLargeError) as error:
             if isinstance(error, CallRefusedError) and error.reason is not Reason.OVERSIZED:
@@ -240,8 +277,7 @@ class FencedCall:
     def inside(self, call: RunningCall) -> AbstractContextManager[None]:
         """Around the tool's function. Fenced functions that it calls are its inner calls."""
         is_new_run = call.run.lineage.call_id != self._identity.first_id
-        named = self._fence, call.run, self.tool.name, self._conversation
-        return places.at(places.of_outer_call(*named, is_new_run=is_new_run, running=call))
+        return places.at(places.of_tool(self._fence, call, self.tool.name, self._place, is_new_run=is_new_run))
 
     def body_of(self, args: tuple[Any, ...], named: dict[str, Any]) -> Callable[[RunningCall], Any]:
         """The body that calls the tool's function."""
@@ -363,6 +399,14 @@ class FencedCall:
             with suppress(BusyError, OuterCallEndedError, _BeforeFailedError):
                 ended = await self._core.calls.take_back(self._started)
         return None if ended is None or isinstance(ended.outcome, Failed) else self.failure(ended, self.error)
+
+
+async def _take_back(calls: Calls, started: Started) -> Ended | None:
+    """Take back a call of a transaction. A given-up call may be finishing, so its undo is asked for as well."""
+    ended = await calls.take_back(started)
+    if ended is not None and isinstance(ended.outcome, Compensating):
+        await calls.undo(ended.outcome.call_id, wait=False)
+    return ended
 
 
 def value_of(

@@ -1,10 +1,11 @@
 """The way from a caller's thread or event loop to the core, which runs in the event loop of its fence."""
 
 import asyncio
+from collections import Counter
 from collections.abc import Callable, Coroutine, Iterator
 from concurrent.futures import CancelledError
-from contextlib import contextmanager
-from dataclasses import dataclass
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
 from epochfence.agents import places
@@ -22,6 +23,18 @@ class Core:
 
     calls: Calls
     home: Home
+    calls_outside: dict[object, Counter[str]] = field(default_factory=dict)
+    """For each open transaction: how often each tool was called outside of any place since its start."""
+    callers_of_keys: Counter[str] = field(default_factory=Counter)
+    """The number of callers that wait for each key."""
+
+    def soon(self, function: Callable[[], object]) -> None:
+        """Call a function in the fence's event loop, before any work that is handed over later."""
+        if running_loop() is self.home.loop:
+            function()
+            return
+        with suppress(RuntimeError):  # the loop is closed
+            self.home.loop.call_soon_threadsafe(function)
 
     def require_this_process(self) -> None:
         """Raise MisplacedError in a forked child."""
@@ -68,8 +81,10 @@ def _away(name: str) -> Iterator[None]:
         yield
     except (ClusterError, ConnectionClosedError) as error:
         away = FenceAwayError(f"{name}: {'the fence is closed' if isinstance(error, ConnectionClosedError) else error}")
-        for asked in () if (place := places.CURRENT.get()) is None else place.asked:
-            asked.away = asked.away or away
+        place = places.current()
+        if place is not None:
+            for asked in place.asked:
+                asked.away = asked.away or away
         raise away from error
 
 

@@ -17,7 +17,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, TypeAlias, TypedDict, Unpack, cast
 
-from epochfence.agents import missed_calls, places
+from epochfence.agents import hosts, missed_calls, places
 from epochfence.agents.calls import FencedCall
 from epochfence.agents.core_access import Core
 from epochfence.agents.core_tools import with_earlier_names
@@ -90,6 +90,8 @@ class Fence(WholeRuns):
         self._owners = owners
         self._in_core = {name: with_earlier_names(tool, agent)[0] for name, tool in tools.items()}
         self._close: Callable[[], None] | None = None
+        self._is_left_open = False
+        """Whether `start` has opened the fence, no `with` closes it, and no call has looked at the host yet."""
 
     # ---- open and close -----------------------------------------------------------------------------------------
 
@@ -155,6 +157,8 @@ class Fence(WholeRuns):
             stack.callback(loop.call_soon_threadsafe, ends.set)
             fence = opened.result()
             stack.enter_context(closed_at_the_end(fence.close))
+            stack.enter_context(hosts.closed_with_its_worker(fence.close))
+            fence._is_left_open = True
             fence._close = stack.pop_all().close
         return fence
 
@@ -165,6 +169,7 @@ class Fence(WholeRuns):
             close()
 
     def __enter__(self) -> "Fence":
+        self._is_left_open = False
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
@@ -184,7 +189,7 @@ class Fence(WholeRuns):
         """
         if repeats not in ("same", "new"):
             raise UsageError(f'repeats is {repeats!r:.60}: it must be "same" or "new"')
-        with places.at(places.of_step(self, CallIdentity(scope, str(step), tool_call_id), repeats=repeats == "same")):
+        with places.in_step(self, CallIdentity(scope, str(step), tool_call_id), repeats=repeats == "same"):
             yield
 
     def transaction(self, name: str, *, timeout: float = 60) -> TransactionBlock:
@@ -195,6 +200,7 @@ class Fence(WholeRuns):
         """
         must_be(str, name=name)
         must_be(int, float, timeout=timeout)
+        self._core.require_this_process()
         return TransactionBlock(self, self._core, name, int(timeout * 1000))
 
     async def undo(self, call_id: str) -> TakenBack:
@@ -301,7 +307,7 @@ class Fence(WholeRuns):
         return self._core.wait_for(self._missed(conversation, bookmark, is_known), "fence.missed_blocking")
 
     def _missed(self, conversation: str, bookmark: str | None, is_known: IsKnown) -> Callable[[], Any]:
-        reader = missed_calls.Reader(self._core.calls, self._by_name_in_log(), places.CURRENT.get())
+        reader = missed_calls.Reader(self._core.calls, self._by_name_in_log(), places.current())
         return partial(reader.missed, conversation, bookmark, is_known)
 
     # ---- for the function of a tool: see `Door` -------------------------------------------------------------------
@@ -328,6 +334,9 @@ class Fence(WholeRuns):
 
     def _call(self, tool: FencedTool, arguments: dict[str, Any]) -> FencedCall:
         self._core.require_this_process()
+        if self._is_left_open:
+            self._is_left_open = False
+            hosts.warn_if_never_closed(tool)
         owner, only_owner = arguments.pop("self", NOT_SAID), self._owners.get(tool.name, NOT_SAID)
         with places.found_for(self):
             return FencedCall(

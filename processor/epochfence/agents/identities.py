@@ -37,7 +37,10 @@ def identity_of(fence: Door, given: Given, place: Place | None, model_call: Mode
     comparison = Comparison(given, [fence.in_log(name) for name in tool.was], fence.lacks_tool)
     try:
         if place is None:
-            raise UsageError("call it within fence.step(…), or give the fence to the agent that calls it")
+            raise UsageError(
+                "call it within fence.step(…), or give the fence to the agent that calls it. A thread that a step "
+                "starts needs epochfence.agents.carry(function)"
+            )
         if model_call is None:
             return _in_step(fence, given, place.step, comparison)
         return _of_model(given, place, model_call, comparison)

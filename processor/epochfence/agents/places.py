@@ -3,20 +3,28 @@
 Places are nested, and the context knows the innermost. It gives a call its identity, conversation and outer call.
 """
 
+import inspect
+import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
+from functools import wraps
 from hashlib import sha256
-from typing import Any, NamedTuple, Protocol
+from types import FrameType
+from typing import Any, NamedTuple, Protocol, TypeVar, cast
 
+from epochfence.agents.blocks import Block, stack_from
 from epochfence.agents.declared import Door, FencedTool
 from epochfence.agents.model_messages import FenceAwayError, NotDone
 from epochfence.calls.call_log import TRANSACTION, kind_of
 from epochfence.calls.identity import Slots
 from epochfence.calls.runs import Run, RunningCall
+from epochfence.calls.transactions import Transaction
 from epochfence.clients import call_ids
-from epochfence.errors import UsageError
+from epochfence.errors import UsageError, must_be_function
+
+Function = TypeVar("Function", bound=Callable[..., Any])
 
 
 @dataclass(frozen=True)
@@ -126,7 +134,7 @@ class CallInside(Protocol):
         """End the call, because the model will not get its answer. Returns the text for the model."""
 
     def take_back_blocking(self) -> NotDone | None:
-        """See `take_back`."""
+        """`take_back` for a thread."""
 
 
 @dataclass(eq=False)
@@ -143,12 +151,14 @@ class Asked:
 
 
 class Place(NamedTuple):
-    """See the module.
+    """What a call learns from the blocks, tools and model's calls around it.
 
     - `asked`: the model's calls around the place, outermost first. `is_asked`: the last of them is the place itself.
     - `outer`: the run of the tool or transaction around it, and `outer_fence` the fence of that.
     - `running`: the fenced tool around it. It began within `running_depth` calls of a model.
     - `salt`: separates the calls of a new run from those of an earlier run that was undone.
+    - `transaction`: the transaction whose run is `outer`.
+    - `blocks`: the steps and transactions around the place, within its tool, outermost first.
     """
 
     fence: Door
@@ -161,6 +171,8 @@ class Place(NamedTuple):
     running: RunningCall | None = None
     running_depth: int = 0
     salt: str = ""
+    transaction: Transaction | None = None
+    blocks: "tuple[OpenBlock, ...]" = ()
 
     def salted(self, identity: CallIdentity) -> CallIdentity:
         """An identity that a program or a framework has given here."""
@@ -196,32 +208,141 @@ def at(place: Place) -> Iterator[None]:
         CURRENT.reset(token)
 
 
+class OpenBlock:
+    """A step or a transaction, which is the innermost place from now until `close`. `around` is the place outside.
+
+    `frame` is that of the block's `with`. Without it, the reader of a generator counts as within the block.
+    """
+
+    def __init__(self, place: Place, around: Place | None, frame: FrameType | None = None) -> None:
+        self.block = Block(frame)
+        self.around = around
+        self.place: Place | None = place._replace(blocks=(*place.blocks, self))
+        self._token = CURRENT.set(self.place)
+        if self.block.generator is not None:
+            _IN_GENERATORS.append(self)
+
+    def close(self) -> None:
+        """End the block, in any context."""
+        innermost = CURRENT.get()
+        # A generator may end its block while its reader is within a block of its own.
+        is_in_its_context = self.block.generator is None or (innermost is not None and self in innermost.blocks)
+        if is_in_its_context:
+            try:
+                CURRENT.reset(self._token)
+            except ValueError:
+                is_in_its_context = False
+        if self.block.generator is not None:
+            _IN_GENERATORS.remove(self)
+        self.block.end(is_in_its_context=is_in_its_context)
+        self.place = None  # it refers to this object, and a cycle is costly to free
+
+
+_IN_GENERATORS: list[OpenBlock] = []
+"""The open transactions of generators, oldest first."""
+
+
+def current() -> Place | None:
+    """The innermost place of the running code."""
+    place = CURRENT.get()
+    if _IN_GENERATORS:
+        place = _of_running_generator(place)
+    for opened in () if place is None else place.blocks:
+        if opened.block.is_left():
+            return opened.around
+    return place
+
+
+def _of_running_generator(place: Place | None) -> Place | None:
+    """A generator may be resumed in another context, as a streaming response is. It is still within its transaction."""
+    newest_first = _IN_GENERATORS[::-1]
+    for frame in stack_from(sys._getframe()):
+        for opened in newest_first:
+            if opened.block.generator is frame:
+                return place if place is not None and opened in place.blocks else opened.place
+    return place
+
+
+def around_new_block() -> Place | None:
+    """The place around a block that begins now. A task may outlive the committed transaction that has started it."""
+    place = current()
+    for opened in () if place is None else place.blocks:
+        if opened.block.has_ended_well:
+            return opened.around
+    return place
+
+
+def carry(function: Function) -> Function:
+    """Bind a function to the present step, transaction or fenced tool, so that another thread can run it there.
+
+    A thread does not inherit the context of the code that starts it. Without this, its calls are outside.
+
+    Example:
+
+        from concurrent.futures import ThreadPoolExecutor
+        from epochfence.agents import Fence, carry, fenced
+
+        shipped = set()
+
+        @fenced(undo=lambda undo: shipped.discard(undo.args["parcel"]))
+        def ship(parcel: str) -> None:
+            shipped.add(parcel)
+
+        with Fence.start([ship]) as fence, fence.transaction("order-5"), ThreadPoolExecutor() as pool:
+            list(pool.map(carry(ship), ["box 1", "box 2"]))
+        assert len(shipped) == 2
+    """
+    must_be_function(function, "the argument of carry")
+    found = current()
+    if found is None:
+        raise UsageError("carry() was called outside of any step, transaction or fenced tool, and has nothing to carry")
+    place = found._replace(blocks=())
+
+    @wraps(function)
+    async def awaited(*args: Any, **named: Any) -> Any:
+        with at(place):
+            return await function(*args, **named)
+
+    @wraps(function)
+    def plain(*args: Any, **named: Any) -> Any:
+        with at(place):
+            return function(*args, **named)
+
+    return cast(Function, awaited if inspect.iscoroutinefunction(function) else plain)
+
+
 @contextmanager
 def found_for(fence: Door) -> Iterator[None]:
     """Outside of any place, a block in the one that FINDERS know."""
-    found = None if CURRENT.get() else next(filter(None, (find(fence) for find in FINDERS)), None)
+    found = None if current() else next(filter(None, (find(fence) for find in FINDERS)), None)
     with nullcontext() if found is None else at(found):
         yield
 
 
-def _within(fence: Door, step: Step, conversation: Callable[[], str | None], **changed: Any) -> Place:
-    around = CURRENT.get()
+def _within(
+    around: Place | None, fence: Door, step: Step, conversation: Callable[[], str | None], **changed: Any
+) -> Place:
     if around is None:
         return Place(fence, step, conversation, **changed)
     changed.setdefault("is_asked", False)
     return around._replace(fence=fence, step=step, conversation=conversation, **changed)
 
 
-def of_step(fence: Door, identity: CallIdentity, *, repeats: bool) -> Place:
-    """The place of a `fence.step` block."""
-    around = CURRENT.get()
+@contextmanager
+def in_step(fence: Door, identity: CallIdentity, *, repeats: bool) -> Iterator[None]:
+    """The block of `fence.step`."""
+    around = around_new_block()
     first = identity if around is None else around.salted(identity)
-    return _within(fence, Step(lambda: first, repeats=repeats), lambda: identity.scope)
+    opened = OpenBlock(_within(around, fence, Step(lambda: first, repeats=repeats), lambda: identity.scope), around)
+    try:
+        yield
+    finally:
+        opened.close()
 
 
 def of_model_call(fence: Door, call: ModelCall) -> Place:
     """The place within a model's tool call. A sub-agent belongs to the conversation of the outermost."""
-    around = CURRENT.get()
+    around = around_new_block()
     outside = () if around is None else around.asked
 
     def conversation() -> str | None:
@@ -234,39 +355,53 @@ def of_model_call(fence: Door, call: ModelCall) -> Place:
         return CallIdentity(identity.call_id, "beside", "inside")
 
     inherited = around.conversation if around is not None and outside else conversation
-    place = _within(fence, Step(beside, repeats=False), inherited, asked=(*outside, Asked(call)), is_asked=True)
+    step = Step(beside, repeats=False)
+    place = _within(around, fence, step, inherited, asked=(*outside, Asked(call)), is_asked=True, blocks=())
     if outside:
         outside[-1].nested.add(place.path[-1][0])
     return place
 
 
-def of_outer_call(
-    fence: Door, run: Run, name: str, conversation: str | None, *, is_new_run: bool, running: RunningCall | None = None
+def of_tool(fence: Door, call: RunningCall, name: str, around: Place | None, *, is_new_run: bool) -> Place:
+    """The place within a fenced tool. `is_new_run`: an earlier run had the same inner calls."""
+    conversation = None if around is None else around.conversation()
+    place = _of_outer_call(fence, call.run, name, conversation, around, is_new_run=is_new_run)
+    return place._replace(running=call, running_depth=len(place.asked), transaction=None, blocks=())
+
+
+def of_transaction(fence: Door, transaction: Transaction, around: Place | None) -> Place:
+    """The place within a transaction that has begun."""
+    run = transaction.outer
+    assert run is not None
+    conversation = (None if around is None else around.conversation()) or transaction.name
+    place = _of_outer_call(fence, run, "transaction", conversation, around, is_new_run=transaction.number > 0)
+    return place._replace(transaction=transaction)
+
+
+def _of_outer_call(
+    fence: Door, run: Run, name: str, conversation: str | None, around: Place | None, *, is_new_run: bool
 ) -> Place:
-    """The place within a tool or a transaction. `is_new_run`: an earlier run had the same inner calls."""
     step = Step(lambda: CallIdentity(run.lineage.call_id, name, "inside"), repeats=False)
-    changed: dict[str, Any] = {"salt": short(str(run.lineage))} if is_new_run else {}
-    if running is not None:
-        changed |= {"running": running, "running_depth": 0 if (around := CURRENT.get()) is None else len(around.asked)}
-    return _within(fence, step, lambda: conversation, outer=run, outer_fence=fence, **changed)
+    place = _within(around, fence, step, lambda: conversation, outer=run, outer_fence=fence)
+    return place._replace(salt=short(str(run.lineage))) if is_new_run else place
 
 
 def tools_around(fence: Door) -> list[str]:
     """The call_ids of the fence's tools within which this is called."""
-    place = CURRENT.get()
+    place = current()
     chain = [] if place is None or place.outer is None or place.outer_fence is not fence else place.outer.chain
     return [run.call_id for run in chain if kind_of(run.call_id) != TRANSACTION]
 
 
 def current_conversation() -> str | None:
     """The conversation of the step, the model's tool call or the transaction in which this is called."""
-    place = CURRENT.get()
+    place = current()
     return None if place is None else place.conversation()
 
 
 def current_model_call() -> ModelCall | None:
     """The model's tool call within which this is called, or None."""
-    place = CURRENT.get()
+    place = current()
     return place.asked[-1].call if place is not None and place.asked else None
 
 
@@ -275,7 +410,7 @@ def this_call() -> RunningCall:
 
     `this_call().heartbeat()` starts the timeout anew, if the tool has a `max_timeout`.
     """
-    place = CURRENT.get()
+    place = current()
     if place is None or place.running is None:
         raise UsageError("this_call() is for the function of a fenced tool, while the fence runs it")
     return place.running

@@ -9,7 +9,7 @@ from typing import Any, TypeVar, overload
 
 from epochfence.agents import ready_made
 from epochfence.agents.declared import NOT_SAID, OPEN_FENCES, Door, FencedTool, OfArguments, Undo, tool_of
-from epochfence.agents.places import CURRENT, CallIdentity, ErrorAnswer, this_call
+from epochfence.agents.places import CallIdentity, ErrorAnswer, current, this_call
 from epochfence.agents.recorded import RECORDED, Recorded
 from epochfence.agents.whole_runs import ON_ITS_WAY, AnsweredWithError, StartedTwiceError
 from epochfence.calls.tools import SETTLE_MS
@@ -203,7 +203,7 @@ def _behind_the_fence(tool: FencedTool) -> Any:
 def _fence_of(tool: FencedTool) -> Door | Recorded:
     if (recorded := RECORDED.get()) is not None and recorded.has(tool):
         return recorded
-    place = CURRENT.get()
+    place = current()
     for fence in (*(() if place is None else [place.fence]), *reversed(tool.fences), *reversed(OPEN_FENCES)):
         if fence.has(tool):
             return fence

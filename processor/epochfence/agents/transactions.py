@@ -1,94 +1,152 @@
 """`fence.transaction`: a block whose calls are undone together."""
 
-from contextvars import Token
+import sys
+from collections import Counter
 from functools import partial
-from types import TracebackType
+from types import FrameType, TracebackType
 
 from epochfence.agents import places
-from epochfence.agents.core_access import Core
+from epochfence.agents.blocks import frame_of_block, is_lent_to_nobody
+from epochfence.agents.core_access import Core, running_loop
 from epochfence.agents.declared import Door
 from epochfence.agents.model_messages import FenceAwayError, given_up, no_effect
 from epochfence.calls import BusyError, Ended, NotUndone, OuterCallEndedError
-from epochfence.calls.transactions import Transaction
 from epochfence.clients.outcomes import Committed, Compensated, Escalated, Failed
-from epochfence.errors import UsageError
+from epochfence.errors import MisplacedError, UsageError
+
+_MOST_NAMED = 10
 
 
 class TransactionBlock:
-    """Use it with `with` or `async with`, once. `call_id` is that of the transaction, after its start."""
+    """Use it with `with` or `async with`, once. It may end in another thread or task than it began in.
+
+    `call_id` is that of the transaction, after its start.
+    """
 
     def __init__(self, fence: Door, core: Core, name: str, timeout_ms: int) -> None:
-        self._fence, self._core, self._name, self._timeout_ms = fence, core, name, timeout_ms
+        self._fence = fence
+        self._core = core
+        self._name = name
         self._label = f"the transaction {name}"
-        self._transaction: Transaction | None = None
-        self._token: Token[places.Place | None] | None = None
+        self._transaction = core.calls.transaction(name, timeout_ms)
+        self._opened: places.OpenBlock | None = None
+        self._is_used = False
+        self._calls_outside: Counter[str] = Counter()
         self.call_id = ""
 
+    # ---- the beginning ----------------------------------------------------------------------------------------------
+
     async def __aenter__(self) -> "TransactionBlock":
-        return self._enter(await self._core.do(partial(self._begin, places.CURRENT.get()), self._label))
+        frame = self._frame_of_block(sys._getframe(1))
+        around = places.around_new_block()
+        await self._core.do(partial(self._begin, around), self._label)
+        return self._enter(around, frame)
 
     def __enter__(self) -> "TransactionBlock":
-        return self._enter(self._core.wait_for(partial(self._begin, places.CURRENT.get()), "fence.transaction"))
+        frame = self._frame_of_block(sys._getframe(1))
+        around = places.around_new_block()
+        self._core.wait_for(partial(self._begin, around), "fence.transaction")
+        return self._enter(around, frame)
 
-    async def _begin(self, place: places.Place | None) -> Transaction:
-        if self._transaction is not None:
+    def _frame_of_block(self, caller: FrameType) -> FrameType:
+        if self._is_used:
             raise UsageError("a transaction is used once: call fence.transaction again")
-        self._transaction = transaction = self._core.calls.transaction(self._name, self._timeout_ms)
-        outer = place.outer if place is not None and place.outer_fence is self._fence else None
-        step, occurrence = ("", 0) if place is None else place.step.place_of_transaction(self._fence, self._name)
+        self._is_used = True
+        frame = frame_of_block(caller)
+        if is_lent_to_nobody(frame):
+            raise MisplacedError(
+                f"{self._label} would not cover the request's calls, because a plain dependency runs in a thread with "
+                "a context of its own. Make the dependency `async def`, with `async with fence.transaction(…)`"
+            )
+        return frame
+
+    async def _begin(self, around: places.Place | None) -> None:
         try:
-            ended = await transaction.begin(None if place is None else place.conversation(), outer, step, occurrence)
+            if around is None:
+                ended = await self._transaction.begin(None, None)
+            else:
+                outer = around.outer if around.outer_fence is self._fence else None
+                step, occurrence = around.step.place_of_transaction(self._fence, self._name)
+                ended = await self._transaction.begin(around.conversation(), outer, step, occurrence)
         except (BusyError, OuterCallEndedError) as error:
             raise no_effect(self._label, None, str(error)) from None
         if ended is not None:
             self._raise_unless_committed(ended)
-        return transaction
 
-    def _enter(self, transaction: Transaction) -> "TransactionBlock":
-        run = transaction.outer
-        assert run is not None
-        conversation = places.current_conversation() or self._name
-        place = places.of_outer_call(self._fence, run, "transaction", conversation, is_new_run=transaction.number > 0)
-        self.call_id, self._token = run.call_id, places.CURRENT.set(place)
+    def _enter(self, around: places.Place | None, frame: FrameType) -> "TransactionBlock":
+        assert self._transaction.outer is not None
+        self.call_id = self._transaction.outer.call_id
+        self._opened = places.OpenBlock(places.of_transaction(self._fence, self._transaction, around), around, frame)
+        self._core.calls_outside[self] = self._calls_outside
         return self
 
+    # ---- the end ----------------------------------------------------------------------------------------------------
+
     async def __aexit__(self, kind: object, error: BaseException | None, at: TracebackType | None) -> None:
-        transaction = self._leave(error)
-        if transaction is not None:
-            try:
-                self._tell(*await self._core.do(partial(transaction.end, error), self._label), error)
-            except FenceAwayError as away:
-                self._tell_away(away, error)
+        self._leave(error)
+        if self._transaction.is_repeated:
+            return
+        try:
+            ended, left = await self._core.do(partial(self._transaction.end, error), self._label)
+        except FenceAwayError as away:
+            self._tell_away(away, error)
+        except BaseException as interruption:
+            self._core.soon(partial(self._transaction.abort, interruption))
+            raise
+        else:
+            self._tell(ended, left, error)
 
     def __exit__(self, kind: object, error: BaseException | None, at: TracebackType | None) -> None:
-        transaction = self._leave(error)
-        if transaction is not None:
-            try:
-                self._tell(*self._core.wait_for(partial(transaction.end, error), self._label), error)
-            except FenceAwayError as away:
-                self._tell_away(away, error)
+        self._leave(error)
+        if self._transaction.is_repeated:
+            return
+        if error is not None and running_loop() is self._core.home.loop:
+            self._transaction.abort(error)  # the collector closes an abandoned generator in any thread
+            return
+        try:
+            ended, left = self._core.wait_for(partial(self._transaction.end, error), self._label)
+        except FenceAwayError as away:
+            self._tell_away(away, error)
+        except BaseException as interruption:
+            self._core.soon(partial(self._transaction.abort, interruption))
+            raise
+        else:
+            self._tell(ended, left, error)
 
-    def _leave(self, error: BaseException | None) -> Transaction | None:
-        """Returns the transaction if it is still to be ended."""
-        assert self._token is not None
-        assert self._transaction is not None
-        places.CURRENT.reset(self._token)
-        if not self._transaction.is_repeated:
-            return self._transaction
-        if error is not None:
+    def _leave(self, error: BaseException | None) -> None:
+        assert self._opened is not None
+        self._opened.close()
+        del self._core.calls_outside[self]
+        if self._transaction.is_repeated and error is not None:
             error.add_note(f"An earlier run of {self._label} has ended well. Its calls stand, and were not undone.")
-        return None
 
     def _tell(self, ended: Ended, left: NotUndone | None, error: BaseException | None) -> None:
         if error is None:
             self._raise_unless_committed(ended)
-        elif isinstance(ended.outcome, Escalated):
-            error.add_note(f"A person has been asked to look at {self._label}: {'' if left is None else left.reason}")
-        elif left is not None:
-            error.add_note(f"The calls of {self._label} have been released. {left}")
-        else:
-            are = "have been" if isinstance(ended.outcome, Compensated) else "are being"
-            error.add_note(f"The calls of {self._label} {are} undone.")
+            assert self._opened is not None
+            self._opened.block.has_ended_well = True
+            return
+        error.add_note(self._note(ended, left))
+        if self._calls_outside:
+            tools = ", ".join(f"{count} of {tool}" for tool, count in self._calls_outside.items())
+            error.add_note(
+                f"Meanwhile this process made calls outside of any step or transaction, which were not undone: {tools}."
+                " Give a thread of the block its function as epochfence.agents.carry(function)."
+            )
+
+    def _note(self, ended: Ended, left: NotUndone | None) -> str:
+        if isinstance(ended.outcome, Escalated):
+            return f"A person has been asked to look at {self._label}: {'' if left is None else left.reason}"
+        if left is not None:
+            return f"The calls of {self._label} have been released. {left}"
+        calls = [f"{tool} ({call_id})" for call_id, tool in self._transaction.calls_with_effect.items()]
+        if not calls and isinstance(ended.outcome, Compensated):
+            return f"No call of {self._label} had an effect to undo."
+        are = "have been" if isinstance(ended.outcome, Compensated) else "are being"
+        if len(calls) > _MOST_NAMED:
+            calls[_MOST_NAMED:] = [f"and {len(calls) - _MOST_NAMED} more"]
+        named = f" They are: {', '.join(calls)}." if calls else ""
+        return f"The calls of {self._label} {are} undone.{named}"
 
     def _tell_away(self, away: FenceAwayError, error: BaseException | None) -> None:
         if error is None:

@@ -1,11 +1,19 @@
-"""A transaction: an outer call whose tool is a block of the program. It has no effect but those of its inner calls."""
+"""A transaction: an outer call whose tool is a block of the program. It has no effect but those of its inner calls.
+
+A transaction commits with nothing in flight:
+
+1. If a caller stops waiting for a call, the call is taken back at once. Later calls of the block wait until that is
+   durable, so that its undo cannot remove their effects.
+2. The end waits for each call whose caller still waits.
+3. The end takes back each call that may still get an effect of which no caller knows.
+"""
 
 import asyncio
 import hashlib
 import json
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Any
 
 from epochfence.calls.call import Ended, Request, Shared
@@ -15,24 +23,53 @@ from epochfence.calls.runs import Run, RunningCall
 from epochfence.calls.taking_back import NotUndone
 from epochfence.calls.tools import Tool
 from epochfence.clients import call_ids
-from epochfence.clients.outcomes import Committed, Compensated, Compensating, Escalated
+from epochfence.clients.outcomes import Committed, Compensated, Compensating, Escalated, Failed
+from epochfence.errors import ClusterError
+from epochfence.logger import Log
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.events import MAX_CALL_ID_BYTES
 from epochfence.system.asyncio_compat import timeout
+
+log = Log()
 
 
 class BlockEndedError(Exception):
     """The block of a transaction was cancelled or interrupted."""
 
 
+@dataclass(eq=False)
+class InnerCall:
+    """A request that a transaction's block has made.
+
+    `task` gives its end. `take_back` ends it for a caller that will not get the answer, and returns its state then.
+    """
+
+    tool: str
+    task: "asyncio.Task[Ended]"
+    take_back: Callable[[], Coroutine[Any, Any, Ended | None]]
+    is_abandoned: bool = False
+    taking_back: "asyncio.Task[Ended | None] | None" = None
+
+    @property
+    def ended(self) -> Ended | None:
+        """None while the request runs, and if it has opened no call."""
+        if not self.task.done() or self.task.cancelled() or self.task.exception() is not None:
+            return None
+        return self.task.result()
+
+
 class Transaction:
-    """See the module. Use it in the event loop of the connection: `begin`, the block's calls, `end`."""
+    """Use it in the event loop of the connection: `begin`, the block's calls, `end`."""
 
     def __init__(
         self, shared: Shared, run: Callable[[Request], Awaitable[Ended]], tool: Tool, name: str, timeout_ms: int
     ) -> None:
-        self._shared, self._run, self.name = shared, run, name
+        self._shared = shared
+        self._run = run
+        self.name = name
         self._tool = replace(tool, timeout_ms=timeout_ms)
+        self._inner: list[InnerCall] = []
+        self._takings_back: list[asyncio.Task[Ended | None]] = []
         self.outer: Run | None = None
         """The run for the block's calls, after `begin`."""
         self.is_repeated = False
@@ -51,8 +88,15 @@ class Transaction:
         loop = asyncio.get_running_loop()
         self._begun: asyncio.Future[Run] = loop.create_future()
         self._block: asyncio.Future[BaseException | None] = loop.create_future()
-        within = [conversation, None if outer is None else str(outer.lineage), step, occurrence and f"#{occurrence}"]
-        parts = [self._shared.agent + self.name, *(part for part in within if part)]
+        parts = [self._shared.agent + self.name]
+        if conversation:
+            parts.append(conversation)
+        if outer is not None:
+            parts.append(str(outer.lineage))
+        if step:
+            parts.append(step)
+        if occurrence:
+            parts.append(f"#{occurrence}")
 
         def run_id(number: int) -> str:
             self.number = number
@@ -89,14 +133,101 @@ class Transaction:
             raise error if isinstance(error, Exception) else BlockEndedError(type(error).__name__)
         return b"{}"
 
-    async def end(self, error: BaseException | None) -> tuple[Ended, NotUndone | None]:
-        """Commit the transaction, or undo it after an error or its deadline. Waits for the undos for a bounded time."""
+    # ---- the calls of the block -------------------------------------------------------------------------------------
+
+    async def until_calls_may_start(self) -> None:
+        """Wait until the abandoned calls are durably taken back."""
+        while pending := [task for task in self._takings_back if not task.done()]:
+            await asyncio.wait(pending)
+
+    def add(self, call: InnerCall) -> None:
+        """The block has started a request."""
+        self._inner.append(call)
+
+    def abandon(self, call: InnerCall, *, may_be_repeated: bool) -> None:
+        """The caller of a request has stopped waiting. A call that may be repeated is left running until the end."""
+        call.is_abandoned = True
+        if not may_be_repeated:
+            self._take_back(call)
+
+    def _take_back(self, call: InnerCall) -> None:
+        if call.taking_back is None and not self.is_repeated and not self._block.done():
+            call.taking_back = self._shared.spawn(call.take_back())
+            self._takings_back.append(call.taking_back)
+
+    @property
+    def calls_with_effect(self) -> dict[str, str]:
+        """The tool of each call of the block that has had an effect, or may have had one, by its call_id."""
+        ends = [(call.ended, call.tool) for call in self._inner]
+        return {end.outcome.call_id: tool for end, tool in ends if end and not isinstance(end.outcome, Failed)}
+
+    async def _leave_nothing_in_flight(self) -> None:
+        """Take the steps 2 and 3. The deadline ends the wait, because it undoes all calls."""
+        await asyncio.sleep(0)  # a task that the block's last line has made starts now
+        while not self._whole.done() and not self._block.done():
+            awaited: list[asyncio.Future[Any]] = [call.task for call in self._inner if not call.is_abandoned]
+            pending = [task for task in (*awaited, *self._takings_back) if not task.done()]
+            if pending:
+                await asyncio.wait([*pending, self._whole], return_when=asyncio.FIRST_COMPLETED)
+                await asyncio.sleep(0)  # its caller may go on with another call
+                continue
+            unknown = self._calls_unknown_to_the_block()
+            if not unknown:
+                break
+            for call in unknown:
+                self._take_back(call)
+        for call in self._inner:
+            self._check_taken_back(call)
+
+    def _calls_unknown_to_the_block(self) -> list[InnerCall]:
+        """The calls without an answer for the block. One that is given up may be finishing, and would then be kept."""
+        heard = [call.ended.outcome for call in self._inner if call.ended is not None and not call.is_abandoned]
+        answered = {outcome.call_id for outcome in heard if isinstance(outcome, Committed)}
+        unknown = []
+        for call in self._inner:
+            outcome = None if call.ended is None else call.ended.outcome
+            if call.taking_back is not None or (outcome is not None and outcome.call_id in answered):
+                continue
+            if call.is_abandoned or isinstance(outcome, Compensating):
+                unknown.append(call)
+        return unknown
+
+    def _check_taken_back(self, call: InnerCall) -> None:
+        """Raise the error of a taking back that has not reached the log. The transaction must not commit then."""
+        if call.taking_back is None or not call.taking_back.done() or call.taking_back.cancelled():
+            return
+        error = call.taking_back.exception()
+        if isinstance(error, ClusterError):
+            raise error
+        ended = call.taking_back.result() if error is None else None
+        if ended is not None and ended.run is not None and isinstance(ended.outcome, Committed):
+            said = "a transaction stopped waiting for a call that succeeded and cannot be undone. Its effect stands"
+            log.error(said, call_id=ended.outcome.call_id, transaction=self.name)
+
+    # ---- the end ----------------------------------------------------------------------------------------------------
+
+    def abort(self, error: BaseException) -> None:
+        """Have the transaction undone, unless its commit is on its way. This does not wait."""
+        self._end_block(error)
+
+    def _end_block(self, error: BaseException | None) -> None:
         assert self.outer is not None
         self.outer.has_ended = True
         if not self._block.done():
             self._block.set_result(error)
+
+    async def end(self, error: BaseException | None) -> tuple[Ended, NotUndone | None]:
+        """Commit the transaction, or undo it after an error or its deadline. Waits for the undos for a bounded time."""
+        try:
+            if error is None:
+                await self._leave_nothing_in_flight()
+        except BaseException as interruption:
+            self.abort(interruption)
+            raise
+        self._end_block(error)
         ended = await asyncio.shield(self._whole)
-        if not isinstance(state := ended.outcome, Compensating | Escalated):
+        state = ended.outcome
+        if not isinstance(state, Compensating | Escalated):
             return ended, None
         with suppress(TimeoutError):
             async with timeout(self._shared.wait_timeout_ms / 1000):

@@ -279,7 +279,8 @@ async def test_an_exception_undoes_a_transaction_and_its_name_is_free_again(shop
     with pytest.raises(error) as raised:
         await block(fails=True)
     assert (shop.undone, shop.changed) == (list("baa"), {})
-    assert raised.value.__notes__ == ["The calls of the transaction trip-7 have been undone."]
+    named = ", ".join(f"add ({call_id})" for call_id in shop.ids)
+    assert raised.value.__notes__ == [f"The calls of the transaction trip-7 have been undone. They are: {named}."]
     assert await block(fails=False) == await block(fails=False) == [1, 2, 1]
     assert len(shop.started) == 6
     await fence.rollback("trip-7")

@@ -1,0 +1,99 @@
+"""The `with` block of a step or a transaction, and whether the running code is still within it.
+
+A context variable names the innermost block. It goes on naming a block that the code has left in two cases:
+
+1. A generator yields within a transaction. The generator shares its context with its reader, who is outside.
+2. A block ends in another context than it began in. Python closes an abandoned async generator in a task of its own.
+
+So a transaction remembers the frame of its generator, and each block remembers how it has ended.
+"""
+
+import asyncio
+import dis
+import inspect
+import sys
+import threading
+from collections.abc import Iterator
+from types import FrameType
+from weakref import WeakSet
+
+_GENERATOR = inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR
+_LENDERS = ("contextlib", "_pytest", "pytest_asyncio")
+"""These run a generator as a context manager or a fixture. Such a generator yields to lend its block to other code."""
+
+
+def _runner() -> object:
+    """The task that runs this code, or else its thread."""
+    try:
+        return asyncio.current_task() or threading.current_thread()
+    except RuntimeError:
+        return threading.current_thread()
+
+
+def stack_from(frame: FrameType | None) -> Iterator[FrameType]:
+    """A frame and its callers."""
+    while frame is not None:
+        yield frame
+        frame = frame.f_back
+
+
+def _package_of(frame: FrameType | None) -> str:
+    return "" if frame is None else str(frame.f_globals.get("__name__", "")).partition(".")[0]
+
+
+def frame_of_block(caller: FrameType) -> FrameType:
+    """The frame whose `with` has opened a block. That may be through context managers that `contextlib` has made."""
+    for frame in stack_from(caller):
+        is_lent = frame.f_code.co_flags & _GENERATOR and _package_of(frame.f_back) in _LENDERS
+        if not is_lent and _package_of(frame) != "contextlib":
+            return frame
+    return caller
+
+
+def is_lent_to_nobody(frame: FrameType) -> bool:
+    """Whether AnyIO has opened the block in a worker thread, as for a plain dependency of FastAPI.
+
+    That thread has a copy of the request's context, and drops it. So no call of the request would be in the block.
+    """
+    return _package_of(frame) == "anyio"
+
+
+class Block:
+    """An open or ended block. `frame` is that of its `with`, if a reader of a generator must count as outside."""
+
+    def __init__(self, frame: FrameType | None = None) -> None:
+        self.generator = frame if frame is not None and frame.f_code.co_flags & _GENERATOR else None
+        self.has_ended_well = False
+        """Set for a transaction that has committed."""
+        self._opener: object = _runner()
+        self._has_ended = False
+        self._alive_at_the_end: WeakSet[asyncio.Task[object]] | None = None
+        """Set if the block has ended in another context."""
+
+    def end(self, *, is_in_its_context: bool) -> None:
+        """The block is over. Tasks that it has started may go on."""
+        self._has_ended = True
+        self.generator = None
+        if is_in_its_context:
+            return
+        runner = _runner()
+        self._alive_at_the_end = WeakSet(asyncio.all_tasks() if isinstance(runner, asyncio.Task) else ())
+
+    def is_left(self) -> bool:
+        """Whether the running code is outside of the block, although its context names the block."""
+        if self._has_ended:
+            runner = _runner()
+            is_started_later = self._alive_at_the_end is not None and runner not in self._alive_at_the_end
+            return runner is self._opener or is_started_later
+        generator = self.generator
+        return generator is not None and _runner() is self._opener and generator not in stack_from(sys._getframe())
+
+    def is_at_a_yield(self) -> bool:
+        """Whether its generator waits for the reader. Another task may then be the generator's, or the reader's."""
+        frame = self.generator
+        if frame is None or frame.f_back is not None:
+            return False
+        done = [step.opname for step in dis.get_instructions(frame.f_code) if step.offset <= frame.f_lasti]
+        if done[-1:] == ["RESUME"]:
+            done.pop()
+        return done[-1:] == ["YIELD_VALUE"] and done[-2:-1] != ["SEND"]  # an `await` is a SEND and a YIELD_VALUE

@@ -1,0 +1,77 @@
+"""What the fence knows of the programs that host it: their threads, and how they end a process.
+
+No host is imported here. A host that the program has not imported cannot be running it.
+"""
+
+import signal
+import sys
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+
+from epochfence.agents.core_access import Core
+from epochfence.agents.declared import FencedTool
+from epochfence.agents.places import IS_IN_UNDO, Place
+
+_CARRY = (
+    "give a thread its function as epochfence.agents.carry(function), or open a fence.step around a call of its own"
+)
+
+
+def warn_of_unknown_place(core: Core, tool: FencedTool, place: Place | None) -> None:
+    """Warn once if a call may belong to another transaction or tool than the fence takes it for."""
+    if place is not None:
+        if place.blocks and place.blocks[-1].block.is_at_a_yield():
+            tool.warn_once(
+                "a task calls this tool while a generator waits within a transaction. The call joins that transaction",
+                what_to_do="if the task is the reader's, open a fence.step in the reader before it starts the task",
+            )
+        return
+    if IS_IN_UNDO.get():
+        return
+    open_transactions = list(core.calls_outside.values())
+    for calls_outside in open_transactions:
+        calls_outside[tool.name] += 1
+    if open_transactions:
+        tool.warn_once(
+            "this tool is called outside of an open transaction, and is not undone with it", what_to_do=_CARRY
+        )
+    elif _may_work_for_a_tool(core, tool):
+        tool.warn_once(
+            "a thread pool calls this tool outside of a running tool, and it is not undone with that tool",
+            what_to_do=_CARRY,
+        )
+
+
+def _may_work_for_a_tool(core: Core, tool: FencedTool) -> bool:
+    if not threading.current_thread().name.startswith("ThreadPoolExecutor"):
+        return False
+    runs = list(core.calls.unfinished.runs.values())
+    return any(run.is_at_work and run.tool.name.rpartition("/")[2] != tool.name for run in runs)
+
+
+@contextmanager
+def closed_with_its_worker(close: Callable[[], None]) -> Iterator[None]:
+    """Call `close` if Celery ends this process of its pool first. Such a process runs no `atexit` handlers."""
+    if "celery.signals" not in sys.modules:
+        yield
+        return
+    shutdown = sys.modules["celery.signals"].worker_process_shutdown
+
+    def at_shutdown(**_: object) -> None:
+        close()
+
+    shutdown.connect(at_shutdown, weak=False)
+    try:
+        yield
+    finally:
+        shutdown.disconnect(at_shutdown)
+
+
+def warn_if_never_closed(tool: FencedTool) -> None:
+    """For a fence that relies on `atexit`. Uvicorn ends its process by the signal that has stopped it, without that."""
+    if getattr(signal.getsignal(signal.SIGTERM), "__module__", "") == "uvicorn.server":
+        tool.warn_once(
+            "Uvicorn ends this process without closing a fence of Fence.start, so its last undos would have to wait",
+            what_to_do="open the fence with `async with Fence.open(…)` in the app's lifespan, or close it there",
+        )

@@ -1,0 +1,305 @@
+"""A transaction meets Python: cancelled callers, tasks, generators, threads, and ends in another context."""
+
+import asyncio
+import contextvars
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import asynccontextmanager, suppress
+
+import pytest
+
+from epochfence.agents import NotDone, carry, fenced, this_call
+from epochfence.agents.adapter import CallIdentity, ModelCall
+from epochfence.errors import UsageError
+from tests.support.logs.shop import scene
+
+
+def booking(shop, **options):
+    """A tool whose undo finds its effect by the arguments, so that a wrong undo removes a later call's effect."""
+
+    async def free(undo):
+        shop.rows[undo.args["hotel"]] = 0
+
+    @fenced(**{"undo": free, "timeout": 10, "settle": 1} | options)
+    async def book(hotel: str, takes: float = 0.1) -> str:
+        await asyncio.sleep(takes)
+        shop.rows[hotel] += 1
+        return hotel
+
+    return book
+
+
+def keyed(shop):
+    return booking(shop, key=lambda args: args["hotel"])
+
+
+# ---- nothing in flight -----------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("tool", [booking, keyed])
+@pytest.mark.parametrize("turns", [None, *range(0, 40, 3)])
+@scene
+async def test_a_call_that_the_block_stops_waiting_for_is_undone_whenever_that_happens(shop, tool, turns):
+    """`turns` of the event loop after the tool's end, the cancellation meets the answer at each point of its way."""
+    fence = await shop.open(book := tool(shop))
+    async with fence.transaction("trip"):
+        slow = asyncio.create_task(book("slow", takes=3))
+        await asyncio.sleep(1 if turns is None else 3)
+        for _ in range(turns or 0):
+            await asyncio.sleep(0)
+        slow.cancel()
+        try:
+            told = await slow
+        except asyncio.CancelledError:
+            told = await book("other")
+    await asyncio.sleep(60)
+    assert (shop.changed, shop.for_a_person()) == ({told: 1}, [])
+
+
+@scene
+async def test_the_undo_of_an_abandoned_call_leaves_the_effect_of_its_retry(shop):
+    fence = await shop.open(book := booking(shop))
+    async with fence.transaction("trip"):
+        with suppress(TimeoutError):
+            await asyncio.wait_for(book("a", takes=3), 1)
+        await book("a", takes=3)
+    await asyncio.sleep(60)
+    assert shop.changed == {"a": 1}
+
+
+@scene
+async def test_an_abandoned_keyed_call_stays_for_another_caller_that_waits_for_it(shop):
+    fence = await shop.open(book := keyed(shop))
+
+    async def other():
+        await asyncio.sleep(0.5)
+        return await book("a")
+
+    waiting = asyncio.create_task(other())
+    async with fence.transaction("trip"):
+        with suppress(TimeoutError):
+            await asyncio.wait_for(book("a", takes=3), 1)
+    await asyncio.sleep(60)
+    assert (await waiting, shop.changed) == ("a", {"a": 1})
+
+
+@scene
+async def test_an_abandoned_call_without_an_undo_needs_a_person(shop):
+    fence = await shop.open(book := booking(shop, undo=None))
+    async with fence.transaction("trip"):
+        with suppress(TimeoutError):
+            await asyncio.wait_for(book("a", takes=3), 1)
+    await asyncio.sleep(60)
+    assert len(shop.for_a_person()) == 1
+
+
+@pytest.mark.parametrize("is_resumed", [False, True])
+@scene
+async def test_a_cancelled_call_of_a_model_is_undone_at_the_end_unless_its_run_was_resumed(shop, is_resumed):
+    fence = await shop.open(book := booking(shop))
+    asked = ModelCall(lambda: CallIdentity("chat", "1", "a"), "book", "a", {"hotel": "a"}, fence.tool_of(book))
+    async with fence.transaction("trip"):
+        with suppress(TimeoutError):
+            await asyncio.wait_for(fence.around(asked, lambda: book("a", takes=3)), 1)
+        await asyncio.sleep(5)
+        if is_resumed:
+            assert await fence.around(asked, lambda: book("a", takes=3)) == "a"
+    await asyncio.sleep(60)
+    assert shop.changed == ({"a": 1} if is_resumed else {})
+
+
+@scene
+async def test_the_end_waits_for_the_tasks_that_the_block_has_not_awaited(shop):
+    fence = await shop.open(book := booking(shop))
+
+    async def both():
+        return [await book("a", takes=3), await book("b", takes=3)]
+
+    async with fence.transaction("trip"):
+        task = asyncio.create_task(both())
+    assert (task.result(), shop.changed) == (["a", "b"], {"a": 1, "b": 1})
+
+
+@pytest.mark.parametrize("deadline", [2, 60])
+@scene
+async def test_a_deadline_or_a_cancellation_while_the_end_waits_undoes_all(shop, deadline):
+    fence = await shop.open(book := booking(shop))
+    tasks = []
+
+    async def block():
+        async with fence.transaction("trip", timeout=deadline):
+            await book("a")
+            tasks.append(asyncio.create_task(book("b", takes=9)))
+
+    with pytest.raises(NotDone if deadline == 2 else TimeoutError):
+        await asyncio.wait_for(block(), 50 if deadline == 2 else 2)
+    await asyncio.sleep(20)
+    assert (shop.changed, type(tasks[0].exception())) == ({}, NotDone)
+
+
+@pytest.mark.parametrize("fails", [False, True])
+@scene
+async def test_a_task_that_outlives_a_block_may_open_a_step_only_if_the_block_has_committed(shop, fails):
+    fence = await shop.open(book := booking(shop))
+
+    async def later():
+        await asyncio.sleep(5)
+        return await shop.ask(fence, book, "a", conversation="other")
+
+    with suppress(KeyError):
+        async with fence.transaction("trip"):
+            task = asyncio.create_task(later())
+            if fails:
+                raise KeyError
+    assert (isinstance(await task, NotDone), shop.changed) == (fails, {} if fails else {"a": 1})
+
+
+# ---- generators ------------------------------------------------------------------------------------------------------
+
+
+@asynccontextmanager
+async def wrapped(fence):
+    async with fence.transaction("trip", timeout=20):
+        yield
+
+
+@pytest.mark.parametrize("is_wrapped", [False, True])
+@pytest.mark.parametrize("reader", ["keeps the generator", "drops it", "drops it and waits"])
+@scene
+async def test_an_abandoned_generator_s_transaction_takes_no_call_of_its_reader(shop, reader, is_wrapped):
+    fence = await shop.open(book := keyed(shop))
+
+    async def progress():
+        async with wrapped(fence) if is_wrapped else fence.transaction("trip", timeout=20):
+            yield await book("flight")
+            yield await book("hotel")
+
+    stream = progress()
+    await anext(stream)
+    if reader != "keeps the generator":
+        del stream
+    if reader == "drops it and waits":
+        await asyncio.sleep(1)
+        await asyncio.gather(book("in a task"))
+        del shop.rows["in a task"]
+    await book("bare")
+    with fence.step("another chat", step=1, tool_call_id="a"):
+        await asyncio.gather(book("in a step"))
+    await asyncio.sleep(60)
+    assert shop.changed == {"bare": 1, "in a step": 1}
+    if reader == "keeps the generator":
+        await stream.aclose()
+
+
+@scene
+async def test_a_generator_stays_within_its_transaction_in_each_task_that_resumes_it(shop):
+    fence = await shop.open(book := keyed(shop))
+
+    async def progress():
+        async with fence.transaction("trip"):
+            yield await book("flight")
+            yield await book("hotel")
+            raise KeyError
+
+    stream = progress()
+
+    async def resume():
+        return await anext(stream)
+
+    assert [await asyncio.create_task(resume()) for _ in range(2)] == ["flight", "hotel"]
+    with pytest.raises(KeyError):
+        await asyncio.create_task(resume())
+    assert shop.changed == {}
+
+
+@pytest.mark.parametrize("is_of_the_reader", [False, True])
+@scene
+async def test_a_task_that_may_be_the_reader_s_is_warned_of(shop, caplog, is_of_the_reader):
+    fence = await shop.open(book := keyed(shop))
+
+    async def progress():
+        async with fence.transaction("trip"):
+            yield await asyncio.gather(book("flight"))
+
+    async for _ in progress():
+        if is_of_the_reader:
+            await asyncio.gather(book("concert"))
+    assert ("a generator waits" in caplog.text) == is_of_the_reader
+
+
+@scene
+async def test_an_abandoned_generator_s_step_takes_no_later_call(shop):
+    fence = await shop.open(book := booking(shop))
+
+    async def progress():
+        with fence.step("chat", step=1, tool_call_id="a"):
+            yield await book("flight")
+            yield
+
+    await anext(progress())
+    await asyncio.sleep(1)
+    with pytest.raises(UsageError, match="no identity"):
+        await book("flight")
+
+
+# ---- threads ---------------------------------------------------------------------------------------------------------
+
+
+def shipping(shop, **options):
+    @fenced(undo=lambda undo: shop.rows.pop(undo.args["parcel"]), **options)
+    def ship(parcel: str) -> str:
+        shop.rows[parcel] += 1
+        return this_call().call_id
+
+    return ship
+
+
+def in_pool(function, *values):
+    with ThreadPoolExecutor() as pool:
+        return list(pool.map(function, values))
+
+
+@scene
+async def test_a_transaction_is_carried_into_a_pool_and_ends_in_another_thread(shop):
+    fence = await shop.open(ship := shipping(shop))
+    block, context, error = fence.transaction("order"), contextvars.copy_context(), KeyError()
+    await asyncio.to_thread(context.run, block.__enter__)
+    call_ids = await asyncio.to_thread(in_pool, context.run(carry, ship), "a", "b")
+    await asyncio.to_thread(block.__exit__, KeyError, error, None)
+    assert shop.changed == {}
+    assert all(f"ship ({call_id})" in error.__notes__[0] for call_id in call_ids)
+
+
+@scene
+async def test_a_keyed_call_that_a_pool_makes_outside_is_warned_of_and_the_note_does_not_cover_it(shop, caplog):
+    fence = await shop.open(ship := shipping(shop, key=lambda args: args["parcel"]))
+
+    async def block():
+        async with fence.transaction("order"):
+            await asyncio.to_thread(in_pool, ship, "a", "b")
+            raise KeyError
+
+    with pytest.raises(KeyError) as raised:
+        await block()
+    assert raised.value.__notes__[0] == "No call of the transaction order had an effect to undo."
+    assert "were not undone: 2 of ship" in raised.value.__notes__[1]
+    assert caplog.text.count("carry(function)") == 1
+
+
+@pytest.mark.parametrize("is_carried", [False, True])
+@scene
+async def test_a_tool_is_carried_into_a_pool_or_warned_of(shop, caplog, is_carried):
+    ship = shipping(shop, key=lambda args: args["parcel"])
+
+    @fenced(undo=lambda undo: None)
+    async def ship_all() -> None:
+        await asyncio.to_thread(in_pool, carry(ship) if is_carried else ship, "a", "b")
+        raise OSError
+
+    await shop.ask(await shop.open(ship, ship_all), ship_all)
+    await asyncio.sleep(60)
+    assert (not shop.changed, "carry(function)" not in caplog.text) == (is_carried, is_carried)
+
+
+def test_outside_of_any_place_there_is_nothing_to_carry():
+    with pytest.raises(UsageError, match="nothing to carry"):
+        carry(print)
