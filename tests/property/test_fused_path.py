@@ -13,18 +13,24 @@ from epochfence.engine.fused.calls import CASES
 from epochfence.engine.fused.path import KNOWN_RULES
 from epochfence.engine.fused.reading import Reader, UnusualError
 from epochfence.engine.fused.rows import closing_time_ms
+from epochfence.engine.process.health import Health
+from epochfence.engine.process.metrics import Metrics
 from epochfence.engine.stored_table import is_late
 from epochfence.log.interface import TopicFacts
 from epochfence.protocol import ledgers
 from epochfence.protocol.admission import Parameters
+from epochfence.protocol.conventions.finishing import DoubtEnd, doubt_end_of
 from epochfence.protocol.events import Event
 from epochfence.protocol.records import CallRecord, RememberedOrphan
 from epochfence.protocol.vocabulary import RULES_VERSION, Orphans, Outcome, Status
+from epochfence.settings import Settings
 from epochfence.wire.codec import MAX_RECORD_BYTES, NoLookup, OutputDecoder, encode_record
 from epochfence.wire.errors import DecodeError
 from epochfence.wire.routing import partition_of
+from tests.support.logs import doubts
 from tests.support.logs.both_paths import Arrived, BothPaths, arrived, damaged_at, live_at_random
 from tests.support.logs.builders import Log, call, compensation, result, timeout
+from tests.support.logs.memory_archive import NAMES
 from tests.support.logs.memory_log import FACTS
 
 TESTS = Path(__file__).parents[1]
@@ -109,6 +115,22 @@ def test_late_successes_that_look_usual_and_are_not() -> None:
     both.decide(arrived(result(1)), 5)
     both.commit()
     assert both.fell_back == 1
+
+
+def test_each_end_of_a_doubt_is_counted_on_both_paths() -> None:
+    archive, both = doubts.staged(), BothPaths(Parameters())
+    for at in (decision.input for decision in archive.decisions()):
+        said = archive.topics[at.topic][at.offset]
+        both.decide(Arrived(NAMES.index(at.topic), said.key, said.value), said.timestamp_ms)
+        both.commit()
+    metrics = Metrics(Health("main-0", Settings.model_construct()))
+    for committed in both.committed:
+        metrics.committed(0, committed)
+    ends = Counter(map(doubt_end_of, archive.decisions()))
+    lines = metrics.exposition("")[0].decode().splitlines()
+    for how in DoubtEnd:
+        assert ends[how] > 0
+        assert f'epochfence_doubts_ended_total{{how="{how}"}} {ends[how]}.0' in lines
 
 
 def test_a_length_outside_of_the_value_is_not_followed() -> None:

@@ -21,6 +21,7 @@ from epochfence.errors import ClusterError
 from epochfence.log.interface import Sink, TopicFacts
 from epochfence.log.running_hash import RunningChain
 from epochfence.protocol.admission import Parameters
+from epochfence.protocol.conventions.finishing import DoubtEnd, doubt_end_of
 from epochfence.protocol.decisions import Checkpoint, Decision, InputPosition, stated_topic_id
 from epochfence.protocol.events import Event, Input
 from epochfence.protocol.ledgers import is_about_ledger, is_ledger_key
@@ -42,8 +43,10 @@ class Committed(NamedTuple):
     """Its changes of the table."""
     decided: dict[Answered, int]
     """How many decisions of each kind, without those about ledgers."""
-    fell_back: int = 0
+    fell_back: int
     """How many of its records the fold has decided, and not the fused path."""
+    doubts_ended: list[DoubtEnd]
+    """An item for each decision that has ended a doubt."""
 
 
 @dataclass(slots=True)
@@ -120,6 +123,7 @@ class PartitionTask:
         self._decided: dict[Answered, int] = {}
         """The decisions of the open transaction, counted by kind."""
         self._fell_back = 0
+        self._doubts_ended: list[DoubtEnd] = []
         self.blocked_by: ClusterError | None = None
         """Why the next record cannot be decided yet, or None."""
         self.calls = state.calls
@@ -219,6 +223,8 @@ class PartitionTask:
         named = undecodable_call_id(record.key, record.value) if event is None else event.call_id
         decision = self._partition.decide(event, record.key, named, in_its_partition, at)
         self._fell_back += 1
+        if doubt_end := doubt_end_of(decision):
+            self._doubts_ended.append(doubt_end)
         if decision.call_seq or not is_about_ledger(decision):
             answered = decision.verdict, decision.reason, decision.orphaned_effect
             self._decided[answered] = self._decided.get(answered, 0) + 1
@@ -309,7 +315,7 @@ class PartitionTask:
             self._table_seq, self._bytes = self.seq, 0
         elif self._sealed is not None:
             self._lag.add(self._changes)
-        committed = Committed(self._ended, self._decided, self._fell_back)
+        committed = Committed(self._ended, self._decided, self._fell_back, self._doubts_ended)
         self._begin_transaction()
         if self._sealed is not None:
             self._stored.commit()  # before the partition drops closed calls from memory
@@ -338,5 +344,6 @@ class PartitionTask:
         self._changes = []
         self._decided = {}
         self._fell_back = 0
+        self._doubts_ended = []
         if self._fused is not None:
             self._fused.move_counts_to({})  # an error may have interrupted `decide`

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 from epochfence.engine.memory_table import MemoryTable
 from epochfence.engine.stored_table import StoredTable
-from epochfence.engine.task import PartitionTask, TaskState
+from epochfence.engine.task import Committed, PartitionTask, TaskState
 from epochfence.log.interface import TopicFacts
 from epochfence.log.running_hash import RunningChain
 from epochfence.protocol import ledgers
@@ -73,6 +73,7 @@ class BothPaths:
         self._sides = (self.fused, self.folded)
         self.decisions: list[bytes] = []
         """The values of the committed decisions."""
+        self.committed: list[Committed] = []
         self.fell_back = 0
 
     def decide(self, record: Arrived, timestamp_ms: int, offset: int | None = None, now_ms: int = 0) -> None:
@@ -93,7 +94,8 @@ class BothPaths:
     def commit(self, now_ms: int = NO_CLOCK_MS, *, with_table: bool = True) -> None:
         self.seal(now_ms, with_table=with_table)
         fused, folded = (side.task.committed() for side in self._sides)
-        assert (fused.ended, fused.decided) == (folded.ended, folded.decided)
+        assert fused._replace(fell_back=0) == folded._replace(fell_back=0)
+        self.committed.append(fused)
         decisions = [value for topic, _, value in self.fused.written if topic == "decisions" and value]
         self.decisions += decisions
         self.fell_back += fused.fell_back

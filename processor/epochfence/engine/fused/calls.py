@@ -13,7 +13,9 @@ from typing import Final
 
 from epochfence.engine.fused.digests import digest_of, digest_of_call
 from epochfence.engine.fused.events import ANY_INCARNATION, EventFields
-from epochfence.engine.fused.reading import UnusualError
+from epochfence.engine.fused.reading import UnusualError, begins_with
+from epochfence.protocol.conventions.closings import KEPT_EXECUTION_ID
+from epochfence.protocol.conventions.remarks import Why
 from epochfence.protocol.events import MAX_MAX_EPOCHS, MAX_TIMEOUT_MS, MIN_MAX_EPOCHS
 from epochfence.protocol.records import CallRecord, RememberedOrphan, body_digest
 from epochfence.protocol.vocabulary import (
@@ -27,6 +29,11 @@ from epochfence.protocol.vocabulary import (
     Status,
     Verdict,
 )
+
+_FINISHED: Final = f"{Why.FINISHED}/".encode()
+_KEPT: Final = KEPT_EXECUTION_ID.encode()
+"""An answer with this start of its event_id, or with this execution_id, may end a doubt. The task counts those by the
+fold's decision."""
 
 
 class Case:
@@ -142,6 +149,8 @@ def _commit_result(after: CallRecord, event: EventFields) -> Case:
     """Row 23."""
     if after.status is not Status.INFLIGHT:
         raise UnusualError
+    if begins_with(event.event_id, _FINISHED):
+        raise UnusualError
     if event.outcome is Outcome.FAILURE and (event.epoch != 1 or after.suspected):
         raise UnusualError
     _commit(after, CommittedBy.RESULT, event.outcome)
@@ -184,6 +193,8 @@ def _reject_late_success(after: CallRecord, event: EventFields, timestamp_ms: in
 def _accept_compensation(after: CallRecord, event: EventFields) -> Case:
     """Rows 24 to 26."""
     if after.kind is not Kind.COMPENSATION or after.key_first_epoch is None:
+        raise UnusualError
+    if event.execution_id == _KEPT:
         raise UnusualError
     execution = digest_of(event.execution_id)
     first_execution = after.first_ok_execution

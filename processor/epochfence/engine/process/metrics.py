@@ -20,6 +20,7 @@ from epochfence import __version__
 from epochfence.engine.process.call_counts import TOOLS, CallCounts
 from epochfence.engine.process.health import Health
 from epochfence.engine.task import Committed, PartitionTask
+from epochfence.protocol.conventions.finishing import DoubtEnd
 from epochfence.protocol.vocabulary import RULES_VERSION, Reason
 from epochfence.system.clock import wall_clock_ms
 from epochfence.text.printable import printable
@@ -59,6 +60,7 @@ class Metrics(Collector):
         self._decided: Counter[tuple[str, str]] = Counter()
         self._double_compensations = 0
         self._orphaned_effects = 0
+        self._doubts_ended = Counter(dict.fromkeys(DoubtEnd, 0))
         self._fell_back = 0
         self._aborted = 0
         self._watchdog_timeouts = 0
@@ -119,6 +121,7 @@ class Metrics(Collector):
         """A transaction of the partition is committed."""
         with self._lock:
             self._fell_back += committed.fell_back
+            self._doubts_ended.update(committed.doubts_ended)
             for (verdict, reason, orphaned_effect), count in committed.decided.items():
                 self._decided[verdict, reason] += count
                 self._orphaned_effects += count if orphaned_effect else 0
@@ -238,6 +241,11 @@ class Metrics(Collector):
         for labels, count in sorted(self._decided.items()):
             decided.add_metric(labels, count)
         yield decided
+        text = "Calls in doubt whose effect stays: finished or kept by a fence, or kept by a person."
+        doubts = CounterMetricFamily("epochfence_doubts_ended", text, labels=("how",))
+        for how, count in self._doubts_ended.items():
+            doubts.add_metric([how.value], count)
+        yield doubts
         text = "Time for which a quota of the cluster has held up the worker's clients."
         throttled = CounterMetricFamily("epochfence_throttled_seconds", text, labels=("client",))
         for client, seconds in self._throttled_s.items():

@@ -18,13 +18,16 @@ log = Log()
 
 _BATCH: Final = 2_000
 _PATIENCE_S: Final = 0.1
-_HISTORY_BATCH: Final = 10_000
+_HISTORY_BATCH: Final = 500
+"""So many messages fit into the CPU's cache."""
 _HISTORY_PATIENCE_S: Final = 0.05
 _SILENCE_S: Final = 15.0
 """After this time without a record the log explains the wait. Usually a transaction is open."""
 _EARLIEST: Final[OffsetSpec] = OffsetSpec.earliest()  # type: ignore[no-untyped-call]
 _LATEST: Final[OffsetSpec] = OffsetSpec.latest()  # type: ignore[no-untyped-call]
-_BUFFERED: Final = {"queued.min.messages": 100_000}
+_BUFFERED: Final = {"queued.min.messages": 20_000}
+_NEW_TUPLE: Final[Any] = tuple.__new__
+"""It makes a named tuple in a third of the time of its own constructor."""
 
 
 def raise_unless_passing(error: KafkaError, topic: str, partition: int | None, group: str = "") -> None:
@@ -186,7 +189,7 @@ class KafkaHistory:
                     assert offset is not None
                     if offset >= end:
                         return
-                    yield LogRecord(offset, message.timestamp()[1], message.key(), message.value())
+                    yield _NEW_TUPLE(LogRecord, (offset, message.timestamp()[1], message.key(), message.value()))
                     if offset + 1 >= end:
                         return
                 if reader.ends.get(self._number, -1) >= end:
