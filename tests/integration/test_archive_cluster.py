@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+from dataclasses import replace
 from itertools import count
 
 import pytest
@@ -154,3 +155,20 @@ def test_a_stopped_run_is_repeated_and_an_open_call_holds_its_partition(corner):
         assert later.run(wall_clock_ms()).decisions
     proof = prove(open_cluster(corner.settings), at_rest=False)
     assert (proof.findings, proof.unverified, proof.counts["calls"]) == ([], [], 29)
+
+
+def test_no_partition_is_cut_after_the_calls_that_an_open_rollback_needs(corner):
+    with past_of(corner) as log:
+        log.calls([f"earlier-{number}" for number in range(8)])
+        log.now_ms += 20 * DAY_MS
+        log.send(log.entry("conversation/trip", b"{}", keep_ms=400 * DAY_MS))
+        log.calls([f"needed-{number}" for number in range(8)])
+        rollback = replace(log.tool_call("rollback/1", b'{"conversation": "trip"}'), tool="shop/rollback")
+        give_up(log, *log.send(rollback))
+        log.now_ms += 70 * DAY_MS
+        log.calls([f"young-{number}" for number in range(8)])
+    move_and_start(corner)
+    assert archiver(corner, 50).run(wall_clock_ms()).held_by[0] == "rollback/1"
+    found = records_of(ClusterArchive(corner.settings, corner.bootstrap))
+    calls = [record.key for number in range(4) for record in found["tool-calls", number]]
+    assert [sum(key.startswith(kind) for key in calls) for kind in (b"earlier", b"needed")] == [0, 8]

@@ -3,6 +3,7 @@
 import asyncio
 import errno
 import shutil
+from dataclasses import replace
 from itertools import count
 
 import pytest
@@ -18,7 +19,7 @@ from epochfence.errors import LogError, UsageError
 from epochfence.log.file import archived, records
 from epochfence.log.file.database import LogFile
 from epochfence.operations import archive_file, archive_folder
-from epochfence.protocol.admission import Parameters
+from epochfence.protocol.admission import UNTIL_ARCHIVED_MS, Parameters
 from epochfence.protocol.events import Compensation, Timeout
 from epochfence.protocol.vocabulary import Cause, Orphans, Outcome, Verdict
 from epochfence.settings import load_settings
@@ -139,6 +140,46 @@ def test_kept_records_leave_when_their_call_is_archived(path, tmp_path):
             assert is_remembered(log, "slow")  # a question does not hold the archive back
             log.archive(tmp_path / "archive", 5)
             assert list(file.of_key("tool-calls", slow.input.partition, b"slow")) == []
+
+
+def open_work(log, kind):
+    """Make a call whose end needs the success "needed", or a ledger. Returns its call_id."""
+    if kind == "undo":
+        log.calls(["needed"])
+        log.now_ms += DAY_MS // 2
+        give_up(log, *log.send(log.tool_call("undo/needed")))
+        return "undo/needed"
+    if kind == "rollback":
+        log.send(log.entry("conversation/trip", b"{}"))
+        log.calls(["needed"])
+        log.now_ms += DAY_MS // 2
+        rollback = replace(log.tool_call("rollback/1", b'{"conversation": "trip"}'), tool="shop/rollback")
+        give_up(log, *log.send(rollback))
+        return "rollback/1"
+    [opened] = log.send(log.tool_call("outer"))
+    log.send(log.entry(f"{kind}/outer@{opened.incarnation}", b"{}"))
+    log.calls(["needed"])
+    return "outer"
+
+
+@pytest.mark.parametrize("retention_ms", [UNTIL_ARCHIVED_MS, 3 * DAY_MS])
+@pytest.mark.parametrize("kind", ["undo", "rollback", "inner", "start"])
+def test_an_archive_stops_before_what_open_work_needs(path, tmp_path, kind, retention_ms):
+    with FastLog(path, 100, Parameters(retention_ms)) as log:
+        log.calls(["earlier"])
+        log.now_ms += 5 * DAY_MS
+        waiting = open_work(log, kind)
+        log.now_ms += 2 * DAY_MS
+        log.send(log.entry("conversation/trip", b"{}", keep_ms=30 * DAY_MS))
+        if kind in ("inner", "start"):
+            name = f"{kind}/outer@{log.send(log.tool_call('outer'))[0].incarnation}"
+            log.send(log.entry(name, b"{}", keep_ms=30 * DAY_MS))
+        log.now_ms += 10 * DAY_MS
+        assert log.archive(tmp_path / "archive", 4).held_by == [waiting]
+        with LogFile(path) as file:
+            calls = {row[2] for n in range(4) for row in file.rows("tool-calls", n, 0, file.end("tool-calls", n))}
+        assert (b"needed" in calls, b"earlier" in calls) == (True, False)
+        assert is_remembered(log, "needed") == (retention_ms == UNTIL_ARCHIVED_MS)
 
 
 def test_a_closed_call_that_needs_a_person_stays(path, tmp_path):

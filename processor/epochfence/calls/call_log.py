@@ -31,7 +31,8 @@ from epochfence.clients.round_trip import NoSuchCallError, question
 from epochfence.errors import ClusterError, LogError
 from epochfence.protocol.admission import ARCHIVED_AFTER_MS, UNTIL_ARCHIVED_MS
 from epochfence.protocol.conventions import ledgers
-from epochfence.protocol.conventions.ledgers import KEEP_FOR_OPEN_WORK_MS, CallRef, EntryType, Ledger, UndoTurn
+from epochfence.protocol.conventions.ledgers import KEEP_WHILE_OPEN_MS, CallRef, EntryType, Ledger, UndoTurn
+from epochfence.protocol.conventions.ledgers import KEEP_WHILE_UNDONE_MS as KEEP_WHILE_UNDONE_MS
 from epochfence.protocol.conventions.ledgers import as_label as as_label
 from epochfence.protocol.events import ToolCall
 from epochfence.stories.relations import ROLLBACK as ROLLBACK
@@ -46,8 +47,6 @@ Standing = Opened | Cancelled
 
 NOBODY = "nobody"
 """The runner of a call that is opened only to be undone: the undo of a succeeded call, and a rollback."""
-KEEP_WHILE_UNDONE_MS = KEEP_FOR_OPEN_WORK_MS
-"""A call's ledgers are kept for this long after each try of its undo, because a person may need days."""
 _ASK_FOR_LEDGERS_AGAIN_S = 10.0
 _as_json = json.JSONEncoder(separators=(",", ":")).encode
 
@@ -128,6 +127,10 @@ class CallLog:
         """The log has forgotten nothing that is younger than this."""
         return ARCHIVED_AFTER_MS if self.retention_ms == UNTIL_ARCHIVED_MS else self.retention_ms or 0
 
+    def is_surely_remembered(self, at_ms: int | None) -> bool:
+        """Whether the log cannot have forgotten anything that has happened at this time or later."""
+        return at_ms is not None and self.now_ms() - at_ms < self.surely_remembered_ms
+
     @property
     def forgets_by_time(self) -> bool:
         """False if the log is known to remember each call until an archive takes it, or has no ledgers to note one."""
@@ -136,7 +139,7 @@ class CallLog:
     @property
     def keep_for_open_work_ms(self) -> int:
         """The time beyond `retention_ms` for which a ledger must be kept if an undo may need it."""
-        return KEEP_FOR_OPEN_WORK_MS if self.forgets_by_time else 0
+        return KEEP_WHILE_OPEN_MS if self.forgets_by_time else 0
 
     def now_ms(self) -> int:
         """The log's clock, as of the last answer of a ledger. It errs towards the past."""

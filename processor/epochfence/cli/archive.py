@@ -119,7 +119,8 @@ def _why_later_calls_stay(done: Archived, wanted_ms: int, *, on_a_file: bool) ->
         )
     elif done.held_by and on_a_file:
         yield (
-            f"later calls stay, because {len(done.held_by):,} old calls need a person, first {done.held_by[0]!r}: "
+            f"later calls stay, because {len(done.held_by):,} old calls need a person or an undo, first "
+            f"{done.held_by[0]!r}: "
             "`epochfence doctor` says what to do"
         )
     elif done.held_by:

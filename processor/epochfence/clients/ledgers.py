@@ -3,7 +3,6 @@
 It needs the rights to write `tool-calls` and to read `decisions`, which a planner has.
 """
 
-import hashlib
 from collections import OrderedDict
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
@@ -16,12 +15,10 @@ from epochfence.errors import LogError, UsageError, must_be
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.log.interface import TooLargeError
 from epochfence.protocol import ledgers
-from epochfence.protocol.ledgers import MAX_KEEP_MS, MAX_NAME_BYTES, LedgerAnswer, Said, ledger_answer
+from epochfence.protocol.ledgers import MAX_KEEP_MS, LedgerAnswer, Said, ledger_answer
 from epochfence.protocol.vocabulary import Reason
 from epochfence.system.asyncio_compat import timeout
 
-_HASHED = "#sha256:"
-_HASHED_BYTES = len(_HASHED) + 64
 _NEARBY_MOST = 4_000
 """The most decisions that are read at once to find earlier entries."""
 _NEARBY_APART = 64
@@ -79,11 +76,7 @@ def name_in_log(name: str) -> str:
         raise UsageError("the name of a ledger is not UTF-8") from None
     if not encoded:
         raise UsageError("the name of a ledger is empty")
-    # A short name that looks hashed is hashed too, so that two names never share a ledger.
-    if len(encoded) <= MAX_NAME_BYTES and _HASHED not in name and "\0" not in name:
-        return name
-    start = encoded[: MAX_NAME_BYTES - _HASHED_BYTES].decode(errors="ignore").partition("\0")[0]
-    return f"{start}{_HASHED}{hashlib.sha256(encoded).hexdigest()}"
+    return ledgers.shortened_name(name)
 
 
 class Ledgers:

@@ -4,7 +4,8 @@ Kafka deletes only the beginning of a partition. So each partition is *cut* at a
 table needs lies after the cut. The processor forgets calls by its `retention_ms`, as without an archive.
 
 1. Each partition gets a question. So a partition without other events also forgets its old calls.
-2. The table gives the cut. A call that opens later is after the cut anyway.
+2. The table gives the cut. A call that opens later is after the cut anyway. Open work in any partition may need records
+   of this one, also those of forgotten calls, so no cut is later than the oldest such need.
 3. A second question states the cut, so that the table can be built again from there.
 4. The records before the cut are written into segments, verified, and compared with the log.
 5. The cluster deletes them, the decisions first: a decision without its event could not be verified.
@@ -13,7 +14,7 @@ A kill after any step leaves a sound log. A new run begins with steps 4 and 5 fo
 """
 
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from functools import partial
 from pathlib import Path
 from typing import NamedTuple
@@ -24,7 +25,7 @@ from epochfence.audit.archive import ClusterArchive, Extent
 from epochfence.audit.export_archive import DirectoryArchive
 from epochfence.audit.times import offset_at
 from epochfence.errors import LogError
-from epochfence.log import archive_marks
+from epochfence.log import archive_marks, open_work
 from epochfence.log.interface import LogRecord, further_back
 from epochfence.log.kafka.archive_note import note_key
 from epochfence.log.kafka.first_connection import open_admin
@@ -93,9 +94,10 @@ class ClusterArchiver:
 
     def plan(self, now_ms: int) -> Archived:
         """What `run` would do. This writes nothing."""
-        before_ms = now_ms - self._older_than_ms
+        needs = self._needs_of_open_work(now_ms - self._older_than_ms)
+        before_ms = needs[0].since_ms if needs else now_ms - self._older_than_ms
         cuts = [self._cut(number, before_ms, now_ms=now_ms) for number in self._log.partitions]
-        return Archived(before_ms, sum(cut.decisions for cut in cuts), held_by=_held_by(cuts))
+        return Archived(before_ms, sum(cut.decisions for cut in cuts), held_by=_held_by(needs, cuts))
 
     def run(self, now_ms: int, progress: Progress = lambda words: None, *, without_bodies: bool = False) -> Archived:
         """Archive."""
@@ -107,10 +109,13 @@ class ClusterArchiver:
             count = self._facts.partition_count
             broker_ms = self._decide([archive_marks.question(number, count, now_ms) for number in range(count)])
             done = Archived(min(now_ms, broker_ms) - self._older_than_ms)  # one wrong clock archives nothing
+            if needs := self._needs_of_open_work(done.before_ms):
+                done.before_ms = needs[0].since_ms
             if (last := self._segments.last) is not None:
                 self._delete(last, progress)
             cuts = self._cuts(done.before_ms, now_ms)
-            done.decisions, done.held_by = sum(cut.decisions for cut in cuts.values()), _held_by(cuts.values())
+            done.decisions = sum(cut.decisions for cut in cuts.values())
+            done.held_by = _held_by(needs, cuts.values())
             stated = {number: cut.checkpoint for number, cut in cuts.items() if cut.checkpoint is not None}
             self._send_events([archive_marks.question(number, count, now_ms, cut) for number, cut in stated.items()])
             limits = {number: cut.to for number, cut in cuts.items()}
@@ -122,6 +127,34 @@ class ClusterArchiver:
         return done
 
     # ---- the cut ----------------------------------------------------------------------------------------------------
+
+    def _needs_of_open_work(self, wanted_ms: int) -> list[open_work.Need]:
+        """The open calls that need records from before `wanted_ms`, the oldest need first."""
+        open_calls: dict[str, CallRecord] = {}
+        retention_ms = 0
+        for number, record in self._rows_of_all_tables():
+            key = (record.key or b"").decode(errors="replace")
+            open_calls.pop(key, None)
+            if record.key == CHECKPOINT_KEY:
+                if (checkpoint := self._checkpoint(number, record)) is not None:
+                    retention_ms = checkpoint.retention_ms
+            elif record.value is not None and (call := self._call_in(number, record)).closed_at_ms is None:
+                open_calls[key] = call
+        wanted = {key for call in open_calls.values() for key in open_work.keys_to_look_up(call)}
+        table: dict[str, CallRecord] = {}
+        for number, record in self._rows_of_all_tables() if wanted else ():
+            if (key := (record.key or b"").decode(errors="replace")) in wanted:
+                table.pop(key, None)
+                if record.value is not None:
+                    table[key] = self._call_in(number, record)
+        return [need for need in open_work.needs(open_calls.values(), table, retention_ms) if need.since_ms < wanted_ms]
+
+    def _rows_of_all_tables(self) -> Iterator[tuple[int, LogRecord]]:
+        topic = self._facts.table_topic
+        for number in self._log.partitions:
+            history = self._log.partition(number)
+            for record in history.read(topic, *history.bounds(topic)):
+                yield number, record
 
     def _cuts(self, before_ms: int, now_ms: int) -> dict[int, _Cut]:
         """The ledger of a key is kept for over a year, and would hold the archive back as long. So its newest entry is
@@ -184,14 +217,17 @@ class ClusterArchiver:
             if record.key == CHECKPOINT_KEY:
                 last = self._checkpoint(number, record)
             elif record.value is not None:
-                try:
-                    call = self._decoder.record(record.value)
-                except DecodeError:
-                    raise self._unreadable(number, record) from None
+                call = self._call_in(number, record)
                 if (call.incarnation or 0) <= limit:
                     call.arguments = call.evidence = None
                     old[record.key] = call
         return last, list(old.values())
+
+    def _call_in(self, number: int, record: LogRecord) -> CallRecord:
+        try:
+            return self._decoder.record(record.value or b"")
+        except DecodeError:
+            raise self._unreadable(number, record) from None
 
     def _checkpoint(self, number: int, record: LogRecord) -> Checkpoint | None:
         try:
@@ -288,5 +324,6 @@ def _need_of(record: CallRecord) -> _Need:
     return _Need(offset=record.incarnation)
 
 
-def _held_by(cuts: Iterable[_Cut]) -> list[str]:
-    return [key.removeprefix(ledgers.key_in_table("")) for cut in cuts for key in cut.held_by]
+def _held_by(needs: Iterable[open_work.Need], cuts: Iterable[_Cut]) -> list[str]:
+    in_tables = (key.removeprefix(ledgers.key_in_table("")) for cut in cuts for key in cut.held_by)
+    return list(dict.fromkeys([*(need.call_id for need in needs), *in_tables]))

@@ -18,7 +18,7 @@ from pathlib import Path
 
 from epochfence.audit.archive import FileArchive
 from epochfence.audit.export_archive import DirectoryArchive
-from epochfence.engine.file.archiving import safe_to_forget_before_ms
+from epochfence.engine.file.archiving import needs_of_open_work, safe_to_forget_before_ms
 from epochfence.engine.file.decider import steady_ms_of
 from epochfence.errors import ClusterError, UsageError
 from epochfence.log.file import archived, messages
@@ -83,7 +83,7 @@ class FileArchiver:
         held_by = self._held_by(now_ms - age_ms)
         # Behind a call that needs a person, all records would be kept. They stay in their packs, which are smaller.
         done = Archived(forget_ms if held_by else steady_ms - age_ms, held_by=held_by)
-        done.kept = self._not_over(now_ms - age_ms)
+        done.kept = [call_id for call_id in self._not_over(now_ms - age_ms) if call_id not in held_by]
         done.delayed = sum(self._log.count_closed_between(n, forget_ms, now_ms - age_ms) for n in self._numbers)
         done.clock_step_ms = now_ms - steady_ms
         for number in self._numbers:
@@ -92,7 +92,8 @@ class FileArchiver:
 
     def _held_by(self, wanted_ms: int) -> list[str]:
         rows = [row for n in self._numbers for row in self._log.in_table(n, "is_late AND +closed_at_ms < ?", wanted_ms)]
-        return [key.decode() for key, _, _ in sorted(rows, key=lambda row: row[2] or 0)]
+        late = [(closed_at_ms or 0, key.decode()) for key, _, closed_at_ms in rows]
+        return [call_id for _, call_id in sorted([*late, *needs_of_open_work(self._log, self._decoder, wanted_ms)])]
 
     def _not_over(self, wanted_ms: int) -> list[str]:
         not_closed = 'closed_at_ms IS NULL AND "key" != ?', CHECKPOINT_KEY

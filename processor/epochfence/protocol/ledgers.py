@@ -33,6 +33,7 @@ HEAD: Final = "head"
 CLOSE: Final = "close"
 """The three requests. One of these is the tool of the ToolCall."""
 
+_HASHED: Final = "#sha256:"
 _KEY_START: Final = "\0"
 _COUNT_DIGITS: Final = 18
 _NO_TOOL: Final = "(a ledger, not a call)"
@@ -82,6 +83,16 @@ class LedgerAnswer(NamedTuple):
 
 
 # ---- requests ---------------------------------------------------------------------------------------------------
+
+
+def shortened_name(name: str) -> str:
+    """The name that clients give a ledger in the log. A long name keeps its beginning, and ends with its hash."""
+    encoded = name.encode(errors="surrogatepass")
+    # A short name that looks hashed is hashed too, so that two names never share a ledger.
+    if len(encoded) <= MAX_NAME_BYTES and _HASHED not in name and "\0" not in name:
+        return name
+    start = encoded[: MAX_NAME_BYTES - len(_HASHED) - 64].decode(errors="ignore").partition("\0")[0]
+    return f"{start}{_HASHED}{sha256(encoded).hexdigest()}"
 
 
 def request(

@@ -8,11 +8,12 @@ from contextvars import Context
 import pytest
 
 from epochfence.agents import NotDone, fenced
+from epochfence.agents.adapter import CallIdentity, ModelCall
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.taking_back import TakingBack
 from epochfence.calls.taking_back.by_a_person import PersonsUndo
 from epochfence.calls.taking_back.holding import HoldsLedger
-from epochfence.clients import NoEffect, Planner
+from epochfence.clients import Planner
 from tests.support.logs.shop import scene
 
 HELD = "another call or transaction has got its answer by its key, and still holds it"
@@ -89,6 +90,10 @@ async def test_a_call_stays_for_another_transaction_although_those_around_it_go(
     assert shop.changed == {"a": 1}
 
 
+class QuestionError(Exception):
+    pass
+
+
 def tool_around(add, *, asks, **options):
     """With `asks`, its first run ends with a question, and the next one continues it."""
     questions = ["may I?"] if asks else []
@@ -97,16 +102,17 @@ def tool_around(add, *, asks, **options):
     async def around(row: str) -> int:
         booked = await add(row)
         if questions and questions.pop():
-            raise NoEffect({"asks": True})
+            raise QuestionError
         return booked
 
     return around
 
 
 async def answered(shop, fence, tool, conversation):
+    call = ModelCall(lambda: CallIdentity(conversation, "1", "a"), "around", asks=(QuestionError,))
     while True:
-        with suppress(NoEffect):
-            return await shop.ask(fence, tool, "a", conversation=conversation, step=1)
+        with suppress(QuestionError):
+            return await fence.around(call, lambda: tool("a"))
 
 
 @pytest.mark.parametrize("asks", [False, True])
@@ -133,7 +139,7 @@ async def test_a_call_stays_for_a_tool_of_another_conversation_until_that_is_und
     await shop.ask(fence, add, "a")
     await answered(shop, fence, around, "other")
     (left,) = (await fence.rollback("trip")).not_undone
-    assert (left.reason, shop.changed) == (f"{HELD} (step/other/1/a/0)", {"a": 1})
+    assert (left.reason.startswith(f"{HELD} (step/"), shop.changed) == (True, {"a": 1})
     report = await fence.rollback("other")
     assert ((shop.ids[0], "add") in report.undone, report.not_undone, shop.changed) == (True, [], {})
 

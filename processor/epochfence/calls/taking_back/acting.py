@@ -118,9 +118,20 @@ class TakingBack:
         await note_inner_call(self._calls, outer, tool, ended)
 
     async def success_undone_by(self, undo: CallRef) -> Success | None:
-        """The success that an undo call takes back. None if the log does not have it any more."""
-        if undo.call_id in self._successes:
-            return self._successes[undo.call_id]
+        """The success that an undo call takes back. None if the log does not have it any more.
+
+        That is also so if a new call has taken the id of the forgotten success. It has the same idempotency key, so the
+        undo could remove its effect.
+        """
+        success = self._successes.get(undo.call_id) or await self._read_success(undo)
+        if success is None or self._calls.is_surely_remembered(success.call.occurred_at_ms):
+            return success
+        now = await self._calls.state(success.call.call_id)
+        if now is None or isinstance(now, Cancelled) or now.incarnation == success.state.incarnation:
+            return success
+        return None
+
+    async def _read_success(self, undo: CallRef) -> Success | None:
         with suppress(LogError):
             labels = (await self._calls.tool_call(*undo)).labels
             call_id = undone_by(undo.call_id, labels) or undo.call_id
@@ -253,7 +264,7 @@ class TakingBack:
 
     async def _present_fact(self, found: Found, planning: Planning) -> Found | Gone:
         """A success does not change, but the log may forget it and its undo."""
-        if isinstance(found.state, Committed) and planning.is_surely_remembered(found.call.occurred_at_ms):
+        if isinstance(found.state, Committed) and self._calls.is_surely_remembered(found.call.occurred_at_ms):
             return found
         return await planning.read_call(Listed(found.call.call_id))
 

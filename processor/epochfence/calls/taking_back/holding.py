@@ -10,7 +10,7 @@ from epochfence.clients.outcomes import Committed
 from epochfence.errors import EpochfenceError
 from epochfence.protocol.conventions import holds, ledgers
 from epochfence.protocol.conventions.holds import Holder, Holds, HoldsEntry, Override, Release, Repetition
-from epochfence.protocol.conventions.ledgers import KEEP_FOR_OPEN_WORK_MS, InnerCall, as_label
+from epochfence.protocol.conventions.ledgers import KEEP_WHILE_UNDONE_MS, InnerCall, as_label
 from epochfence.protocol.conventions.relations import OUTER
 
 Change = Callable[[Holds], Release | Override | None]
@@ -96,7 +96,7 @@ class HoldsLedger:
         assert count is not None, "the ledger has been read"
         self._count = None
         if isinstance(entry, Override) or entry.is_last:
-            await self._withheld.close(keep_ms=KEEP_FOR_OPEN_WORK_MS)
+            await self._withheld.close(keep_ms=KEEP_WHILE_UNDONE_MS)
         head = await self._ledger.append(entry, expect=count)
         if head is None or head.accepted:  # under rules without ledgers, nothing else holds the call
             self._entries.append(entry)

@@ -12,7 +12,8 @@ the topics, and a ledger can be kept. So open work notes where these records are
 A success that is read from a note may have been undone since, by an undo that is forgotten too. So each undo closes
 the ledger `undo-opened` of its success, which is kept longer than any note.
 
-Notes and ledgers last 30 days without a running agent. A plan that waits renews them.
+Without a running agent, notes and ledgers last 7 days beyond `retention_ms`, or 30 days once a plan has been made. A
+plan that waits renews them.
 
 A log that remembers calls until they are archived needs no notes, because an archive stops before open work.
 """
@@ -30,11 +31,19 @@ from epochfence.clients.outcomes import Cancelled, Committed, Failed
 from epochfence.clients.round_trip import again_and_again
 from epochfence.errors import ClusterError
 from epochfence.protocol.conventions import holds, ledgers
-from epochfence.protocol.conventions.ledgers import KEEP_FOR_OPEN_WORK_MS, NOTHING_TO_UNDO, CallRef, InnerCall, Reach
+from epochfence.protocol.conventions.ledgers import (
+    KEEP_WHILE_OPEN_MS,
+    KEEP_WHILE_UNDONE_MS,
+    NOTHING_TO_UNDO,
+    CallRef,
+    InnerCall,
+    Reach,
+)
 from epochfence.protocol.conventions.relations import CLAIMS, undo_id
+from epochfence.protocol.events import MAX_TIMEOUT_MS
 
-_KEEP_UNDO_OPENED_MS = 3 * KEEP_FOR_OPEN_WORK_MS
-"""A transaction may be open for 30 days, and its notes are kept for 30 days more."""
+_KEEP_UNDO_OPENED_MS = MAX_TIMEOUT_MS + KEEP_WHILE_OPEN_MS + 24 * 3600 * 1000
+"""A transaction may be open for 30 days, and its notes are kept longer. The clocks of partitions differ."""
 _AT_ONCE = 64
 
 Item = TypeVar("Item")
@@ -120,7 +129,7 @@ class Memory:
     async def renew_while_waiting(self, facts: Facts) -> None:
         """Renew until this is cancelled. A call that ends meanwhile gets its note before it can be forgotten."""
         while self._calls.forgets_by_time:
-            await asyncio.sleep(max(1_000, min(self._calls.surely_remembered_ms, KEEP_FOR_OPEN_WORK_MS) / 2) / 1000)
+            await asyncio.sleep(max(1_000, min(self._calls.surely_remembered_ms, KEEP_WHILE_UNDONE_MS) / 2) / 1000)
             await again_and_again(lambda: self.renew(facts))
 
     async def renew(self, facts: Facts) -> None:
@@ -144,25 +153,25 @@ class Memory:
         if state is not None and has_ended and (note := _note_of(state)) is not None:
             self.notes[call.call_id] = note
         if found.is_keyed:
-            await self._calls.ledger(holds.ledger(call)).head(keep_ms=KEEP_FOR_OPEN_WORK_MS)
+            await self._calls.ledger(holds.ledger(call)).head(keep_ms=KEEP_WHILE_UNDONE_MS)
         if CLAIMS in found.call.labels:
             starts = self._calls.ledger(ledgers.start(call))
-            start = await starts.newest(await starts.head(keep_ms=KEEP_FOR_OPEN_WORK_MS))
+            start = await starts.newest(await starts.head(keep_ms=KEEP_WHILE_UNDONE_MS))
             for name in () if start is None else start.entry.claims:
-                await self._calls.ledger(ledgers.resource(name)).head(keep_ms=KEEP_FOR_OPEN_WORK_MS)
+                await self._calls.ledger(ledgers.resource(name)).head(keep_ms=KEEP_WHILE_UNDONE_MS)
 
     async def _keep_inner_calls(self, lineage: str) -> None:
-        await self._calls.ledger(ledgers.inner(lineage)).head(keep_ms=KEEP_FOR_OPEN_WORK_MS)
+        await self._calls.ledger(ledgers.inner(lineage)).head(keep_ms=KEEP_WHILE_UNDONE_MS)
 
     async def _store(self) -> None:
         if self._reach is None:
             return
-        head = await self._reach.head(keep_ms=KEEP_FOR_OPEN_WORK_MS)
+        head = await self._reach.head(keep_ms=KEEP_WHILE_UNDONE_MS)
         if head is None:
             return
         new = {call_id: note for call_id, note in self.notes.items() if self._stored.get(call_id) != note}
         for part in _parts(new, head.max_body_bytes // 2):
-            await self._reach.append(Reach(part))
+            await self._reach.append(Reach(part), keep_ms=KEEP_WHILE_UNDONE_MS)
             self._stored.update(part)
 
 

@@ -6,7 +6,7 @@ A preview is the same loop. It only reads, and adds to the facts what the writes
 from collections.abc import Sequence
 from functools import partial
 
-from epochfence.calls.call_log import CallLog, Standing, is_absent, known
+from epochfence.calls.call_log import CallLog, Standing, is_absent, known, ref_of
 from epochfence.calls.identity import again_id
 from epochfence.calls.taking_back import holding
 from epochfence.calls.taking_back.holding import Change, HoldsLedger
@@ -15,7 +15,7 @@ from epochfence.calls.taking_back.plan import Facts, Found, Gone, Kind, Listed, 
 from epochfence.clients.outcomes import Cancelled, Committed, Failed
 from epochfence.errors import LogError
 from epochfence.protocol.conventions import holds, ledgers
-from epochfence.protocol.conventions.ledgers import KEEP_FOR_OPEN_WORK_MS
+from epochfence.protocol.conventions.ledgers import KEEP_WHILE_OPEN_MS, KEEP_WHILE_UNDONE_MS
 from epochfence.protocol.conventions.no_effect import NoEffectKind, no_effect_reason
 from epochfence.protocol.conventions.relations import KEY, KEY_RUN, LINEAGE, OUTER
 from epochfence.protocol.events import ToolCall
@@ -75,7 +75,7 @@ class Planning:
     async def read_call(self, listed: Listed) -> Found | Gone:
         """The present fact about a call. If its ToolCall may still be on its way, the call is ended first."""
         state = await self.memory.state(listed.call_id)
-        if state is None and self.is_surely_remembered(listed.at_ms):
+        if state is None and self._calls.is_surely_remembered(listed.at_ms):
             if self._is_preview:
                 return Gone.ABSENT
             state = known(await self._calls.planner.cancel(listed.call_id))
@@ -87,15 +87,22 @@ class Planning:
             call = await self._calls.tool_call(state.call_id, state.incarnation)
         except LogError:  # an archive, or a retention of the topic, has deleted the event
             return Gone.FORGOTTEN
-        if isinstance(state, Committed) and listed.call_id not in self.memory.notes:
-            is_old = not self.is_surely_remembered(call.occurred_at_ms)
-            if is_old and (await self._calls.with_undo(state))[0] is None:
-                return Gone.FORGOTTEN
-        return Found(state, call)
+        found = Found(state, call)
+        if isinstance(state, Committed) and await self._may_have_lost_facts(found):
+            return Gone.FORGOTTEN
+        return found
 
-    def is_surely_remembered(self, at_ms: int | None) -> bool:
-        """Whether the log cannot have forgotten anything that has happened at this time or later."""
-        return at_ms is not None and self._calls.now_ms() - at_ms < self._calls.surely_remembered_ms
+    async def _may_have_lost_facts(self, success: Found) -> bool:
+        """Whether the log may have forgotten the undo of an old success, or its holds."""
+        at_ms = success.call.occurred_at_ms
+        if self._calls.is_surely_remembered(at_ms):
+            return False
+        if success.call.call_id not in self.memory.notes:
+            return (await self._calls.with_undo(success.state))[0] is None
+        if not success.is_keyed or self._calls.is_surely_remembered(at_ms + KEEP_WHILE_OPEN_MS):
+            return False
+        head = await self._calls.ledger(holds.ledger(ref_of(success.state))).head()
+        return head is not None and head.incarnation is None
 
     # ---- inner calls ------------------------------------------------------------------------------------------------
 
@@ -104,7 +111,7 @@ class Planning:
 
     async def _close_inner_calls(self, lineage: str) -> None:
         ledger = self._calls.ledger(ledgers.inner(lineage))
-        head = await (ledger.head() if self._is_preview else ledger.close(keep_ms=KEEP_FOR_OPEN_WORK_MS))
+        head = await (ledger.head() if self._is_preview else ledger.close(keep_ms=KEEP_WHILE_UNDONE_MS))
         first: dict[str, Listed] = {}
         if head is None and lineage == self.scope.group:
             first = {call_id: Listed(call_id, number=number) for number, call_id in enumerate(self._known_here, 1)}

@@ -24,7 +24,7 @@ from epochfence.errors import UsageError
 from epochfence.logger import Log
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import (
-    KEEP_FOR_OPEN_WORK_MS,
+    KEEP_WHILE_UNDONE_MS,
     CallRequested,
     CallWaits,
     ConversationEntry,
@@ -192,7 +192,8 @@ class Rollbacks:
         """Make a rollback durable."""
         # Calls that entered before this entry are taken back. A call that still waits sees it, and does not start.
         ledger = self._calls.ledger(ledgers.conversation(chosen.conversation))
-        mark = await ledger.append(RollbackBegun(call_id, self._agent), keep_ms=self._calls.keep_for_open_work_ms)
+        keep_ms = KEEP_WHILE_UNDONE_MS if self._calls.forgets_by_time else 0
+        mark = await ledger.append(RollbackBegun(call_id, self._agent), keep_ms=keep_ms)
         if mark is not None:
             chosen = replace(chosen, until_entry=mark.count)
         call = ToolCall(
@@ -271,7 +272,7 @@ class Rollbacks:
         ledger = self._calls.ledger(ledgers.conversation(conversation))
         while self._calls.forgets_by_time:
             await asyncio.sleep(_KEEP_CONVERSATION_EVERY_S)
-            await again_and_again(lambda: ledger.head(keep_ms=KEEP_FOR_OPEN_WORK_MS))
+            await again_and_again(lambda: ledger.head(keep_ms=KEEP_WHILE_UNDONE_MS))
 
     async def _begin_ms(self, begun: Begun) -> int:
         """The log's time of the rollback's entry in its conversation."""

@@ -8,25 +8,49 @@ from collections.abc import Callable
 
 from epochfence.engine.stored_table import is_late
 from epochfence.errors import LogError
+from epochfence.log import open_work
 from epochfence.log.archive_marks import needs_only_newest_entry
 from epochfence.log.file.archived import FOLDER_NOTE, Step, checkpoint_note
 from epochfence.log.file.database import LogFile, Row
 from epochfence.log.file.records import PACKED_TOPICS
 from epochfence.protocol.ledgers import PREFIX, key_in_table, ledger_answer, ledger_of
-from epochfence.wire.codec import OutputDecoder, encode_checkpoint, is_ledger_row
+from epochfence.wire.codec import CHECKPOINT_KEY, OutputDecoder, encode_checkpoint, is_ledger_row
+from epochfence.wire.routing import partition_of
 
 _FORGET_AT_ONCE = 5_000
 _SWEEP_AT_ONCE = 2_000
 _LEDGER = PREFIX.encode()
 
 
+def needs_of_open_work(log: LogFile, decoder: OutputDecoder, wanted_ms: int) -> list[open_work.Need]:
+    """The open calls that need records from before `wanted_ms`, the oldest need first."""
+    count = log.facts.partition_count
+    open_calls = []
+    retention_ms = 0
+    for number in range(count):
+        for key, value, _ in log.in_table(number, "closed_at_ms IS NULL"):
+            if key == CHECKPOINT_KEY:
+                retention_ms = max(retention_ms, decoder.checkpoint(value).retention_ms)
+            else:
+                open_calls.append(decoder.record(value))
+    table = {}
+    for call in open_calls:
+        for wanted in open_work.keys_to_look_up(call):
+            number = partition_of(wanted.removeprefix(key_in_table("")).encode(), count)
+            for _, value, _ in log.in_table(number, '"key" = ?', wanted.encode()):
+                table[wanted] = decoder.record(value)
+    return [need for need in open_work.needs(open_calls, table, retention_ms) if need.since_ms < wanted_ms]
+
+
 def safe_to_forget_before_ms(log: LogFile, decoder: OutputDecoder, wanted_ms: int) -> int:
     """The latest stream time up to `wanted_ms` before which every closed call may be forgotten.
 
     The fold forgets by time alone. So a call that needs a person holds back all later ones. So does a call or a ledger
-    that is younger than its closing time says, because stream time stands still after a step of the clock.
+    that is younger than its closing time says, because stream time stands still after a step of the clock. So does open
+    work that needs closed calls or ledgers.
     """
     times, doubtful = [wanted_ms], "closed_at_ms < ?1 AND (is_late OR time_ms >= ?1)"
+    times += [need.since_ms for need in needs_of_open_work(log, decoder, wanted_ms)]
     for number in range(log.facts.partition_count):
         for key, value, closed_at_ms in log.in_table(number, doubtful, wanted_ms):
             record = decoder.record(value)  # a question about a call also writes its row

@@ -31,8 +31,13 @@ Fields = Mapping[str, Any]
 
 RESOURCE_PREFIX: Final = "resource/"
 KEY_PREFIX: Final = "key/"
-KEEP_FOR_OPEN_WORK_MS: Final = 30 * 24 * 3600 * 1000
-"""Open work may wait this long beyond `retention_ms` for an agent or a person, and lose none of its ledgers."""
+KEEP_WHILE_OPEN_MS: Final = 7 * 24 * 3600 * 1000
+"""An open call may wait this long beyond `retention_ms` for an agent, and lose none of its ledgers.
+
+No request can shorten this time after the call has ended. So a longer one would cost memory and delay archives.
+"""
+KEEP_WHILE_UNDONE_MS: Final = 30 * 24 * 3600 * 1000
+"""An undo or a rollback that has begun keeps its ledgers this long, again and again, because a person may need days."""
 NOTHING_TO_UNDO: Final = 0
 """The note of a call that leaves no effect once it is closed. Any other note is the seq of a decision with its end."""
 
@@ -54,7 +59,7 @@ class Ledger(Generic[EntryType]):
     name: str
     _from_fields: Callable[[Fields], EntryType]
     serves_open_work: bool = False
-    """Whether an undo needs the entries. Each append then keeps the ledger for KEEP_FOR_OPEN_WORK_MS more."""
+    """Whether an undo needs the entries. Each append then keeps the ledger for KEEP_WHILE_OPEN_MS more."""
 
     def parse(self, fields: Fields) -> EntryType | None:
         """The entry with these fields. None if another program has written something else."""
@@ -376,7 +381,7 @@ class Reach:
 
 def reach(rollback: str) -> Ledger[Reach]:
     """The ledger by which a rollback finds the calls that the log forgets while it waits."""
-    return Ledger(f"reach/{rollback}", lambda fields: Reach(dict(fields["notes"])), serves_open_work=True)
+    return Ledger(f"reach/{rollback}", lambda fields: Reach(dict(fields["notes"])))
 
 
 def undo_opened(success: CallRef) -> Ledger[NoFields]:
