@@ -3,6 +3,7 @@
 import ast
 import inspect
 import re
+import typing
 from importlib import import_module
 from pathlib import Path
 
@@ -25,6 +26,16 @@ def test_each_public_name_exists_and_has_a_docstring(module):
     found = {name: getattr(import_module(module), name) for name in PUBLIC_API[module].split()}
     defined = {name: value for name, value in found.items() if inspect.isclass(value) or inspect.isfunction(value)}
     assert [name for name, value in defined.items() if not value.__doc__] == []
+
+
+@pytest.mark.parametrize("module", sorted(PUBLIC_API.keys() - {"epochfence.agents.google_adk"}))
+def test_the_annotations_of_each_public_function_can_be_evaluated(module):
+    values = [getattr(import_module(module), name) for name in PUBLIC_API[module].split()]
+    members = [member for kind in filter(inspect.isclass, values) for _, member in inspect.getmembers(kind)]
+    for function in [value for value in (*values, *members) if inspect.isfunction(value) or inspect.ismethod(value)]:
+        is_public = function.__name__ == "__init__" or not function.__name__.startswith("_")
+        if is_public and (getattr(function, "__module__", None) or "").startswith("epochfence"):
+            typing.get_type_hints(function)
 
 
 @pytest.mark.parametrize("path", TAUGHT, ids=lambda path: str(path.relative_to(ROOT)))

@@ -39,10 +39,13 @@ from epochfence.clients.connections.opening import connect
 from epochfence.clients.journal.file import FileJournal
 from epochfence.clients.journal.interfaces import Journal
 from epochfence.errors import UsageError, must_be
+from epochfence.system.lazy_types import lazy_type
 from epochfence.system.thread_pool import closed_at_the_end
 
 if TYPE_CHECKING:
     from epochfence.settings import Settings
+else:
+    Settings = lazy_type("epochfence.settings", "Settings")
 
 WayToLog: TypeAlias = "Connection | AbstractAsyncContextManager[Connection] | Settings | str | None"
 PlaceOfJournal: TypeAlias = "Journal | str | os.PathLike[str] | None"

@@ -26,6 +26,7 @@ from epochfence.log.file.database import LogFile
 from epochfence.log.file.paths import path_of
 from epochfence.logger import configure_logs
 from epochfence.protocol.conventions.relations import undo_id
+from epochfence.protocol.decisions import Decision
 from epochfence.protocol.records import CallRecord
 from epochfence.settings import Settings, load_settings
 from epochfence.stories import State, state_after
@@ -121,14 +122,27 @@ def resolve(
     if call_id is None:
         asyncio.run(_resolve_all(settings, Chosen(tool, within, bootstrap_servers, prefix), way, as_json, apply=apply))
         return
+    _resolve_one(settings, call_id, way, as_json, bootstrap_servers, prefix)
+
+
+def _resolve_one(
+    settings: Settings, call_id: str, way: Way, as_json: bool, bootstrap_servers: str | None, prefix: str | None
+) -> None:
     last = asyncio.run(_resolve(settings, call_id, way, as_json)).decision
-    if not (state_after(last) is State.KEPT if keep else is_what_was_wanted(last, done=done)):
+    is_kept = way.state is State.KEPT
+    if not (state_after(last) is State.KEPT if is_kept else is_what_was_wanted(last, done=way.state is State.UNDONE)):
         raise EpochfenceError(
             f"call {call_id!r} is not resolved: {sentence(last)} Another program may have changed it: "
             "see `epochfence audit timeline`"
         )
+    hopeless = set[str]()
+    if way.state is State.BEING_UNDONE:
+        hopeless = without_undo_at([(last.tool or "", last.call_id, last.decided_at_ms)], bootstrap_servers, prefix)
+    if hopeless:
+        last = asyncio.run(_leave_to_a_person(settings, last))
     if not as_json:
-        Lines().text(f"the call is {state_after(last) or way.state}")
+        state = state_after(last) or way.state
+        Lines().text("the call still needs a person" if state is State.NEEDS_A_PERSON else f"the call is {state}")
     if way.state is State.BEING_UNDONE:
         timeline = command("audit timeline", call_id, log_options(bootstrap_servers, prefix))
         notify(
@@ -136,10 +150,10 @@ def resolve(
             f"`{timeline}` shows how it ends"
         )
         # A warning and no refusal, because the tool may have got an undo since.
-        for name in without_undo_at([(last.tool or "", last.call_id, last.decided_at_ms)], bootstrap_servers, prefix):
+        for name in hopeless:
             notify(
-                f"{printable(name)} had no undo at its last try. If it still has none, the effect stays, and the call "
-                "will need a person again. Then close it with --done or --keep"
+                f"{printable(name)} had no undo at its last try. If it still has none, the effect stays. "
+                "Then close it with --done or --keep"
             )
 
 
@@ -161,6 +175,11 @@ async def _resolve(settings: Settings, call_id: str, way: Way, as_json: bool) ->
                 return await _last(way.of(operator, undo_id(call_id)), as_json)
             except (NothingToResolveError, NoSuchCallError):
                 raise error from None
+
+
+async def _leave_to_a_person(settings: Settings, again: Decision) -> Decision:
+    async with connect(settings) as connection:
+        return (await Operator(connection, f"operator {_user()}").leave_to_a_person(again)).decision
 
 
 async def _last(decisions: AsyncIterator[CommittedDecision], as_json: bool) -> CommittedDecision:
@@ -199,6 +218,9 @@ async def _resolve_all(settings: Settings, chosen: Chosen, way: Way, as_json: bo
         call_ids = [record.call_id for record in calls if record.may_stand]
         resolved = operator.compensate_all_again(call_ids) if again else _one_by_one(operator, call_ids, way)
         told = [one async for one in _printed(resolved, as_json)]
+        for newest in (one.newest.decision for one in told if one.newest is not None):
+            if newest.tool in hopeless and state_after(newest) is State.BEING_UNDONE:
+                await operator.leave_to_a_person(newest)
     _sum_up(calls, told, way, hopeless)
 
 

@@ -39,6 +39,7 @@ from epochfence.clients.reading.decision_filter import EVERY_DECISION, DecisionF
 from epochfence.clients.round_trip import end_tasks
 from epochfence.errors import MisplacedError
 from epochfence.log.committed_decision import CommittedDecision
+from epochfence.system.lazy_types import lazy_type
 from epochfence.system.thread_pool import ThreadPool, keep_spare_threads
 
 if TYPE_CHECKING:
@@ -46,6 +47,10 @@ if TYPE_CHECKING:
 
     from epochfence.clients.reading.view import Handler
     from epochfence.settings import Settings
+else:
+    Engine = lazy_type("sqlalchemy", "Engine")
+    Handler = lazy_type("epochfence.clients.reading.view", "Handler")
+    Settings = lazy_type("epochfence.settings", "Settings")
 
 Value = TypeVar("Value")
 Parameters = ParamSpec("Parameters")

@@ -118,6 +118,18 @@ class Operator:
             state = await self._ask_for_state(watch, call_id)
             yield await self._send_fence(watch, state)
 
+    async def leave_to_a_person(self, again: Decision) -> CommittedDecision:
+        """After `compensate_again`, keep the call among those that need a person until its undo has succeeded.
+
+        `again` is the decision that released the undo. This says at once what the watchdog says after its deadline.
+        """
+        now_ms = self._connection.now_ms()
+        event = Timeout(
+            new_id(), again.call_id, again.live_epoch, again.incarnation, Cause.WATCHDOG, self._name, now_ms
+        )
+        with self._connection.watch(again.call_id) as watch:
+            return await ask(self._connection, watch, event, self._answer_timeout_ms)
+
     async def compensate_all_again(
         self, call_ids: Iterable[str], *, silence_ms: int = 10_000
     ) -> AsyncIterator[Resolved]:

@@ -23,6 +23,10 @@ class Machine:
         self.held = None
         """The callbacks that came due while it stands still. None while it runs."""
 
+    def stop_before(self, number, for_s):
+        """Set the stop after the process has started."""
+        self._stops_at, self._stops_for_s = number, for_s
+
     def start(self, work):
         context = contextvars.Context()
         context.run(_MACHINE.set, self)

@@ -9,12 +9,17 @@ from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING
 
 from epochfence.log.file.paths import is_file, path_of
+from epochfence.system.lazy_types import lazy_type
 from epochfence.system.threads import in_thread
 
 if TYPE_CHECKING:
     from epochfence.clients.connections.file import FileConnection
     from epochfence.clients.connections.kafka import KafkaConnection
     from epochfence.settings import Settings
+else:
+    FileConnection = lazy_type("epochfence.clients.connections.file", "FileConnection")
+    KafkaConnection = lazy_type("epochfence.clients.connections.kafka", "KafkaConnection")
+    Settings = lazy_type("epochfence.settings", "Settings")
 
 
 @asynccontextmanager

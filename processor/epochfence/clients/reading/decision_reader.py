@@ -9,12 +9,16 @@ from epochfence.clients.connections.interface import Batch, Connection
 from epochfence.clients.reading.decision_filter import EVERY_DECISION, DecisionFilter
 from epochfence.errors import LogError, UsageError
 from epochfence.log.committed_decision import CommittedDecision
+from epochfence.system.lazy_types import lazy_type
 from epochfence.system.threads import in_thread
 
 if TYPE_CHECKING:  # SQLAlchemy needs epochfence[sql]
     from sqlalchemy import Engine
 
     from epochfence.clients.reading.view import Handler, View
+else:
+    Engine = lazy_type("sqlalchemy", "Engine")
+    Handler = lazy_type("epochfence.clients.reading.view", "Handler")
 
 Value = TypeVar("Value")
 Parameters = ParamSpec("Parameters")

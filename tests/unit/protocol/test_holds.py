@@ -1,0 +1,100 @@
+"""The fold of holds, in every order of the steps of its writers.
+
+A writer reads the ledger, and appends in a second step. A release is accepted only if the ledger has not grown.
+"""
+
+import json
+from itertools import takewhile
+
+import pytest
+
+from epochfence.protocol.conventions import holds
+from epochfence.protocol.conventions.holds import OPENER, EarlierMark, Holder, Override, Release, Repetition
+from epochfence.protocol.conventions.ledgers import CallRef
+
+LEDGER = holds.ledger(CallRef("key/visa", 7))
+ADA, BOB = Holder("ada", "ada@1"), Holder("bob", "bob@2")
+
+
+def stored(entry):
+    return json.loads(json.dumps(entry.to_fields()))
+
+
+def steps_of(writer, entries):
+    """The writer and the ledger after its next step. A writer is (its plans, the count and entry that it has read)."""
+    (plan, *rest), seen = writer
+    if isinstance(plan, Repetition | Override):
+        return (tuple(rest), None), (*entries, plan)
+    if seen is None:
+        release = holds.release(holds.fold(entries, None), plan, "group")
+        return ((tuple(rest), None) if release is None else ((plan, *rest), (len(entries), release))), entries
+    count, release = seen
+    return ((tuple(rest), None), (*entries, release)) if count == len(entries) else (((plan, *rest), None), entries)
+
+
+def all_ledgers(*plans):
+    """Each ledger at the end of some order."""
+    waiting, visited = [(tuple((tuple(plan), None) for plan in plans), ())], set()
+    while waiting:
+        writers, entries = state = waiting.pop()
+        if state in visited:
+            continue
+        visited.add(state)
+        if not any(plan for plan, _ in writers):
+            yield entries
+        for number, writer in enumerate(writers):
+            if writer[0]:
+                after, grown = steps_of(writer, entries)
+                waiting.append(((*writers[:number], after, *writers[number + 1 :]), grown))
+
+
+def gets_the_answer(entries, repetition):
+    return not holds.fold(entries[: entries.index(repetition) + 1], None).is_withheld
+
+
+def test_when_all_holders_release_in_any_order_exactly_one_release_is_the_last():
+    ends = list(all_ledgers([OPENER], [OPENER], [Repetition("a", ADA), ADA], [Repetition("b", BOB), BOB, BOB]))
+    assert len(ends) > 30
+    for entries in ends:
+        releases = [entry for entry in entries if isinstance(entry, Release)]
+        assert [release.is_last for release in releases] == [False] * (len(releases) - 1) + [True]
+        assert len({release.holder for release in releases}) == len(releases)
+
+
+def test_a_call_ends_only_if_no_holder_that_has_got_the_answer_is_left():
+    staying = Repetition("b", BOB)
+    ends = list(all_ledgers([OPENER], [Repetition("a", ADA), ADA], [staying], [Repetition("c", None)]))
+    assert {(gets_the_answer(entries, staying), holds.fold(entries, None).has_ended) for entries in ends} == {
+        (True, False),
+        (False, True),
+    }
+
+
+def test_each_conversation_that_has_got_the_answer_is_known_at_the_end_also_to_the_earlier_version():
+    repetitions = [Repetition("a", ADA), Repetition("c", None)]
+    for entries in all_ledgers([OPENER], [repetitions[0], ADA], [repetitions[1]], [Override()]):
+        answered = {one.conversation for one in repetitions if gets_the_answer(entries, one)}
+        before_the_mark = list(takewhile(lambda fields: "withheld" not in fields, map(stored, entries)))
+        assert holds.fold(entries, None).conversations == answered
+        assert {fields["conversation"] for fields in before_the_mark} - {None} == answered
+        assert all("outer" in fields for fields in before_the_mark)
+        assert tuple(LEDGER.parse(stored(entry)) for entry in entries) == entries
+
+
+@pytest.mark.parametrize(("earlier", "holders"), [((), {OPENER}), ((Release(OPENER, "g", False),), {ADA})])
+def test_the_outer_call_holds_its_own_call_once(earlier, holders):
+    entries = [Repetition("b", BOB), *earlier, Repetition("a", ADA)]
+    assert holds.fold(entries, "ada").holders - {BOB} == holders
+
+
+def test_the_entries_of_the_earlier_version_are_holds_and_a_mark_that_releases_nothing():
+    fields = [{"conversation": "a", "outer": "ada"}, {"withheld": True}, {"conversation": "b", "outer": "bob"}]
+    entries = [LEDGER.parse(one) for one in fields]
+    folded = holds.fold(entries, None)
+    assert (entries[1], folded.holders) == (EarlierMark(), {OPENER, Holder("ada")})
+    assert (folded.is_withheld, folded.has_ended) == (True, False)
+
+
+@pytest.mark.parametrize("fields", [{}, {"release": 7}, {"outer": None}])
+def test_an_entry_of_another_program_is_skipped(fields):
+    assert LEDGER.parse(fields) is None
