@@ -171,4 +171,6 @@ def test_no_partition_is_cut_after_the_calls_that_an_open_rollback_needs(corner)
     assert archiver(corner, 50).run(wall_clock_ms()).held_by[0] == "rollback/1"
     found = records_of(ClusterArchive(corner.settings, corner.bootstrap))
     calls = [record.key for number in range(4) for record in found["tool-calls", number]]
+    state = "--state", str(corner.directory / "published.db")
+    assert b"their calls are left out" in run_verb("publish", "--once", *state, *corner.where).stderr
     assert [sum(key.startswith(kind) for key in calls) for kind in (b"earlier", b"needed")] == [0, 8]

@@ -40,7 +40,7 @@ def each_release_is_the_last():
 
 
 def an_inner_call_goes_alone():
-    return mock.patch.object(plan._Decision, "_enclosure_of", lambda *_: plan._Enclosure.NONE)
+    return mock.patch.object(plan._Decision, "_enclosure_of", return_value=plan._Enclosure.NONE)
 
 
 def a_plan_acts_before_it_has_decided():
@@ -58,14 +58,14 @@ def the_preview_writes():
 
 
 def a_rollback_makes_no_notes():
-    return mock.patch.object(Memory, "_store", lambda _: asyncio.sleep(0))
+    return mock.patch.object(Memory, "_store", mock.AsyncMock())
 
 
 @pytest.mark.parametrize(
     ("mutant", "exploration", "text"),
     [
         (each_release_is_the_last, "in-turn", "held and held, then rollback a"),
-        (an_inner_call_goes_alone, "in-turn", "kit and bare, then undo 1"),
+        (an_inner_call_goes_alone, "in-turn", "kit and bare, then undo 1, then rollback a"),
         (a_plan_acts_before_it_has_decided, "in-turn", "held and held, then rollback a"),
         (the_preview_writes, "in-turn", "kit and held-kit, then undo 0"),
         (a_rollback_makes_no_notes, "forgetting", "siblings and held, 0 earlier, `rollback a` crashes before step 7"),

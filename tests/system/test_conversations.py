@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.chaos.conversations.director import FRAMEWORKS, Plan, act
-from tests.support.chaos.conversations.judge import Transcript, faults_of
+from tests.support.chaos.conversations.judge import Transcript, faults_of, faults_of_permits
 
 
 def test_the_shop_holds_what_the_models_of_three_frameworks_have_read(tmp_path: Path) -> None:
@@ -35,3 +35,17 @@ TAKEN_BACK = 'add({"row": "cart 1", "item": "c1-1", "remark": ""}) was done and 
 )
 def test_the_judge_finds_each_kind_of_fault(read, rolled_back_to, held, with_a_person, faults) -> None:
     assert faults_of(Transcript("c1", read, rolled_back_to), {"cart 1": held}, with_a_person) == faults
+
+
+@pytest.mark.parametrize(
+    ("permits", "trips", "fault"),
+    [
+        ([["permit 0", 3]], [["c1-1-b", 4]], None),
+        ([], [], None),
+        ([], [["c1-1-b", 4]], "a trip needs ticket 3, which is missing"),
+        ([["permit 0", 3]], [], "ticket 3 has outlived its last trip"),
+    ],
+)
+def test_the_judge_finds_a_permit_that_is_missing_or_left(permits, trips, fault) -> None:
+    rows = {"permit 0": permits, "c1-1 needs permit 0 with ticket 3": trips}
+    assert faults_of_permits(rows, set()) == ({"permit 0": [fault]} if fault else {})

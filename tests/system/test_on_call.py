@@ -138,6 +138,8 @@ def test_resolve_warns_if_the_tool_had_no_undo(folder):
     said = verb(folder, "resolve", shop.MAIL)
     assert "shop/mail had no undo" in said
     assert "--keep" in said
+    assert "the call still needs a person" in said
+    assert shop.MAIL in verb(folder, "resolve", "--tool", "mail")
 
 
 def test_resolve_creates_no_log_at_a_wrong_path(tmp_path):

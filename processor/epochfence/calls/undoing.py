@@ -22,7 +22,7 @@ from epochfence.calls.identity import raise_newest_run
 from epochfence.calls.labels import CLAIMS, KEY, KEY_RUN, LINEAGE, of_user
 from epochfence.calls.resources import Resources
 from epochfence.calls.runs import Happened, Phase
-from epochfence.calls.taking_back import Reason, Rollbacks, TakingBack
+from epochfence.calls.taking_back import Rollbacks, TakingBack, WhyNotUndone
 from epochfence.calls.tools import CannotUndoNow, Effect, PersonNeeded, Tool
 from epochfence.calls.unfinished import Unfinished, UnfinishedCall, target_of
 from epochfence.clients import spans
@@ -151,7 +151,7 @@ class Undoing:
         if is_undo(run.call_id):
             success = await self._taking_back.success_undone_by(CallRef(run.call_id, run.token.incarnation))
             if success is None:
-                raise PersonNeeded(Reason.FORGOTTEN.value)
+                raise PersonNeeded(WhyNotUndone.FORGOTTEN.value)
             state, call, may_have_inner_calls = success
             labels, occurred_ms = call.labels, call.occurred_at_ms
             # A fence guard compares the tokens of one call_id. The undo's token must be above that of the success.

@@ -6,7 +6,7 @@ import pytest
 
 from epochfence.agents import fenced
 from epochfence.calls.call_log import CallLog
-from epochfence.calls.taking_back import Reason
+from epochfence.calls.taking_back import WhyNotUndone
 from epochfence.calls.taking_back.by_a_person import NO_TOOL, UNFINISHED, PersonsUndo
 from epochfence.clients.operator import Operator
 from epochfence.stories.relations import undo_id
@@ -201,7 +201,7 @@ async def test_a_success_that_a_person_has_kept_after_its_undo_failed_is_shown_a
         await applied(shop)
     operator = Operator(await shop.stack.enter_async_context(shop.cluster.connect()), "ada")
     assert [found async for found in operator.keep(undo_id(shop.ids[0]))]
-    kept = [("cannot be undone", Reason.KEPT_BY_A_PERSON.value)]
+    kept = [("cannot be undone", WhyNotUndone.KEPT_BY_A_PERSON.value)]
     assert [(line.state, line.reason) for line in await (await chosen(shop)).lines()] == kept
     assert (await applied(shop), shop.changed) == (kept, {"a": 1})
 

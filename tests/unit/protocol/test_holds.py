@@ -54,7 +54,7 @@ def gets_the_answer(entries, repetition):
 
 def test_when_all_holders_release_in_any_order_exactly_one_release_is_the_last():
     ends = list(all_ledgers([OPENER], [OPENER], [Repetition("a", ADA), ADA], [Repetition("b", BOB), BOB, BOB]))
-    assert len(ends) > 30
+    assert {holds.fold(entries, None).last_release.holder for entries in ends} == {OPENER, ADA, BOB}
     for entries in ends:
         releases = [entry for entry in entries if isinstance(entry, Release)]
         assert [release.is_last for release in releases] == [False] * (len(releases) - 1) + [True]

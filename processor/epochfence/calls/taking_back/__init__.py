@@ -14,13 +14,12 @@
 
 from epochfence.calls.taking_back.acting import InnerCalls, Success, TakingBack
 from epochfence.calls.taking_back.holding import TakenBackInPartError
-from epochfence.calls.taking_back.reports import NotUndone, Reason, TakenBack, Undone
+from epochfence.calls.taking_back.reports import NotUndone, TakenBack, Undone, WhyNotUndone
 from epochfence.calls.taking_back.rollbacks import Rollbacks, UnknownConversationError, first_entries, of_conversation
 
 __all__ = [
     "InnerCalls",
     "NotUndone",
-    "Reason",
     "Rollbacks",
     "Success",
     "TakenBack",
@@ -28,6 +27,7 @@ __all__ = [
     "TakingBack",
     "Undone",
     "UnknownConversationError",
+    "WhyNotUndone",
     "first_entries",
     "of_conversation",
 ]

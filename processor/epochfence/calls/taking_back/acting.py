@@ -23,9 +23,9 @@ from epochfence.calls.runs import Run
 from epochfence.calls.taking_back import holding
 from epochfence.calls.taking_back.holding import HoldsLedger
 from epochfence.calls.taking_back.memory import for_each, note_inner_call, note_undo
-from epochfence.calls.taking_back.plan import Found, Gone, Kind, Listed, Scope, Step
+from epochfence.calls.taking_back.plan import Gone, KnownCall, Listed, Scope, ScopeKind, UndoStep
 from epochfence.calls.taking_back.planning import Planning
-from epochfence.calls.taking_back.reports import Obstacle, Reason, Result, TakenBack, report_of
+from epochfence.calls.taking_back.reports import Obstacle, TakenBack, UndoResult, WhyNotUndone, report_of
 from epochfence.calls.tools import PersonNeeded
 from epochfence.calls.unfinished import Unfinished
 from epochfence.clients.call_state import CallHistory
@@ -162,14 +162,14 @@ class TakingBack:
         The report also lists the keyed calls that it has released: those that stay, and those that others had opened.
         """
         listed = Listed(await self.newest_run(call_id))
-        planning = Planning(self._calls, Scope(Kind.ONE_CALL, listed=[listed], asking=asking), is_preview=True)
+        planning = Planning(self._calls, Scope(ScopeKind.ONE_CALL, listed=[listed], asking=asking), is_preview=True)
         step = next((step for step in await planning.steps() if step.listed.call_id == listed.call_id), None)
         if step is None:
             return TakenBack()
         found = step.found
         if found is not None and step.obstacle is None:
             if not self._has_tool(found.call.tool):
-                step = step._replace(obstacle=Obstacle(Reason.OTHER_TOOL))
+                step = step._replace(obstacle=Obstacle(WhyNotUndone.OTHER_TOOL))
             elif found.is_keyed:
                 ledger = HoldsLedger(self._calls, found, is_preview=False)
                 planning.facts.holds[listed.call_id] = await ledger.changed(holding.override)
@@ -183,33 +183,33 @@ class TakingBack:
     async def until_undone(self, given_up: Compensating | Escalated) -> TakenBack:
         """Wait for the undo of a transaction that is given up. The report is that of `undo`."""
         call = await self._calls.tool_call(given_up.call_id, given_up.incarnation)
-        result = Result(call.call_id, call.tool, await self._end(self._calls.states(call.call_id), call))
-        return report_of([result, *await self._released_by(Found(given_up, call).lineage)])
+        result = UndoResult(call.call_id, call.tool, await self._end(self._calls.states(call.call_id), call))
+        return report_of([result, *await self._released_by(KnownCall(given_up, call).lineage)])
 
-    async def _released_by(self, lineage: str) -> list[Result]:
+    async def _released_by(self, lineage: str) -> list[UndoResult]:
         """The keyed calls that the ended undo of an outer call has left to their holders, or has undone for others."""
         results = []
-        for step in await Planning(self._calls, Scope(Kind.INNER_CALLS, lineage), is_preview=True).steps():
+        for step in await Planning(self._calls, Scope(ScopeKind.INNER_CALLS, lineage), is_preview=True).steps():
             if step.found is None:
                 continue
             call = step.found.call
-            if step.obstacle is not None and step.obstacle.reason is Reason.HELD:
-                results.append(Result(call.call_id, call.tool, step.obstacle))
+            if step.obstacle is not None and step.obstacle.reason is WhyNotUndone.HELD:
+                results.append(UndoResult(call.call_id, call.tool, step.obstacle))
             elif step.within is None:
                 undo = await self._calls.state(undo_id(call.call_id))
                 if isinstance(undo, Escalated | Compensated):
                     obstacle = await self._end(self._calls.states(undo_id(call.call_id)), call)
-                    results.append(Result(call.call_id, call.tool, obstacle))
+                    results.append(UndoResult(call.call_id, call.tool, obstacle))
         return results
 
     async def inner_calls(self, lineage: str, known_here: Sequence[str], *, asks_again: bool = True) -> InnerCalls:
         """Refuse further inner calls of a call, and release those that it has."""
         lineage = as_label(lineage)
-        planning = Planning(self._calls, Scope(Kind.INNER_CALLS, lineage), is_preview=False, known_here=known_here)
+        planning = Planning(self._calls, Scope(ScopeKind.INNER_CALLS, lineage), is_preview=False, known_here=known_here)
         ends = await self.carry_out(planning, asks_again=asks_again)
         return InnerCalls(not planning.facts.inner_calls[lineage], _refusal(lineage, ends))
 
-    async def carry_out(self, planning: Planning, *, asks_again: bool = True) -> list[tuple[Step, Result]]:
+    async def carry_out(self, planning: Planning, *, asks_again: bool = True) -> list[tuple[UndoStep, UndoResult]]:
         """Make a plan, and undo its steps. This waits while the log does not answer."""
         steps = await again_and_again(planning.steps)
         if not steps:
@@ -234,45 +234,45 @@ class TakingBack:
 
     # ---- one step ---------------------------------------------------------------------------------------------------
 
-    async def _take_back(self, step: Step, work: _Work) -> Result | None:
+    async def _take_back(self, step: UndoStep, work: _Work) -> UndoResult | None:
         """Wait until the effect is gone or a person is needed. Returns None if the call has had no effect."""
         call_id = step.listed.call_id
         if step.found is None:
-            return Result(call_id, step.listed.tool, step.obstacle)
+            return UndoResult(call_id, step.listed.tool, step.obstacle)
         tool = step.found.call.tool
         if step.obstacle is not None:
-            return Result(call_id, tool, step.obstacle)
+            return UndoResult(call_id, tool, step.obstacle)
         for followed in (call_id, undo_id(call_id)):
             self._unfinished.follow(followed)
         try:
             found = await self._present_fact(step.found, work.planning)
             if found is Gone.FORGOTTEN:
-                return Result(call_id, tool, Obstacle(Reason.FORGOTTEN))
+                return UndoResult(call_id, tool, Obstacle(WhyNotUndone.FORGOTTEN))
             if found is Gone.ABSENT and isinstance(step.found.state, Committed | Compensating | Escalated):
-                return Result(call_id, tool)
+                return UndoResult(call_id, tool)
             if found is Gone.ABSENT or found.has_asked:
                 return None
             state = await give_up(self._calls, found.state, found.call)
             if isinstance(state, Failed | Cancelled) and is_absent(state):
                 return None
             assert not isinstance(state, Cancelled)
-            return Result(call_id, tool, await self._undo(step._replace(found=Found(state, found.call)), work))
+            return UndoResult(call_id, tool, await self._undo(step._replace(found=KnownCall(state, found.call)), work))
         finally:
             self._successes.pop(undo_id(call_id), None)
             for followed in (call_id, undo_id(call_id)):
                 self._unfinished.leave(followed)
 
-    async def _present_fact(self, found: Found, planning: Planning) -> Found | Gone:
+    async def _present_fact(self, found: KnownCall, planning: Planning) -> KnownCall | Gone:
         """A success does not change, but the log may forget it and its undo."""
         if isinstance(found.state, Committed) and self._calls.is_surely_remembered(found.call.occurred_at_ms):
             return found
         return await planning.read_call(Listed(found.call.call_id))
 
-    async def _undo(self, step: Step, work: _Work) -> Obstacle | None:
+    async def _undo(self, step: UndoStep, work: _Work) -> Obstacle | None:
         assert step.found is not None
         found = step.found
         if isinstance(found.state, Committed) and has_no_undo(found.call):
-            return Obstacle(Reason.NO_UNDO)
+            return Obstacle(WhyNotUndone.NO_UNDO)
         with CallHistory(self._calls.connection, undo_id(found.call.call_id), with_reason=False) as history:
             compensated: Standing = found.state
             if isinstance(found.state, Committed):
@@ -283,12 +283,12 @@ class TakingBack:
                 return None
             if not self._has_tool(found.call.tool) and not await self._is_begun_elsewhere(compensated, found, work):
                 await self._ask_a_person(compensated.call_id, found.call.tool)
-                return Obstacle(Reason.NO_PROCESS_HAS_THE_TOOL)
+                return Obstacle(WhyNotUndone.NO_PROCESS_HAS_THE_TOOL)
             if isinstance(found.state, Committed) and isinstance(compensated, Compensating):
                 return await self._end(self._calls.changes(history), found.call)
         return await self._end(self._calls.states(compensated.call_id), found.call)
 
-    async def _open_undo(self, step: Step, success: Committed, work: _Work, history: CallHistory) -> Standing:
+    async def _open_undo(self, step: UndoStep, success: Committed, work: _Work, history: CallHistory) -> Standing:
         """Make the undo of a success durable, and return its state."""
         assert step.found is not None
         call = step.found.call
@@ -302,7 +302,7 @@ class TakingBack:
         if success.seq:
             labels[SUCCESS] = str(success.seq)
         is_known_empty = work.planning.facts.inner_calls.get(step.found.lineage) == [] and self._calls.has_ledgers
-        is_closed = work.planning.scope.kind is not Kind.ONE_CALL
+        is_closed = work.planning.scope.kind is not ScopeKind.ONE_CALL
         self._successes[undo_id(call.call_id)] = Success(success, call, not (is_closed and is_known_empty))
         key = call.idempotency_key or str(ref_of(success))
         undo = replace(call, call_id=undo_id(call.call_id), idempotency_key=key, labels=labels)
@@ -346,21 +346,21 @@ class TakingBack:
         async with aclosing(states):
             async for state in states:
                 if state is None:
-                    return Obstacle(Reason.FORGOTTEN)
+                    return Obstacle(WhyNotUndone.FORGOTTEN)
                 if isinstance(state, Cancelled) or is_absent(state):
                     return None
                 if isinstance(state, Kept):
-                    return Obstacle(Reason.KEPT_BY_A_PERSON)
+                    return Obstacle(WhyNotUndone.KEPT_BY_A_PERSON)
                 if isinstance(state, Escalated) or getattr(state, "unsettled", False):
                     if (refusal := await self._calls.refusal(state)) is not None:
-                        return Obstacle(Reason.REFUSED, refusal)
+                        return Obstacle(WhyNotUndone.REFUSED, refusal)
                     if has_no_undo(call):
-                        return Obstacle(Reason.NO_UNDO)
+                        return Obstacle(WhyNotUndone.NO_UNDO)
         raise AssertionError("the states of a call do not end")
 
     # ---- conversations ----------------------------------------------------------------------------------------------
 
-    async def _tell_ahead(self, steps: Sequence[Step], work: _Work) -> None:
+    async def _tell_ahead(self, steps: Sequence[UndoStep], work: _Work) -> None:
         until_s = asyncio.get_running_loop().time() + _TOLD_FOR_S
         going = [step.found for step in steps if step.found is not None and step.obstacle is None]
         succeeded = [found.call for found in going if isinstance(found.state, Committed)]
@@ -381,7 +381,7 @@ class TakingBack:
 
     # ---- an undo that needs a person --------------------------------------------------------------------------------
 
-    async def _may_succeed_now(self, found: Found, undo: Escalated, work: _Work) -> bool:
+    async def _may_succeed_now(self, found: KnownCall, undo: Escalated, work: _Work) -> bool:
         """Whether the undo waits for a new request, and its obstacle may be gone. Each try could raise an alarm."""
         if isinstance(undo, Kept) or not work.asks_again or not self._has_tool(found.call.tool):
             return False
@@ -399,7 +399,7 @@ class TakingBack:
             async for _ in Operator(self._calls.connection, self._calls.source).compensate_again(undo.call_id):
                 pass
 
-    async def _is_begun_elsewhere(self, compensated: Standing, found: Found, work: _Work) -> bool:
+    async def _is_begun_elsewhere(self, compensated: Standing, found: KnownCall, work: _Work) -> bool:
         """Wait for a sign that another process has the tool. A plan waits in vain only once for each tool."""
         if isinstance(compensated, Cancelled) or is_over(compensated):
             return True
@@ -424,12 +424,12 @@ class TakingBack:
                 state = await self._fence(state, Cause.WATCHDOG, history)
 
 
-def _is_left(result: Result) -> bool:
+def _is_left(result: UndoResult) -> bool:
     """Whether a call should have gone, and has not. A call that another call holds is released, which is all."""
-    return result.obstacle is not None and result.obstacle.reason is not Reason.HELD
+    return result.obstacle is not None and result.obstacle.reason is not WhyNotUndone.HELD
 
 
-def _refusal(lineage: str, ends: Sequence[tuple[Step, Result]]) -> PersonNeeded | None:
+def _refusal(lineage: str, ends: Sequence[tuple[UndoStep, UndoResult]]) -> PersonNeeded | None:
     """The refusal of an outer call's undo, if one of its own inner calls is left."""
     left = [(step, result) for step, result in ends if _is_left(result) and step.within is not None]
     own = [result for step, result in left if step.within == lineage]
@@ -439,6 +439,6 @@ def _refusal(lineage: str, ends: Sequence[tuple[Step, Result]]) -> PersonNeeded 
     refusal = PersonNeeded(f"its inner call {own[0].in_words()}{more}")
     outer_calls = {step.within for step, _ in left}
     causes = [result for step, result in left if step.found is None or step.found.lineage not in outer_calls]
-    if all(result.obstacle == Obstacle(Reason.NO_UNDO) for result in causes):
+    if all(result.obstacle == Obstacle(WhyNotUndone.NO_UNDO) for result in causes):
         refusal.remark = Why.INNER_NO_UNDO
     return refusal

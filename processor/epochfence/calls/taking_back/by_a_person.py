@@ -8,10 +8,10 @@ from typing import NamedTuple
 from epochfence.calls.call_log import CallLog, Standing, is_absent, is_over, ref_of
 from epochfence.calls.resources import CHANGED_SINCE, Resources
 from epochfence.calls.taking_back.acting import TakingBack
-from epochfence.calls.taking_back.plan import Facts, Found, Gone, Kind, Listed, Scope, Step
+from epochfence.calls.taking_back.plan import Gone, KnownCall, Listed, PlanFacts, Scope, ScopeKind, UndoStep
 from epochfence.calls.taking_back.planning import Planning
-from epochfence.calls.taking_back.reports import Obstacle, Reason
-from epochfence.calls.taking_back.rollbacks import Chosen, Rollbacks, rollback_id
+from epochfence.calls.taking_back.reports import Obstacle, WhyNotUndone
+from epochfence.calls.taking_back.rollbacks import RollbackRange, Rollbacks, rollback_id
 from epochfence.calls.unfinished import Unfinished
 from epochfence.clients.outcomes import Cancelled, Committed, Compensating, Escalated, Kept, Permit
 from epochfence.clients.round_trip import pauses_s
@@ -92,14 +92,14 @@ _WORDS = {
 class _Row(NamedTuple):
     """A step with its outlook. `undo` is the state of the compensation that undoes the call, if there is one."""
 
-    step: Step
+    step: UndoStep
     outlook: _Outlook
     obstacle: Obstacle | None = None
     undo: Standing | None = None
 
     @property
     def is_held(self) -> bool:
-        return self.obstacle is not None and self.obstacle.reason is Reason.HELD
+        return self.obstacle is not None and self.obstacle.reason is WhyNotUndone.HELD
 
     def line(self, state: Progress | None = None, reason: str = "") -> Line:
         """The line with these words, or else with those for the outlook."""
@@ -120,8 +120,8 @@ class PersonsUndo:
         self._calls = calls
         self._resources = Resources(calls)
         self._act_for("")
-        self._scope = Scope(Kind.ROLLBACK)
-        self._chosen: Chosen | None = None
+        self._scope = Scope(ScopeKind.ROLLBACK)
+        self._chosen: RollbackRange | None = None
         self._rows: dict[str, _Row] = {}
         """By call_id: the preview."""
 
@@ -134,7 +134,7 @@ class PersonsUndo:
         """Choose one call. Its inner calls are undone with it."""
         if is_undo(call_id):
             raise UsageError(f"{call_id!r} is itself the undo of a call. `epochfence resolve` tries it again")
-        self._scope = Scope(Kind.ONE_CALL, listed=[Listed(await self._taking_back.newest_run(call_id))])
+        self._scope = Scope(ScopeKind.ONE_CALL, listed=[Listed(await self._taking_back.newest_run(call_id))])
 
     async def choose_conversation(self, conversation: str, after: str | None, agent: str | None) -> None:
         """Choose the calls of a conversation. `agent` is needed if several agents have one of this name."""
@@ -170,7 +170,7 @@ class PersonsUndo:
         keyed = [row for row in rows if row is not own and (row.is_held or row.step.within is None)]
         return [_line_of_one_call(own, rows, planning.facts), *(row.line() for row in keyed)]
 
-    async def _rows_of(self, steps: list[Step]) -> list[_Row]:
+    async def _rows_of(self, steps: list[UndoStep]) -> list[_Row]:
         rows = []
         going = set[str]()
         with_calls_left = set[str | None]()
@@ -189,7 +189,7 @@ class PersonsUndo:
             rows.append(row)
         return rows
 
-    async def _row_of(self, step: Step, going: Collection[str]) -> _Row:
+    async def _row_of(self, step: UndoStep, going: Collection[str]) -> _Row:
         """`going`: the later calls that will be undone."""
         if step.found is None or step.obstacle is not None:
             return _Row(step, _Outlook.STAYS, step.obstacle)
@@ -197,10 +197,10 @@ class PersonsUndo:
         if is_absent(undo):
             outlook = _Outlook.UNDONE
         elif isinstance(undo, Kept):
-            return _Row(step, _Outlook.STAYS, Obstacle(Reason.KEPT_BY_A_PERSON), undo)
+            return _Row(step, _Outlook.STAYS, Obstacle(WhyNotUndone.KEPT_BY_A_PERSON), undo)
         elif has_no_undo(step.found.call):
             outlook = _Outlook.NEEDS_CLOSING if isinstance(undo, Escalated) else _Outlook.STAYS
-            return _Row(step, outlook, Obstacle(Reason.NO_UNDO), undo)
+            return _Row(step, outlook, Obstacle(WhyNotUndone.NO_UNDO), undo)
         elif await self._resources.is_changed_since(ref_of(step.found.state), going):
             outlook = _Outlook.RESOURCE_CHANGED
         elif isinstance(undo, Escalated):
@@ -211,7 +211,7 @@ class PersonsUndo:
             outlook = _Outlook.GOES
         return _Row(step, outlook, None, undo)
 
-    async def _compensation_of(self, found: Found) -> Standing | None:
+    async def _compensation_of(self, found: KnownCall) -> Standing | None:
         """The state of the call whose compensation removes the effect. None if nobody has asked for that."""
         state: Standing | None = found.state
         if not isinstance(state, Committed):
@@ -282,7 +282,7 @@ class PersonsUndo:
             if is_absent(undo):
                 return UNDONE, ""
             if isinstance(undo, Kept):
-                return CANNOT, Reason.KEPT_BY_A_PERSON.value
+                return CANNOT, WhyNotUndone.KEPT_BY_A_PERSON.value
             if undo is None and is_passed:
                 return CANNOT, LEFT_OUT
             turn = await self._number_of_turns(undo)
@@ -315,20 +315,20 @@ class PersonsUndo:
         return await self._calls.ledger(ledgers.inner(row.step.found.lineage)).is_closed()
 
 
-def _has_ended(shown: _Row, planned: Collection[str], facts: Facts) -> bool:
+def _has_ended(shown: _Row, planned: Collection[str], facts: PlanFacts) -> bool:
     """Whether a call was given up and undone between the preview and the plan."""
     call_id = shown.step.listed.call_id
     return call_id not in planned and facts.calls.get(call_id) is Gone.ABSENT
 
 
-def _line_of_one_call(own: _Row, rows: list[_Row], facts: Facts) -> Line:
+def _line_of_one_call(own: _Row, rows: list[_Row], facts: PlanFacts) -> Line:
     """The line of a call that is undone by its id, with a word about its inner calls and its holders."""
     if own.outlook is _Outlook.INNER_CALL_STAYS:
         first = next(row.line() for row in rows if row.line().state is CANNOT and not row.is_held)
         return own.line(CANNOT, f"its inner call {first.call_id} stays: {first.reason}. {_THE_REST_GOES}")
     holds = facts.holds.get(own.step.listed.call_id)
     if own.outlook is _Outlook.GOES and holds is not None and (others := holds.holders - {OPENER}):
-        held = Obstacle(Reason.HELD, min(holder.call_id for holder in others))
+        held = Obstacle(WhyNotUndone.HELD, min(holder.call_id for holder in others))
         return own.line(TO_UNDO, f"{held}. This undo does not take back that call or transaction")
     return own.line()
 

@@ -5,7 +5,7 @@ from collections.abc import Callable
 from epochfence.calls.call_log import CallLog, ref_of
 from epochfence.calls.resources import BusyError
 from epochfence.calls.runs import Run
-from epochfence.calls.taking_back.plan import Found
+from epochfence.calls.taking_back.plan import KnownCall
 from epochfence.clients.outcomes import Committed
 from epochfence.errors import EpochfenceError
 from epochfence.protocol.conventions import holds, ledgers
@@ -61,7 +61,7 @@ async def _enter_outer_call(calls: CallLog, success: Committed, outer: Run) -> H
 class HoldsLedger:
     """The holds of one call, as a plan has read and changed them. In a preview, the changes stay in this object."""
 
-    def __init__(self, calls: CallLog, found: Found, *, is_preview: bool) -> None:
+    def __init__(self, calls: CallLog, found: KnownCall, *, is_preview: bool) -> None:
         self._ledger = calls.ledger(holds.ledger(ref_of(found.state)))
         self._withheld = calls.ledger(holds.withheld(ref_of(found.state)))
         self._outer = found.call.labels.get(OUTER)

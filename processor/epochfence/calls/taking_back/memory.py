@@ -26,7 +26,7 @@ from typing import TypeVar
 
 from epochfence.calls.call_log import CallLog, Standing, is_absent, ref_of
 from epochfence.calls.runs import Run
-from epochfence.calls.taking_back.plan import Facts, Found, Gone
+from epochfence.calls.taking_back.plan import Gone, KnownCall, PlanFacts
 from epochfence.clients.outcomes import Cancelled, Committed, Failed
 from epochfence.clients.round_trip import again_and_again
 from epochfence.errors import ClusterError
@@ -126,17 +126,17 @@ class Memory:
         self._ended_undos.append(ref_of(state))
         return Gone.ABSENT
 
-    async def renew_while_waiting(self, facts: Facts) -> None:
+    async def renew_while_waiting(self, facts: PlanFacts) -> None:
         """Renew until this is cancelled. A call that ends meanwhile gets its note before it can be forgotten."""
         while self._calls.forgets_by_time:
             await asyncio.sleep(max(1_000, min(self._calls.surely_remembered_ms, KEEP_WHILE_UNDONE_MS) / 2) / 1000)
             await again_and_again(lambda: self.renew(facts))
 
-    async def renew(self, facts: Facts) -> None:
+    async def renew(self, facts: PlanFacts) -> None:
         """Note the calls of a plan, and keep their ledgers."""
         if not self._calls.forgets_by_time:
             return
-        await for_each([fact for fact in facts.calls.values() if isinstance(fact, Found)], self._keep_call)
+        await for_each([fact for fact in facts.calls.values() if isinstance(fact, KnownCall)], self._keep_call)
         await for_each([lineage for lineage, inner in facts.inner_calls.items() if inner], self._keep_inner_calls)
         await for_each(self._ended_undos, lambda success: note_undo(self._calls, success))
         for call_id, fact in facts.calls.items():
@@ -144,7 +144,7 @@ class Memory:
                 self.notes.setdefault(call_id, NOTHING_TO_UNDO)
         await self._store()
 
-    async def _keep_call(self, found: Found) -> None:
+    async def _keep_call(self, found: KnownCall) -> None:
         call = ref_of(found.state)
         state = found.state if isinstance(found.state, Committed) else await self._calls.state(call.call_id)
         if isinstance(state, Committed) and await self._calls.state(undo_id(call.call_id)) is not None:

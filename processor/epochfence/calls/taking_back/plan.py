@@ -24,7 +24,7 @@ from enum import Enum, auto
 from typing import NamedTuple
 
 from epochfence.calls.call_log import TRANSACTION, Opened, kind_of, ref_of
-from epochfence.calls.taking_back.reports import Obstacle, Reason
+from epochfence.calls.taking_back.reports import Obstacle, WhyNotUndone
 from epochfence.clients.outcomes import Committed, Failed, Kept
 from epochfence.protocol.conventions.failed_undos import has_no_undo
 from epochfence.protocol.conventions.holds import OPENER, Holder, Holds
@@ -48,7 +48,7 @@ class Listed(NamedTuple):
     number: int = 0
 
 
-class Found(NamedTuple):
+class KnownCall(NamedTuple):
     """A call that has or may have an effect, or a run that has asked a question and may have left inner calls."""
 
     state: Opened
@@ -79,11 +79,11 @@ class Gone(Enum):
 
 
 @dataclass
-class Facts:
+class PlanFacts:
     """What has been read from the log."""
 
-    calls: dict[str, Found | Gone] = field(default_factory=dict)
-    continued_by: dict[str, Found] = field(default_factory=dict)
+    calls: dict[str, KnownCall | Gone] = field(default_factory=dict)
+    continued_by: dict[str, KnownCall] = field(default_factory=dict)
     """By lineage: the run that has gone on after a question."""
     inner_calls: dict[str, Sequence[Listed]] = field(default_factory=dict)
     """By lineage: the calls in a closed ledger, oldest first."""
@@ -93,7 +93,7 @@ class Facts:
     """By call_id."""
 
 
-class Kind(Enum):
+class ScopeKind(Enum):
     """The three requests to take calls back."""
 
     ROLLBACK = auto()
@@ -108,7 +108,7 @@ class Scope(NamedTuple):
     `listed`: the calls of a rollback, oldest first, or the one call. `asking`: the running tools that have asked.
     """
 
-    kind: Kind
+    kind: ScopeKind
     group: str = ""
     listed: Sequence[Listed] = ()
     asking: Collection[str] = ()
@@ -117,11 +117,11 @@ class Scope(NamedTuple):
 # ---- the plan -------------------------------------------------------------------------------------------------------
 
 
-class Step(NamedTuple):
+class UndoStep(NamedTuple):
     """A call that goes, or that stays for its `obstacle`. `found` is None for a forgotten call."""
 
     listed: Listed
-    found: Found | None
+    found: KnownCall | None
     obstacle: Obstacle | None = None
     within: str | None = None
     """The lineage of its own outer call, if that goes too."""
@@ -151,14 +151,14 @@ class Pending:
         return any((self.calls, self.ledgers_to_read, self.ledgers_to_close, self.releases, self.override))
 
 
-class Plan(NamedTuple):
+class UndoPlan(NamedTuple):
     """The steps, newest call first. Calls without an effect have none."""
 
-    steps: list[Step]
+    steps: list[UndoStep]
     pending: Pending
 
 
-def decide(scope: Scope, facts: Facts) -> Plan:
+def decide(scope: Scope, facts: PlanFacts) -> UndoPlan:
     """The plan for a request, as far as the facts allow."""
     return _Decision(scope, facts).plan()
 
@@ -196,27 +196,27 @@ def _in_order(calls: Sequence[Listed], above: _Place, group: str, within: str | 
 class _Decision:
     """One run of `decide`."""
 
-    def __init__(self, scope: Scope, facts: Facts) -> None:
+    def __init__(self, scope: Scope, facts: PlanFacts) -> None:
         self._scope = scope
         self._facts = facts
         self._pending = Pending()
-        self._steps: dict[str, tuple[_Place, Step]] = {}
+        self._steps: dict[str, tuple[_Place, UndoStep]] = {}
         self._going: set[str] = set()
-        self._repeated: deque[tuple[Found, str]] = deque()
+        self._repeated: deque[tuple[KnownCall, str]] = deque()
         """The keyed calls whose answers a call that goes has got, each with the lineage of that call."""
         self._chosen = {one.listed.call_id: one for one in _in_order(scope.listed, _Place(), scope.group, None)}
 
-    def plan(self) -> Plan:
+    def plan(self) -> UndoPlan:
         for call_id in self._scope.asking:
             self._fact(Listed(call_id))  # it may be the run that goes on after a question
-        if self._scope.kind is Kind.INNER_CALLS:
+        if self._scope.kind is ScopeKind.INNER_CALLS:
             self._release_inner_calls(self._scope.group, _Place(), is_ordered=True)
         for reached in self._chosen.values():
             self._release_chosen(reached)
         while self._repeated:
             self._release_repeated(*self._repeated.popleft())
         newest_first = sorted(self._steps.values(), key=lambda placed: placed[0], reverse=True)
-        return Plan([step for _, step in newest_first], self._pending)
+        return UndoPlan([step for _, step in newest_first], self._pending)
 
     # ---- rule 1: releases -------------------------------------------------------------------------------------------
 
@@ -231,7 +231,7 @@ class _Decision:
         elif isinstance(enclosure, Obstacle) and not found.has_asked:
             self._add(reached, found, enclosure)
 
-    def _release_opened(self, reached: _Reached, found: Found) -> None:
+    def _release_opened(self, reached: _Reached, found: KnownCall) -> None:
         """The opener of a call lets it go."""
         if found.has_asked:
             if found.lineage not in self._facts.continued_by:
@@ -240,7 +240,7 @@ class _Decision:
             self._add(reached, found, obstacle)
         elif not found.is_keyed:
             self._let_go(reached, found)
-        elif self._scope.kind is Kind.ONE_CALL and found.call.call_id in self._chosen:
+        elif self._scope.kind is ScopeKind.ONE_CALL and found.call.call_id in self._chosen:
             self._override(reached, found)
         elif (holds := self._holds_after_release(found, OPENER)) is not None:
             if holds.was_shared:
@@ -248,16 +248,16 @@ class _Decision:
             if holds.has_ended or self._is_closed(found.lineage):
                 self._let_go(reached, found)
             else:
-                self._add(reached, found, Obstacle(Reason.HELD, min(holder.call_id for holder in holds.holders)))
+                self._add(reached, found, Obstacle(WhyNotUndone.HELD, min(holder.call_id for holder in holds.holders)))
 
-    def _override(self, reached: _Reached, found: Found) -> None:
+    def _override(self, reached: _Reached, found: KnownCall) -> None:
         holds = self._facts.holds.get(found.call.call_id)
         if holds is None or not holds.has_ended:
             self._pending.override = found.call.call_id
         else:
             self._let_go(reached, found)
 
-    def _release_repeated(self, found: Found, lineage: str) -> None:
+    def _release_repeated(self, found: KnownCall, lineage: str) -> None:
         """A call that goes has got the answer of this call. The request that makes the last release undoes it."""
         if found.call.call_id in self._going or found.has_asked or _own_obstacle(found) is not None:
             return
@@ -265,12 +265,12 @@ class _Decision:
         if holds is None or holds.last_release is None:
             return
         is_ours = holds.last_release.group == self._scope.group
-        is_asked_again = self._scope.kind is not Kind.INNER_CALLS and holds.last_release.holder.lineage == lineage
+        is_asked_again = self._scope.kind is not ScopeKind.INNER_CALLS and holds.last_release.holder.lineage == lineage
         if is_ours or is_asked_again:
             listed = Listed(found.call.call_id, found.call.tool, found.call.occurred_at_ms)
             self._let_go(_Reached(listed, _Place(found.call.occurred_at_ms, (0,)), ""), found)
 
-    def _holds_after_release(self, found: Found, opener: Holder | None, lineage: str = "") -> Holds | None:
+    def _holds_after_release(self, found: KnownCall, opener: Holder | None, lineage: str = "") -> Holds | None:
         """Release the hold of the opener or of a lineage, and the holds that are not needed. None while pending."""
         call_id = found.call.call_id
         holds = self._facts.holds.get(call_id)
@@ -294,16 +294,16 @@ class _Decision:
         if fact is Gone.ABSENT:
             return True
         lineage = holder.lineage
-        if lineage is None and isinstance(fact, Found):
+        if lineage is None and isinstance(fact, KnownCall):
             lineage = fact.lineage
         return lineage is not None and self._is_closed(lineage) is True
 
     # ---- rule 2: a call that goes -----------------------------------------------------------------------------------
 
-    def _let_go(self, reached: _Reached, found: Found) -> None:
+    def _let_go(self, reached: _Reached, found: KnownCall) -> None:
         self._going.add(found.call.call_id)
         self._add(reached, found, None)
-        is_ordered = bool(reached.group) or self._scope.kind is Kind.ONE_CALL
+        is_ordered = bool(reached.group) or self._scope.kind is ScopeKind.ONE_CALL
         self._release_inner_calls(found.lineage, reached.place, is_ordered=is_ordered)
 
     def _release_inner_calls(self, lineage: str, place: _Place, *, is_ordered: bool) -> None:
@@ -320,7 +320,7 @@ class _Decision:
             elif found.is_keyed:
                 self._repeated.append((found, lineage))
 
-    def _release_inner_call(self, reached: _Reached, found: Found, *, is_ordered: bool) -> None:
+    def _release_inner_call(self, reached: _Reached, found: KnownCall, *, is_ordered: bool) -> None:
         call_id = found.call.call_id
         if call_id in self._going:  # a rollback lists a run that goes on after a question behind its inner calls
             place, step = self._steps[call_id]
@@ -335,7 +335,7 @@ class _Decision:
 
     # ---- rule 3: whole or not at all --------------------------------------------------------------------------------
 
-    def _enclosure_of(self, found: Found) -> Obstacle | _Enclosure:
+    def _enclosure_of(self, found: KnownCall) -> Obstacle | _Enclosure:
         """Go outwards to the nearest keyed call. It keeps this call, unless an undo on the way there has begun."""
         chain = [found]
         obstacle = None
@@ -346,15 +346,15 @@ class _Decision:
             outer = self._fact(Listed(outer_id))
             if outer is None:
                 return _Enclosure.PENDING
-            if isinstance(outer, Found):
+            if isinstance(outer, KnownCall):
                 outer = self._facts.continued_by.get(outer.lineage, outer)
                 if outer.call.call_id in self._scope.asking:
                     return _Enclosure.NONE
                 chain.append(outer)
                 if outer.is_keyed and not outer.has_asked:
-                    obstacle = Obstacle(Reason.PART_OF_A_KEYED_CALL, outer.call.call_id)
-            elif outer is Gone.FORGOTTEN and self._scope.kind is Kind.ROLLBACK:
-                obstacle = Obstacle(Reason.FORGOTTEN)  # it may have had a key, and holders
+                    obstacle = Obstacle(WhyNotUndone.PART_OF_A_KEYED_CALL, outer.call.call_id)
+            elif outer is Gone.FORGOTTEN and self._scope.kind is ScopeKind.ROLLBACK:
+                obstacle = Obstacle(WhyNotUndone.FORGOTTEN)  # it may have had a key, and holders
             else:
                 return _Enclosure.NONE
         closed = [self._is_closed(link.lineage) for link in chain]
@@ -364,7 +364,7 @@ class _Decision:
 
     # ---- facts and steps --------------------------------------------------------------------------------------------
 
-    def _fact(self, listed: Listed) -> Found | Gone | None:
+    def _fact(self, listed: Listed) -> KnownCall | Gone | None:
         fact = self._facts.calls.get(listed.call_id)
         if fact is None and (listed.at_ms is not None or listed.call_id not in self._pending.calls):
             self._pending.calls[listed.call_id] = listed
@@ -376,25 +376,25 @@ class _Decision:
             self._pending.ledgers_to_read[lineage] = None
         return is_closed
 
-    def _effect_of(self, reached: _Reached) -> Found | None:
+    def _effect_of(self, reached: _Reached) -> KnownCall | None:
         """The call if it is known and may have an effect. A forgotten call gets a step."""
         fact = self._fact(reached.listed)
         if fact is Gone.FORGOTTEN:
-            self._add(reached, None, Obstacle(Reason.FORGOTTEN))
-        return fact if isinstance(fact, Found) else None
+            self._add(reached, None, Obstacle(WhyNotUndone.FORGOTTEN))
+        return fact if isinstance(fact, KnownCall) else None
 
-    def _add(self, reached: _Reached, found: Found | None, obstacle: Obstacle | None) -> None:
+    def _add(self, reached: _Reached, found: KnownCall | None, obstacle: Obstacle | None) -> None:
         call_id = reached.listed.call_id
         within = reached.within
         if within is None and call_id in self._steps:
             within = self._steps[call_id][1].within
-        self._steps[call_id] = reached.place, Step(reached.listed, found, obstacle, within, reached.group)
+        self._steps[call_id] = reached.place, UndoStep(reached.listed, found, obstacle, within, reached.group)
 
 
-def _own_obstacle(found: Found) -> Obstacle | None:
+def _own_obstacle(found: KnownCall) -> Obstacle | None:
     """The reason if no request can undo the call. Such a call keeps its holds."""
     if isinstance(found.state, Kept):
-        return Obstacle(Reason.KEPT_BY_A_PERSON)
+        return Obstacle(WhyNotUndone.KEPT_BY_A_PERSON)
     if isinstance(found.state, Committed) and has_no_undo(found.call):
-        return Obstacle(Reason.NO_UNDO)
+        return Obstacle(WhyNotUndone.NO_UNDO)
     return None

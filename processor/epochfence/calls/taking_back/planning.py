@@ -11,7 +11,17 @@ from epochfence.calls.identity import again_id
 from epochfence.calls.taking_back import holding
 from epochfence.calls.taking_back.holding import Change, HoldsLedger
 from epochfence.calls.taking_back.memory import Memory, for_each
-from epochfence.calls.taking_back.plan import Facts, Found, Gone, Kind, Listed, Pending, Scope, Step, decide
+from epochfence.calls.taking_back.plan import (
+    Gone,
+    KnownCall,
+    Listed,
+    Pending,
+    PlanFacts,
+    Scope,
+    ScopeKind,
+    UndoStep,
+    decide,
+)
 from epochfence.clients.outcomes import Cancelled, Committed, Failed
 from epochfence.errors import LogError
 from epochfence.protocol.conventions import holds, ledgers
@@ -33,10 +43,10 @@ class Planning:
         self._known_here = known_here
         self._holds: dict[str, HoldsLedger] = {}
         self.scope = scope
-        self.facts = Facts()
-        self.memory = Memory(calls, scope.group if scope.kind is Kind.ROLLBACK and scope.group else None)
+        self.facts = PlanFacts()
+        self.memory = Memory(calls, scope.group if scope.kind is ScopeKind.ROLLBACK and scope.group else None)
 
-    async def steps(self) -> list[Step]:
+    async def steps(self) -> list[UndoStep]:
         """The steps of the plan, newest call first."""
         await self.memory.load()
         while True:
@@ -57,22 +67,22 @@ class Planning:
 
     async def _add_call(self, listed: Listed) -> None:
         fact = await self.read_call(listed)
-        if isinstance(fact, Found):
-            run: Found | Gone = fact
-            while isinstance(run, Found) and run.has_asked and KEY in run.call.labels:
+        if isinstance(fact, KnownCall):
+            run: KnownCall | Gone = fact
+            while isinstance(run, KnownCall) and run.has_asked and KEY in run.call.labels:
                 run = await self._next_run(run)
-            if isinstance(run, Found) and not run.has_asked and LINEAGE in run.call.labels:
+            if isinstance(run, KnownCall) and not run.has_asked and LINEAGE in run.call.labels:
                 self.facts.continued_by[run.lineage] = run
         self.facts.calls[listed.call_id] = fact
 
-    async def _next_run(self, asked: Found) -> Found | Gone:
+    async def _next_run(self, asked: KnownCall) -> KnownCall | Gone:
         """The run of a key that has gone on after a question. Another conversation may have made it."""
         first_id, number = asked.call.labels[KEY], int(asked.call.labels[KEY_RUN]) + 1
         while _has_not_started(await self._calls.state(again_id(first_id, number))):
             number += 1
         return await self.read_call(Listed(again_id(first_id, number)))
 
-    async def read_call(self, listed: Listed) -> Found | Gone:
+    async def read_call(self, listed: Listed) -> KnownCall | Gone:
         """The present fact about a call. If its ToolCall may still be on its way, the call is ended first."""
         state = await self.memory.state(listed.call_id)
         if state is None and self._calls.is_surely_remembered(listed.at_ms):
@@ -87,12 +97,12 @@ class Planning:
             call = await self._calls.tool_call(state.call_id, state.incarnation)
         except LogError:  # an archive, or a retention of the topic, has deleted the event
             return Gone.FORGOTTEN
-        found = Found(state, call)
+        found = KnownCall(state, call)
         if isinstance(state, Committed) and await self._may_have_lost_facts(found):
             return Gone.FORGOTTEN
         return found
 
-    async def _may_have_lost_facts(self, success: Found) -> bool:
+    async def _may_have_lost_facts(self, success: KnownCall) -> bool:
         """Whether the log may have forgotten the undo of an old success, or its holds."""
         at_ms = success.call.occurred_at_ms
         if self._calls.is_surely_remembered(at_ms):
@@ -139,7 +149,7 @@ class Planning:
     async def _change_holds(self, call_id: str, *changes: Change) -> None:
         if call_id not in self._holds:
             found = self.facts.calls[call_id]
-            assert isinstance(found, Found), "only a known call has holds"
+            assert isinstance(found, KnownCall), "only a known call has holds"
             self._holds[call_id] = HoldsLedger(self._calls, found, is_preview=self._is_preview)
         self.facts.holds[call_id] = await self._holds[call_id].changed(*changes)
 

@@ -6,7 +6,7 @@ from enum import Enum
 from typing import NamedTuple
 
 
-class Reason(Enum):
+class WhyNotUndone(Enum):
     """Why the effect of a call may stand. The value is its text, with `{}` for a detail."""
 
     NO_UNDO = "no undo"
@@ -23,7 +23,7 @@ class Reason(Enum):
 class Obstacle(NamedTuple):
     """A reason with its detail."""
 
-    reason: Reason
+    reason: WhyNotUndone
     detail: str = ""
 
     def __str__(self) -> str:
@@ -70,7 +70,7 @@ class TakenBack:
         return "\n".join(map(str, (*self.not_undone, *self.undone))) or "No call had an effect to undo."
 
 
-class Result(NamedTuple):
+class UndoResult(NamedTuple):
     """The end of taking back a call that has or had an effect. Without an obstacle it is undone."""
 
     call_id: str
@@ -84,7 +84,7 @@ class Result(NamedTuple):
         return NotUndone(self.call_id, self.tool, str(self.obstacle))
 
 
-def report_of(results: Iterable[Result]) -> TakenBack:
+def report_of(results: Iterable[UndoResult]) -> TakenBack:
     """The report with these results, in their order."""
     report = TakenBack()
     for result in results:

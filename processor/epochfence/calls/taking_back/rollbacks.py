@@ -11,9 +11,9 @@ from typing import NamedTuple
 
 from epochfence.calls.call_log import ROLLBACK, CallLog, Numbered, read
 from epochfence.calls.taking_back.acting import TakingBack
-from epochfence.calls.taking_back.plan import Kind, Listed, Scope
+from epochfence.calls.taking_back.plan import Listed, Scope, ScopeKind
 from epochfence.calls.taking_back.planning import Planning
-from epochfence.calls.taking_back.reports import Obstacle, Reason, Result, TakenBack, report_of
+from epochfence.calls.taking_back.reports import Obstacle, TakenBack, UndoResult, WhyNotUndone, report_of
 from epochfence.calls.tools import PersonNeeded
 from epochfence.calls.unfinished import Unfinished
 from epochfence.clients import call_ids
@@ -39,7 +39,7 @@ log = Log()
 
 _ROLLBACK_EPOCH_MS = 3_600_000
 _KEEP_CONVERSATION_EVERY_S = 24 * 3600
-_FORGOTTEN = Obstacle(Reason.FORGOTTEN)
+_FORGOTTEN = Obstacle(WhyNotUndone.FORGOTTEN)
 
 
 class UnknownConversationError(UsageError):
@@ -47,7 +47,7 @@ class UnknownConversationError(UsageError):
 
 
 @dataclass(frozen=True)
-class Chosen:
+class RollbackRange:
     """The arguments of a rollback: a range of entries in one incarnation of the conversation's ledger.
 
     The call `after` keeps its later runs and its inner calls. `asking`: the calls whose tools wait for the rollback.
@@ -61,7 +61,7 @@ class Chosen:
     asking: tuple[str, ...] = ()
 
     @classmethod
-    def from_arguments(cls, arguments: bytes | None) -> "Chosen":
+    def from_arguments(cls, arguments: bytes | None) -> "RollbackRange":
         """Read the arguments of a rollback's ToolCall."""
         fields = read(arguments)
         return cls(
@@ -78,14 +78,14 @@ class Begun(NamedTuple):
     """A rollback that is durable."""
 
     call_id: str
-    chosen: Chosen
+    chosen: RollbackRange
 
 
 class _Ended(NamedTuple):
     """The results of a rollback. `lost`: the calls that the log has forgotten after the rollback began."""
 
-    results: list[Result]
-    lost: list[Result]
+    results: list[UndoResult]
+    lost: list[UndoResult]
 
 
 def first_entries(entries: Iterable[Numbered[ConversationEntry]], agent: str) -> list[Numbered[CallRequested]]:
@@ -132,7 +132,7 @@ class Rollbacks:
 
     async def choose(
         self, conversation: str, after: str | None, after_entry: int = 0, asking: Iterable[str] = ()
-    ) -> Chosen:
+    ) -> RollbackRange:
         """Choose all calls, or those after a call or an entry. Raises UnknownConversationError."""
         ledger = self._calls.ledger(ledgers.conversation(conversation))
         head = await ledger.require_head("a rollback")
@@ -147,12 +147,12 @@ class Rollbacks:
             if after not in numbers:
                 raise UsageError(f"{after!r:.300} is no call of the conversation {conversation!r:.300}")
             after_entry = numbers[after]
-        return Chosen(conversation, after, head.incarnation, after_entry, head.count, tuple(asking))
+        return RollbackRange(conversation, after, head.incarnation, after_entry, head.count, tuple(asking))
 
     def _is_of_a_call(self, entry: ConversationEntry) -> bool:
         return isinstance(entry, CallRequested | CallWaits) and entry.agent == self._agent
 
-    async def scope_of(self, chosen: Chosen, call_id: str = "") -> Scope | None:
+    async def scope_of(self, chosen: RollbackRange, call_id: str = "") -> Scope | None:
         """The calls of a rollback. None if the log has forgotten the conversation."""
         ledger = self._calls.ledger(ledgers.conversation(chosen.conversation))
         head = await ledger.require_head("a rollback")
@@ -166,11 +166,11 @@ class Rollbacks:
                 spared.add(requested.call_id)
             elif chosen.after_entry < first.number <= chosen.until_entry and requested.call_id not in chosen.asking:
                 listed.append(of_conversation(first, chosen.conversation))
-        return Scope(Kind.ROLLBACK, call_id, listed, chosen.asking)
+        return Scope(ScopeKind.ROLLBACK, call_id, listed, chosen.asking)
 
     # ---- making it durable ------------------------------------------------------------------------------------------
 
-    async def open_one_like(self, chosen: Chosen) -> Begun | None:
+    async def open_one_like(self, chosen: RollbackRange) -> Begun | None:
         """An open rollback of the same calls. Callers ask again after a crash, and each rollback would read all."""
         ledger = self._calls.ledger(ledgers.conversation(chosen.conversation))
         async for numbered in ledger.newest_first(await ledger.head()):
@@ -182,13 +182,15 @@ class Rollbacks:
             state = await self._calls.state(entry.call_id)
             if not isinstance(state, Compensating):
                 return None
-            its_calls = Chosen.from_arguments((await self._calls.tool_call(entry.call_id, state.incarnation)).arguments)
+            its_calls = RollbackRange.from_arguments(
+                (await self._calls.tool_call(entry.call_id, state.incarnation)).arguments
+            )
             return (
                 Begun(entry.call_id, its_calls) if its_calls == replace(chosen, until_entry=numbered.number) else None
             )
         return None
 
-    async def open(self, chosen: Chosen, call_id: str) -> Begun:
+    async def open(self, chosen: RollbackRange, call_id: str) -> Begun:
         """Make a rollback durable."""
         # Calls that entered before this entry are taken back. A call that still waits sees it, and does not start.
         ledger = self._calls.ledger(ledgers.conversation(chosen.conversation))
@@ -217,7 +219,7 @@ class Rollbacks:
 
     # ---- the work ---------------------------------------------------------------------------------------------------
 
-    async def run(self, chosen: Chosen) -> TakenBack:
+    async def run(self, chosen: RollbackRange) -> TakenBack:
         """Take back the calls of a conversation. If this is cancelled, the rollback goes on.
 
         A report that leaves a call comes from a plan that was made after this request.
@@ -237,7 +239,7 @@ class Rollbacks:
 
     async def compensate(self, call_id: str, arguments: bytes | None) -> None:
         """Do the work of a rollback as its compensation. Raises PersonNeeded if the log has lost some of its calls."""
-        lost = (await self._ended(Begun(call_id, Chosen.from_arguments(arguments)))).lost
+        lost = (await self._ended(Begun(call_id, RollbackRange.from_arguments(arguments)))).lost
         if lost:
             more = f", and {len(lost) - 1} more" if lost[1:] else ""
             raise PersonNeeded(f"{lost[0].in_words()}{more}")
@@ -252,7 +254,7 @@ class Rollbacks:
     async def _carry_out(self, begun: Begun) -> _Ended:
         scope = await again_and_again(lambda: self.scope_of(begun.chosen, begun.call_id))
         if scope is None:
-            everything = [Result(f"conversation {begun.chosen.conversation}", "", _FORGOTTEN)]
+            everything = [UndoResult(f"conversation {begun.chosen.conversation}", "", _FORGOTTEN)]
             return _Ended(everything, everything)
         keeping = asyncio.create_task(self._keep_conversation(begun.chosen.conversation))
         try:

@@ -183,6 +183,12 @@ class _Publisher:
         for number, (first, end) in bounds.items():
             if not first <= positions[number] <= end:
                 raise LogError(f"{topic}[{number}]@{positions[number]}, the next decision to publish, is gone")
+        if cut := [number for number in bounds if number not in stored and bounds[number].earliest > 0]:
+            log.warning(
+                "earlier decisions are archived or deleted, so their calls are left out",
+                partitions=",".join(map(str, cut)),
+                what_to_do="`epochfence audit` reads the archive's folder too",
+            )
         behind = {number for number, at in positions.items() if at < bounds[number].high_watermark}
         sealed = SealedRecords(topic, decoder, positions)
         reader = CommittedReader(reader_config(self._settings, self._bootstrap), topic)

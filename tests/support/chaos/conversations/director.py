@@ -14,15 +14,15 @@ from dataclasses import dataclass, field
 from itertools import count
 from pathlib import Path
 
-from tests.support.chaos.conversations.judge import Transcript, faults_of
+from tests.support.chaos.conversations.judge import Transcript, faults_of, faults_of_permits
 from tests.support.chaos.conversations.model import WISHES
 from tests.support.chaos.conversations.shop import Shop
 from tests.support.processes.verbs import ROOT, environment
 
 FRAMEWORKS = ("langgraph", "pydantic-ai", "openai-agents")
-INGREDIENTS = ("resource", "durable before", "last undo", "restoring", "exclusive undo")
+INGREDIENTS = ("resource", "durable before", "last undo", "restoring", "exclusive undo", "holds")
 _NEIGHBOURS = 4
-"""So many conversations share a shelf."""
+"""So many conversations share a shelf, and a permit."""
 _FEW, _MANY, _ROUND_TRIP_S = 40, 250, 0.35
 _TOGETHER = 2
 _ANSWER_S = 240
@@ -100,6 +100,8 @@ class Director:
         for transcript in transcripts:
             if faults := faults_of(transcript, shop.rows, with_a_person):
                 result.wrong[transcript.name] = faults
+        result.wrong |= faults_of_permits(shop.rows, with_a_person)
+        result.counts["permits"] = sum(row.startswith("permit") for row in shop.rows)
         result.counts.update(shop.fates)
         result.counts.update(f"a person was told: {story['cause']}" for story in self._told_a_person)
         result.counts.update({"conversations": len(transcripts), "items with a person": len(with_a_person)})
@@ -130,9 +132,11 @@ class Director:
         framework, items = self._plan.frameworks[number % len(self._plan.frameworks)], count(1)
 
         def wish() -> tuple[str, str, str]:
-            (tool,) = chance.choices(["add", "add_kit", "add_bundle"], [12, 1, 1])
+            (tool,) = chance.choices(["add", "add_kit", "add_bundle", "add_trip"], [10, 1, 1, 4])
             item, is_shared = f"{transcript.name}-{next(items)}", tool == "add" and chance.random() < 0.25
             row = f"shelf {number // _NEIGHBOURS}" if is_shared else f"cart {number}"
+            if tool == "add_trip":
+                return tool, f"permit {number // _NEIGHBOURS}", item
             return tool, f"box {item}" if tool == "add_bundle" else row, item
 
         await self._turn(framework, transcript, [wish(), wish()], chance)

@@ -6,6 +6,8 @@ An item's name begins with that of its conversation: `c7-2`. A conversation is r
 - the shop has no item twice
 - the shop has no ticket from before the conversation's rollback.
 
+A permit is shared by the trips of several conversations. The shop must have exactly the permits that its trips need.
+
 The promise has one exception: an item about which a person was told may still be in the shop. Even that item must not
 be missing if the model has read that it stands.
 """
@@ -15,6 +17,7 @@ from collections import Counter
 from dataclasses import dataclass, field
 
 _TOLD = re.compile(r'added (\S+) with ticket (\d+)|"item": "([^"]+)"[^\n]* was done and then taken back')
+_NEEDS = re.compile(r"\S+ needs (permit \d+) with ticket (\d+)")
 
 
 @dataclass
@@ -53,3 +56,18 @@ def faults_of(transcript: Transcript, rows: dict[str, list[list]], with_a_person
         elif ticket not in stand:
             faults.append(f"{item} is unknown to the model (ticket {ticket})")
     return faults + [f"{item} was added twice" for item, count in Counter(judged.values()).items() if count > 1]
+
+
+def faults_of_permits(rows: dict[str, list[list]], with_a_person: set[str]) -> dict[str, list[str]]:
+    """The faults of each wrong permit. The row of a trip names the permit that it needs."""
+    held = {(item, ticket) for name, row in rows.items() if name.startswith("permit") for item, ticket in row}
+    trips = [(_NEEDS.fullmatch(name), item) for name, row in rows.items() for item, _ in row]
+    needed = {(needs[1], int(needs[2])) for needs, item in trips if needs and item not in with_a_person}
+    may_be_needed = {(needs[1], int(needs[2])) for needs, _ in trips if needs}
+    faults: dict[str, list[str]] = {}
+    for permit, ticket in sorted(needed - held):
+        faults.setdefault(permit, []).append(f"a trip needs ticket {ticket}, which is missing")
+    for permit, ticket in sorted(held - may_be_needed):
+        if permit not in with_a_person:
+            faults.setdefault(permit, []).append(f"ticket {ticket} has outlived its last trip")
+    return faults

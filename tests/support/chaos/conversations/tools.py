@@ -6,6 +6,7 @@ from uuid import uuid4
 
 from epochfence.agents import Fence, NotDone, Undo, fenced, this_call
 from epochfence.calls import undoing
+from epochfence.calls.taking_back import TakingBack
 from tests.support.chaos.conversations import shop
 
 _MARGIN_S = 0.1
@@ -54,6 +55,19 @@ def tools_of(
         """Add both parts of an item."""
         return f"{await add(row, f'{item}-a', remark)} {await add(row, f'{item}-b', remark)}"
 
+    options = {"timeout": timeout_s, "settle": settle_s, "resource": row_of, "before": read_row, "labels": _item_of}
+
+    @fenced(undo=put_back, key=lambda args: args["row"], **options)
+    async def get_permit(row: str, item: str) -> int:
+        """Get the one permit of a district."""
+        by_s = this_call().deadline_s + settle_s - _MARGIN_S
+        return await shop.ask(port, do="add", row=row, item=item, by_s=by_s)
+
+    @fenced(undo=lambda undo: None, timeout=outer_timeout_s, settle=0)
+    async def add_trip(row: str, item: str, remark: str) -> str:
+        """Add a trip. It needs the permit `row`, which the trips of several conversations share."""
+        return await add(f"{item} needs {row} with ticket {await get_permit(row, row)}", f"{item}-b", remark)
+
     async def add_bundle(row: str, item: str, remark: str) -> str:
         """Add both parts of an item and pay, or do nothing."""
         try:
@@ -65,7 +79,7 @@ def tools_of(
             return f"{item} was not bought: {type(error).__name__}"
         return said
 
-    return [add, add_kit], add_bundle
+    return [add, add_kit, add_trip, get_permit], add_bundle
 
 
 def patch_the_core(without: str | None) -> None:
@@ -77,6 +91,9 @@ def patch_the_core(without: str | None) -> None:
     if without == "last undo":
         assert callable(undoing._due_times)
         undoing._due_times = lambda *_: {undoing.Stage.LAST: 0}
+    if without == "holds":
+        hold = TakingBack.hold
+        TakingBack.hold = lambda taking_back, success, conversation, _: hold(taking_back, success, conversation, None)
     if without == "exclusive undo":
         assert callable(undoing.Undoing._write_turn)
         undoing.Undoing._write_turn = unrecorded
