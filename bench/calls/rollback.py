@@ -45,7 +45,8 @@ async def measure(folder: str, calls: int) -> dict[str, float]:
         for number in range(calls):
             with fence.step("bench", step=number, tool_call_id="call_0"):
                 await nothing(number)
-        before, cpu_before = time.perf_counter(), time.process_time()
+        before = time.perf_counter()
+        cpu_before = time.process_time()
         report = await fence.rollback("bench")
         took_s = time.perf_counter() - before
         cpu_s = time.process_time() - cpu_before

@@ -182,12 +182,11 @@ class Rollbacks:
             state = await self._calls.state(entry.call_id)
             if not isinstance(state, Compensating):
                 return None
-            its_calls = RollbackRange.from_arguments(
-                (await self._calls.tool_call(entry.call_id, state.incarnation)).arguments
-            )
-            return (
-                Begun(entry.call_id, its_calls) if its_calls == replace(chosen, until_entry=numbered.number) else None
-            )
+            call = await self._calls.tool_call(entry.call_id, state.incarnation)
+            its_range = RollbackRange.from_arguments(call.arguments)
+            if its_range == replace(chosen, until_entry=numbered.number):
+                return Begun(entry.call_id, its_range)
+            return None
         return None
 
     async def open(self, chosen: RollbackRange, call_id: str) -> Begun:

@@ -63,11 +63,6 @@ def tools_of(
         by_s = this_call().deadline_s + settle_s - _MARGIN_S
         return await shop.ask(port, do="add", row=row, item=item, by_s=by_s)
 
-    @fenced(undo=lambda undo: None, timeout=outer_timeout_s, settle=0)
-    async def add_trip(row: str, item: str, remark: str) -> str:
-        """Add a trip. It needs the permit `row`, which the trips of several conversations share."""
-        return await add(f"{item} needs {row} with ticket {await get_permit(row, row)}", f"{item}-b", remark)
-
     async def add_bundle(row: str, item: str, remark: str) -> str:
         """Add both parts of an item and pay, or do nothing."""
         try:
@@ -79,7 +74,16 @@ def tools_of(
             return f"{item} was not bought: {type(error).__name__}"
         return said
 
-    return [add, add_kit, add_trip, get_permit], add_bundle
+    return [add, add_kit, _trip_tool(add, get_permit, outer_timeout_s), get_permit], add_bundle
+
+
+def _trip_tool(add: Callable, get_permit: Callable, outer_timeout_s: float) -> Callable:
+    @fenced(undo=lambda undo: None, timeout=outer_timeout_s, settle=0)
+    async def add_trip(row: str, item: str, remark: str) -> str:
+        """Add a trip. It needs the permit `row`, which the trips of several conversations share."""
+        return await add(f"{item} needs {row} with ticket {await get_permit(row, row)}", f"{item}-b", remark)
+
+    return add_trip
 
 
 def patch_the_core(without: str | None) -> None:
