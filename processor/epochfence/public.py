@@ -40,8 +40,8 @@ PUBLIC_API = {
     "epochfence.clients": """
         CallConflictError CallOutcome CallRefusedError Cancelled Committed Compensated Compensating CompensationRun
         Compensator Connection DecisionFilter Decisions Escalated Failed FenceGuard FenceToken FencedOffError
-        FileJournal Kept MemoryJournal NoBodyError NoEffect NoSuchCallError NotCompensated Permit Planner SqlJournal
-        Terms ToolGateway ToolRun Unknown call_ids connect
+        FileJournal Kept KeptAnswer MemoryJournal NoBodyError NoEffect NoSuchCallError NotCompensated Permit Planner
+        SqlJournal Terms ToolGateway ToolRun UnderWay Unknown call_ids connect
     """,
     "epochfence.clients.blocking": "BlockingConnection Compensator Decisions Planner ToolGateway connect",
     "epochfence.clients.call_ids": "for_business_key for_step key_of mint",

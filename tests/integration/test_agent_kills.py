@@ -36,7 +36,7 @@ def killed_and_resumed(framework: str, folder: Path, log: str, kill: str) -> Non
         assert "seat 12 is yours" in told
         assert len(seats) == 1
     else:
-        assert "Do not call it again" in told
+        assert "was not done" in told
         assert seats == []
 
 

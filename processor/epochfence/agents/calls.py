@@ -93,10 +93,13 @@ class FencedCall:
         self.returned: Any = NOT_SAID
         self.error: BaseException | None = None
         """The value or the error of the function, if this call has run it."""
+        self._returned_payload: bytes | None = None
+        """The payload of `returned`, if that is a success. A finishing call may end with another try's answer."""
         self.not_done: NotDone | None = None
         self.is_abandoned = self.has_ended = False
         self._transaction = place.transaction if place is not None and place.outer_fence is fence else None
         self._in_transaction: InnerCall | None = None
+        self._is_waiting_in_home = False
         self._key_id = self._identity.first_id if self._identity.is_key else ""
         if self._asked is not None:
             self._asked.inside.append(self)
@@ -161,8 +164,13 @@ class FencedCall:
                 tool.warn_once("this tool is called within a call of another fence, and is not undone with that call")
             if place.asked:
                 request.note = {"path": place.path, "direct": self.is_direct, "inside": place.running_depth}
-                request.undo_if_cancelled = place.asked[-1].call.undo_if_cancelled
+                request.undo_if_cancelled = place.asked[-1].call.undo_if_cancelled and not self._outlives_its_caller
         return request
+
+    @property
+    def _outlives_its_caller(self) -> bool:
+        """Whether the call is finished after a framework has stopped waiting. Its answer must have a way to a model."""
+        return self._in_core.finishes and (self._conversation is not None or self._identity.is_key)
 
     def _in_caller(self, function: Callable[[Any], Any]) -> Callable[[Any], Awaitable[bytes]]:
         """A coroutine function runs in the caller's event loop, and a plain one in a thread. Both see its context."""
@@ -221,9 +229,11 @@ class FencedCall:
             self._in_transaction = InnerCall(self.tool.name, started.task, partial(_take_back, calls, started))
             self._transaction.add(self._in_transaction)
         callers[self._key_id] += 1
+        self._is_waiting_in_home = True
         try:
             self._started = await calls.wait(started)
         finally:
+            self._is_waiting_in_home = False
             callers[self._key_id] -= 1
             if not callers[self._key_id]:
                 del callers[self._key_id]
@@ -247,10 +257,15 @@ class FencedCall:
     @contextmanager
     def _ending(self) -> Iterator[None]:
         """Convert the errors of a call that did not start."""
+        open_calls = None if self._place is None else self._place.undone_if_cancelled
+        if open_calls is not None:
+            open_calls.add(self._give_up_soon)
         try:
             yield
         except asyncio.CancelledError:
             self.is_abandoned = True
+            if open_calls is not None:
+                self._give_up_soon()
             if self._transaction is not None:
                 # The call may have ended in the fence's event loop, with its answer on the way to this one.
                 self._core.soon(self._abandon_after_end)
@@ -271,12 +286,24 @@ class FencedCall:
             raise self.not_done from cause
         finally:
             self.has_ended = not self.is_abandoned
+            if open_calls is not None:
+                open_calls.discard(self._give_up_soon)
+
+    def _give_up_soon(self) -> None:
+        """For `on_cancel="undo"`. Any thread may call this."""
+        self.is_abandoned = True
+        self._core.soon(self._give_up)
+
+    def _give_up(self) -> None:
+        has_other_callers = bool(self._key_id) and self._core.callers_of_keys[self._key_id] > self._is_waiting_in_home
+        if self._started is not None and not has_other_callers:
+            self._core.calls.take_back_later(self._started)
 
     # ---- the function -----------------------------------------------------------------------------------------------
 
     def inside(self, call: RunningCall) -> AbstractContextManager[None]:
         """Around the tool's function. Fenced functions that it calls are its inner calls."""
-        is_new_run = call.run.lineage.call_id != self._identity.first_id
+        is_new_run = call.run.is_later_run
         return places.at(places.of_tool(self._fence, call, self.tool.name, self._place, is_new_run=is_new_run))
 
     def body_of(self, args: tuple[Any, ...], named: dict[str, Any]) -> Callable[[RunningCall], Any]:
@@ -309,6 +336,7 @@ class FencedCall:
 
     def _payload(self, returned: Any) -> bytes:
         self.returned = returned
+        self._returned_payload = None
         if isinstance(returned, self._asks):
             raise NoEffect({"asks": True})
         said = stored_answer(self.tool, returned)
@@ -319,7 +347,8 @@ class FencedCall:
             )
         if self.tool.refused is not None and self.tool.refused(returned):
             raise NoEffect(said | {"refused": True})
-        return as_bytes(canonical_json(said))
+        self._returned_payload = as_bytes(canonical_json(said))
+        return self._returned_payload
 
     # ---- the answer -------------------------------------------------------------------------------------------------
 
@@ -330,7 +359,10 @@ class FencedCall:
         if isinstance(outcome, Committed) or "refused" in said:
             if isinstance(outcome, Committed) and self._place is not None and self._place.step.repeats:
                 self._place.step.returned.add(what_of(self._given))
-            return self._value(said, outcome.call_id, is_own=is_own and self.returned is not NOT_SAID)
+            is_returned = self.returned is not NOT_SAID
+            if isinstance(outcome, Committed):
+                is_returned = outcome.payload == self._returned_payload
+            return self._value(said, outcome.call_id, is_own=is_own and is_returned)
         if "asks" in said and is_own:
             if self.error is None:
                 return self.returned
@@ -345,10 +377,10 @@ class FencedCall:
             error = answer_lost(tool.name, outcome)
         elif isinstance(outcome, Failed):
             error = no_effect(tool.name, outcome, read(outcome.payload).get("message", "it did not begin"))
-        elif ended.run is not None and ended.run.phase is Phase.NOT_STARTED:
-            error = given_up(tool.name, outcome, has_undo=True)
         else:
-            error = given_up(tool.name, outcome, has_undo=tool.undo is not None)
+            has_started = ended.run is None or ended.run.phase is not Phase.NOT_STARTED
+            has_undo = tool.undo is not None or not has_started
+            error = given_up(tool.name, outcome, has_undo=has_undo, is_followed=self._conversation is not None)
         error.__cause__ = cause
         return error
 
@@ -397,7 +429,8 @@ class FencedCall:
         ended = None
         if self._started is not None:
             with suppress(BusyError, OuterCallEndedError, _BeforeFailedError):
-                ended = await self._core.calls.take_back(self._started)
+                calls = self._core.calls
+                ended = await (calls.stop_waiting if self._outlives_its_caller else calls.take_back)(self._started)
         return None if ended is None or isinstance(ended.outcome, Failed) else self.failure(ended, self.error)
 
 

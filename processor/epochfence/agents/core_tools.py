@@ -43,6 +43,7 @@ def tool_in_core(tool: FencedTool, agent: str) -> Tool:
         None if tool.lookup is None else lookup,
         tool.idempotent,
         target=partial(target_of, tool),
+        in_doubt=tool.in_doubt,
     )
 
 

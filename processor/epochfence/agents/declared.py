@@ -11,7 +11,7 @@ from epochfence.agents.stored_arguments import StoredArguments
 from epochfence.agents.undo_arguments import Reach, undo_arguments
 from epochfence.agents.values import Form, StoredValue, ValueChangedError, json_form
 from epochfence.calls.call_log import read
-from epochfence.calls.tools import SETTLE_MS, Effect, PersonNeeded
+from epochfence.calls.tools import SETTLE_MS, Effect, InDoubt, PersonNeeded
 from epochfence.clients.compensator import CompensationRun
 from epochfence.errors import UsageError
 from epochfence.logger import Log
@@ -98,6 +98,7 @@ class FencedTool:
     """The warnings that are logged once for a tool."""
     was: tuple[str, ...] = ()
     """The earlier names of the tool, whose calls it takes over."""
+    in_doubt: InDoubt = "undo"
 
     @property
     def name(self) -> str:

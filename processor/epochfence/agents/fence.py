@@ -182,17 +182,29 @@ class Fence(WholeRuns):
 
     @contextmanager
     def step(
-        self, scope: str, *, step: int | str, tool_call_id: str, repeats: Literal["same", "new"] = "same"
+        self,
+        scope: str,
+        *,
+        step: int | str,
+        tool_call_id: str,
+        repeats: Literal["same", "new"] = "same",
+        on_cancel: Literal["leave", "undo"] = "leave",
     ) -> Iterator[None]:
         """Call fenced functions in this block as usual.
 
         `scope`: the conversation or run. `step`: the model's message in it. `tool_call_id`: from the model. A block
         with the same three values finds its calls by their tools and arguments, in every process. An equal call within
         the block is the same call. With `repeats="new"` it is a call of its own.
+
+        If the block is cancelled, its open calls go on, and a repeated block gets their answers. With
+        `on_cancel="undo"` they are given up.
         """
+        if on_cancel not in ("leave", "undo"):
+            raise UsageError(f'on_cancel is {on_cancel!r:.60}: it must be "leave" or "undo"')
         if repeats not in ("same", "new"):
             raise UsageError(f'repeats is {repeats!r:.60}: it must be "same" or "new"')
-        with places.in_step(self, CallIdentity(scope, str(step), tool_call_id), repeats=repeats == "same"):
+        identity = CallIdentity(scope, str(step), tool_call_id)
+        with places.in_step(self, identity, repeats=repeats == "same", undo_if_cancelled=on_cancel == "undo"):
             yield
 
     def transaction(self, name: str, *, timeout: float = 60) -> TransactionBlock:

@@ -7,14 +7,14 @@ A model learns of a call in one of two forms. A `MissedCall` has an answer or an
 import json
 from collections.abc import Callable, Container, Mapping, Sequence
 from contextlib import aclosing
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 from typing import Any, NamedTuple
 
 from epochfence.agents.calls import value_of
 from epochfence.agents.declared import FencedTool
 from epochfence.agents.history_rules import restored_id, without_texts
-from epochfence.agents.model_messages import NotDone, given_up, taken_back
+from epochfence.agents.model_messages import NotDone, end_of_call, given_up, taken_back
 from epochfence.agents.places import Place, short
 from epochfence.calls import TAKEN_BACK, Calls
 from epochfence.calls.call_log import read
@@ -64,7 +64,8 @@ class News:
     """A sentence about a call. It ends with the call's `mark`.
 
     `note` has no text of the arguments. `for_a_tool` has them, and may stand only in a tool's answer. `tool_call_id` is
-    that of the model's call which has made this call, or None.
+    that of the model's call which has made this call, or None. `answered` is the call with its answer, if the news is
+    that a call under way is done. A history that can restore that call needs no note.
     """
 
     call_id: str
@@ -73,6 +74,7 @@ class News:
     note: str
     for_a_tool: str
     audience: Audience
+    answered: MissedCall | None = None
 
 
 @dataclass(frozen=True)
@@ -130,7 +132,11 @@ class Reader:
         is_lost = _test_for_lost(around, is_known, of_this_try)
         unseen = await self.calls.unseen(name, bookmark, is_lost, self.place and self.place.outer)
         calls = [_missed_call(seen, len(around), self.tools.get(seen.call.tool)) for seen in unseen.lost]
-        news = await self._news_of(name, _sentences_of(unseen), around)
+        news = await self._news_of(name, _sentences_of(unseen, len(around)), around)
+        answered = {one.call_id for one in news if one.answered is not None}
+        await self.calls.record_told(
+            name, [*unseen.lost, *(end for end in unseen.ends if end.call.call_id in answered)]
+        )
         notes = [one.note for one in news if one.audience is Audience.EVERY]
         corrections = {one.mark: one.note for one in news if one.audience is not Audience.EVERY}
         return Missed(unseen.bookmark, calls, notes, corrections, news)
@@ -149,7 +155,11 @@ class Reader:
             mark = _mark(seen)
             note = f"{words(_without_texts(seen, tool))} {mark}"
             for_a_tool = f"{words(_with_texts(seen, tool))} {mark}"
-            news.append(News(seen.call.call_id, tool_call_id, mark, note, for_a_tool, audience))
+            answered = None
+            if isinstance(seen.state, Committed) and seen.undo is None:
+                answered = replace(_missed_call(seen, len(around), tool), note=note)
+                for_a_tool = f"{words(_with_texts(seen, tool))} {_its_answer(seen.state)} {mark}"
+            news.append(News(seen.call.call_id, tool_call_id, mark, note, for_a_tool, audience, answered))
         return news
 
     async def _paths_of(self, conversation: str, call_ids: set[str]) -> dict[str, Path]:
@@ -180,12 +190,26 @@ class _Sentence(NamedTuple):
     audience: Audience
 
 
-def _sentences_of(unseen: Unseen) -> list[_Sentence]:
-    """Each kind of news has one line here."""
+def _sentences_of(unseen: Unseen, depth: int) -> list[_Sentence]:
+    """Each kind of news has one line here. `depth`: the number of model's calls around the reader."""
     return [
+        *(_Sentence(seen, _of_end(seen), Audience.EVERY) for seen in unseen.ends if _concerns_model(seen, depth)),
         *(_Sentence(seen, _of_undo(seen), Audience.EVERY) for seen in unseen.taken_back),
         *(_Sentence(seen, _of_undo(seen), Audience.HAS_NOTE) for seen in unseen.lost_and_undone),
     ]
+
+
+def _concerns_model(end: Seen, depth: int) -> bool:
+    """An effect concerns every model. That an inner call is absent concerns only the tool that has read of it."""
+    if isinstance(end.state, Committed):
+        return True
+    if "inside" in end.entry:
+        return bool(end.entry["inside"] <= depth)
+    return "outer" not in end.entry
+
+
+def _of_end(seen: Seen) -> Callable[[str], str]:
+    return lambda call: end_of_call(call, seen.state)
 
 
 def _of_undo(seen: Seen) -> Callable[[str], str]:
@@ -246,8 +270,11 @@ def recalled(calls: Sequence[Seen], mark: str, tools: Mapping[str, FencedTool]) 
         return f"{call} was called, and has no answer."
     if seen.undo is not None:
         return taken_back(call, seen.undo)
-    answer = read(seen.state.payload).get("returned")
-    return f"{call} was done. Its answer was: {json.dumps(answer, ensure_ascii=False)}"
+    return f"{call} was done. {_its_answer(seen.state)}"
+
+
+def _its_answer(success: Committed) -> str:
+    return f"Its answer was: {json.dumps(read(success.payload).get('returned'), ensure_ascii=False)}"
 
 
 def _missed_call(seen: Seen, depth: int, tool: FencedTool | None) -> MissedCall:
@@ -259,8 +286,8 @@ def _missed_call(seen: Seen, depth: int, tool: FencedTool | None) -> MissedCall:
     else:
         error = _error_of(seen, tool)
         note = f"{_without_texts(seen, tool)} was called. {error} {_mark(seen)}"
-    path = seen.entry["path"]
-    _, tool_call_id, name = path[depth]
+    path = seen.entry.get("path", ())  # a call of the program has none
+    _, tool_call_id, name = path[depth] if len(path) > depth else ("", "", "")
     is_direct = len(path) == depth + 1 and seen.entry["direct"]
     arguments = _arguments(seen, tool)
     return MissedCall(

@@ -1,15 +1,31 @@
 """The texts for a model and a program about a call without an answer of its tool.
 
-A text is made from the committed decision, so it is the same when a run is resumed. It never asks the model to try
-again. A second try after a timeout could have a second effect.
+A text says what is known, and what the model may do. It is made from the committed decision, so it is the same when a
+run is resumed. It allows another call only if the effect is certainly absent, or if that call waits for this one.
 """
 
-from epochfence.calls.call import TAKEN_BACK
+from epochfence.calls.call_log import is_absent
 from epochfence.calls.call_log import read as read
-from epochfence.clients.outcomes import Cancelled, Committed, Compensated, Compensating, Escalated, Failed, Kept
+from epochfence.calls.steps import TAKEN_BACK
+from epochfence.clients.outcomes import (
+    Cancelled,
+    Committed,
+    Compensated,
+    Compensating,
+    Escalated,
+    Failed,
+    Kept,
+    UnderWay,
+)
 from epochfence.errors import ClusterError, PortableError
 
 _ASK_THE_USER = "Do not call it again for this request: tell the user what has happened, and let the user decide."
+_MAY_CALL_AGAIN = "You may call it again if the user still wants it."
+_WAIT_FOR_THE_END = "Do not call it again now: tell the user what has happened. You will be told how it ends."
+_WAIT_FOR_THE_ANSWER = (
+    "You will be told how it ends. Do not try it in another way: tell the user that it is under way. "
+    "A call with the same arguments only waits for this one."
+)
 _REASONS = {
     "deadline": "it did not answer in time",
     "deadline: the watchdog asked": "it did not answer in time",
@@ -34,7 +50,7 @@ class RepeatedCallWarning(UserWarning):
 
 
 class NotDone(PortableError):  # noqa: N818 - the end of a call, not a fault of the program
-    """The tool has no answer, and no later answer will be accepted. `str()` is the text for the model.
+    """The tool has given no answer for this caller. `str()` is the text for the model.
 
     `tool`: its name. `outcome`: the state of the call (`epochfence.clients`), or None if it was never opened.
     """
@@ -49,25 +65,59 @@ class NotDone(PortableError):  # noqa: N818 - the end of a call, not a fault of 
         """Whether the tool certainly had no effect. Then the call was not given up."""
         return self.outcome is None or isinstance(self.outcome, Failed)
 
+    @property
+    def is_under_way(self) -> bool:
+        """Whether a finishing call may still succeed. Its repetition then gets the answer."""
+        return isinstance(self.outcome, UnderWay)
 
-def given_up(tool: str, outcome: Compensated | Compensating | Escalated | Cancelled, *, has_undo: bool) -> NotDone:
-    """The error for a call that ended without an answer of its tool."""
+
+def given_up(
+    tool: str, outcome: Compensated | Compensating | Escalated | Cancelled, *, has_undo: bool, is_followed: bool = True
+) -> NotDone:
+    """The error for a call that ended without an answer of its tool.
+
+    `is_followed`: the call has a conversation, so a later turn tells its end.
+    """
     if isinstance(outcome, Cancelled):
-        return NotDone(tool, outcome, f"{tool} was cancelled before it began, and did nothing. {_ASK_THE_USER}")
+        return NotDone(tool, outcome, f"{tool} was cancelled before it began, and did nothing. {_MAY_CALL_AGAIN}")
     if outcome.reason == TAKEN_BACK:
         return NotDone(tool, outcome, f"{taken_back(tool, outcome)} {_ASK_THE_USER}")
-    why = _why(outcome.reason)
-    if isinstance(outcome, Kept):
-        said = f"{tool} was given up: {why}. A person has decided that its effect stays."
-    elif isinstance(outcome, Compensated) and has_undo and not outcome.unsettled:
-        said = f"{tool} was not done: {why}. The call was cancelled, and whatever it did has been undone."
-    elif isinstance(outcome, Compensating | Compensated) and has_undo:
-        said = f"{tool} was not done: {why}. The call was cancelled, and whatever it did is being undone."
-    elif isinstance(outcome, Compensated) and not outcome.unsettled:
-        said = f"{tool} was given up: {why}. It has been checked since, and no effect of it stands."
+    facts = _facts_of(tool, outcome, has_undo=has_undo)
+    if is_absent(outcome):
+        advice = _MAY_CALL_AGAIN
+    elif isinstance(outcome, Kept) or not is_followed:
+        advice = _ASK_THE_USER
+    elif isinstance(outcome, UnderWay):
+        advice = _WAIT_FOR_THE_ANSWER
     else:
-        said = f"It is not known whether {tool} was done: {why}. A person has been asked to look at it."
-    return NotDone(tool, outcome, f"{said} {_ASK_THE_USER}")
+        advice = _WAIT_FOR_THE_END
+    return NotDone(tool, outcome, f"{facts} {advice}")
+
+
+def _facts_of(tool: str, outcome: Compensated | Compensating | Escalated, *, has_undo: bool) -> str:
+    """Only an escalated call has raised an alarm. Another call without an undo may still turn out to be absent."""
+    why = _why(outcome.reason)
+    if isinstance(outcome, UnderWay):
+        return f"{tool} is still under way: it has not answered yet, and it may still be done."
+    if isinstance(outcome, Kept):
+        return f"{tool} was given up: {why}. A person has decided that its effect stays."
+    if isinstance(outcome, Escalated):
+        return f"It is not known whether {tool} was done: {why}. A person has been asked to look at it."
+    if has_undo:
+        undone = "has been undone" if is_absent(outcome) else "is being undone"
+        return f"{tool} was not done: {why}. The call was cancelled, and whatever it did {undone}."
+    if is_absent(outcome):
+        return f"{tool} was given up: {why}. It has been checked since, and no effect of it stands."
+    return f"It is not known whether {tool} was done: {why}. If it may have had an effect, a person will be asked."
+
+
+def end_of_call(call: str, end: object) -> str:
+    """The sentence about the end of a call that the model has read as under way, being undone or not known."""
+    if isinstance(end, Committed):
+        return f"{call} was still under way, and is done now. Do not repeat it."
+    if isinstance(end, Kept):
+        return f"{call} has ended: a person has decided that its effect stays. Do not repeat it."
+    return f"{call} has ended, and no effect of it stands. {_MAY_CALL_AGAIN}"
 
 
 def taken_back(call: str, undo: object) -> str:

@@ -5,6 +5,7 @@ Places are nested, and the context knows the innermost. It gives a call its iden
 
 import inspect
 import sys
+from asyncio import CancelledError
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext, suppress
 from contextvars import ContextVar
@@ -159,6 +160,7 @@ class Place(NamedTuple):
     - `salt`: separates the calls of a new run from those of an earlier run that was undone.
     - `transaction`: the transaction whose run is `outer`.
     - `blocks`: the steps and transactions around the place, within its tool, outermost first.
+    - `undone_if_cancelled`: within a step with `on_cancel="undo"`, a function for each open call that gives it up.
     """
 
     fence: Door
@@ -173,6 +175,7 @@ class Place(NamedTuple):
     salt: str = ""
     transaction: Transaction | None = None
     blocks: "tuple[OpenBlock, ...]" = ()
+    undone_if_cancelled: set[Callable[[], None]] | None = None
 
     def salted(self, identity: CallIdentity) -> CallIdentity:
         """An identity that a program or a framework has given here."""
@@ -329,13 +332,21 @@ def _within(
 
 
 @contextmanager
-def in_step(fence: Door, identity: CallIdentity, *, repeats: bool) -> Iterator[None]:
+def in_step(fence: Door, identity: CallIdentity, *, repeats: bool, undo_if_cancelled: bool = False) -> Iterator[None]:
     """The block of `fence.step`."""
     around = around_new_block()
     first = identity if around is None else around.salted(identity)
-    opened = OpenBlock(_within(around, fence, Step(lambda: first, repeats=repeats), lambda: identity.scope), around)
+    place = _within(around, fence, Step(lambda: first, repeats=repeats), lambda: identity.scope)
+    open_calls: set[Callable[[], None]] = set()
+    if undo_if_cancelled:
+        place = place._replace(undone_if_cancelled=open_calls)
+    opened = OpenBlock(place, around)
     try:
         yield
+    except (CancelledError, KeyboardInterrupt):
+        for give_up in list(open_calls):  # those in other tasks and threads, which the cancellation has not reached
+            give_up()
+        raise
     finally:
         opened.close()
 

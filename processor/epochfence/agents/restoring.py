@@ -203,7 +203,12 @@ def _additions(missed: Missed, history: History, restore: Restore) -> Restored:
 
     for news in missed.news:
         tool_call_id = _id_in_history(news, history)
-        if news.note not in said and _is_for(news, said, has_call=tool_call_id is not None):
+        answer_id = history_rules.restored_id(f"the end of {news.call_id}")
+        if news.note in said or answer_id in used_ids or not _is_for(news, said, has_call=tool_call_id is not None):
+            continue
+        if news.answered is not None and restore == "calls" and _has_tool_of(history, news.answered):
+            found.calls.append(replace(news.answered, tool_call_id=answer_id))
+        else:
             lines.append(history_rules.about(tool_call_id, news.note))
     return found.with_lines(lines)
 

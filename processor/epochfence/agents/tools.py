@@ -12,7 +12,7 @@ from epochfence.agents.declared import NOT_SAID, OPEN_FENCES, Door, FencedTool, 
 from epochfence.agents.places import CallIdentity, ErrorAnswer, current, this_call
 from epochfence.agents.recorded import RECORDED, Recorded
 from epochfence.agents.whole_runs import ON_ITS_WAY, AnsweredWithError, StartedTwiceError
-from epochfence.calls.tools import SETTLE_MS
+from epochfence.calls.tools import SETTLE_MS, InDoubt, require_in_doubt
 from epochfence.errors import UsageError, must_be, must_be_function
 
 __all__ = ["AnsweredWithError", "CallIdentity", "ErrorAnswer", "FencedTool", "StartedTwiceError", "Undo", "fenced"]
@@ -44,6 +44,7 @@ def fenced(
     unlogged: str | Iterable[str] = ...,
     name: str | None = ...,
     was: str | Iterable[str] = ...,
+    in_doubt: InDoubt = ...,
 ) -> Callable[[Function], Function]: ...
 
 
@@ -66,6 +67,7 @@ def fenced(
     unlogged: str | Iterable[str] = (),
     name: str | None = None,
     was: str | Iterable[str] = (),
+    in_doubt: InDoubt = "undo",
 ) -> Any:
     """Put a tool behind the fence. For a framework, the function keeps its name, parameters and docstring.
 
@@ -80,6 +82,8 @@ def fenced(
     - `lookup`: gets what an undo gets, and returns the answer that was lost, or None.
     - `labels`: gives the labels of a call. `unlogged`: parameters that never reach the log. `name`: its name there.
     - `was`: an earlier name of the tool, or several. The tool takes over their calls, keys and undos.
+    - `in_doubt`: with "finish", a call that is late or has raised is finished, and not undone: by its late answer, by
+      `lookup`, or by another try if it is `idempotent`. The caller waits for up to `max_timeout`.
 
     Example:
 
@@ -109,9 +113,25 @@ def fenced(
     hidden = frozenset([unlogged] if isinstance(unlogged, str) else unlogged)
     options = (*times[1:], resource, before, lookup, refused, labels, hidden, name)
     earlier_names = _earlier_names(was)
+    require_in_doubt(in_doubt)
+    if in_doubt == "finish":
+        _refuse_unfit_for_finishing(undo, timeout, max_timeout)
     return lambda given: _behind_the_fence(
-        FencedTool(given, undo, times[0], key, declared, idempotent, [], *options, was=earlier_names)
+        FencedTool(given, undo, times[0], key, declared, idempotent, [], *options, was=earlier_names, in_doubt=in_doubt)
     )
+
+
+def _refuse_unfit_for_finishing(undo: object, timeout: float, max_timeout: float | None) -> None:
+    if undo is NOT_SAID:
+        raise UsageError(
+            'in_doubt="finish" also needs undo=: it is for a rollback, and for a doubt that nothing can end. Write '
+            "undo=None if nothing can undo the tool"
+        )
+    if max_timeout is not None and max_timeout < timeout:
+        raise UsageError(
+            f"max_timeout is the caller's whole wait, and {max_timeout} is less than timeout={timeout}: raise it, or "
+            "leave it out for twice timeout + settle"
+        )
 
 
 def _earlier_names(was: Any) -> tuple[str, ...]:

@@ -15,6 +15,8 @@ from contextlib import suppress
 from typing import Any, NoReturn
 
 from epochfence.calls.call_log import NOBODY, CallLog
+from epochfence.calls.finishing.ledger import TriesLedger, first_try
+from epochfence.calls.finishing.rules import lease_end_ms, quiet_ms
 from epochfence.calls.labels import is_of_agent
 from epochfence.calls.older_replicas import closed_early, reopen
 from epochfence.calls.runs import HEARTBEATS_APART_MS
@@ -30,6 +32,7 @@ from epochfence.log.committed_decision import CommittedDecision
 from epochfence.logger import Log
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import CallRef
+from epochfence.protocol.conventions.remarks import Why
 from epochfence.protocol.events import Timeout
 from epochfence.protocol.vocabulary import Cause, EventType, Verdict
 from epochfence.system.asyncio_compat import timeout
@@ -50,7 +53,7 @@ _UNDOS_AT_ONCE = 100_000
 
 
 class Caretaker(Compensator):
-    """See the module. `register` gives it the function for each tool."""
+    """Reads the decisions of an agent, and starts its compensations. `register` gives it the function for each tool."""
 
     def __init__(
         self,
@@ -69,7 +72,8 @@ class Caretaker(Compensator):
             is_ours=self._is_made_here,
             on_attention=on_attention,
         )
-        self._calls, self._unfinished = calls, unfinished
+        self._calls = calls
+        self._unfinished = unfinished
         self._attention = Attention(calls.connection, on_attention, self._raises_alarms_for, self._moved.set)
         self._agent = agent
         self._grace_ms = CLOSING_MS
@@ -160,29 +164,48 @@ class Caretaker(Compensator):
 
     def _is_due(self, call: UnfinishedCall) -> bool:
         if call.needs_epoch:
-            return call.tool.undo is not None
+            return call.tool.undo is not None or call.finishes
         if call.given_up_ms is not None or call.call_id in self._unfinished.followed:
             return False
         return call.runner in (self.name, NOBODY) and self._calls.now_ms() >= max(_overdue_ms(call), call.look_again_ms)
 
     async def _fence(self, call: UnfinishedCall) -> None:
+        """Ask for a new epoch: for a late answer that has found none left, or for a call whose process is silent."""
+        cause = Cause.OPERATOR
+        remark = Why.LATE_ANSWER.value if call.needs_epoch and call.finishes else ""
         if not call.needs_epoch:
+            cause = Cause.WATCHDOG
             # The answer also sets the clock, so a process with a wrong clock ends no call of another.
-            heartbeats = self._calls.ledger(ledgers.heartbeats(CallRef(call.call_id, call.token.incarnation)))
-            head = await heartbeats.head()
-            if (beat := await heartbeats.newest(head)) is not None:
-                call.look_again_ms = beat.at_ms + HEARTBEATS_APART_MS + call.timeouts_ms[0] + OVERDUE_AFTER_MS
-            elif head is None:
-                call.look_again_ms = (call.opened_ms or 0) + call.timeouts_ms[1] + OVERDUE_AFTER_MS
+            alive_until_ms = await (self._in_doubt_until_ms(call) if call.finishes else self._beats_until_ms(call))
+            call.look_again_ms = alive_until_ms + OVERDUE_AFTER_MS
             if not self._is_due(call):
                 return
-        cause = Cause.OPERATOR if call.needs_epoch else Cause.WATCHDOG
         call.needs_epoch = False
         self._adopted.add(call.call_id)
         incarnation, epoch = call.token
-        event = Timeout(new_id(), call.call_id, epoch, incarnation, cause, self.name, self._connection.now_ms())
+        event = Timeout(new_id(remark), call.call_id, epoch, incarnation, cause, self.name, self._connection.now_ms())
         with self._connection.watch(call.call_id) as watch:
             await ask(self._connection, watch, event, self._calls.answer_timeout_ms)
+
+    async def _beats_until_ms(self, call: UnfinishedCall) -> int:
+        """The deadline that the heartbeats of a call have reached. Without ledgers it is the latest possible one."""
+        timeout_ms, longest_ms = call.timeouts_ms
+        heartbeats = self._calls.ledger(ledgers.heartbeats(CallRef(call.call_id, call.token.incarnation)))
+        head = await heartbeats.head()
+        if head is None:
+            return (call.opened_ms or 0) + longest_ms
+        beat = await heartbeats.newest(head)
+        return 0 if beat is None else beat.at_ms + HEARTBEATS_APART_MS + timeout_ms
+
+    async def _in_doubt_until_ms(self, call: UnfinishedCall) -> int:
+        """The time until which the caller of a finishing call may be waiting for a try or for `lookup`."""
+        timeout_ms, longest_ms = call.timeouts_ms
+        opened_ms = call.opened_ms or 0
+        ref = CallRef(call.call_id, call.token.incarnation)
+        tries, _ = await TriesLedger(self._calls, ref, first_try(opened_ms, timeout_ms)).read()
+        if tries.ending is not None:
+            return 0
+        return min(max(lease_end_ms(tries), quiet_ms(tries, call.tool.settle_ms)), opened_ms + longest_ms)
 
     # ---- tries ------------------------------------------------------------------------------------------------------
 
@@ -253,15 +276,17 @@ class Caretaker(Compensator):
     # ---- the end ----------------------------------------------------------------------------------------------------
 
     async def _finish_work(self) -> None:
-        """See Compensator. A short program first fences the calls that earlier ones have left open."""
+        """Do the undos that are owed. A short program first fences the calls that earlier ones have left open."""
         await self._wait_until(lambda: self._caught_up)
         await self._fence_overdue_calls()
         await super()._finish_work()
 
     def _start_only(self, call_ids: frozenset[str]) -> None:
-        """See DispatchLoop. An undo may still need the undos of inner calls, so those are started too."""
+        """Owe only these undos from now on. They may need the undos of inner calls, so others are started too."""
         super()._start_only(call_ids)
-        self._last_calls, self._owed, self._closing_ms = None, set(call_ids), self._calls.now_ms()
+        self._last_calls = None
+        self._owed = set(call_ids)
+        self._closing_ms = self._calls.now_ms()
         for call in self._unfinished:
             call.changed.set()
 

@@ -1,26 +1,52 @@
-"""Reads the calls of a conversation: those that a history lacks, and those that came after a failure."""
+"""Reads the news of a conversation for a history. Each call is told until its end, and each fact once:
+
+1. A call that the history lacks is told as it stands.
+2. A call that was told as under way, being undone or not known is told again at its end.
+3. A success that is taken back is told when its undo begins, and again at the end of the undo.
+
+The bookmark of the history says which entries are new, and which calls still owe their ends.
+"""
 
 import asyncio
-import re
-import zlib
-from collections.abc import Callable, Container
+from collections.abc import Callable, Container, Iterable
 from contextlib import aclosing
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-from epochfence.calls.call_log import CallLog, Numbered, Opened, as_label, is_absent, is_over
+from epochfence.calls.bookmarks import Bookmark
+from epochfence.calls.call_log import CallLog, Numbered, Opened, Standing, as_label, is_absent, is_over, ref_of
+from epochfence.calls.finishing.ledger import stored_ending
 from epochfence.calls.identity import Identity
+from epochfence.calls.steps import is_final
 from epochfence.calls.taking_back import first_entries, of_conversation
 from epochfence.clients.ledgers import Head
-from epochfence.clients.outcomes import Cancelled, Committed, Compensated, Compensating, Escalated, Kept, Permit
+from epochfence.clients.outcomes import (
+    Cancelled,
+    Committed,
+    Compensated,
+    Compensating,
+    Escalated,
+    Kept,
+    Permit,
+    UnderWay,
+)
 from epochfence.protocol.conventions import ledgers
-from epochfence.protocol.conventions.ledgers import CallRequested, CallTakenBack
+from epochfence.protocol.conventions.finishing import is_finishing
+from epochfence.protocol.conventions.ledgers import (
+    CallAwaited,
+    CallRequested,
+    CallTakenBack,
+    CallTold,
+    ConversationEntry,
+)
+from epochfence.protocol.conventions.relations import CONVERSATION, OUTER
+from epochfence.protocol.conventions.tries import Ending
 from epochfence.protocol.events import ToolCall
-from epochfence.stories.relations import CONVERSATION, OUTER
 
 _CLOCKS_DIFFER_MS = 60_000
 _OPENS_WITHIN_MS = 60_000
-"""After this time, an entry without a call is taken for that of a process which died."""
+_IN_DOUBT = (None, Ending.KEPT)
+"""The endings with which a fenced finishing call is still under way."""
 
 
 class Seen(NamedTuple):
@@ -50,6 +76,8 @@ class Unseen:
     lost_and_undone: list[Seen] = field(default_factory=list)
     """Calls that the history lacks, and whose success was taken back. An earlier note may have told of them."""
     taken_back: list[Seen] = field(default_factory=list)
+    ends: list[Seen] = field(default_factory=list)
+    """Calls that the history has as under way, being undone or not known, and that have ended since."""
 
     def add_lost(self, lost: Seen, outer: Opened | None) -> None:
         """Add a call that the history lacks. `outer` is the state of a given-up call around it, or None."""
@@ -60,43 +88,12 @@ class Unseen:
             self.lost_and_undone.append(lost)
 
 
-@dataclass
-class _Bookmark:
-    """How far a history has seen a conversation. `unended` and `with_a_person` have numbers of entries."""
-
-    seen: int = 0
-    unended: list[int] = field(default_factory=list)
-    """Their calls had no end yet, and were not told."""
-    with_a_person: list[int] = field(default_factory=list)
-    """Their undos were told as left to a person. They are told again at their end."""
-
-    @classmethod
-    def of(cls, text: str | None, head: Head) -> "_Bookmark":
-        ledger, _, numbers = str(text).partition("/")
-        if ledger != _ledger_of(head) or not re.fullmatch("[0-9]{1,18}(/p?[0-9]{1,18})*", numbers):
-            return cls()
-        seen, *more = numbers.split("/")
-        found = cls(min(int(seen), head.count))
-        for one in more:
-            (found.with_a_person if one[0] == "p" else found.unended).append(min(int(one.lstrip("p")), head.count))
-        return found
-
-    def text(self, head: Head) -> str:
-        parts = [_ledger_of(head), self.seen, *self.unended, *(f"p{number}" for number in self.with_a_person)]
-        return "/".join(map(str, parts))
-
-
 def entries_before(bookmark: str | None, head: Head) -> int:
     """The number of entries that a bookmark has seen."""
-    return _Bookmark.of(bookmark, head).seen
+    return Bookmark.of(bookmark, head).seen
 
 
-def _ledger_of(head: Head) -> str:
-    """A ledger that was forgotten counts from 0 again, and a history may be copied to another conversation."""
-    return f"{zlib.crc32(head.name.encode()):08x}-{head.incarnation}"
-
-
-async def unseen(  # noqa: C901
+async def unseen(
     calls: CallLog,
     agent: str,
     conversation: str,
@@ -105,50 +102,155 @@ async def unseen(  # noqa: C901
     within: Container[str],
     wait_timeout_ms: int,
 ) -> Unseen:
-    """The calls after a bookmark. `is_lost` gets the entry of each. `within`: the calls around the reader.
+    """The news after a bookmark. `is_lost` gets the entry of each request. `within`: the calls around the reader.
 
-    This waits for a lost call that is open, and for an open transaction around a lost call.
+    This waits for a lost call that is open or under way, and for an open transaction around a lost call.
     """
     ledger = calls.ledger(ledgers.conversation(conversation))
     head = await ledger.head()
     if head is None or head.incarnation is None:
         return Unseen(bookmark)
-    old, new, found = _Bookmark.of(bookmark, head), _Bookmark(head.count), Unseen(None)
-    again = {*old.unended, *old.with_a_person}
-    entries = await ledger.entries(head, max(0, min([old.seen, *(number - 1 for number in again)])))
-    entries = [entry for entry in entries if entry.number > old.seen or entry.number in again]
-    undos_of_lost: dict[str, Opened | None] = {}
+    old = Bookmark.of(bookmark, head)
+    pending = {*old.untold, *old.without_end}
+    first_number = min([old.seen + 1, *pending])
+    entries = [
+        numbered
+        for numbered in await ledger.entries(head, max(first_number - 1, 0))
+        if numbered.entry.agent == agent and (numbered.number > old.seen or numbered.number in pending)
+    ]
     until_s = asyncio.get_running_loop().time() + wait_timeout_ms / 1000
-    for entry in first_entries(entries, agent):
-        if not is_lost(entry.entry.to_fields()):
-            continue
-        undos_of_lost[entry.entry.call_id] = None
-        outer = await _unfinished_outer(calls, entry.entry.outer, within, until_s)
-        state = outer if isinstance(outer, Permit) else await _ended(calls, entry.entry.call_id, until_s)
+    reading = _Reading(calls, conversation, head, old, within, until_s)
+    return await reading.read(entries, agent, is_lost)
+
+
+class _Reading:
+    """One reading of a conversation. `old` is the history's bookmark, and `until_s` ends the waits for open calls."""
+
+    def __init__(
+        self, calls: CallLog, conversation: str, head: Head, old: Bookmark, within: Container[str], until_s: float
+    ) -> None:
+        self._calls = calls
+        self._conversation = conversation
+        self._head = head
+        self._old = old
+        self._within = within
+        self._until_s = until_s
+        self._new = Bookmark(head.count)
+        self._unseen = Unseen(None)
+        self._undos_of_lost: dict[str, Opened | None] = {}
+        """Each call that the history lacks -> the state of the call that takes back its success."""
+
+    async def read(
+        self, entries: list[Numbered[ConversationEntry]], agent: str, is_lost: Callable[[dict[str, Any]], bool]
+    ) -> Unseen:
+        """Sort the calls of these entries into the lists of `Unseen`."""
+        delivered = {
+            told.entry.call_id
+            for told in entries
+            if isinstance(told.entry, CallTold) and told.entry.note is not None and not is_lost(_as_request(told.entry))
+        }
+        for request in first_entries(entries, agent):
+            if is_lost(request.entry.to_fields()) and request.entry.call_id not in delivered:
+                await self._read_lost(request)
+
+        awaited: dict[str, Numbered[CallAwaited]] = {}
+        taken_back: dict[str, Numbered[CallTakenBack]] = {}
+        for numbered in entries:
+            number, at_ms, entry = numbered.number, numbered.at_ms, numbered.entry
+            if isinstance(entry, CallTakenBack):
+                taken_back[entry.call_id] = Numbered(number, at_ms, entry)
+            elif isinstance(entry, CallAwaited):
+                awaited.setdefault(entry.call_id, Numbered(number, at_ms, entry))
+        for call_id, left in awaited.items():
+            if call_id not in delivered and not self._is_told_as_lost(left):
+                await self._read_awaited(left)
+        for told in taken_back.values():
+            await self._read_taken_back(told)
+        self._unseen.bookmark = self._new.text(self._head)
+        return self._unseen
+
+    def _may_still_open(self, entry_ms: int) -> bool:
+        """Whether the call of an entry may be on its way. Later the entry is taken for that of a dead process."""
+        return self._head.now_ms - entry_ms < _OPENS_WITHIN_MS
+
+    async def _read_lost(self, request: Numbered[CallRequested]) -> None:
+        calls, call_id = self._calls, request.entry.call_id
+        self._undos_of_lost[call_id] = None
+        outer = await _unfinished_outer(calls, request.entry.outer, self._within, self._until_s)
+        state = outer if isinstance(outer, Permit) else await _ended(calls, call_id, self._until_s)
         if isinstance(state, Compensating | Compensated | Escalated) and not is_absent(state):
-            state = await calls.state(state.call_id, with_reason=True)
-        if state is None or isinstance(state, Permit):
-            if state is not None or head.now_ms - entry.at_ms < _OPENS_WITHIN_MS:
-                new.unended.append(entry.number)
-        elif (lost := await _seen(calls, entry, conversation, state)) is not None:
-            undos_of_lost[lost.call.call_id] = lost.undo
-            found.add_lost(lost, outer)
-    ours = (one for one in entries if one.entry.agent == agent)
-    for call_id, told in {one.entry.call_id: one for one in ours if isinstance(one.entry, CallTakenBack)}.items():
-        if call_id in undos_of_lost:
-            undo = undos_of_lost[call_id]
+            state = await self._state_after_doubt(state)
+        if isinstance(state, Permit) or (state is None and self._may_still_open(request.at_ms)):
+            self._new.untold.append(request.number)
+            return
+        lost = await _seen(calls, request, self._conversation, state)
+        if lost is None:
+            return
+        self._undos_of_lost[call_id] = lost.undo
+        self._unseen.add_lost(lost, outer)
+
+    async def _state_after_doubt(self, given_up: Compensating | Compensated | Escalated) -> Standing | None:
+        """The state of a given-up call, with its reason. A finishing call is waited for, and may be UnderWay."""
+        calls = self._calls
+        opening = await calls.tool_call(given_up.call_id, given_up.incarnation)
+        if not is_finishing(opening.labels):
+            return await calls.state(given_up.call_id, with_reason=True)
+        state = None
+        async with aclosing(calls.states(given_up.call_id, self._until_s, with_reason=True)) as states:
+            async for state in states:
+                if not isinstance(state, Compensating) or await stored_ending(calls, ref_of(state)) not in _IN_DOUBT:
+                    return state
+        assert isinstance(state, Compensating), "the wait has ended"
+        return UnderWay(state.call_id, state.incarnation, state.epoch, state.reason)
+
+    def _is_told_as_lost(self, left: Numbered[CallAwaited]) -> bool:
+        """Whether this reading restores the call, or the history never had the text that its caller got."""
+        call_id = left.entry.call_id
+        if left.number > self._old.seen:
+            return call_id in self._undos_of_lost
+        return any(lost.call.call_id == call_id for lost in self._unseen.lost)
+
+    async def _read_awaited(self, left: Numbered[CallAwaited]) -> None:
+        state, undo = await self._calls.with_undo(await self._calls.state(left.entry.call_id))
+        if state is None or isinstance(state, Cancelled) or undo is not None:
+            return  # the undo of a success has an entry of its own
+        if isinstance(state, Permit) or not is_final(state):
+            self._new.without_end.append(left.number)
+            return
+        call = await self._calls.tool_call(state.call_id, state.incarnation)
+        self._unseen.ends.append(Seen(left.entry.to_fields(), call, state, None))
+
+    async def _read_taken_back(self, told: Numbered[CallTakenBack]) -> None:
+        call_id = told.entry.call_id
+        if call_id in self._undos_of_lost:
+            undo = self._undos_of_lost[call_id]
         else:
-            state, undo = await calls.with_undo(await calls.state(call_id))
+            state, undo = await self._calls.with_undo(await self._calls.state(call_id))
             if not isinstance(state, Committed) or undo is None:
-                if state is not None and head.now_ms - told.at_ms < _OPENS_WITHIN_MS:
-                    new.unended.append(told.number)
-            elif is_over(undo) or told.number not in old.with_a_person:
-                call = await calls.tool_call(call_id, state.incarnation)
-                found.taken_back.append(Seen(told.entry.to_fields(), call, state, undo))
-        if not is_over(undo) and (isinstance(undo, Escalated) or told.number in old.with_a_person):
-            new.with_a_person.append(told.number)
-    found.bookmark = new.text(head)
-    return found
+                if state is not None and self._may_still_open(told.at_ms):
+                    self._new.untold.append(told.number)
+            elif is_over(undo) or told.number not in self._old.without_end:
+                call = await self._calls.tool_call(call_id, state.incarnation)
+                self._unseen.taken_back.append(Seen(told.entry.to_fields(), call, state, undo))
+        if not is_over(undo):
+            self._new.without_end.append(told.number)
+
+
+def _as_request(told: CallTold) -> dict[str, Any]:
+    """The fields of the request that has got the end of a call as its answer."""
+    return {**(told.note or {}), "call": told.call_id}
+
+
+async def record_told(calls: CallLog, agent: str, conversation: str, told: Iterable[Seen]) -> None:
+    """Record what a model gets of these calls: an answer of a finishing call, or a state that is not the end."""
+    ledger = calls.ledger(ledgers.conversation(conversation))
+    for seen in told:
+        if isinstance(seen.state, Committed) and is_finishing(seen.call.labels):
+            await ledger.append(CallTold(seen.call.call_id, agent, None))
+        elif not isinstance(seen.state, Permit) and not is_final(seen.state):
+            request = ledgers.conversation(conversation).parse(seen.entry)
+            assert isinstance(request, CallRequested), "only a lost call is told before its end"
+            await ledger.append(CallAwaited(request.call_id, request.tool, agent, request.outer, request.note))
 
 
 async def calls_of(calls: CallLog, agent: str, conversation: str) -> list[Seen]:
@@ -201,16 +303,23 @@ async def has_later_effect(calls: CallLog, failed: Opened, identity: Identity, c
     if not identity.step or conversation is None:
         return False
     failure = await calls.tool_call(failed.call_id, failed.incarnation)
+    if failure.labels.get(CONVERSATION, as_label(conversation)) != as_label(conversation):
+        return False  # the step has only repeated a keyed call of another conversation
     ledger = calls.ledger(ledgers.conversation(conversation))
     head = await ledger.head() if CONVERSATION in failure.labels else None
     if head is None:  # no ledger has the step's calls, so only their slots tell
         return identity.next_in_step is not None and await calls.state(identity.next_in_step) is not None
     of_step = list[str]()
+    opening_step = None
     async for entry in ledger.newest_first(head):
         if entry.at_ms < failure.occurred_at_ms - _CLOCKS_DIFFER_MS:
             break
         if isinstance(entry.entry, CallRequested) and entry.entry.step == identity.step:
             of_step.append(entry.entry.call_id)
+        if isinstance(entry.entry, CallRequested) and entry.entry.call_id == failed.call_id:
+            opening_step = entry.entry.step
+    if opening_step != identity.step:
+        return False  # the step has only repeated a keyed call of another step
     in_order = list(dict.fromkeys(reversed(of_step)))
     for call_id in in_order[in_order.index(failed.call_id) + 1 :] if failed.call_id in in_order else ():
         state = await calls.state(call_id)

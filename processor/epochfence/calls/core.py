@@ -6,16 +6,20 @@ from contextlib import asynccontextmanager, suppress
 from typing import Any, NamedTuple
 
 from epochfence.calls import conversations
-from epochfence.calls.call import TAKEN_BACK, Call, Ended, Request, Shared
+from epochfence.calls.call import Call
 from epochfence.calls.call_log import ROLLBACK, TRANSACTION, CallLog, known
 from epochfence.calls.caretaker import Caretaker
-from epochfence.calls.labels import require_fit
+from epochfence.calls.finishing.equal_calls import EqualCalls
+from epochfence.calls.giving_up import give_up
+from epochfence.calls.labels import MOST_OF_A_USER, require_fit
+from epochfence.calls.request import Ended, Request, Services
 from epochfence.calls.resources import Resources
 from epochfence.calls.runs import Happened, Run
+from epochfence.calls.steps import TAKEN_BACK
 from epochfence.calls.taking_back import Rollbacks, TakenBack, TakingBack
 from epochfence.calls.tools import Effect, Tool
 from epochfence.calls.transactions import Transaction
-from epochfence.calls.undoing import Undoing
+from epochfence.calls.undoing.compensation import Undoing
 from epochfence.calls.unfinished import Unfinished
 from epochfence.clients import spans
 from epochfence.clients.attention import AttentionFunction
@@ -29,12 +33,14 @@ from epochfence.clients.connections.interface import (
 )
 from epochfence.clients.journal.file import MemoryJournal
 from epochfence.clients.journal.interfaces import Journal
-from epochfence.clients.outcomes import Committed, Compensating, state_of
+from epochfence.clients.outcomes import Committed, Compensating, Escalated, state_of
 from epochfence.clients.planner import DEFAULT_TIMEOUT_MS
 from epochfence.clients.round_trip import end_tasks
 from epochfence.errors import ClusterError, EpochfenceError, UsageError
 from epochfence.logger import Log
 from epochfence.protocol.conventions import ledgers
+from epochfence.protocol.conventions.ledgers import CallRef
+from epochfence.protocol.conventions.tries import tries
 from epochfence.protocol.events import Result
 from epochfence.stories import State
 from epochfence.system.asyncio_compat import timeout
@@ -90,15 +96,19 @@ class Calls:
         asyncio.run(main())
     """
 
-    def __init__(self, shared: Shared, tools: dict[str, Tool], caretaker: Caretaker) -> None:
-        self._shared, self._tools, self._caretaker = shared, tools, caretaker
-        self.log, self.unfinished = shared.calls, shared.unfinished
+    def __init__(self, shared: Services, tools: dict[str, Tool], caretaker: Caretaker) -> None:
+        self.log = shared.calls
+        self.unfinished = shared.unfinished
+        self._services = shared
+        self._tools = tools
+        self._caretaker = caretaker
         self._rollbacks = Rollbacks(self.log, shared.agent, self.unfinished, shared.taking_back)
-        self._undoing = Undoing(
-            self.log, tools, self.unfinished, caretaker, shared.resources, shared.taking_back, self._rollbacks
-        )
+        self._undoing = Undoing(shared, tools, caretaker, self._rollbacks)
         self._requests: dict[Call, asyncio.Task[Ended]] = {}
-        self._is_ending = self._has_waited_for_log = self._has_warned_of_keys = False
+        self._is_ending = False
+        self._has_waited_for_log = False
+        self._has_warned_of_keys = False
+        self._has_seen_ledgers = False
         self._own_tools = {
             kind: Tool(shared.agent + kind, _nothing_of_its_own, settle_ms=0, target=lambda _: None)
             for kind in (TRANSACTION, ROLLBACK)
@@ -125,12 +135,16 @@ class Calls:
         - `wait_timeout_ms`: the longest time that a call waits for earlier calls.
         """
         await check_rights(connection, "agent")
-        calls, known_tools = CallLog(connection, name, answer_timeout_ms), dict[str, Tool]()
-        unfinished, running = Unfinished(known_tools), RunningTools(connection, name, compensated_elsewhere=True)
+        calls = CallLog(connection, name, answer_timeout_ms)
+        known_tools: dict[str, Tool] = {}
+        unfinished = Unfinished(known_tools)
+        running = RunningTools(connection, name, compensated_elsewhere=True)
         taking_back = TakingBack(calls, agent, unfinished, known_tools.__contains__)
-        shared = Shared(calls, agent, unfinished, Resources(calls), taking_back, running, wait_timeout_ms)
+        resources = Resources(calls)
+        equal_calls = EqualCalls(calls, unfinished)
+        services = Services(calls, agent, unfinished, resources, taking_back, running, wait_timeout_ms, equal_calls)
         caretaker = Caretaker(calls, unfinished, journal or MemoryJournal(), on_attention, agent)
-        opened = cls(shared, known_tools, caretaker)
+        opened = cls(services, known_tools, caretaker)
         for tool in (*opened._own_tools.values(), *tools):
             opened.register(tool)
         try:
@@ -148,7 +162,7 @@ class Calls:
         for call, task in self._requests.items():
             if call.is_waiting:
                 task.cancel()
-        await self._shared.running.close(DEFAULT_TIMEOUT_MS)
+        await self._services.running.close(DEFAULT_TIMEOUT_MS)
 
     def register(self, tool: Tool) -> None:
         """Add a tool, or replace the one with its name. Calls of it that wait for an undo get it now."""
@@ -167,26 +181,30 @@ class Calls:
     # ---- a call -----------------------------------------------------------------------------------------------------
 
     async def run(self, request: Request) -> Ended:
-        """Run a call, or fetch the end of an earlier request for it. See `Call.run` for its errors.
+        """Run a call, or fetch the end of an earlier request for it.
 
+        Raises BusyError, OuterCallEndedError, and the error of the request's `before`.
         If this is cancelled, an open call goes on, unless the request has `undo_if_cancelled`.
         """
         return await self.wait(self.start(request))
 
     def start(self, request: Request) -> Started:
-        """The first half of `run`."""
+        """Begin a request, and do not wait for it. `wait` gives its end."""
         if self._is_ending and request.outer is None:
             raise ConnectionClosedError
         if request.labels:
             require_fit(request.labels, request.tool.name)
+        if request.tool.finishes and len(request.labels) >= MOST_OF_A_USER:
+            most = MOST_OF_A_USER - 1
+            raise UsageError(f'{request.tool.name}: a call with in_doubt="finish" may have {most} labels. Remove one')
         if request.before is not None and not request.resources:
             raise UsageError(f"{request.tool.name}: its resource= gave no name, and before= needs one")
-        call = Call(self._shared, request, self._end_if_cancelled)
-        self._requests[call] = self._shared.spawn(self._run(call))
+        call = Call(self._services, request, self._end_if_cancelled)
+        self._requests[call] = self._services.spawn(self._run(call))
         return Started(call, self._requests[call])
 
     async def wait(self, started: Started) -> Ended:
-        """The second half of `run`."""
+        """Wait for a request that `start` has begun. A cancellation acts as in `run`."""
         try:
             return await asyncio.shield(started.task)
         except asyncio.CancelledError:
@@ -215,6 +233,22 @@ class Calls:
                 outcome = Compensating(outcome.call_id, outcome.incarnation, outcome.epoch, TAKEN_BACK)
         return Ended(outcome, run)
 
+    def take_back_later(self, request: Started | Ended) -> None:
+        """Begin `take_back`, and do not wait for it. The end of the process does."""
+        self._services.spawn(self.take_back(request))
+
+    async def stop_waiting(self, request: Started | Ended) -> Ended | None:
+        """End the wait for a finishing call now. The call goes on, and its conversation is told its end.
+
+        Returns the state of the call, or None if the request has opened no call.
+        """
+        if isinstance(request, Ended):
+            return request
+        self._leave(request)
+        request.call.stop_waiting()
+        await asyncio.wait([request.task])
+        return None if request.task.cancelled() else request.task.result()
+
     def _leave(self, started: Started) -> None:
         """The caller does not wait any more."""
         call, task = started
@@ -232,6 +266,9 @@ class Calls:
             await require_right_to_write(self.log.connection, Result)
             if not self._has_waited_for_log:
                 await self._wait_for_earlier_calls()
+            if call.request.tool.finishes and not self._has_seen_ledgers:
+                await self.log.ledger(tries(CallRef("", 0))).require_head('in_doubt="finish"')
+                self._has_seen_ledgers = True
             with spans.span("call", call.request.tool.name):
                 ended = await call.run()
                 word = state_of(ended.outcome)
@@ -273,12 +310,14 @@ class Calls:
     def _end_if_cancelled(self, call: Call) -> None:
         if call.is_to_be_given_up and call.call_id is not None:
             self.give_up(call.call_id)
+        elif call.is_cancelled:
+            call.leave_finishing_call()
 
     def give_up(self, call_id: str) -> None:
         """Cancel an open call. If its tool runs in this process, the tool's answer waits for the cancellation."""
         run = self.unfinished.runs.get(call_id)
         if run is None or run.cancelling is None:
-            cancelling = self._shared.spawn(self._cancel(call_id))
+            cancelling = self._services.spawn(self._cancel(call_id))
             if run is not None:
                 run.cancelling = cancelling
                 run.meets(Happened.GIVEN_UP)
@@ -287,6 +326,8 @@ class Calls:
         while True:
             try:
                 state = known(await self.log.planner.cancel(call_id))
+                if isinstance(state, Compensating | Escalated):  # a finishing call may have been fenced before
+                    state = await give_up(self.log, state, await self.log.tool_call(call_id, state.incarnation))
             except ClusterError:
                 if self._is_ending:
                     raise
@@ -300,14 +341,14 @@ class Calls:
 
     def transaction(self, name: str, timeout_ms: int) -> Transaction:
         """A transaction that has not begun."""
-        return Transaction(self._shared, self.run, self._own_tools[TRANSACTION], name, timeout_ms)
+        return Transaction(self._services, self.run, self._own_tools[TRANSACTION], name, timeout_ms)
 
     async def undo(self, call_id: str, *, wait: bool = True, asking: Iterable[str] = ()) -> TakenBack:
         """Undo a call in any state, once. Without `wait`, this returns when the undo is durable.
 
         `asking`: the calls whose tools ask for this undo. A tool that undoes its own inner call keeps its answer.
         """
-        return await self._shared.taking_back.undo(call_id, wait=wait, asking=set(asking))
+        return await self._services.taking_back.undo(call_id, wait=wait, asking=set(asking))
 
     async def rollback(
         self, conversation: str, *, after: str | None = None, bookmark: str | None = None, asking: Iterable[str] = ()
@@ -324,7 +365,7 @@ class Calls:
 
     async def calls_of(self, conversation: str) -> list[conversations.Seen]:
         """The calls that this agent has made in a conversation, oldest first."""
-        return await conversations.calls_of(self.log, self._shared.agent, conversation)
+        return await conversations.calls_of(self.log, self._services.agent, conversation)
 
     async def unseen(
         self,
@@ -333,8 +374,20 @@ class Calls:
         is_lost: Callable[[dict[str, Any]], bool],
         within: Run | None = None,
     ) -> conversations.Unseen:
-        """See `conversations.unseen`. `within`: the tool or transaction in which the reader runs."""
-        shared, around = self._shared, [] if within is None else [run.lineage.call_id for run in within.chain]
+        """The news of a conversation after a bookmark: lost calls, ends of calls, and calls that were taken back.
+
+        `is_lost` gets the entry of each request, and says whether the history lacks its answer. `within`: the tool or
+        transaction in which the reader runs. Give the calls that the model is told to `record_told`.
+        """
+        services = self._services
+        around = [] if within is None else [run.lineage.call_id for run in within.chain]
         return await conversations.unseen(
-            self.log, shared.agent, conversation, bookmark, is_lost, around, shared.wait_timeout_ms
+            self.log, services.agent, conversation, bookmark, is_lost, around, services.wait_timeout_ms
         )
+
+    async def record_told(self, conversation: str, told: Iterable[conversations.Seen]) -> None:
+        """Record that a model gets these calls from the lists `lost` and `ends` of `unseen`.
+
+        After an answer, an equal call of a finishing tool is a new call. A call without an end is told again later.
+        """
+        await conversations.record_told(self.log, self._services.agent, conversation, told)

@@ -4,12 +4,13 @@ The log says how a call ends. The state here says what the tool has done, which 
 """
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from enum import Enum
 from typing import Any, NamedTuple
 
-from epochfence.calls.tools import Tool
+from epochfence.calls.tools import Effect, Tool
+from epochfence.clients.compensator import CompensationRun
 from epochfence.clients.handlers import ToolRun
 
 HEARTBEATS_APART_MS = 2_000
@@ -74,11 +75,17 @@ class Run:
     def __init__(
         self, tool: Tool, call_id: str, outer: "Run | None", record_heartbeat: Callable[["Run"], None]
     ) -> None:
-        self.tool, self.call_id, self.outer = tool, call_id, outer
+        self.tool = tool
+        self.call_id = call_id
+        self.outer = outer
         self.phase = Phase.ENTERING
         self.is_given_up = False
         self.has_ended = False
         """Set for a transaction whose block is over. It takes no new inner calls."""
+        self.has_lost_caller = False
+        """Set for a finishing call whose caller is cancelled."""
+        self.is_later_run = False
+        """Whether an earlier run of the call had inner calls of its own, which were undone."""
         self.incarnation = -1
         self.lineage = Lineage(call_id, -1)
         self.resources: frozenset[str] = frozenset()
@@ -109,20 +116,27 @@ class Run:
         return self.is_given_up or self._loop.time() >= self.deadline_s
 
     @property
+    def is_over(self) -> bool:
+        """Whether this run, or a run around it, takes no new inner calls."""
+        return any(run.is_given_up or run.has_ended for run in self.chain)
+
+    @property
     def chain(self) -> "list[Run]":
         """This run and the runs around it."""
         return [self] if self.outer is None else [self, *self.outer.chain]
 
     def opened(self, incarnation: int, lineage: Lineage | None) -> None:
         """The call is open, and its timeout starts."""
-        self.incarnation, self.lineage = incarnation, lineage or Lineage(self.call_id, incarnation)
+        self.incarnation = incarnation
+        self.lineage = lineage or Lineage(self.call_id, incarnation)
         self._recorded_s = self._loop.time()
         self.restart(self.tool.longest_ms / 1000)
 
     def restart(self, longest_s: float) -> None:
         """Start the timeout now. Heartbeats move the deadline up to `longest_s` from now."""
         now_s = self._loop.time()
-        self.deadline_s, self._latest_s = now_s + self.tool.timeout_ms / 1000, now_s + longest_s
+        self.deadline_s = now_s + self.tool.timeout_ms / 1000
+        self._latest_s = now_s + longest_s
 
     def postpone(self, seconds: float) -> None:
         """Do not count this time. The tool's `max_timeout_ms` must include it."""
@@ -131,7 +145,7 @@ class Run:
 
     def heartbeat(self) -> None:
         """Start the timeout anew, up to the tool's `max_timeout_ms`. After the deadline it does nothing."""
-        if self.tool.max_timeout_ms is None or self.is_late:
+        if self.tool.longest_ms == self.tool.timeout_ms or self.is_late:
             return
         now_s = self._loop.time()
         self.deadline_s = min(now_s + self.tool.timeout_ms / 1000, self._latest_s)
@@ -146,6 +160,20 @@ class RunningCall(ToolRun):
 
     run: Run
 
+    @classmethod
+    def of(cls, given: ToolRun, run: Run) -> "RunningCall":
+        """The call that a planner has started, with the deadline of its run."""
+        named = given.call_id, given.tool, given.arguments
+        return cls(*named, given.token, given.idempotency_key, given.execution_id, run.deadline_s, given.attempt, run)
+
     def heartbeat(self) -> None:
         """Say that the tool is still at work. This starts its timeout anew, up to its `max_timeout`."""
         self.run.heartbeat()
+
+
+def effect_of(call: ToolRun, before: bytes | None, labels: Mapping[str, str]) -> Effect:
+    """The possible effect of a call that is not being undone, for its `lookup`."""
+    key = call.idempotency_key
+    arguments = call.arguments or b""
+    run = CompensationRun(call.call_id, call.tool, arguments, None, call.token, key, key, "", call.deadline_s, 1)
+    return Effect(call.call_id, arguments, key, None, before, labels, False, run)

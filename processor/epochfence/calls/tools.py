@@ -2,15 +2,18 @@
 
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
+from typing import Literal, get_args
 
 from epochfence.clients.compensator import CompensationRun, NoAnswer, NotCompensated
 from epochfence.errors import UsageError
+from epochfence.protocol.conventions.failed_undos import EPOCHS_WITHOUT_UNDO as EPOCHS_WITHOUT_UNDO
+from epochfence.protocol.conventions.remarks import Why
 from epochfence.protocol.events import MAX_TIMEOUT_MS
-from epochfence.stories.remarks import REFUSED
+
+InDoubt = Literal["undo", "finish"]
+"""What the fence does with a call that may have an effect and has no answer."""
 
 SETTLE_MS = 10_000
-EPOCHS_WITHOUT_UNDO = 2
-"""The `max_epochs` of a tool without an undo. A person is asked after one try, and readers know such a tool by it."""
 _EPOCHS = 8
 _SHORT_SETTLE_MS = 25_000
 """An undo may stay open for this long before the watchdog, with its default grace, uses up an epoch."""
@@ -19,11 +22,15 @@ _SHORT_SETTLE_MS = 25_000
 class PersonNeeded(NotCompensated):
     """Raised by an undo that cannot succeed by being tried again. A person is asked at once, and told the reason."""
 
-    remark = REFUSED
+    remark = Why.REFUSED
 
     def __init__(self, reason: str) -> None:
         super().__init__(reason)
         self.reason = reason
+
+
+class UndoFailedError(Exception):
+    """Carries an error of a tool's undo or lookup past the retries that are meant for the log."""
 
 
 class CannotUndoNow(NoAnswer):
@@ -63,6 +70,8 @@ class Tool:
     - `target_scope`: tools with the same text here share their targets. By default a tool has its own.
     - `can_undo`: gets an effect and the call_id of its compensation. While it returns False, this process leaves the
       undo to others, and asks again each second. The wait is no failure, unless it raises NotCompensated.
+    - `in_doubt`: with "finish", a late answer is taken, and a lost one is looked up or asked for again. The caller then
+      waits for up to `max_timeout_ms`, by default twice `timeout_ms + settle_ms`.
     """
 
     name: str
@@ -76,24 +85,36 @@ class Tool:
     target: Callable[[bytes], bytes | None] = bytes
     can_undo: Callable[[Effect, str], Awaitable[bool]] | None = None
     target_scope: str = ""
+    in_doubt: InDoubt = "undo"
 
     def __post_init__(self) -> None:
         if not self.name:
             raise UsageError("the name of a tool must not be empty")
+        require_in_doubt(self.in_doubt)
         if not 1 <= self.timeout_ms <= self.longest_ms <= MAX_TIMEOUT_MS:
             raise UsageError(f"{self.name}: its timeout must be 1 ms to 30 days, and not longer than its max_timeout")
         if not 0 <= self.settle_ms <= MAX_TIMEOUT_MS:
             raise UsageError(f"{self.name}: its settle must be 0 to 30 days")
 
     @property
+    def finishes(self) -> bool:
+        """Whether a call in doubt is finished, and not undone."""
+        return self.in_doubt == "finish"
+
+    @property
     def longest_ms(self) -> int:
         """The time from the start to the latest deadline."""
-        return self.timeout_ms if self.max_timeout_ms is None else self.max_timeout_ms
+        if self.max_timeout_ms is not None:
+            return self.max_timeout_ms
+        if self.finishes:
+            return min(2 * (self.timeout_ms + self.settle_ms), MAX_TIMEOUT_MS)
+        return self.timeout_ms
 
     @property
     def quiet_ms(self) -> int:
         """The time from the start after which no request of a call can land."""
-        return self.longest_ms + self.settle_ms
+        last_try_ms = self.timeout_ms if self.finishes else 0  # it may begin just before the deadline
+        return self.longest_ms + last_try_ms + self.settle_ms
 
     @property
     def timeout_in_log_ms(self) -> int:
@@ -101,7 +122,7 @@ class Tool:
 
         An undo stays open until the call has settled. The watchdog must not use up the call's epochs in that time.
         """
-        if self.settle_ms + self.linger_ms <= _SHORT_SETTLE_MS:
+        if self.settle_ms + self.linger_ms <= _SHORT_SETTLE_MS and not self.finishes:
             return self.longest_ms
         return min(self.quiet_ms + self.linger_ms, MAX_TIMEOUT_MS)
 
@@ -113,5 +134,11 @@ class Tool:
 
     @property
     def max_epochs(self) -> int:
-        """See `epochfence.clients.Terms`."""
-        return EPOCHS_WITHOUT_UNDO if self.undo is None else _EPOCHS
+        """The epochs of a call. A finishing call needs some for its late answer, also without an undo."""
+        return EPOCHS_WITHOUT_UNDO if self.undo is None and not self.finishes else _EPOCHS
+
+
+def require_in_doubt(in_doubt: object) -> None:
+    """Raise UsageError if the option has none of its two values."""
+    if in_doubt not in get_args(InDoubt):
+        raise UsageError(f'in_doubt is {in_doubt!r:.40}: write in_doubt="finish" or in_doubt="undo"')

@@ -16,9 +16,9 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Any
 
-from epochfence.calls.call import Ended, Request, Shared
 from epochfence.calls.call_log import TRANSACTION
 from epochfence.calls.identity import Key
+from epochfence.calls.request import Ended, Request, Services
 from epochfence.calls.runs import Run, RunningCall
 from epochfence.calls.taking_back import NotUndone
 from epochfence.calls.tools import Tool
@@ -62,7 +62,7 @@ class Transaction:
     """Use it in the event loop of the connection: `begin`, the block's calls, `end`."""
 
     def __init__(
-        self, shared: Shared, run: Callable[[Request], Awaitable[Ended]], tool: Tool, name: str, timeout_ms: int
+        self, shared: Services, run: Callable[[Request], Awaitable[Ended]], tool: Tool, name: str, timeout_ms: int
     ) -> None:
         self._shared = shared
         self._run = run

@@ -4,19 +4,24 @@ import asyncio
 from collections import Counter, OrderedDict
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
+from functools import partial
 from hashlib import sha256
 
 from epochfence.calls.runs import Run
 from epochfence.calls.tools import Tool
 from epochfence.clients.token import FenceToken
 from epochfence.log.committed_decision import CommittedDecision
+from epochfence.protocol.conventions.finishing import finished_by, opens_finishing_call
 from epochfence.protocol.conventions.ledgers import UndoTurn
+from epochfence.protocol.conventions.relations import is_undo
+from epochfence.protocol.conventions.remarks import Why, remark_of
 from epochfence.protocol.decisions import Decision, Dispatch
 from epochfence.protocol.vocabulary import Action, Cause, EventType, Outcome, Reason, Status, Verdict
-from epochfence.stories.relations import is_undo
 
-_SILENT, _SINCE = 10_000, 16
-"""The number of targets whose late answers are looked out for, and of the calls that are remembered for each."""
+_SILENT = 10_000
+"""The number of targets whose late answers are looked out for."""
+_SINCE = 16
+"""The number of later calls that are remembered for each of these targets."""
 
 Target = tuple[str, bytes]
 """A tool and the digest of its arguments. The undo of a call may remove the effect of a call with the same target."""
@@ -46,7 +51,11 @@ class UnfinishedCall:
     runner: str | None
     opened_ms: int | None
     """None if the reading began after the call had opened."""
+    finishes: bool = False
+    """Whether it is known to be a finishing call."""
     given_up_ms: int | None = None
+    is_cancelled: bool = False
+    """Whether a caller or a person has said that its effect is not wanted."""
     heard_ms: int | None = None
     """When the newest answer of its tool came."""
     had_no_effect: bool = False
@@ -66,7 +75,7 @@ class UnfinishedCall:
 
     @property
     def timeouts_ms(self) -> tuple[int, int]:
-        """See `Tool.timeouts_of`."""
+        """Its timeout without heartbeats, and with them."""
         return self.tool.timeouts_of(self.timeout_in_log_ms)
 
 
@@ -95,10 +104,31 @@ class Unfinished:
         self.followed[call_id] += 1
 
     def leave(self, call_id: str) -> None:
-        """See `follow`."""
+        """The task that has called `follow` is done with the call."""
         self.followed[call_id] -= 1
         if not self.followed[call_id]:
             del self.followed[call_id]
+
+    def is_awaited(self, call_id: str) -> bool:
+        """Whether a caller in this process waits for the call."""
+        run = self.runs.get(call_id)
+        return call_id in self.followed and not (run is not None and run.has_lost_caller)
+
+    def is_tool_running(self, call_id: str) -> bool:
+        """Whether the tool of the call runs in this process, or its end is not in the log yet."""
+        run = self.runs.get(call_id)
+        return run is not None and run.is_at_work
+
+    def note_try(self, run: Run) -> None:
+        """`run.task` is a new try of a finishing call. Its end wakes the call's compensation."""
+        assert run.task is not None
+        self.runs[run.call_id] = run
+        run.task.add_done_callback(partial(self._note_end_of_try, run.call_id))
+
+    def _note_end_of_try(self, call_id: str, _: object) -> None:
+        if call_id in self.calls:
+            self.calls[call_id].changed.set()
+        self.forget_if_over(call_id)
 
     # ---- equal calls ------------------------------------------------------------------------------------------------
 
@@ -143,6 +173,14 @@ class Unfinished:
             if len(self._silent) > _SILENT:
                 self._silent.popitem(last=False)
 
+    def _note_equal_call(self, call: UnfinishedCall, arguments: bytes | None, opened_ms: int) -> None:
+        """Remember a call that has opened while an equal, undone call may still answer."""
+        if not self._silent or is_undo(call.call_id):
+            return
+        target = target_of(call.tool, arguments)
+        if target is not None and target in self._silent:
+            self._silent[target] = sorted([*self._silent[target], (opened_ms, call.call_id)])[-_SINCE:]
+
     def forget_if_over(self, call_id: str) -> None:
         """Drop what is known of a call, if it is over and its tool does not run here any more."""
         run = self.runs.get(call_id)
@@ -160,6 +198,8 @@ class Unfinished:
         call = self.calls.get(decision.call_id)
         if decision.dispatch is not None:
             call = self._released(call, found, decision.dispatch)
+        elif call is None and decision.unsettled and finished_by(decision) is not None:
+            call = self._answered_after_its_alarm(found)
         if call is None:
             return None
         call.changed.set()
@@ -175,14 +215,25 @@ class Unfinished:
         del self.calls[call.call_id]
         self.forget_if_over(call.call_id)
 
+    def _answered_after_its_alarm(self, found: CommittedDecision) -> UnfinishedCall | None:
+        """Take up a finishing call that was left to a person, and whose answer has come after all."""
+        decision = found.decision
+        tool = self._tools.get(decision.tool or "")
+        if tool is None or decision.incarnation is None:
+            return None
+        token = FenceToken(decision.incarnation, decision.live_epoch)
+        place = found.partition, found.offset
+        call = UnfinishedCall(decision.call_id, tool, token, place, tool.timeout_in_log_ms, None, None, finishes=True)
+        call.given_up_ms = found.timestamp_ms
+        self.calls[decision.call_id] = call
+        return call
+
     def _released(
         self, call: UnfinishedCall | None, found: CommittedDecision, dispatch: Dispatch
     ) -> UnfinishedCall | None:
-        call_id, token, tool = (
-            found.decision.call_id,
-            FenceToken.from_dispatch(dispatch),
-            self._tools.get(dispatch.tool),
-        )
+        call_id = found.decision.call_id
+        token = FenceToken.from_dispatch(dispatch)
+        tool = self._tools.get(dispatch.tool)
         if tool is None:
             return None
         is_call = dispatch.action is Action.CALL
@@ -190,32 +241,44 @@ class Unfinished:
             place = found.partition, found.offset
             call = UnfinishedCall(call_id, tool, token, place, dispatch.timeout_ms, dispatch.runner, None)
             self.calls[call_id] = call
-        call.token, call.is_escalated, call.needs_epoch = token, False, False
+        call.token = token
+        call.is_escalated = False
+        call.needs_epoch = False
         if is_call:
             call.opened_ms = found.timestamp_ms
-            if (
-                self._silent
-                and (target := target_of(tool, dispatch.arguments)) in self._silent
-                and not is_undo(call_id)
-            ):
-                assert target is not None
-                self._silent[target] = sorted([*self._silent[target], (found.timestamp_ms, call_id)])[-_SINCE:]
+            call.finishes = opens_finishing_call(found.decision)
+            self._note_equal_call(call, dispatch.arguments, found.timestamp_ms)
         else:
-            call.given_up_ms, call.released = call.given_up_ms or found.timestamp_ms, found
+            call.given_up_ms = call.given_up_ms or found.timestamp_ms
+            call.released = found
             if found.decision.event is not EventType.COMPENSATION and found.decision.cause is not Cause.WATCHDOG:
-                call.failures, call.is_refused = 0, False
+                call.failures = 0
+                call.is_refused = False
         if not is_call or call_id not in self.followed:
             self.note_target(call_id, target_of(tool, dispatch.arguments))
         return call
 
 
+def cancels(decision: Decision) -> bool:
+    """Whether the decision accepts a Timeout by which a caller or a person gives up the effect of the call."""
+    if decision.event is not EventType.TIMEOUT or decision.verdict is Verdict.REJECT:
+        return False
+    if decision.cause is Cause.OPERATOR:
+        return remark_of(decision.input.event_id).why not in (Why.LATE_ANSWER, Why.KEEPING)
+    return decision.cause is Cause.CANCELLED
+
+
 def _note(call: UnfinishedCall, decision: Decision, at_ms: int) -> None:
+    call.is_cancelled |= cancels(decision)
     if decision.event is EventType.RESULT:
         call.heard_ms = at_ms
-        # Another start of an idempotent tool may still have an effect.
-        call.had_no_effect = decision.outcome is Outcome.FAILURE and decision.epoch == 1 and not call.tool.idempotent
+        # Another start of an idempotent tool may still have an effect. A finishing call fails only if none has.
+        speaks_for_all = call.finishes or not call.tool.idempotent
+        call.finishes |= finished_by(decision) is not None
+        call.had_no_effect = decision.outcome is Outcome.FAILURE and decision.epoch == 1 and speaks_for_all
         call.had_no_effect &= decision.verdict is Verdict.REJECT and not decision.unsettled
         call.needs_epoch |= decision.orphaned_effect and decision.unsettled and decision.dispatch is None
     elif decision.event is EventType.COMPENSATION and decision.verdict in (Verdict.FENCE, Verdict.ESCALATE):
-        call.failures, call.failed_ms = call.failures + 1, at_ms
+        call.failures += 1
+        call.failed_ms = at_ms
     call.is_escalated |= decision.verdict is Verdict.ESCALATE or decision.status is Status.ESCALATED

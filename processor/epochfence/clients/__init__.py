@@ -31,7 +31,9 @@ if TYPE_CHECKING:
         Escalated,
         Failed,
         Kept,
+        KeptAnswer,
         Permit,
+        UnderWay,
         Unknown,
     )
     from epochfence.clients.planner import Planner, Terms
@@ -58,6 +60,7 @@ __all__ = [
     "FenceToken",
     "FileJournal",
     "Kept",
+    "KeptAnswer",
     "MemoryJournal",
     "NoBodyError",
     "NoEffect",
@@ -68,6 +71,7 @@ __all__ = [
     "Terms",
     "ToolGateway",
     "ToolRun",
+    "UnderWay",
     "Unknown",
     "call_ids",
     "connect",
@@ -83,7 +87,10 @@ _NAMES = {
     "handlers": "NoEffect ToolRun",
     "journal.file": "FileJournal MemoryJournal",
     "journal.sql": "SqlJournal",
-    "outcomes": "CallOutcome Cancelled Committed Compensated Compensating Escalated Failed Kept Permit Unknown",
+    "outcomes": (
+        "CallOutcome Cancelled Committed Compensated Compensating Escalated Failed Kept KeptAnswer Permit UnderWay "
+        "Unknown"
+    ),
     "planner": "Planner Terms",
     "reading.decision_filter": "DecisionFilter",
     "reading.decision_reader": "Decisions",

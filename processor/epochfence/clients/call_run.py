@@ -141,10 +141,10 @@ class CallRun:
 
     # ---- a tool that runs here --------------------------------------------------------------------------------------
 
-    async def open(self, call: ToolCall, function: ToolFunction, *, idempotent: bool) -> Answer:
+    async def open(self, call: ToolCall, function: ToolFunction | None, *, idempotent: bool) -> Answer:
         """Open the call. Start the tool if this planner has the right to start it (see `call_state.holder`) or if it is
-        idempotent."""
-        self._to_run = function, call
+        idempotent. Without `function`, only `has_started` becomes true, and the caller must start the tool at once."""
+        self._to_run = None if function is None else (function, call)
         ours, answer = {call.event_id}, None
         try:
             answer = await self._history.ask(call, self._answer_timeout_ms)
@@ -182,9 +182,10 @@ class CallRun:
         return permit
 
     def _start(self, permit: Permit, attempt: int) -> None:
-        assert self._to_run is not None
-        function, call = self._to_run
         self._own_ids.add(permit.execution_id)
+        if self._to_run is None:
+            return
+        function, call = self._to_run
         run = ToolRun(
             permit.call_id,
             call.tool,

@@ -24,6 +24,7 @@ from epochfence.clients.outcomes import (
     Escalated,
     Failed,
     Kept,
+    KeptAnswer,
     Permit,
     Unknown,
 )
@@ -177,6 +178,9 @@ class CallHistory:
         call_id, incarnation, epoch = decision.call_id, _incarnation(decision), decision.committed_epoch
         assert epoch is not None, "a committed call has a committed epoch"
         closed = await self._closed_view(found)
+        if closed is not None and closed.state is State.KEPT and closed.kept_answer_seq is not None:
+            answer = await self._kept_answer(found, closed.kept_answer_seq)
+            return KeptAnswer(call_id, incarnation, epoch, answer, seq=decision.commit_seq or 0)
         if closed is not None and closed.state is State.KEPT:
             return Kept(call_id, incarnation, decision.live_epoch, await self._why_given_up())
         if decision.committed_by is CommittedBy.COMPENSATION:
@@ -187,6 +191,13 @@ class CallHistory:
         if payload is None:
             raise LogError(f"call {call_id!r}: the decision that commits its success carries no payload")
         return Committed(call_id, incarnation, epoch, payload, decision.unsettled, seq=decision.commit_seq or 0)
+
+    async def _kept_answer(self, found: CommittedDecision, seq: int) -> bytes:
+        """The answer that a fence has kept. It is the evidence in the dispatch of the decision `seq`."""
+        late = (await self._connection.decision(found.partition, seq)).decision
+        if late.call_id != self._call_id or late.dispatch is None or late.dispatch.evidence is None:
+            raise LogError(f"call {self._call_id!r} is kept, but decision {seq} does not have its answer")
+        return late.dispatch.evidence
 
     async def _closed_view(self, found: CommittedDecision) -> CallView | None:
         """The view of a committed call that includes the OK of its live epoch. None if the call cannot have one.

@@ -52,6 +52,14 @@ class Committed:
 
 
 @dataclass(frozen=True, slots=True)
+class KeptAnswer(Committed):
+    """A finishing call has answered after its fence. Its result was rejected, and the fence has kept its effect.
+
+    It is a `Committed`, because its answer is final and its effect can be taken back like that of any success.
+    """
+
+
+@dataclass(frozen=True, slots=True)
 class Failed:
     """The tool failed without an effect, and this is the call's final answer. `payload` comes from the tool."""
 
@@ -83,6 +91,11 @@ class Compensating:
     incarnation: int
     epoch: int
     reason: str = field(default="unknown", compare=False)
+
+
+@dataclass(frozen=True, slots=True)
+class UnderWay(Compensating):
+    """A finishing call is fenced, and nothing is undone. If its answer still comes, the fence keeps its effect."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -133,6 +146,8 @@ _STATES = {
     Compensated: State.UNDONE,
     Escalated: State.NEEDS_A_PERSON,
     Kept: State.KEPT,
+    KeptAnswer: State.KEPT,
+    UnderWay: State.RUNNING,
 }
 
 

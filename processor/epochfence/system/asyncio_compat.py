@@ -13,7 +13,7 @@ def timeout(delay_s: float | None) -> AbstractAsyncContextManager[object]:
     return timeout_at(None if delay_s is None else asyncio.get_running_loop().time() + delay_s)
 
 
-def timeout_at(when_s: float | None) -> AbstractAsyncContextManager[object]:
+def timeout_at(when_s: float | None) -> AbstractAsyncContextManager[asyncio.Timeout]:
     """Raises TimeoutError if the block still runs at this time of the event loop's clock. None is no limit."""
     limit = asyncio.timeout_at(when_s)  # noqa: TID251
     task = asyncio.current_task()
@@ -21,11 +21,11 @@ def timeout_at(when_s: float | None) -> AbstractAsyncContextManager[object]:
 
 
 @asynccontextmanager
-async def _in_cancelled_task(limit: asyncio.Timeout, task: "asyncio.Task[object]") -> AsyncIterator[None]:
+async def _in_cancelled_task(limit: asyncio.Timeout, task: "asyncio.Task[object]") -> AsyncIterator[asyncio.Timeout]:
     earlier = task.cancelling()
     try:
         async with limit:
-            yield
+            yield limit
     except asyncio.CancelledError as error:
         if limit.expired() and task.cancelling() <= earlier:
             raise TimeoutError from error

@@ -224,10 +224,8 @@ async def test_a_call_whose_undo_has_waited_for_an_hour_is_still_told_to_the_mod
     early = await fence.missed("trip", is_known=lambda *_: True)
     await rollback
     late = await fence.missed("trip", bookmark=early.bookmark, is_known=lambda *_: True)
-    assert [[f"'{row}'" in told.text or f'"{row}"' in told.text for row in "ab"] for told in (early, late)] == [
-        [False, True],
-        [True, True],
-    ]
+    written = ["\n".join(news.for_a_tool for news in told.news) for told in (early, late)]
+    assert [[f'"{row}"' in text for row in "ab"] for text in written] == [[False, True], [True, True]]
     assert ("A person has been asked" in early.text, late.text.count("has been undone")) == (True, 2)
 
 

@@ -9,6 +9,7 @@
 - `right_to_start`: which planner starts a tool.
 - `relations`: the labels and ids that say how calls belong together.
 - `ledgers`: the names and entries of the ledgers of fenced calls.
+- `tries`: the ledger of a finishing call's tries.
 
 These are stored formats. A released value never changes, even if it reads like English.
 """

@@ -125,11 +125,18 @@ class CallRequested:
     """The call_id of the call's first run, if this is a later run."""
     note: Fields = field(default_factory=dict)
     """The fields that a door has added."""
+    target: str | None = None
+    """For a finishing call without a key: a digest that is equal for equal calls of the tool."""
+
+    @property
+    def first_id(self) -> str:
+        """The call_id of the call's first run."""
+        return self.first_run or self.call_id
 
     def to_fields(self) -> dict[str, Any]:
         """The JSON object that is stored."""
         named = _present(call=self.call_id, tool=self.tool, outer=self.outer, agent=self.agent)
-        return {**named, **self.note, **_present(step=self.step, first=self.first_run)}
+        return {**named, **self.note, **_present(step=self.step, first=self.first_run, target=self.target)}
 
 
 @dataclass(frozen=True, slots=True)
@@ -169,18 +176,52 @@ class RollbackBegun:
         return {"rollback": self.call_id, "agent": self.agent}
 
 
-ConversationEntry = CallRequested | CallTakenBack | CallWaits | RollbackBegun
+@dataclass(frozen=True, slots=True)
+class CallAwaited:
+    """A call whose caller has left without its end. The conversation is told the end at a later turn."""
 
-_FIELDS_OF_A_REQUEST = frozenset({"call", "tool", "agent", "outer", "step", "first"})
+    call_id: str
+    tool: str
+    agent: str
+    outer: str | None = None
+    note: Fields = field(default_factory=dict)
+    """The fields that a door has added to the request."""
+
+    def to_fields(self) -> dict[str, Any]:
+        """The JSON object that is stored."""
+        return {**self.note, **_present(awaited=self.call_id, tool=self.tool, agent=self.agent, outer=self.outer)}
+
+
+@dataclass(frozen=True, slots=True)
+class CallTold:
+    """The conversation gets the end of a call whose first caller has left."""
+
+    call_id: str
+    agent: str
+    note: Fields | None
+    """The door's fields of the request that gets the end as its answer. None if a later turn tells the end."""
+
+    def to_fields(self) -> dict[str, Any]:
+        """The JSON object that is stored."""
+        return _present(told=self.call_id, agent=self.agent, request=None if self.note is None else dict(self.note))
+
+
+ConversationEntry = CallRequested | CallTakenBack | CallWaits | RollbackBegun | CallAwaited | CallTold
+
+_FIELDS_OF_A_REQUEST = frozenset({"call", "tool", "agent", "outer", "step", "first", "target", "awaited"})
 
 
 def _conversation_entry(fields: Fields) -> ConversationEntry:
     agent = fields["agent"]
+    outer = fields.get("outer")
+    note = {name: value for name, value in fields.items() if name not in _FIELDS_OF_A_REQUEST}
     if "call" in fields:
-        note = {name: value for name, value in fields.items() if name not in _FIELDS_OF_A_REQUEST}
-        return CallRequested(
-            fields["call"], fields["tool"], agent, fields.get("outer"), fields.get("step"), fields.get("first"), note
-        )
+        step, first_run, target = fields.get("step"), fields.get("first"), fields.get("target")
+        return CallRequested(fields["call"], fields["tool"], agent, outer, step, first_run, note, target)
+    if "awaited" in fields:
+        return CallAwaited(fields["awaited"], fields["tool"], agent, outer, note)
+    if "told" in fields:
+        return CallTold(fields["told"], agent, fields.get("request"))
     if "taken_back" in fields:
         return CallTakenBack(fields["taken_back"], fields["tool"], agent)
     if "waits" in fields:

@@ -5,8 +5,9 @@ from collections.abc import Callable
 from uuid import uuid4
 
 from epochfence.agents import Fence, NotDone, Undo, fenced, this_call
-from epochfence.calls import undoing
 from epochfence.calls.taking_back import TakingBack
+from epochfence.calls.undoing import rules
+from epochfence.calls.undoing.turns import Turns
 from tests.support.chaos.conversations import shop
 
 _MARGIN_S = 0.1
@@ -93,11 +94,11 @@ def patch_the_core(without: str | None) -> None:
         return True
 
     if without == "last undo":
-        assert callable(undoing._due_times)
-        undoing._due_times = lambda *_: {undoing.Stage.LAST: 0}
+        assert callable(rules.due_times)
+        rules.due_times = lambda *_: {rules.Stage.LAST: 0}
     if without == "holds":
         hold = TakingBack.hold
         TakingBack.hold = lambda taking_back, success, conversation, _: hold(taking_back, success, conversation, None)
     if without == "exclusive undo":
-        assert callable(undoing.Undoing._write_turn)
-        undoing.Undoing._write_turn = unrecorded
+        assert callable(Turns._write)
+        Turns._write = unrecorded

@@ -1,0 +1,209 @@
+"""All that a request writes before its tool may start.
+
+1. Its entries in its conversation and in its outer call. They travel with the ToolCall. A rollback and the undo of the
+   outer call find the call by them.
+2. Its claims on its resources.
+3. The old state, in its `start` ledger.
+
+The tool does not start if any of these is refused.
+"""
+
+import asyncio
+import json
+from collections.abc import Awaitable
+from typing import Any
+
+from epochfence.calls.finishing.equal_calls import target_digest
+from epochfence.calls.identity import Identity, newest_run
+from epochfence.calls.request import OuterCallEndedError, Request, Services
+from epochfence.calls.resources import Free
+from epochfence.calls.runs import Happened, Phase, Run
+from epochfence.calls.unfinished import target_of
+from epochfence.calls.waiting import Waiting
+from epochfence.clients.handlers import NoEffect
+from epochfence.clients.ledgers import Head
+from epochfence.protocol.conventions import ledgers
+from epochfence.protocol.conventions.ledgers import (
+    CallRef,
+    CallRequested,
+    CallWaits,
+    EqualCall,
+    InnerCall,
+    RollbackBegun,
+    Start,
+)
+from epochfence.protocol.conventions.no_effect import NOT_STARTED_PAYLOAD, SAME_AS
+
+
+class Entering:
+    """The entries of one request. Call `begin_run` before each run that the request may open."""
+
+    def __init__(self, services: Services, request: Request, waiting: Waiting) -> None:
+        self._services = services
+        self._calls = services.calls
+        self._request = request
+        self._tool = request.tool
+        self._waiting = waiting
+        self._identity = request.identity
+        self._number = 0
+        self._replaces: str | None = None
+        self._entries: asyncio.Task[bool] | None = None
+        self._has_sent_entries = False
+        self._waits_since: int | None = None
+        """The number of the conversation's entry which says that this request waits."""
+        self.equal_call: str | None = None
+        """The first call_id of an earlier call whose answer this request gets, in place of starting its tool."""
+        self.newest_run = 0
+        """For a key: the log has the runs before this one as without an effect."""
+        self.error: BaseException | None = None
+        """The reason why the tool did not start, if another run cannot help."""
+
+    def begin_run(self, identity: Identity, number: int, replaces: str | None) -> None:
+        """`replaces`: the call_id of the run before this one, if that run was given up and is undone."""
+        self._identity = identity
+        self._number = number
+        self._replaces = replaces
+        self._entries = None
+        self.equal_call = None
+
+    # ---- while the request waits ------------------------------------------------------------------------------------
+
+    async def record_waiting(self) -> None:
+        """A waiting call is not in the log yet. Its entry lets it see a rollback that comes while it waits."""
+        if self._request.conversation is None or self._waits_since is not None:
+            return
+        conversation = self._calls.ledger(ledgers.conversation(self._request.conversation))
+        waits = CallWaits(self._tool.name, self._services.agent)
+        head = await conversation.append(waits, keep_ms=self._tool.quiet_ms)
+        self._waits_since = None if head is None else head.count
+
+    async def look_for_equal_call(self, call_id: str) -> None:
+        """Set `equal_call` before the call opens. A request that follows an equal call waits for no resource."""
+        requested = self._requested(call_id)
+        if self._request.conversation is not None and requested.target is not None:
+            head = await self._calls.ledger(ledgers.conversation(self._request.conversation)).head()
+            await self._find_equal_call(requested, head)
+
+    # ---- 1. the entries ---------------------------------------------------------------------------------------------
+
+    def send_entries(self, call_id: str) -> None:
+        """Send the entries beside the request's first ToolCall. A later ToolCall often finds another call's id."""
+        self._entries = None
+        if not self._has_sent_entries:
+            self._entries = self._services.spawn(self._write_entries(call_id))
+        self._has_sent_entries = True
+
+    async def may_take_over(self, call_id: str) -> bool:
+        """Wait for the entries of a request that repeats a call. Returns whether it may start the tool."""
+        if self._entries is None:
+            self._entries = self._services.spawn(self._write_entries(call_id))
+        try:
+            return await self._entries
+        except OuterCallEndedError:
+            return False
+
+    async def _write_entries(self, call_id: str) -> bool:
+        """Returns whether the tool may start."""
+        writes: list[Awaitable[Any]] = []
+        if self._request.outer is not None:
+            writes.append(self._enter_outer_call(call_id, self._request.outer))
+        if self._request.conversation is not None:
+            writes.append(self._enter_conversation(call_id, self._request.conversation))
+        if self._identity.is_key and not self._number:
+            writes.append(self._read_newest_run())
+        if len(writes) == 1:
+            await writes[0]  # this saves a task
+        elif writes:
+            await asyncio.gather(*writes)
+        return self.newest_run <= self._number and self.equal_call is None
+
+    async def _enter_outer_call(self, call_id: str, outer: Run) -> None:
+        inner = self._calls.ledger(ledgers.inner(str(outer.lineage)))
+        keep_ms = max(run.tool.quiet_ms for run in outer.chain)
+        entered = await inner.append(InnerCall(call_id, self._tool.name, outer.lineage.call_id), keep_ms=keep_ms)
+        if entered is not None and not entered.accepted:
+            raise OuterCallEndedError
+
+    async def _enter_conversation(self, call_id: str, name: str) -> None:
+        conversation = self._calls.ledger(ledgers.conversation(name))
+        requested = self._requested(call_id)
+        head = await conversation.append(requested, keep_ms=self._tool.quiet_ms)
+        if self._waits_since is not None:
+            for later in await conversation.entries(head, self._waits_since):
+                if isinstance(later.entry, RollbackBegun) and later.entry.agent == self._services.agent:
+                    raise OuterCallEndedError("its conversation was rolled back while it waited")
+        if requested.target is not None and self.equal_call is None:
+            await self._find_equal_call(requested, head)
+
+    def _requested(self, call_id: str) -> CallRequested:
+        request, identity = self._request, self._identity
+        is_compared = self._tool.finishes and not identity.is_key
+        return CallRequested(
+            call_id,
+            self._tool.name,
+            self._services.agent,
+            outer=None if request.outer is None else request.outer.lineage.call_id,
+            step=identity.step or None,
+            first_run=identity.first_id if self._number else None,
+            note=request.note,
+            target=target_digest(self._tool, request.arguments) if is_compared else None,
+        )
+
+    async def _find_equal_call(self, requested: CallRequested, head: Head | None) -> None:
+        conversation = self._request.conversation
+        if conversation is not None and head is not None:
+            equal_calls = self._services.equal_calls
+            self.equal_call = await equal_calls.to_follow(conversation, head, requested, self._tool, self._replaces)
+
+    async def _read_newest_run(self) -> None:
+        """The log may have forgotten a key's first run, and still know a later one."""
+        self.newest_run = await newest_run(self._calls, self._identity.first_id)
+
+    # ---- 2. and 3. the claims and the old state ---------------------------------------------------------------------
+
+    async def enter(self, run: Run, free: list[Free]) -> bytes | None:
+        """Finish the steps for a run that this request has opened. Returns the old state, if the request reads one.
+
+        Raises NoEffect if the tool must not start.
+        """
+        start = None
+        try:
+            start = await self._write_start(run, free)
+        except Exception as error:  # noqa: BLE001 - `before` is the user's
+            self.error = error
+        if run.is_late:
+            run.meets(Happened.GIVEN_UP)
+        else:
+            run.meets(Happened.REFUSED if start is None else Happened.ENTERED)
+        if start is not None and run.phase is Phase.RUNNING:
+            return start.before
+        if self.equal_call is not None:
+            raise NoEffect(json.dumps({SAME_AS: self.equal_call}))
+        raise NoEffect(NOT_STARTED_PAYLOAD)
+
+    async def _write_start(self, run: Run, free: list[Free]) -> Start | None:
+        """Returns None if an entry or a claim was refused."""
+        if not await (self._entries or self._write_entries(run.call_id)):
+            return None
+        if not free:
+            await self._warn_later_undos(run)
+            return Start({})
+        claims = await self._services.resources.claim(run, free)
+        if claims is None:
+            return None
+        before = None if self._request.before is None else await self._request.before()
+        start = Start(claims, before)
+        starts = self._calls.ledger(ledgers.start(CallRef(run.call_id, run.incarnation)))
+        entered = await starts.append(start, keep_ms=max(around.tool.quiet_ms for around in run.chain))
+        return start if entered is not None and entered.accepted else None
+
+    async def _warn_later_undos(self, run: Run) -> None:
+        """An equal call may still answer, and be undone again by a process that has not read of this call yet."""
+        arguments = self._request.arguments
+        follows_an_undo = self._waiting.follows_an_undo or self._replaces is not None
+        if not follows_an_undo and not self._services.unfinished.awaits_late_answer(self._tool, arguments):
+            return
+        target = target_of(self._tool, arguments)
+        if target is not None:
+            equal_calls = self._calls.ledger(ledgers.equal(*target))
+            await equal_calls.append(EqualCall(run.call_id), keep_ms=self._tool.quiet_ms)

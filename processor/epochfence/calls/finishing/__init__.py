@@ -1,0 +1,9 @@
+"""Finishes a call that is in doubt, in place of undoing it: `in_doubt="finish"`.
+
+- `rules`: all decisions, as pure functions.
+- `ledger`: the state that the replicas share about the tries of a call.
+- `caller`: waits for the caller, asks `lookup`, and begins tries.
+- `one_try`: runs the tool once, holds its lease, and reports its end.
+- `keeper`: the compensation of a fenced call. It keeps a late answer, or lets the undo begin.
+- `equal_calls`: finds the earlier call whose answer an equal call of the conversation gets.
+"""

@@ -1,0 +1,296 @@
+"""The wait of one caller for a finishing call. It follows `rules.next_step`: it asks `lookup`, and begins tries.
+
+The caller that has opened the call runs the first try. A caller that repeats the call takes the same steps, also after
+the call is fenced. At the end of its wait a caller fences the call, and `keeper` takes over.
+"""
+
+import asyncio
+import math
+from collections.abc import Coroutine
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+from epochfence.calls.call_log import Standing, is_over, known
+from epochfence.calls.entering import Entering
+from epochfence.calls.finishing import rules
+from epochfence.calls.finishing.ledger import Reading
+from epochfence.calls.finishing.one_try import OneTry, lease_ms, report_refusal
+from epochfence.calls.finishing.opened_call import Lookups, OpenedCall, pause_ms
+from epochfence.calls.finishing.rules import Action, Doubt
+from epochfence.calls.request import Outcome, Request, Services
+from epochfence.calls.resources import Free
+from epochfence.calls.runs import Happened, Phase, Run, RunningCall, effect_of
+from epochfence.calls.unfinished import cancels
+from epochfence.clients.call_run import next_now
+from epochfence.clients.call_state import CallHistory
+from epochfence.clients.handlers import NoEffect
+from epochfence.clients.outcomes import Committed, Compensated, Compensating, Escalated, Failed, Permit, UnderWay
+from epochfence.clients.round_trip import new_id, question
+from epochfence.clients.token import FenceToken
+from epochfence.log.committed_decision import CommittedDecision
+from epochfence.protocol.conventions import ledgers
+from epochfence.protocol.conventions.finishing import FinishedBy
+from epochfence.protocol.conventions.tries import Ending
+from epochfence.protocol.events import Timeout, ToolCall
+from epochfence.protocol.vocabulary import Cause
+from epochfence.system.asyncio_compat import timeout_at
+
+_ENDINGS = {Action.CLOSE: Ending.ABSENT, Action.UNDO: Ending.DROPPED}
+
+
+class Caller:
+    """`opening` is the ToolCall of `call`. `run` is for the tries of this caller. `history` has each new decision."""
+
+    def __init__(
+        self,
+        services: Services,
+        request: Request,
+        entering: Entering,
+        call: OpenedCall,
+        opening: ToolCall,
+        run: Run,
+        history: CallHistory,
+    ) -> None:
+        self._services = services
+        self._request = request
+        self._entering = entering
+        self._call = call
+        self._opening = opening
+        self._run = run
+        self._history = history
+        self._loop = asyncio.get_running_loop()
+        self._until_s = self._loop.time() + call.tool.longest_ms / 1000
+        self._lookups = Lookups(call.calls, call.tool)
+        self._reading = Reading(call.ledger.first, 0)
+        self._may_try = True
+        self._has_started = not call.has_resources
+        self._before: bytes | None = None
+        self._newest_try: OneTry | None = None
+        self._try_at_ms = 0
+        self._has_answer = False
+        self._is_cancelled = False
+        self._pause: asyncio.Timeout | None = None
+        """The limit of the present wait. `_wake` moves it to now."""
+
+    # ---- from outside -----------------------------------------------------------------------------------------------
+
+    def begin_first_try(self, free: list[Free], *, is_delayed: bool) -> None:
+        """Start the tool of a call that this caller has opened. `is_delayed`: the try needs an entry for its lease."""
+        self._has_started = True
+        self._spawn_try(self._first_try(free, is_delayed=is_delayed))
+
+    def stop_trying(self) -> None:
+        """The caller is cancelled. The call goes on, but gets no further try from here."""
+        self._may_try = False
+        self._run.has_lost_caller = True
+
+    def stop_waiting(self) -> None:
+        """End the wait now, as `max_timeout` does."""
+        self._until_s = self._loop.time()
+        self._wake()
+
+    async def wait(self, state: Standing) -> Outcome:
+        """Follow the call from `state` on. Returns its end, or its state when this caller can do no more."""
+        while True:
+            state = await self._after_news(state)
+            if not isinstance(state, Permit) and (is_over(state) or isinstance(state, Committed | Failed)):
+                return state
+            doubt = await self._read_doubt(state)
+            action, until_ms = rules.next_step(self._call.means, doubt)
+            if action in _ENDINGS and doubt.tries.ending is None:
+                await self._call.ledger.replace(self._reading, rules.end(doubt.tries, _ENDINGS[action]))
+            elif action in (*_ENDINGS, Action.ASK_A_PERSON):
+                return await self._fenced(state)
+            elif isinstance(state, Compensated) and action is not Action.KEEP:
+                return state
+            elif self._loop.time() >= self._until_s:
+                return _as_under_way(await self._fenced(state))
+            elif action is Action.LOOK:
+                await self._look()
+            elif action in (Action.RETRY, Action.RERUN):
+                await self._begin_try(is_retry=action is Action.RETRY)
+            else:
+                state = await self._after_pause(state, until_ms)
+
+    # ---- what is known ----------------------------------------------------------------------------------------------
+
+    @property
+    def _has_own_try(self) -> bool:
+        return self._run.task is not None and not self._run.task.done()
+
+    async def _after_news(self, state: Standing) -> Standing:
+        """The state after the decisions that have come."""
+        while (found := next_now(self._history)) is not None:
+            state = await self._after_decision(state, found)
+        return state
+
+    async def _after_pause(self, state: Standing, until_ms: int | None) -> Standing:
+        """Wait for a decision, for the end of a try in this process, or until this time of the log's clock."""
+        until_s = self._until_s
+        if until_ms is not None:
+            until_s = min(until_s, self._loop.time() + (until_ms - self._call.calls.now_ms() + 1) / 1000)
+        found = await self._unless_woken(self._history.next(), until_s)
+        return state if found is None else await self._after_decision(state, found)
+
+    async def _after_decision(self, state: Standing, found: CommittedDecision) -> Standing:
+        decision = found.decision
+        if decision.incarnation != self._call.ref.incarnation or decision.is_question:
+            return state
+        self._is_cancelled |= cancels(decision)
+        self._has_answer |= decision.dispatch is not None and decision.dispatch.evidence is not None
+        return known(await self._history.standing(found))
+
+    async def _read_doubt(self, state: Standing) -> Doubt:
+        """While its own try runs and the call is open, a caller asks the log nothing."""
+        unfinished, call_id = self._services.unfinished, self._run.call_id
+        was_running = unfinished.is_tool_running(call_id)
+        if not (self._has_own_try and isinstance(state, Permit)):
+            await self._read_ledgers()
+        if was_running and not unfinished.is_tool_running(call_id):
+            await self._read_ledgers()  # the first reading may lack the end of that try
+        is_outer_over = self._run.outer is not None and self._run.outer.is_over
+        has_lost_resources = isinstance(state, Escalated) and self._call.has_resources
+        doubt = Doubt(
+            self._reading.tries,
+            self._call.calls.now_ms(),
+            has_answer=self._has_answer or self._run.phase is Phase.ANSWERED,
+            runs_here=unfinished.is_tool_running(call_id),
+            may_try=self._may_try and not is_outer_over and not has_lost_resources,
+            has_tried=self._newest_try is not None,
+            try_at_ms=self._try_at_ms,
+            has_started=self._has_started,
+        )
+        return self._lookups.added_to(doubt)
+
+    async def _read_ledgers(self) -> None:
+        unfinished = self._services.unfinished.calls.get(self._run.call_id)
+        if self._is_cancelled or (unfinished is not None and unfinished.is_cancelled):
+            await self._call.ledger.end(Ending.TAKEN_BACK)
+        if not self._has_started:
+            start = await self._call.read_start()
+            self._has_started = start is not None
+            self._before = None if start is None else start.before
+        self._reading = await self._call.ledger.read()
+
+    # ---- waits that the end of a try interrupts ---------------------------------------------------------------------
+
+    async def _unless_woken(self, work: Coroutine[Any, Any, Any], until_s: float) -> Any:
+        """The result of `work`. None if `until_s` comes first, or the end of a try in this process."""
+        running = self._services.unfinished.runs.get(self._run.call_id)
+        task = None if running is None or not running.is_at_work else running.task
+        if task is not None:
+            task.add_done_callback(self._wake)
+        try:
+            with suppress(TimeoutError):
+                async with timeout_at(until_s) as self._pause:
+                    return await work
+            return None
+        finally:
+            self._pause = None
+            if task is not None:
+                task.remove_done_callback(self._wake)
+
+    def _wake(self, _: object = None) -> None:
+        if self._pause is not None and not self._pause.expired():
+            self._pause.reschedule(self._loop.time())
+
+    # ---- the steps --------------------------------------------------------------------------------------------------
+
+    async def _look(self) -> None:
+        calm_in_s = self._run.deadline_s + self._call.tool.settle_ms / 1000 - self._loop.time()
+        if self._has_own_try and calm_in_s > 0:  # a running try is looked up only if it takes unusually long
+            self._lookups.begin_at(self._call.calls.now_ms() + math.ceil(calm_in_s * 1000))
+            return
+        running = self._running_call(self._reading.tries.begun)
+        effect = effect_of(running, self._before, self._request.labels)
+        try:
+            answer = await self._unless_woken(self._lookups.ask(effect, running.attempt), self._until_s)
+        except NoEffect as refusal:
+            await report_refusal(self._services, self._call, running, refusal)
+        except Exception:  # noqa: BLE001 - the user's `lookup` cannot tell, so the doubt stays
+            return
+        else:
+            if answer is not None:
+                self._has_answer = True
+                await self._call.send_answer(answer, FinishedBy.LOOKUP)
+
+    async def _begin_try(self, *, is_retry: bool) -> None:
+        tool, calls = self._call.tool, self._call.calls
+        # A rollback closes this ledger when it begins, and cancels the call only after the undos of later calls.
+        is_in_rollback = await calls.ledger(ledgers.inner(str(self._run.lineage))).is_closed()
+        if is_in_rollback or not await self._entering.may_take_over(self._run.call_id):
+            self._may_try = False
+            return
+        lease_until_ms = calls.now_ms() + lease_ms(tool.timeout_ms)
+        begun = rules.begin_try(self._reading.tries, lease_until_ms, tool.settle_ms)
+        self._run.restart(tool.longest_ms / 1000)
+        if not await self._call.ledger.replace(self._reading, begun):
+            return
+        self._reading = Reading(begun, self._reading.entries + 1)
+        if calls.now_ms() < lease_until_ms:  # otherwise this process stood still, and others may have gone on
+            self._run.meets(Happened.ENTERED)
+            self._spawn_try(self._try(begun.begun, is_retry=is_retry))
+
+    async def _fenced(self, state: Standing) -> Outcome:
+        """Fence the call if it is open. Returns its state."""
+        calls, history = self._call.calls, self._history
+        now_ms = calls.connection.now_ms()
+        is_taken_back = self._reading.tries.ending is Ending.TAKEN_BACK
+        has_raised = self._newest_try is not None and self._newest_try.error_remark != ""
+        if isinstance(state, Permit) and self._newest_try is not None and has_raised and not is_taken_back:
+            await self._call.send_unknown(self._newest_try.error_remark)
+            state = known(await history.ask(question(state.call_id, calls.source, now_ms), calls.answer_timeout_ms))
+        elif isinstance(state, Permit):
+            cause = Cause.CANCELLED if is_taken_back else Cause.DEADLINE
+            fence = Timeout(new_id(), state.call_id, 1, state.incarnation, cause, calls.source, now_ms)
+            state = known(await history.ask(fence, calls.answer_timeout_ms))
+        assert not isinstance(state, Permit), "an event of the live epoch has ended it"
+        return state
+
+    # ---- tries ------------------------------------------------------------------------------------------------------
+
+    def _spawn_try(self, one_try: Coroutine[Any, Any, None]) -> None:
+        """Run a try in a task of its own."""
+        self._run.task = self._services.spawn(one_try)
+        self._services.unfinished.note_try(self._run)
+
+    async def _first_try(self, free: list[Free], *, is_delayed: bool) -> None:
+        if is_delayed and not await self._take_first_lease():
+            self._run.meets(Happened.GIVEN_UP)
+            return
+        try:
+            self._before = await self._entering.enter(self._run, free)
+        except NoEffect as not_started:
+            await report_refusal(self._services, self._call, self._running_call(1), not_started)
+        else:
+            await self._try(1, is_retry=False)
+
+    async def _take_first_lease(self) -> bool:
+        """Returns False if another process has gone on with the call meanwhile."""
+        lease_until_ms = self._call.calls.now_ms() + lease_ms(self._call.tool.timeout_ms)
+        tries = await self._call.ledger.change(partial(rules.renew_lease, lease_until_ms=lease_until_ms))
+        return tries.begun == 1 and tries.ending is None
+
+    async def _try(self, number: int, *, is_retry: bool) -> None:
+        running = self._running_call(number)
+        self._newest_try = OneTry(self._services, self._request, self._call, running, is_retry=is_retry)
+        await self._newest_try.run()
+        now_ms = self._call.calls.now_ms()
+        self._lookups.begin_at(now_ms)
+        self._try_at_ms = now_ms + pause_ms(self._call.tool, number)
+
+    def _running_call(self, number: int) -> RunningCall:
+        opening, ref = self._opening, self._call.ref
+        key = opening.idempotency_key or str(ref)
+        token = FenceToken(ref.incarnation, 1)
+        deadline_s = self._run.deadline_s
+        return RunningCall(
+            ref.call_id, opening.tool, opening.arguments, token, key, new_id(), deadline_s, number, self._run
+        )
+
+
+def _as_under_way(state: Outcome) -> Outcome:
+    if isinstance(state, Compensating):
+        return UnderWay(state.call_id, state.incarnation, state.epoch, state.reason)
+    return state

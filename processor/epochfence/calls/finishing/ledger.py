@@ -1,0 +1,78 @@
+"""Reads and changes the ledger of a finishing call's tries. `rules` has the transitions."""
+
+from collections.abc import Callable
+from dataclasses import replace
+from typing import NamedTuple
+
+from epochfence.calls.call_log import KEEP_WHILE_UNDONE_MS, CallLog
+from epochfence.calls.finishing import rules
+from epochfence.protocol.conventions import ledgers
+from epochfence.protocol.conventions.ledgers import CallRef
+from epochfence.protocol.conventions.tries import BARS_OLDER_REPLICAS, FIRST_LEASE, Ending, Tries, tries
+
+START_DELAY_MS = 1_000
+"""The first try has a lease without an entry, if it starts within this time after its ToolCall was sent."""
+
+
+class Reading(NamedTuple):
+    """The state of the tries, and the number of entries that the ledger had."""
+
+    tries: Tries
+    entries: int
+
+
+def first_try(opened_ms: int, timeout_ms: int) -> Tries:
+    """The state of a call whose ledger has no entry."""
+    return Tries(runs_until_ms=opened_ms + START_DELAY_MS + timeout_ms)
+
+
+async def stored_ending(calls: CallLog, call: CallRef) -> Ending | None:
+    """The ending of a finishing call, or None while it is in doubt."""
+    stored = await calls.ledger(tries(call)).read_newest()
+    return None if stored is None else stored.ending
+
+
+class TriesLedger:
+    """The ledger of one call. `first` is its state while it has no entry. Its methods raise ClusterError."""
+
+    def __init__(self, calls: CallLog, call: CallRef, first: Tries) -> None:
+        self._calls = calls
+        self._call = call
+        self.first = first
+        self._ledger = calls.ledger(tries(call))
+
+    async def read(self) -> Reading:
+        """Ask the log for the state."""
+        newest = await self._ledger.newest(await self._ledger.head())
+        if newest is None:
+            return Reading(self.first, 0)
+        if newest.entry.runs_until_ms == FIRST_LEASE:
+            return Reading(replace(newest.entry, runs_until_ms=self.first.runs_until_ms), newest.number)
+        return Reading(newest.entry, newest.number)
+
+    async def replace(self, reading: Reading, changed: Tries) -> bool:
+        """Store a state that was decided from `reading`. Returns False if the ledger now has another state."""
+        stored = changed
+        if not reading.entries and not await self._bar_older_replicas():
+            stored = replace(reading.tries, ending=Ending.TAKEN_BACK)
+        head = await self._ledger.append(stored, expect=reading.entries, keep_ms=KEEP_WHILE_UNDONE_MS)
+        return head is not None and head.accepted and stored == changed
+
+    async def change(self, transition: Callable[[Tries], Tries]) -> Tries:
+        """Apply a transition to the newest state, whatever that is. Returns the state after it."""
+        while True:
+            reading = await self.read()
+            changed = transition(reading.tries)
+            if changed == reading.tries or await self.replace(reading, changed):
+                return changed
+
+    async def end(self, ending: Ending) -> Tries:
+        """Ask for an ending. Returns the state with the ending that counts."""
+        return await self.change(lambda state: rules.end(state, ending))
+
+    async def _bar_older_replicas(self) -> bool:
+        """Returns False if an older replica has begun to undo the call. Then the call must not be finished."""
+        turns = self._calls.ledger(ledgers.undos(self._call))
+        head = await turns.append(BARS_OLDER_REPLICAS, expect=0, keep_ms=KEEP_WHILE_UNDONE_MS)
+        entries = await turns.entries(head)
+        return bool(entries) and entries[0].entry == BARS_OLDER_REPLICAS

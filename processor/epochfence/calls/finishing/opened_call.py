@@ -1,0 +1,158 @@
+"""A finishing call as its caller and its compensation both use it: its ledger, its lookups and its Results."""
+
+from dataclasses import dataclass, replace
+from functools import partial
+
+from epochfence.calls.call_log import CallLog
+from epochfence.calls.finishing.ledger import TriesLedger
+from epochfence.calls.finishing.rules import Doubt, Means
+from epochfence.calls.tools import Effect, Tool
+from epochfence.clients.handlers import NoEffect
+from epochfence.clients.round_trip import again_and_again, ask, new_id
+from epochfence.log.interface import TooLargeError
+from epochfence.logger import Log
+from epochfence.protocol.conventions import ledgers
+from epochfence.protocol.conventions.finishing import FinishedBy, finished_why
+from epochfence.protocol.conventions.ledgers import CallRef, Start
+from epochfence.protocol.conventions.remarks import Why
+from epochfence.protocol.conventions.tries import Ending
+from epochfence.protocol.decisions import Decision
+from epochfence.protocol.events import Result
+from epochfence.protocol.vocabulary import Outcome, Reason
+from epochfence.system.asyncio_compat import timeout
+
+log = Log()
+
+_FIRST_PAUSE_MS = 100
+_LONGEST_PAUSE_MS = 5_000
+_LOOKS_IN_A_DOUBT = 10
+"""The pauses between lookups stay short enough for this many of them within `timeout + settle`."""
+_SHORTEST_LOOKUP_MS = 30_000
+_ANSWERS = "finishing"
+"""The execution_id of every success. So the fold takes a second answer for the first one, and dispatches no undo."""
+
+
+@dataclass(frozen=True, slots=True)
+class OpenedCall:
+    """A call of `tool` that is open in the log, or was."""
+
+    calls: CallLog
+    tool: Tool
+    ref: CallRef
+    ledger: TriesLedger
+    has_resources: bool
+
+    @property
+    def means(self) -> Means:
+        """The options of the tool that the rules need."""
+        return means_of(self.tool)
+
+    async def read_start(self) -> Start | None:
+        """The claims and the old state. None if the call has resources, and its tool has not started."""
+        if not self.has_resources:
+            return Start({})
+        return await self.calls.ledger(ledgers.start(self.ref)).read_newest()
+
+    async def send_answer(self, answer: bytes, by: FinishedBy | None) -> None:
+        """Put an answer into the log. `by` is None if the answer came in time.
+
+        An answer that is too large can reach no caller, so the call is dropped.
+        """
+        why = "" if by is None else finished_why(by)
+        try:
+            decision = await self._send(Outcome.SUCCESS, answer, why, _ANSWERS)
+        except TooLargeError as error:
+            log.warning("an answer could not be sent", call_id=self.ref.call_id, why=str(error))
+        else:
+            if decision.reason is not Reason.OVERSIZED:
+                return
+        await self.drop(Why.SIZE)
+
+    async def send_refusal(self, payload: bytes | None) -> None:
+        """Say that the call has had no effect. A payload that is too large is left out."""
+        try:
+            decision = await self._send(Outcome.FAILURE, payload, "", new_id())
+        except TooLargeError:
+            pass
+        else:
+            if decision.reason is not Reason.OVERSIZED:
+                return
+        await self._send(Outcome.FAILURE, None, "", new_id())
+
+    async def send_unknown(self, why: str) -> None:
+        """Say that the tool has ended without an answer. This fences the call."""
+        await self._send(Outcome.UNKNOWN, None, why, new_id())
+
+    async def drop(self, why: str) -> None:
+        """End the finishing, so that the call is undone or needs a person."""
+        tries = await again_and_again(partial(self.ledger.end, Ending.DROPPED))
+        if tries.ending is not Ending.KEPT:
+            await self.send_unknown(why)
+
+    async def _send(self, outcome: Outcome, payload: bytes | None, why: str, execution_id: str) -> Decision:
+        """Every try answers under epoch 1. So the fold commits an answer only until the call is fenced."""
+        calls = self.calls
+        call_id, incarnation = self.ref
+        now_ms = calls.connection.now_ms()
+        result = Result(new_id(why), call_id, 1, incarnation, execution_id, outcome, payload, calls.source, now_ms)
+        with calls.connection.watch(call_id) as watch:
+            found = await again_and_again(partial(ask, calls.connection, watch, result, calls.answer_timeout_ms))
+        return found.decision
+
+
+def means_of(tool: Tool) -> Means:
+    """The options of a tool that can end a doubt."""
+    return Means(tool.idempotent, tool.lookup is not None, tool.undo is not None, tool.settle_ms)
+
+
+def pause_ms(tool: Tool, earlier_pauses: int) -> int:
+    """The pause before a lookup or a try. Each pause is twice the one before it, up to a limit."""
+    longest_ms = min((tool.timeout_ms + tool.settle_ms) // _LOOKS_IN_A_DOUBT, _LONGEST_PAUSE_MS)
+    return max(min(_FIRST_PAUSE_MS << min(earlier_pauses, 16), longest_ms), _FIRST_PAUSE_MS)
+
+
+class Lookups:
+    """Asks the `lookup` of a call, and remembers the times that the rules need."""
+
+    def __init__(self, calls: CallLog, tool: Tool) -> None:
+        self._calls = calls
+        self._tool = tool
+        self._count = 0
+        self._next_ms = 0
+        self._asked_ms = 0
+        self._found_nothing_ms = 0
+
+    def begin_at(self, at_ms: int) -> None:
+        """Let the next lookup be due at this time, with short pauses after it."""
+        self._next_ms = at_ms
+        self._count = 0
+
+    def added_to(self, doubt: Doubt) -> Doubt:
+        """The doubt with the times of the lookups."""
+        return replace(
+            doubt, look_at_ms=self._next_ms, asked_ms=self._asked_ms, found_nothing_ms=self._found_nothing_ms
+        )
+
+    async def ask(self, effect: Effect, tries_begun: int) -> bytes | None:
+        """Return the answer, or None if the backend has no effect of the call. Raises the errors of `lookup`.
+
+        It raises NoEffect only if that ends the doubt. The refusal of a retry says nothing about earlier tries.
+        """
+        assert self._tool.lookup is not None
+        self._asked_ms = self._calls.now_ms()
+        try:
+            async with timeout(max(self._tool.timeout_ms, _SHORTEST_LOOKUP_MS) / 1000):
+                answer = await self._tool.lookup(effect)
+        except NoEffect:
+            if tries_begun == 1 or not self._tool.idempotent:
+                raise
+            answer = None
+        except Exception as error:
+            log.warning("a lookup has failed", call_id=effect.call_id, error=type(error).__name__)
+            raise
+        finally:
+            self._next_ms = self._calls.now_ms() + pause_ms(self._tool, self._count)
+            self._count += 1
+        if answer is None:
+            self._found_nothing_ms = self._asked_ms
+        return answer

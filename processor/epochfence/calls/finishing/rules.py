@@ -1,0 +1,187 @@
+"""The rules of finishing. A *try* is one start of the tool. A call is *in doubt* while a try may have an effect and no
+answer is known.
+
+1. A try that still runs is waited for. Its process shows that by a lease.
+2. An answer ends the doubt: that of any try, or one that `lookup` finds.
+3. Only a waiting caller begins a try, and only if the try cannot double the effect. Either the backend honours the
+   idempotency key, or `lookup` has found nothing after the last moment at which a request could land.
+4. If nothing can end the doubt, the call is undone or needs a person. The fence never guesses.
+5. The first ending in the ledger is final, except that a call which is not kept can still be taken back.
+
+`next_step` decides for a waiting caller, and for the compensation of a call whose caller has left. The other functions
+are the transitions of the ledger. Nothing here reads a clock or the log: all times come in as data.
+"""
+
+from dataclasses import dataclass, replace
+from enum import Enum, auto
+from typing import NamedTuple
+
+from epochfence.protocol.conventions.tries import Ending, Tries
+
+LEASE_MARGIN_MS = 2_000
+"""Time after the end of a lease in which its renewal may still arrive."""
+
+
+class Means(NamedTuple):
+    """The options of a tool that can end a doubt."""
+
+    is_idempotent: bool
+    has_lookup: bool
+    has_undo: bool
+    settle_ms: int
+
+
+@dataclass(frozen=True, slots=True)
+class Doubt:
+    """What one process knows about a call."""
+
+    tries: Tries
+    now_ms: int
+    has_answer: bool = False
+    """An answer is in the log, or on its way there."""
+    runs_here: bool = False
+    """A try runs in this process, whatever its lease says."""
+    may_try: bool = False
+    """A caller waits here, so this process has the values and the right to run the tool."""
+    has_tried: bool = False
+    """This caller has begun a try."""
+    try_at_ms: int = 0
+    """The end of the pause between two tries with the same idempotency key."""
+    look_at_ms: int = 0
+    """The end of the pause between two lookups."""
+    asked_ms: int = 0
+    """The start of the newest lookup, whatever it gave."""
+    found_nothing_ms: int = 0
+    """The start of the newest lookup that found nothing."""
+    has_started: bool = True
+    """False if the call has resources, and the log shows no start of its tool."""
+    has_inner_calls: bool = False
+
+
+class Action(Enum):
+    """What a process does next about a call in doubt."""
+
+    WAIT = auto()
+    LOOK = auto()
+    """Ask `lookup`."""
+    RETRY = auto()
+    """Begin a try with the same key, while an earlier try may have an effect. Its refusal ends no doubt."""
+    RERUN = auto()
+    """Begin a try after earlier ones that had no effect."""
+    KEEP = auto()
+    CLOSE = auto()
+    """End the call as absent."""
+    UNDO = auto()
+    ASK_A_PERSON = auto()
+    """The ledger stays open, so an answer that still comes is kept."""
+
+
+class NextStep(NamedTuple):
+    """An action. A WAIT lasts until `until_ms` or until there is news. None: only news ends it."""
+
+    action: Action
+    until_ms: int | None = None
+
+
+_AFTER_ENDING = {
+    Ending.KEPT: Action.KEEP,
+    Ending.ABSENT: Action.CLOSE,
+    Ending.DROPPED: Action.UNDO,
+    Ending.TAKEN_BACK: Action.UNDO,
+}
+
+
+def next_step(means: Means, doubt: Doubt) -> NextStep:
+    """The next step for a call that has not committed."""
+    if doubt.tries.ending is not None:
+        return NextStep(_AFTER_ENDING[doubt.tries.ending])
+    if doubt.has_answer:
+        return NextStep(Action.KEEP)
+    is_running = doubt.runs_here or doubt.now_ms < lease_end_ms(doubt.tries)
+    if not doubt.has_started:
+        return NextStep(Action.WAIT, lease_end_ms(doubt.tries)) if is_running else NextStep(Action.CLOSE)
+    if not is_running and means.has_lookup and doubt.found_nothing_ms >= quiet_ms(doubt.tries, means.settle_ms):
+        return NextStep(Action.RERUN if doubt.may_try else Action.CLOSE)
+
+    due = _due_actions(means, doubt, is_running=is_running)
+    if not due and not doubt.runs_here:
+        return NextStep(Action.UNDO if means.has_undo or doubt.has_inner_calls else Action.ASK_A_PERSON)
+    if not due:
+        return NextStep(Action.WAIT)
+    action = min(due, key=due.__getitem__)
+    if due[action] <= doubt.now_ms:
+        return NextStep(action)
+    return NextStep(Action.WAIT, due[action])
+
+
+def _due_actions(means: Means, doubt: Doubt, *, is_running: bool) -> dict[Action, int]:
+    """The actions that may still end the doubt, each with its time. A WAIT stands for the time of a new decision."""
+    due = {}
+    lands_until_ms = quiet_ms(doubt.tries, means.settle_ms)
+    if means.has_lookup:
+        due[Action.LOOK] = doubt.look_at_ms
+        if not is_running and doubt.asked_ms < lands_until_ms:
+            due[Action.LOOK] = min(doubt.look_at_ms, lands_until_ms)
+    # A caller that takes over starts at once, because the try of the lease has most likely died with its process.
+    is_its_turn = not is_running or not (doubt.has_tried or doubt.runs_here)
+    if means.is_idempotent and doubt.may_try and is_its_turn:
+        due[Action.RETRY] = doubt.try_at_ms
+    if is_running and not doubt.runs_here:
+        due[Action.WAIT] = lease_end_ms(doubt.tries)
+    elif means.is_idempotent and not is_running and doubt.now_ms < lands_until_ms:
+        due[Action.WAIT] = lands_until_ms  # a caller may still ask again
+    return due
+
+
+def lease_end_ms(tries: Tries) -> int:
+    """The time after which the process of the running try counts as dead. 0 if no try runs."""
+    return tries.runs_until_ms + LEASE_MARGIN_MS if tries.runs_until_ms else 0
+
+
+def quiet_ms(tries: Tries, settle_ms: int) -> int:
+    """The time after which no request of any try can land, unless a lease is renewed."""
+    of_running_try = tries.runs_until_ms + settle_ms if tries.runs_until_ms else 0
+    return max(tries.lands_until_ms, of_running_try)
+
+
+def may_run_anew(means: Means, ending: Ending | None) -> bool:
+    """Whether a repeated call runs anew, once the call is closed without an effect. Its work is still wanted then."""
+    return ending is Ending.ABSENT or (ending is Ending.DROPPED and means.is_idempotent)
+
+
+# ---- the transitions of the ledger. Each returns its argument if it changes nothing ---------------------------------
+
+
+def begin_try(tries: Tries, lease_until_ms: int, settle_ms: int) -> Tries:
+    """The state after a caller has taken the next try."""
+    if tries.ending is not None:
+        return tries
+    return Tries(tries.begun + 1, lease_until_ms, quiet_ms(tries, settle_ms))
+
+
+def renew_lease(tries: Tries, lease_until_ms: int) -> Tries:
+    """The state after a sign of life of a running try."""
+    if tries.ending is not None:
+        return tries
+    return replace(tries, runs_until_ms=max(tries.runs_until_ms, lease_until_ms))
+
+
+def end_try(tries: Tries, number: int, lands_until_ms: int) -> Tries:
+    """The state after the try `number` has ended without an answer. `lands_until_ms` is 0 for a refusal."""
+    if tries.ending is not None:
+        return tries
+    ended = replace(tries, lands_until_ms=max(tries.lands_until_ms, lands_until_ms))
+    return replace(ended, runs_until_ms=0) if number == tries.begun else ended
+
+
+def refuse(tries: Tries, number: int) -> Tries:
+    """The state after the try `number` was refused, and no earlier try has had an effect."""
+    return end(tries, Ending.ABSENT) if number == tries.begun else tries
+
+
+def end(tries: Tries, ending: Ending, answer_seq: int | None = None) -> Tries:
+    """The state after a process has asked for an ending (rule 5)."""
+    overrules = ending is Ending.TAKEN_BACK and tries.ending is Ending.DROPPED
+    if tries.ending is not None and not overrules:
+        return tries
+    return replace(tries, ending=ending, answer_seq=answer_seq)

@@ -1,0 +1,27 @@
+"""A call that says that it had no effect must not leave the effects of its inner calls."""
+
+from epochfence.calls.request import Services
+from epochfence.calls.runs import Run
+from epochfence.clients.handlers import NoEffect
+from epochfence.errors import EpochfenceError
+from epochfence.protocol.conventions.no_effect import NoEffectKind, no_effect_reason
+
+
+class InnerCallsStandError(EpochfenceError):
+    """A tool has said that it had no effect, but its inner calls could not be undone."""
+
+
+async def take_back_inner_calls(services: Services, run: Run, refusal: NoEffect) -> None:
+    """Undo the inner calls of a run that its tool has refused. Raises InnerCallsStandError.
+
+    A run that asks a question or has not started leaves them to the next run.
+    """
+    if no_effect_reason(refusal.payload).kind is not NoEffectKind.REFUSED:
+        return
+    # An earlier run, or an earlier try in another process, may have made inner calls.
+    may_have_others = run.lineage.call_id != run.call_id or run.tool.finishes
+    if not run.inner and not may_have_others:
+        return
+    inner = await services.taking_back.inner_calls(str(run.lineage), run.inner)
+    if inner.refusal is not None:
+        raise InnerCallsStandError(inner.refusal.reason)

@@ -1,0 +1,96 @@
+"""A request for a fenced call, its end, and the services of its process."""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+
+from epochfence.calls.call_log import CallLog
+from epochfence.calls.finishing.equal_calls import EqualCalls
+from epochfence.calls.identity import Identity
+from epochfence.calls.resources import Resources
+from epochfence.calls.runs import Run, RunningCall
+from epochfence.calls.steps import Outcome as Outcome
+from epochfence.calls.taking_back import TakingBack
+from epochfence.calls.tools import Tool
+from epochfence.calls.unfinished import Unfinished
+from epochfence.clients.call_run import RunningTools
+from epochfence.errors import EpochfenceError
+from epochfence.protocol.conventions import ledgers
+from epochfence.protocol.conventions.ledgers import CallRef, Heartbeat
+
+
+class OuterCallEndedError(EpochfenceError):
+    """The call, transaction or conversation around a call has ended or was taken back. No tool has started."""
+
+    def __init__(self, why: str = "the call or transaction around it has ended") -> None:
+        super().__init__(why)
+
+
+@dataclass(slots=True)
+class Request:
+    """A request for a call. Its functions run in the event loop of the connection.
+
+    - `execute`: runs the tool and returns its answer. It raises NoEffect if the tool did nothing. If the payload of
+      that is a JSON object with `"asks"`, the tool has asked a question, and its next run keeps the inner calls.
+    - `outer`: the run within which this call is made.
+    - `before`: reads the old state, as UTF-8, when the call has its `resources`.
+    - `alone_on`: values of `Tool.target`, the call's own first. The call also waits for open calls with these targets.
+      Unlike `resources`, this costs no request to the log, and it sees another process's call only once that is read.
+    - `last_arguments`: gives the arguments anew when nothing is in the call's way any more.
+    - `note`: further fields for the call's entry in its conversation.
+    - `undo_if_cancelled`: give the call up when the last request that waits for it is cancelled.
+    """
+
+    tool: Tool
+    arguments: bytes
+    execute: Callable[[RunningCall], Awaitable[bytes]]
+    identity: Identity = field(default_factory=Identity)
+    conversation: str | None = None
+    outer: Run | None = None
+    resources: Collection[str] = ()
+    before: Callable[[], Awaitable[bytes]] | None = None
+    labels: Mapping[str, str] = field(default_factory=dict)
+    note: Mapping[str, Any] = field(default_factory=dict)
+    undo_if_cancelled: bool = False
+    alone_on: Sequence[bytes] = ()
+    last_arguments: Callable[[], Awaitable[bytes]] | None = None
+
+
+class Ended(NamedTuple):
+    """The end of a request. `run` is None if another request has opened the call."""
+
+    outcome: Outcome
+    run: Run | None
+
+
+@dataclass(slots=True)
+class Services:
+    """The parts that all calls of a process use."""
+
+    calls: CallLog
+    agent: str
+    unfinished: Unfinished
+    resources: Resources
+    taking_back: TakingBack
+    running: RunningTools
+    wait_timeout_ms: int
+    equal_calls: EqualCalls
+
+    def spawn(self, work: Coroutine[Any, Any, Any]) -> "asyncio.Task[Any]":
+        """Run work that the end of the process waits for. Its error is for the tasks that await it."""
+        task = asyncio.create_task(work)
+        task.add_done_callback(_retrieve_error)
+        self.running.keep(task)
+        return task
+
+    def record_heartbeat(self, run: Run) -> None:
+        """Tell the other replicas that the tool is still at work."""
+        heartbeats = self.calls.ledger(ledgers.heartbeats(CallRef(run.call_id, run.incarnation)))
+        self.spawn(heartbeats.append(Heartbeat(), keep_ms=run.tool.quiet_ms))
+
+
+def _retrieve_error(ended: "asyncio.Task[Any]") -> None:
+    """Without this, asyncio logs the error of a task that nobody has awaited."""
+    if not ended.cancelled():
+        ended.exception()

@@ -1,0 +1,394 @@
+"""The steps of a compensation, from its dispatch to the OK.
+
+1. A finishing call first waits for its answer: see `finishing.keeper`. If it is kept, nothing is undone.
+2. Close the call's ledgers. From then on its tool cannot start, and neither can an inner call.
+3. Take back its inner calls, newest first.
+4. Remove its own effect, as `rules` says. The compensation stays open while a request may still land. A late answer
+   begins a new epoch, whose compensation takes over.
+"""
+
+import asyncio
+import math
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from functools import partial
+
+from epochfence.calls.call_log import KEEP_WHILE_UNDONE_MS, CallLog, kind_of
+from epochfence.calls.caretaker import Caretaker
+from epochfence.calls.finishing.keeper import Keeper
+from epochfence.calls.finishing.ledger import TriesLedger, first_try
+from epochfence.calls.finishing.opened_call import OpenedCall, pause_ms
+from epochfence.calls.finishing.rules import quiet_ms
+from epochfence.calls.identity import raise_newest_run
+from epochfence.calls.labels import of_user
+from epochfence.calls.request import Services
+from epochfence.calls.runs import Happened, Phase
+from epochfence.calls.taking_back import Rollbacks, WhyNotUndone
+from epochfence.calls.tools import CannotUndoNow, Effect, PersonNeeded, Tool, UndoFailedError
+from epochfence.calls.undoing import rules
+from epochfence.calls.undoing.rules import Action, Removal, Stage
+from epochfence.calls.undoing.turns import Turns
+from epochfence.calls.unfinished import UnfinishedCall, target_of
+from epochfence.clients import spans
+from epochfence.clients.compensator import CompensationRun
+from epochfence.clients.handlers import NoEffect
+from epochfence.clients.outcomes import Escalated
+from epochfence.clients.round_trip import again_and_again
+from epochfence.clients.token import FenceToken
+from epochfence.errors import LogError
+from epochfence.protocol.conventions import ledgers
+from epochfence.protocol.conventions.finishing import is_finishing
+from epochfence.protocol.conventions.ledgers import CallRef, Start
+from epochfence.protocol.conventions.relations import CLAIMS, KEY, KEY_RUN, LINEAGE, ROLLBACK, TRANSACTION, is_undo
+from epochfence.protocol.conventions.remarks import Why
+from epochfence.protocol.conventions.right_to_start import HOLD_MAX_MS
+from epochfence.protocol.conventions.tries import Ending, Tries
+from epochfence.system.asyncio_compat import timeout
+
+_OTHERS_OK_MS = 3_000
+"""Time for the OK of the process that has run the last undo. A second OK would be reported as a broken promise."""
+_ASK_AGAIN_MS = 1_000
+_FUNCTIONS_AT_ONCE = 64
+
+
+@dataclass(frozen=True, slots=True)
+class UndoneCall:
+    """The call whose effect a compensation removes. For a success, the compensation is that of its undo call."""
+
+    ref: CallRef
+    effect: Effect
+    labels: dict[str, str]
+    occurred_ms: int
+    may_have_inner_calls: bool = True
+
+    @property
+    def lineage(self) -> str:
+        """The name of the call in the ledger of its inner calls."""
+        return self.labels.get(LINEAGE, str(self.ref))
+
+
+class Undoing:
+    """Runs the compensations of an agent's tools. `undo` is the compensator's function."""
+
+    def __init__(self, services: Services, tools: dict[str, Tool], caretaker: Caretaker, rollbacks: Rollbacks) -> None:
+        self._services = services
+        self._calls = services.calls
+        self._tools = tools
+        self._caretaker = caretaker
+        self._rollbacks = rollbacks
+        self._functions = asyncio.Semaphore(_FUNCTIONS_AT_ONCE)
+
+    async def undo(self, run: CompensationRun) -> None:
+        """Return when the call's effect is absent. Raises the error of the tool's undo, PersonNeeded and NoAnswer."""
+        try:
+            await again_and_again(partial(self._compensate, run))
+        except UndoFailedError as failed:
+            raise failed.args[0] from None
+        except PersonNeeded as error:
+            call = self._caretaker.live(run)
+            if error.reason != Why.NO_UNDO:
+                compensated = CallRef(run.call_id, run.token.incarnation)
+                await again_and_again(partial(self._calls.record_refusal, compensated, run.token.epoch, error.reason))
+            call.is_refused = True
+            raise
+
+    async def _compensate(self, run: CompensationRun) -> None:
+        is_escalated = self._caretaker.live(run).is_escalated
+        if is_escalated and await self._calls.refusal(Escalated(run.call_id, *run.token)) is not None:
+            self._caretaker.leave_to_a_person(run)
+        undone = await self._read_success(run) if is_undo(run.call_id) else await _read_given_up(self._calls, run)
+        tool = self._tools[run.tool]
+        await Compensation(self._services, self._caretaker, self._rollbacks, self._functions, run, tool, undone).run()
+
+    async def _read_success(self, run: CompensationRun) -> UndoneCall:
+        success = await self._services.taking_back.success_undone_by(CallRef(run.call_id, run.token.incarnation))
+        if success is None:
+            raise PersonNeeded(WhyNotUndone.FORGOTTEN.value)
+        state, call, may_have_inner_calls = success
+        # A fence guard compares the tokens of one call_id. The undo's token must be above that of the success.
+        token = FenceToken(state.incarnation, state.epoch + run.token.epoch)
+        effect = _effect_of(replace(run, call_id=state.call_id, token=token, evidence=state.payload), call.labels)
+        ref = CallRef(state.call_id, state.incarnation)
+        return UndoneCall(ref, effect, call.labels, call.occurred_at_ms, may_have_inner_calls)
+
+
+async def _read_given_up(calls: CallLog, run: CompensationRun) -> UndoneCall:
+    ref = CallRef(run.call_id, run.token.incarnation)
+    try:
+        call = await calls.tool_call(*ref)
+    except LogError:  # the log has deleted a very old ToolCall
+        return UndoneCall(ref, _effect_of(run, {}), {}, 0)
+    return UndoneCall(ref, _effect_of(run, call.labels), call.labels, call.occurred_at_ms)
+
+
+def _effect_of(run: CompensationRun, labels: dict[str, str]) -> Effect:
+    key = run.call_idempotency_key
+    return Effect(run.call_id, run.arguments or b"", key, run.evidence, None, of_user(labels), True, run)
+
+
+class Compensation:
+    """One try of the compensation `run`, which removes the effect of `undone`."""
+
+    def __init__(
+        self,
+        services: Services,
+        caretaker: Caretaker,
+        rollbacks: Rollbacks,
+        functions: asyncio.Semaphore,
+        run: CompensationRun,
+        tool: Tool,
+        undone: UndoneCall,
+    ) -> None:
+        self._services = services
+        self._calls = services.calls
+        self._caretaker = caretaker
+        self._rollbacks = rollbacks
+        self._functions = functions
+        self._run = run
+        self._tool = tool
+        self._undone = undone
+        self._effect = undone.effect
+        self._start: Start | None = None
+        """The claims and the old state of a call with resources."""
+        self._tries: Tries | None = None
+        """The final state of the tries of a finishing call."""
+        self._is_found = False
+        self._looks = 0
+        self._look_at_ms: int | None = 0
+
+    async def run(self) -> None:
+        """Return when the OK may be sent."""
+        if is_finishing(self._undone.labels):
+            self._tries = await self._end_finishing()
+        own_run = self._services.unfinished.runs.get(self._run.call_id)
+        if own_run is not None:
+            own_run.meets(Happened.GIVEN_UP)
+        has_started = await self._close_start()
+        turns = self._new_turns()
+        kind = kind_of(self._effect.call_id)
+
+        inner_refusal = None
+        if kind == ROLLBACK:
+            await self._rollbacks.compensate(self._run.call_id, self._run.arguments)
+        elif self._undone.may_have_inner_calls and (has_started or LINEAGE in self._undone.labels):
+            inner_refusal = await self._take_back_inner_calls([] if own_run is None else own_run.inner)
+        if has_started and kind not in (ROLLBACK, TRANSACTION):
+            await self._remove_effect(turns)
+        if inner_refusal is not None:
+            await turns.until_written()  # the refusal is the next entry of the same ledger
+            raise inner_refusal
+        await self._wait_before_ok(turns)
+
+    def _new_turns(self) -> Turns:
+        claim_resources = None
+        if self._start is not None and self._start.claims:
+            compensated = CallRef(self._run.call_id, self._run.token.incarnation)
+            claim_again = self._services.resources.claim_again
+            claim_resources = partial(
+                claim_again, compensated, self._undone.ref, self._start.claims, self._tool.quiet_ms
+            )
+        return Turns(self._calls, self._caretaker, self._functions, self._run, self._tool, claim_resources)
+
+    def _opened_ms(self, call: UnfinishedCall) -> int:
+        """The log's time of the opening, or the latest that it can have been."""
+        if call.opened_ms is None or is_undo(self._run.call_id):
+            return self._undone.occurred_ms + HOLD_MAX_MS
+        return call.opened_ms
+
+    # ---- 1. to 3. ---------------------------------------------------------------------------------------------------
+
+    async def _end_finishing(self) -> Tries:
+        call = self._caretaker.live(self._run)
+        ledger = TriesLedger(self._calls, self._undone.ref, first_try(self._opened_ms(call), call.timeouts_ms[0]))
+        if is_undo(self._run.call_id):
+            return (await ledger.read()).tries
+        opened = OpenedCall(self._calls, self._tool, self._undone.ref, ledger, CLAIMS in self._undone.labels)
+        keeper = Keeper(self._caretaker, self._services.unfinished, opened, self._run, self._undone.lineage)
+        return await keeper.keep_or_let_undo(self._effect)
+
+    async def _close_start(self) -> bool:
+        """Let the tool not start any more. Returns whether it may have started."""
+        if CLAIMS in self._undone.labels:
+            starts = self._calls.ledger(ledgers.start(self._undone.ref))
+            start = await starts.newest(await starts.close(keep_ms=KEEP_WHILE_UNDONE_MS))
+            if start is None and (self._effect.answer is not None or self._may_be_forgotten()):
+                raise PersonNeeded("the log has forgotten the state before the call")
+            if start is None:
+                return False
+            self._start = start.entry
+            self._effect = replace(self._effect, before=start.entry.before)
+        return self._own_phase() is not Phase.NOT_STARTED
+
+    def _own_phase(self) -> Phase | None:
+        """The phase of the call's tool, if this process has run its only try."""
+        own_run = self._services.unfinished.runs.get(self._run.call_id)
+        has_several_tries = self._tries is not None and self._tries.begun > 1
+        return None if own_run is None or has_several_tries else own_run.phase
+
+    def _may_be_forgotten(self) -> bool:
+        """Whether a ledger of the call can have been forgotten. Then an empty one proves nothing."""
+        age_ms = self._calls.now_ms() - self._undone.occurred_ms
+        return age_ms > self._calls.surely_remembered_ms + self._tool.quiet_ms
+
+    async def _take_back_inner_calls(self, known_here: list[str]) -> PersonNeeded | None:
+        """Returns the refusal if an inner call still has its effect."""
+        call = self._services.unfinished.calls.get(self._run.call_id)
+        # The first try may have removed the reason of a refusal. More tries would only repeat the alarms.
+        asks_again = call is None or not call.is_refused or call.failures <= 1
+        inner = await self._services.taking_back.inner_calls(self._undone.lineage, known_here, asks_again=asks_again)
+        if inner.is_empty and kind_of(self._effect.call_id) == TRANSACTION and self._may_be_forgotten():
+            return PersonNeeded("the log has forgotten its calls")
+        return inner.refusal
+
+    # ---- 4. the call's own effect -----------------------------------------------------------------------------------
+
+    async def _remove_effect(self, turns: Turns) -> None:
+        done = 0
+        while True:
+            step = rules.next_step(self._removal(done))
+            if step.action is Action.DONE:
+                return
+            if step.action is Action.ASK_A_PERSON:
+                raise PersonNeeded(Why.NO_UNDO.value)
+            await self._refuse_after_equal_call()
+            if step.action is Action.WAIT:
+                await self._caretaker.pause(self._run, step.until_ms, step.last_ms)
+            elif step.action is Action.LOOK:
+                await self._look()
+            elif await self._try_stage(turns, step.stage):
+                done = step.stage
+            else:
+                await self._caretaker.pause(self._run, self._calls.now_ms() + _ASK_AGAIN_MS, math.inf)
+
+    def _removal(self, done: int) -> Removal:
+        call, tool = self._caretaker.live(self._run), self._tool
+        given_up_ms = call.given_up_ms or 0
+        timeout_ms, longest_ms = call.timeouts_ms
+        deadline_ms = min(self._opened_ms(call) + longest_ms, given_up_ms + timeout_ms)
+        # Another start of an idempotent tool may have an effect, unless a ledger counts the tries.
+        is_only_start = not tool.idempotent or self._tries is not None
+        removal = Removal(
+            now_ms=self._calls.now_ms(),
+            has_undo=tool.undo is not None,
+            has_lookup=tool.lookup is not None,
+            settle_ms=tool.settle_ms,
+            deadline_ms=deadline_ms,
+            linger_until_ms=min(deadline_ms, given_up_ms) + tool.linger_ms if tool.linger_ms else 0,
+            ended_ms=call.heard_ms,
+            has_answer=self._effect.answer is not None,
+            had_no_effect=call.had_no_effect or (is_only_start and self._own_phase() is Phase.NO_EFFECT),
+            is_found=self._is_found,
+            look_at_ms=self._look_at_ms,
+            done=done,
+            head_start_ms=self._caretaker.head_start_ms(call),
+        )
+        return removal if self._tries is None else self._with_tries(removal, self._tries)
+
+    def _with_tries(self, removal: Removal, tries: Tries) -> Removal:
+        """For a finishing call, the ledger of its tries says how long a request can land."""
+        has_other_requests = not removal.has_answer or (tries.begun > 1 and self._tool.idempotent)
+        is_absent = tries.ending is Ending.ABSENT and not self._follows_late_result()
+        return replace(
+            removal,
+            deadline_ms=0,
+            other_tries_land_ms=quiet_ms(tries, removal.settle_ms) if has_other_requests else 0,
+            had_no_effect=removal.had_no_effect or is_absent,
+        )
+
+    def _follows_late_result(self) -> bool:
+        """Only a late Result that tells of an effect gives a compensation a second key."""
+        return not self._run.idempotency_key.endswith(":compensate")
+
+    async def _refuse_after_equal_call(self) -> None:
+        """An equal call may have come before a late answer. Raises PersonNeeded if the undo could remove its effect."""
+        run = self._run
+        if self._start is not None or is_undo(run.call_id) or not self._follows_late_result():
+            return
+        target = target_of(self._tool, run.arguments)
+        if target is None:
+            return
+        later_calls = self._services.unfinished.equal_calls_since(run.call_id, target, self._undone.occurred_ms)
+        equal_calls = self._calls.ledger(ledgers.equal(*target))
+        async for equal in equal_calls.newest_first(await equal_calls.head()):
+            if equal.at_ms < self._undone.occurred_ms or equal.entry.call_id == run.call_id:
+                break
+            later_calls.append(equal.entry.call_id)
+        self._caretaker.live(run)
+        for later in later_calls:
+            if await self._calls.has_effect(later) is not False:
+                raise PersonNeeded(f"an equal call was made since ({later}), and the undo could remove its effect")
+
+    async def _look(self) -> None:
+        """Ask `lookup` whether the effect has landed. The last stage asks again, so an error does not matter here."""
+        assert self._tool.lookup is not None
+        is_refused = False
+        with suppress(Exception):
+            try:
+                async with timeout(self._tool.timeout_ms / 1000):
+                    self._is_found = await self._tool.lookup(replace(self._effect, is_last=False)) is not None
+            except NoEffect:
+                is_refused = True
+        self._looks += 1
+        self._look_at_ms = None if is_refused else self._calls.now_ms() + pause_ms(self._tool, self._looks)
+
+    async def _try_stage(self, turns: Turns, stage: Stage) -> bool:
+        """Do a stage. Returns False if this process cannot run the undo now: see `Tool.can_undo`."""
+        can_undo = self._tool.can_undo
+        with suppress(CannotUndoNow):
+            if can_undo is None or await can_undo(self._effect, self._run.call_id):
+                await turns.do_stage(stage, partial(self._run_undo, is_last=stage is Stage.LAST))
+                return True
+        return False
+
+    async def _run_undo(self, *, is_last: bool) -> None:
+        tool = self._tool
+        effect = replace(self._effect, is_last=is_last)
+        with spans.span("undo", tool.name, of_call=self._undone.labels, call_id=effect.call_id):
+            try:
+                effect = await self._with_lost_answer(effect)
+            except NoEffect:
+                return
+            if tool.undo is None and effect.answer is not None:
+                raise PersonNeeded(Why.NO_UNDO.value)
+            if tool.undo is None:
+                return
+            try:
+                await tool.undo(effect)
+            except PersonNeeded:
+                if is_last:
+                    raise
+
+    async def _with_lost_answer(self, effect: Effect) -> Effect:
+        """The effect with the answer that `lookup` finds. Raises NoEffect for a refusal that it finds."""
+        if effect.answer is not None or self._tool.lookup is None:
+            return effect
+        try:
+            answer = await self._tool.lookup(effect)
+        except NoEffect:
+            if self._tries is None or self._tries.begun == 1:
+                raise
+            return effect  # the refusal of a later try says nothing about the first
+        except Exception:
+            if self._tool.undo is None:
+                raise
+            return effect  # an undo can do without the answer
+        self._look_at_ms = None if answer is not None else self._calls.now_ms() + pause_ms(self._tool, 0)
+        return replace(effect, answer=answer)
+
+    # ---- the end ----------------------------------------------------------------------------------------------------
+
+    async def _wait_before_ok(self, turns: Turns) -> None:
+        """Wait for what is left before the OK, and let one process send it."""
+        await turns.do_stage(Stage.LAST, None)
+        if self._start is not None:
+            await self._pause_until(turns.doubt_until_ms)  # a failed try of the undo may still land
+        labels = self._undone.labels
+        if KEY in labels:
+            await raise_newest_run(self._calls, labels[KEY], int(labels[KEY_RUN]) + 1)
+        if not turns.has_run_last:
+            await self._pause_until(self._calls.now_ms() + _OTHERS_OK_MS)
+        self._caretaker.live(self._run)
+
+    async def _pause_until(self, until_ms: int) -> None:
+        while self._calls.now_ms() < until_ms:
+            await self._caretaker.pause(self._run, until_ms)

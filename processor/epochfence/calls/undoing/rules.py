@@ -1,0 +1,144 @@
+"""The rules for removing the effect of a given-up call. Nothing here reads a clock or the log.
+
+1. A call that certainly had no effect needs no undo.
+2. If the tool has answered, its effect is there, and one undo removes it.
+3. Otherwise a request may still land. The undo runs at once, and a last time when no request can land any more.
+4. It runs once in between: when `lookup` finds the effect, or `settle` after the tool has raised.
+5. A tool without an undo needs a person, unless `lookup` finds nothing at the time of the last undo.
+
+Each run of the undo is a *stage*, and one process at a time runs a stage: see `next_turn`.
+"""
+
+from dataclasses import dataclass
+from enum import Enum, IntEnum, auto
+from typing import NamedTuple
+
+from epochfence.protocol.conventions.ledgers import UndoTurn
+from epochfence.protocol.conventions.tries import BARS_OLDER_REPLICAS
+
+_WORTH_A_STAGE_MS = 5_000
+
+
+class Stage(IntEnum):
+    """The runs of an undo. The numbers are stored in the ledger of its turns."""
+
+    AT_ONCE = 1
+    BETWEEN = 2
+    LAST = 3
+
+
+@dataclass(frozen=True, slots=True)
+class Removal:
+    """What a process knows about the effect that it is to remove. Times are the log's."""
+
+    now_ms: int
+    has_undo: bool
+    has_lookup: bool
+    settle_ms: int
+    deadline_ms: int
+    """The tool may have sent a request until this time."""
+    linger_until_ms: int = 0
+    """The first undo waits until this time for a tool that has not ended."""
+    ended_ms: int | None = None
+    """The time at which the tool has raised or answered."""
+    other_tries_land_ms: int = 0
+    """A request of another try of a finishing call may land until this time."""
+    has_answer: bool = False
+    had_no_effect: bool = False
+    is_found: bool = False
+    """Whether `lookup` has found the effect since the first undo."""
+    look_at_ms: int | None = None
+    """The time of the next lookup between the stages. None if another lookup cannot help."""
+    done: int = 0
+    """The newest stage that is done."""
+    head_start_ms: int = 0
+    """Time that is left to the process which has made the call."""
+
+
+class Action(Enum):
+    """What a process does next about an effect."""
+
+    DONE = auto()
+    ASK_A_PERSON = auto()
+    RUN = auto()
+    LOOK = auto()
+    WAIT = auto()
+
+
+class NextStep(NamedTuple):
+    """An action. RUN has its `stage`. WAIT lasts until `until_ms`, and the last stage is due at `last_ms`."""
+
+    action: Action
+    stage: Stage = Stage.LAST
+    until_ms: int = 0
+    last_ms: int = 0
+
+
+def next_step(removal: Removal) -> NextStep:
+    """The next step towards an absent effect."""
+    if (removal.had_no_effect and not removal.has_answer) or removal.done == Stage.LAST:
+        return NextStep(Action.DONE)
+    if not removal.has_undo and (not removal.has_lookup or removal.has_answer or removal.is_found):
+        return NextStep(Action.ASK_A_PERSON)
+    times = due_times(removal)
+    due = max((stage for stage, at_ms in times.items() if at_ms <= removal.now_ms), default=None)
+    if due is not None and due > removal.done:
+        return NextStep(Action.RUN, due)
+    until_ms = min(at_ms for at_ms in times.values() if at_ms > removal.now_ms)
+    if removal.look_at_ms is not None and _is_worth_a_look(removal):
+        if removal.look_at_ms <= removal.now_ms:
+            return NextStep(Action.LOOK)
+        until_ms = min(until_ms, removal.look_at_ms)
+    return NextStep(Action.WAIT, until_ms=until_ms, last_ms=times[Stage.LAST])
+
+
+def _is_worth_a_look(removal: Removal) -> bool:
+    if not removal.has_lookup or removal.has_answer:
+        return False
+    return removal.done == Stage.AT_ONCE or not removal.has_undo
+
+
+def due_times(removal: Removal) -> dict[Stage, int]:
+    """The stages of the undo, each with its time. 0 means at once, for every process."""
+    times = {}
+    if removal.has_answer:
+        times[Stage.AT_ONCE] = 0
+        times[Stage.LAST] = removal.other_tries_land_ms
+    else:
+        first_ms = removal.linger_until_ms if removal.ended_ms is None else 0
+        quiet_ms = max(removal.deadline_ms, removal.ended_ms or 0) + removal.settle_ms
+        times[Stage.LAST] = max(quiet_ms, removal.other_tries_land_ms, first_ms)
+        if removal.has_undo:
+            times[Stage.AT_ONCE] = first_ms
+        if removal.has_undo and removal.is_found:
+            times[Stage.BETWEEN] = 0
+        elif removal.has_undo and removal.ended_ms is not None:
+            settled_ms = removal.ended_ms + removal.settle_ms
+            if settled_ms + _WORTH_A_STAGE_MS < times[Stage.LAST]:
+                times[Stage.BETWEEN] = settled_ms
+    return {stage: at_ms and at_ms + removal.head_start_ms for stage, at_ms in times.items()}
+
+
+# ---- turns ----------------------------------------------------------------------------------------------------------
+
+
+class TurnState(Enum):
+    """Whether a process may run a stage now."""
+
+    DONE = auto()
+    """A process has run this stage, or a later one."""
+    TAKEN = auto()
+    FREE = auto()
+
+
+def next_turn(newest: UndoTurn, key: str, stage: Stage, now_ms: int) -> tuple[TurnState, UndoTurn]:
+    """The state of a stage by the newest entry of the turns, and the entry on which a new turn builds.
+
+    A late answer gives the compensation a new `key`, and its stages begin again.
+    """
+    done = newest.done if newest.key == key else 0
+    turn = UndoTurn(key, done, newest.doubt_until_ms)
+    if done >= stage:
+        return TurnState.DONE, turn
+    is_leased = now_ms < newest.runs_until_ms < BARS_OLDER_REPLICAS.runs_until_ms
+    return (TurnState.TAKEN if is_leased else TurnState.FREE), turn

@@ -1,0 +1,102 @@
+"""The wait of a request for the earlier calls that must be over before its call opens.
+
+- A call with resources waits for the calls that hold them: see `resources`.
+- A call with `alone_on` waits for all unfinished calls with these targets.
+- Any other call waits for an equal call that is given up, because the undo of that call could remove its effect. It
+  also waits for an equal call of its conversation whose process may have died.
+"""
+
+import asyncio
+from contextlib import aclosing
+
+from epochfence.calls.call_log import is_over
+from epochfence.calls.request import Request, Services
+from epochfence.calls.resources import BusyError, Free, Turn
+from epochfence.calls.unfinished import as_target, target_of
+from epochfence.clients.outcomes import Escalated
+from epochfence.protocol.conventions.ledgers import as_label
+from epochfence.protocol.conventions.relations import CONVERSATION
+
+
+class Waiting:
+    """The wait of one request. Call `leave` when its call has claimed its resources or has ended."""
+
+    def __init__(self, services: Services, request: Request) -> None:
+        self._calls = services.calls
+        self._unfinished = services.unfinished
+        self._request = request
+        self._turn = Turn(services.resources, request.resources, request.outer)
+        self.follows_an_undo = False
+        """Whether an equal call was undone before this one."""
+
+    def leave(self) -> None:
+        """Let the next call of this process go on."""
+        self._turn.leave()
+
+    async def take_turn(self, call_id: str, until_s: float | None) -> list[Free] | None:
+        """Return the resources of the call, once no call is in its way. Raises BusyError at `until_s`.
+
+        If `until_s` is None, this does not wait, and returns None if a call is in the way.
+        """
+        if self._request.alone_on and not await self._wait_until_alone(call_id, until_s):
+            return None
+        if self._request.resources or self._request.alone_on:
+            return await self._turn.take(until_s)
+        while (earlier := await self._equal_call_in_the_way(call_id)) is not None:
+            if until_s is None:
+                return None
+            await self._wait_for_last_undo(earlier, until_s)
+        return []
+
+    async def _wait_until_alone(self, call_id: str, until_s: float | None) -> bool:
+        """Wait for the calls with a target of `alone_on`. The open ones of this process stand in a queue."""
+        targets = [as_target(self._request.tool, named) for named in self._request.alone_on]
+        scope, digest = targets[0]
+        if not await self._turn.join((digest.hex(), scope), until_s):
+            return False
+        while True:
+            unfinished = [other for target in targets for other in self._unfinished.with_target(target)]
+            earlier = [other for other in unfinished if other != call_id]
+            if not earlier:
+                return True
+            if until_s is None:
+                self._turn.leave()
+                return False
+            await self._wait_for_last_undo(earlier[0], until_s)
+
+    async def _equal_call_in_the_way(self, call_id: str) -> str | None:
+        if not self._unfinished.has_targets:
+            return None
+        for other in self._unfinished.with_target(target_of(self._request.tool, self._request.arguments)):
+            if other != call_id and await self._is_in_the_way(other):
+                return other
+        return None
+
+    async def _is_in_the_way(self, call_id: str) -> bool:
+        """Whether an equal call is given up, or is open in this conversation. Its process may have died."""
+        call = self._unfinished.calls.get(call_id)
+        if call is None or call.given_up_ms is not None:
+            return True
+        run = self._unfinished.runs.get(call_id)
+        if run is not None:
+            return run.is_given_up
+        if self._calls.now_ms() >= (call.opened_ms or 0) + call.timeouts_ms[0]:
+            return True
+        opening = await self._calls.tool_call(call_id, call.token.incarnation)
+        conversation = self._request.conversation
+        return conversation is not None and opening.labels.get(CONVERSATION) == as_label(conversation)
+
+    async def _wait_for_last_undo(self, call_id: str, until_s: float) -> None:
+        """Wait until an equal call is over. A tool that still runs here will cause another undo."""
+        run = self._unfinished.runs.get(call_id)
+        if run is not None and run.task is not None and run.is_at_work:
+            await asyncio.wait([run.task], timeout=max(until_s - asyncio.get_running_loop().time(), 0))
+        async with aclosing(self._calls.states(call_id, until_s)) as states:
+            async for state in states:
+                if is_over(state) or (isinstance(state, Escalated) and await self._calls.refusal(state)):
+                    break  # no undo follows one that was refused
+            else:
+                if call_id in self._unfinished.calls:
+                    raise BusyError(call_id)
+        self._unfinished.drop_target(call_id)
+        self.follows_an_undo = True

@@ -1,0 +1,69 @@
+"""The ledger `tries/<call>` of a finishing call. A call that answers in time has no entry.
+
+Each entry is the whole state, and is appended with an expected count. So the ledger orders all that replicas do about
+the call: one of them starts the next try, and a call is either kept or undone, never both.
+"""
+
+from dataclasses import dataclass
+from enum import StrEnum
+from typing import Any, Self
+
+from epochfence.protocol.conventions.ledgers import CallRef, Fields, Ledger, UndoTurn
+
+FIRST_LEASE = -1
+"""As `runs_until_ms`: the first try has the lease that it had without an entry. The writer did not know the timeout."""
+
+BARS_OLDER_REPLICAS = UndoTurn(runs_until_ms=2**62)
+"""The first entry in the call's ledger `undos`, written before the first entry of its tries.
+
+It is a turn that never ends. Version 0.3.0 does not know finishing, and it runs no undo during another process's turn.
+"""
+
+
+class Ending(StrEnum):
+    """The end of the finishing. After it no try begins."""
+
+    KEPT = "kept"
+    """An answer came after the fence, and the effect stays."""
+    ABSENT = "absent"
+    """No try has had an effect, and none can still have one."""
+    DROPPED = "dropped"
+    """The doubt cannot be ended. The call is undone, or it needs a person."""
+    TAKEN_BACK = "taken back"
+    """The effect is not wanted any more. The call is undone, or it needs a person."""
+
+
+@dataclass(frozen=True, slots=True)
+class Tries:
+    """The tries of a call. Times are the log's."""
+
+    begun: int = 1
+    """The number of the newest try."""
+    runs_until_ms: int = 0
+    """The end of the lease of a try that runs, or 0 if no try runs. Its process renews the lease."""
+    lands_until_ms: int = 0
+    """A request of a try that has ended, or has lost its lease to another try, may land until this time."""
+    ending: Ending | None = None
+    answer_seq: int | None = None
+    """For KEPT: the `seq` of the decision whose dispatch has the answer."""
+
+    def to_fields(self) -> dict[str, Any]:
+        """The JSON object that is stored."""
+        return {
+            "begun": self.begun,
+            "runs_until_ms": self.runs_until_ms,
+            "lands_until_ms": self.lands_until_ms,
+            "ending": self.ending,
+            "answer_seq": self.answer_seq,
+        }
+
+    @classmethod
+    def from_fields(cls, fields: Fields) -> Self:
+        """Read a stored entry."""
+        ending = None if fields["ending"] is None else Ending(fields["ending"])
+        return cls(fields["begun"], fields["runs_until_ms"], fields["lands_until_ms"], ending, fields["answer_seq"])
+
+
+def tries(call: CallRef) -> Ledger[Tries]:
+    """The ledger of a call's tries."""
+    return Ledger(f"tries/{call}", Tries.from_fields)
