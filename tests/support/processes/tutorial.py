@@ -16,8 +16,8 @@ def blocks(text, language):
     return re.findall(rf"^```{language}\n(.*?)^```$", text, re.MULTILINE | re.DOTALL)
 
 
-(README_EXAMPLE,) = blocks(README, "python")
-(README_OUTPUT,) = blocks(README, "text")
+README_EXAMPLE, README_FINISHING = blocks(README, "python")
+README_OUTPUT, README_FINISHING_OUTPUT = blocks(README, "text")
 
 
 def assert_output_of_the_readme(printed):
