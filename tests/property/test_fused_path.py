@@ -117,6 +117,30 @@ def test_late_successes_that_look_usual_and_are_not() -> None:
     assert both.fell_back == 1
 
 
+@pytest.mark.parametrize(
+    ("labels", "fell_back"),
+    [
+        (b"\x01\x08\x02a\x02b\x00", 1),  # a block with a negative count and its size, as Go's hamba/avro writes it
+        (b"\x02\x02a\x02b\x02\x02c\x02d\x00", 1),  # two blocks
+        (b"\x04\x02a\x02b\x02a\x02c\x00", 0),  # one name twice
+    ],
+)
+def test_labels_in_the_other_forms_of_an_avro_map_open_the_call(labels: bytes, fell_back: int) -> None:
+    record, both = arrived(call(labels={"a": "b"})), BothPaths(Parameters())
+    both.decide(record._replace(value=record.value.removesuffix(b"\x02\x02a\x02b\x00") + labels), 5)
+    both.commit()
+    assert (OUTPUTS.decision(both.decisions[0]).verdict, both.fell_back) == ("OPEN", fell_back)
+
+
+@pytest.mark.parametrize("number", [-113, 2**62 - 1, -(2**62), 2**62, 2**63 - 1, -(2**63)])
+def test_numbers_at_the_limits_of_machine_code(number: int) -> None:
+    """mypyc marks an error with -113, and changes its form of an int at 62 bits."""
+    both = BothPaths(Parameters())
+    for event in (call(occurred_at_ms=number), timeout(1), result(1, occurred_at_ms=number), compensation(2)):
+        both.decide(arrived(event), number)
+    both.commit(0)
+
+
 def test_each_end_of_a_doubt_is_counted_on_both_paths() -> None:
     archive, both = doubts.staged(), BothPaths(Parameters())
     for at in (decision.input for decision in archive.decisions()):
