@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 import typer
 
-from epochfence.cli import resolve
 from epochfence.cli.main import VERBS, app
+from epochfence.operations import resolving
 from tests.support.processes.verbs import command_line, environment
 
 pytestmark = pytest.mark.cold_start
@@ -145,7 +145,7 @@ def test_a_user_id_without_a_name_is_no_error(monkeypatch: pytest.MonkeyPatch) -
     for name in ("LOGNAME", "USER", "LNAME", "USERNAME"):
         monkeypatch.delenv(name, raising=False)
     monkeypatch.setattr(pwd, "getpwuid", nobody)
-    assert resolve._user() == f"with the user id {os.getuid()}"
+    assert resolving.user_name() == f"with the user id {os.getuid()}"
 
 
 @pytest.mark.parametrize(

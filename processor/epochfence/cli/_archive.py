@@ -2,7 +2,7 @@
 
 import logging
 import os
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from contextlib import suppress
 from pathlib import Path
 from typing import Annotated
@@ -13,11 +13,13 @@ from epochfence.audit.archive import Archive, archive_of
 from epochfence.audit.export_archive import open_export, with_its_archive
 from epochfence.audit.search import require_known_tool, tools_in
 from epochfence.audit.times import TIME_FORMS, TimeRange, parse_time_ms
+from epochfence.audit.waiting import tools_without_undo
 from epochfence.broker import find_log
-from epochfence.errors import AccessError, UsageError
+from epochfence.errors import AccessError, EpochfenceError, UsageError
 from epochfence.log.choice import options_of
 from epochfence.log.file.paths import is_file
 from epochfence.logger import configure_logs, configure_logs_later
+from epochfence.protocol.records import CallRecord
 from epochfence.settings import load_settings
 from epochfence.stories.sentences import is_named, shell_word
 from epochfence.text.input import CONFIG_VARIABLE, at_home
@@ -104,3 +106,17 @@ def open_cluster(bootstrap_servers: str | None, prefix: str | None) -> Archive:
     else:
         configure_logs()  # librdkafka logs by itself
     return with_its_archive(archive_of(settings, address))
+
+
+def without_undo(records: Iterable[CallRecord], bootstrap_servers: str | None, prefix: str | None) -> set[str]:
+    """The tools of these calls that have no undo, as far as the log may be read."""
+    calls = [(record.tool, record.call_id, record.opened_at_ms) for record in records]
+    return without_undo_at(calls, bootstrap_servers, prefix)
+
+
+def without_undo_at(calls: list[tuple[str, str, int]], bootstrap_servers: str | None, prefix: str | None) -> set[str]:
+    """The same for calls without their records: (tool, call_id, a time in its life)."""
+    try:
+        return tools_without_undo(open_cluster(bootstrap_servers, prefix), calls)
+    except EpochfenceError:
+        return set()

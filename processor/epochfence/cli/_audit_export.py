@@ -10,7 +10,7 @@ from rich.console import Console
 
 from epochfence.audit.export import export as export_topics
 from epochfence.audit.export_manifest import Asked, Manifest
-from epochfence.audit.render.report import asked_for
+from epochfence.audit.render.report_sections import asked_for
 from epochfence.cli import _archive
 from epochfence.cli._archive import Since, Until
 from epochfence.cli._lines import Lines

@@ -14,7 +14,7 @@ from epochfence.call_view.states import state_named
 from epochfence.cli import _archive
 from epochfence.cli._archive import FromDir, Since, Until, log_options, time_range
 from epochfence.cli._options import BootstrapServers, OutcomeOption, Prefix, ToolOption
-from epochfence.cli._stories import print_stories
+from epochfence.cli._print_stories import print_stories
 from epochfence.cli._streams import notify
 from epochfence.errors import EpochfenceError, UsageError
 from epochfence.stories import Story

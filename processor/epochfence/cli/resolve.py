@@ -1,32 +1,29 @@
 """`epochfence resolve`: closes calls whose effect may still stand: undo again, undone by hand, or kept."""
 
 import asyncio
-import getpass
-import os
 from collections import Counter
-from collections.abc import AsyncIterator, Iterable, Sequence
+from collections.abc import Sequence
+from functools import partial
 from typing import Annotated, NamedTuple
 
 import typer
 
 from epochfence.audit.render.words import only_flagged, sentence, standing_effects
 from epochfence.audit.times import TimeRange
-from epochfence.cli._archive import Since, Until, log_options, require_tool, time_range
+from epochfence.cli._archive import Since, Until, log_options, require_tool, time_range, without_undo, without_undo_at
 from epochfence.cli._lines import Lines
 from epochfence.cli._options import BootstrapServers, Prefix, ToolOption
+from epochfence.cli._print_table import call_cells, call_json, header
 from epochfence.cli._streams import notify
-from epochfence.cli.table import call_cells, call_json, header, without_undo, without_undo_at
 from epochfence.clients.connections.opening import connect
-from epochfence.clients.operator import NothingToResolveError, Operator, Resolved, is_what_was_wanted
+from epochfence.clients.operator import Operator
 from epochfence.clients.reading.table import CallInTable
-from epochfence.clients.round_trip import NoSuchCallError
 from epochfence.errors import EpochfenceError, UsageError
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.log.file.database import LogFile
 from epochfence.log.file.paths import path_of
 from epochfence.logger import configure_logs
-from epochfence.protocol.conventions.relations import undo_id
-from epochfence.protocol.decisions import Decision
+from epochfence.operations.resolving import Resolution, ResolvedCalls, Resolver, require_one_tool, user_name
 from epochfence.protocol.records import CallRecord
 from epochfence.settings import Settings, load_settings
 from epochfence.stories import State, state_after
@@ -36,22 +33,14 @@ from epochfence.wire.jsonl import write_decision
 from epochfence.wire.routing import key_of, partition_of
 
 _SHOWN = 50
+_WITH_APPLY = {
+    Resolution.UNDO_AGAIN: "compensates them again",
+    Resolution.DONE: "records that you have undone them",
+    Resolution.KEEP: "records that their effects stay",
+}
 
 
-class Way(NamedTuple):
-    """What the person says: the call is UNDONE or KEPT. BEING_UNDONE asks for the undo again."""
-
-    state: State
-    note: str = ""
-
-    def of(self, operator: Operator, call_id: str) -> AsyncIterator[CommittedDecision]:
-        """Say it about one call. Yields each decision."""
-        if self.state is State.BEING_UNDONE:
-            return operator.compensate_again(call_id)
-        return (operator.keep if self.state is State.KEPT else operator.done)(call_id, self.note)
-
-
-class Chosen(NamedTuple):
+class _Chosen(NamedTuple):
     """Calls chosen by their tool and time, in the log of these options."""
 
     tool: str | None
@@ -115,140 +104,110 @@ def resolve(
         raise UsageError("--done says that the effect is gone, and --keep that it stays: give one of them")
     if note is not None and not done and not keep:
         raise UsageError("--note needs --keep or --done")
-    way = Way(State.KEPT if keep else State.UNDONE if done else State.BEING_UNDONE, note or "")
+    resolution = _resolution(done=done, keep=keep)
     configure_logs()
     if settings.log is not None:
         LogFile(path_of(settings.log)).close()  # refuses a wrong path, where a connection would create an empty log
+    chosen = _Chosen(tool, within, bootstrap_servers, prefix)
     if call_id is None:
-        asyncio.run(_resolve_all(settings, Chosen(tool, within, bootstrap_servers, prefix), way, as_json, apply=apply))
-        return
-    _resolve_one(settings, call_id, way, as_json, bootstrap_servers, prefix)
-
-
-def _resolve_one(
-    settings: Settings, call_id: str, way: Way, as_json: bool, bootstrap_servers: str | None, prefix: str | None
-) -> None:
-    last = asyncio.run(_resolve(settings, call_id, way, as_json)).decision
-    is_kept = way.state is State.KEPT
-    if not (state_after(last) is State.KEPT if is_kept else is_what_was_wanted(last, done=way.state is State.UNDONE)):
-        raise EpochfenceError(
-            f"call {call_id!r} is not resolved: {sentence(last)} Another program may have changed it: "
-            "see `epochfence audit timeline`"
-        )
-    hopeless = set[str]()
-    if way.state is State.BEING_UNDONE:
-        hopeless = without_undo_at([(last.tool or "", last.call_id, last.decided_at_ms)], bootstrap_servers, prefix)
-    if hopeless:
-        last = asyncio.run(_leave_to_a_person(settings, last))
-    if not as_json:
-        state = state_after(last) or way.state
-        Lines().text("the call still needs a person" if state is State.NEEDS_A_PERSON else f"the call is {state}")
-    if way.state is State.BEING_UNDONE:
-        timeline = command("audit timeline", call_id, log_options(bootstrap_servers, prefix))
-        notify(
-            "the undo is only asked for. It runs only if an agent or a compensator with this tool is running. "
-            f"`{timeline}` shows how it ends"
-        )
-        # A warning and no refusal, because the tool may have got an undo since.
-        for name in hopeless:
-            notify(
-                f"{printable(name)} had no undo at its last try. If it still has none, the effect stays. "
-                "Then close it with --done or --keep"
-            )
-
-
-def _user() -> str:
-    """The user's name for the log. In a container, the user id may have no name."""
-    try:
-        return os.environ.get("SUDO_USER") or getpass.getuser()
-    except (KeyError, OSError):
-        return f"with the user id {os.getuid()}"
-
-
-async def _resolve(settings: Settings, call_id: str, way: Way, as_json: bool) -> CommittedDecision:
-    async with connect(settings) as connection:
-        operator = Operator(connection, f"operator {_user()}")
-        try:
-            return await _last(way.of(operator, call_id), as_json)
-        except (NothingToResolveError, NoSuchCallError) as error:
-            try:  # a succeeded call needs a person if the call that undoes it does
-                return await _last(way.of(operator, undo_id(call_id)), as_json)
-            except (NothingToResolveError, NoSuchCallError):
-                raise error from None
-
-
-async def _leave_to_a_person(settings: Settings, again: Decision) -> Decision:
-    async with connect(settings) as connection:
-        return (await Operator(connection, f"operator {_user()}").leave_to_a_person(again)).decision
-
-
-async def _last(decisions: AsyncIterator[CommittedDecision], as_json: bool) -> CommittedDecision:
-    last: CommittedDecision | None = None
-    async for last in decisions:
-        _print_decision(last, as_json)
-    assert last is not None, "each way yields a decision or raises"
-    return last
-
-
-def _print_decision(found: CommittedDecision, as_json: bool) -> None:
-    if as_json:
-        Lines().json(write_decision(found.decision))
+        asyncio.run(_resolve_all(settings, chosen, resolution, note or "", as_json, apply=apply))
     else:
-        Lines().text(printable(f"partition {found.partition} seq {found.decision.seq}: {sentence(found.decision)}"))
+        asyncio.run(_resolve_one(settings, call_id, chosen, resolution, note or "", as_json))
+
+
+def _resolution(*, done: bool, keep: bool) -> Resolution:
+    if keep:
+        return Resolution.KEEP
+    return Resolution.DONE if done else Resolution.UNDO_AGAIN
+
+
+async def _resolve_one(
+    settings: Settings, call_id: str, chosen: _Chosen, resolution: Resolution, note: str, as_json: bool
+) -> None:
+    hopeless = set[str]()
+    async with connect(settings) as connection:
+        operator = Operator(connection, f"operator {user_name()}")
+        last = await Resolver(operator, resolution, note, partial(_print_decision, as_json)).resolve(call_id)
+        if not resolution.is_recorded_by(last):
+            raise EpochfenceError(
+                f"call {call_id!r} is not resolved: {sentence(last)} Another program may have changed it: "
+                "see `epochfence audit timeline`"
+            )
+        if resolution is Resolution.UNDO_AGAIN:
+            call = last.tool or "", last.call_id, last.decided_at_ms
+            hopeless = without_undo_at([call], chosen.bootstrap_servers, chosen.prefix)
+        if hopeless:
+            last = (await operator.leave_to_a_person(last)).decision
+    if not as_json:
+        state = state_after(last) or resolution.value
+        Lines().text("the call still needs a person" if state is State.NEEDS_A_PERSON else f"the call is {state}")
+    if resolution is Resolution.UNDO_AGAIN:
+        _warn_of_open_undo(call_id, hopeless, log_options(chosen.bootstrap_servers, chosen.prefix))
+
+
+def _warn_of_open_undo(call_id: str, hopeless: set[str], log: str) -> None:
+    notify(
+        "the undo is only asked for. It runs only if an agent or a compensator with this tool is running. "
+        f"`{command('audit timeline', call_id, log)}` shows how it ends"
+    )
+    # A warning and no refusal, because the tool may have got an undo since.
+    for name in hopeless:
+        notify(
+            f"{printable(name)} had no undo at its last try. If it still has none, the effect stays. "
+            "Then close it with --done or --keep"
+        )
+
+
+def _print_decision(as_json: bool, committed: CommittedDecision) -> None:
+    decision = committed.decision
+    if as_json:
+        Lines().json(write_decision(decision))
+    else:
+        Lines().text(printable(f"partition {committed.partition} seq {decision.seq}: {sentence(decision)}"))
 
 
 # ---- all of a tool and a time -------------------------------------------------------------------------------------
 
 
-async def _resolve_all(settings: Settings, chosen: Chosen, way: Way, as_json: bool, *, apply: bool) -> None:
+async def _resolve_all(
+    settings: Settings, chosen: _Chosen, resolution: Resolution, note: str, as_json: bool, *, apply: bool
+) -> None:
     async with connect(settings) as connection:
-        operator = Operator(connection, f"operator {_user()}")
+        operator = Operator(connection, f"operator {user_name()}")
         calls = await operator.standing(
             tool=chosen.tool, since_ms=chosen.within.since_ms, until_ms=chosen.within.until_ms
         )
         if chosen.tool is not None and not calls:
             require_tool(chosen.tool, (), chosen.bootstrap_servers, chosen.prefix)
-        again = way.state is State.BEING_UNDONE
-        hopeless = without_undo(calls, chosen.bootstrap_servers, chosen.prefix) if again and calls else set()
+        hopeless = set[str]()
+        if calls and resolution is Resolution.UNDO_AGAIN:
+            hopeless = without_undo(calls, chosen.bootstrap_servers, chosen.prefix)
         if not apply:
-            _show([_in_table(record, connection.partition_count) for record in calls], way, hopeless, as_json)
+            _show([_in_table(record, connection.partition_count) for record in calls], resolution, hopeless, as_json)
             return
         if chosen.tool is not None:
-            _require_one_tool(chosen.tool, calls)
-        call_ids = [record.call_id for record in calls if record.may_stand]
-        resolved = operator.compensate_all_again(call_ids) if again else _one_by_one(operator, call_ids, way)
-        told = [one async for one in _printed(resolved, as_json)]
-        for newest in (one.newest.decision for one in told if one.newest is not None):
-            if newest.tool in hopeless and state_after(newest) is State.BEING_UNDONE:
-                await operator.leave_to_a_person(newest)
-    _sum_up(calls, told, way, hopeless)
+            require_one_tool(chosen.tool, calls)
+        resolver = Resolver(operator, resolution, note, partial(_print_decision, as_json))
+        resolved = await resolver.resolve_all(calls, hopeless)
+    _sum_up(resolved, resolution.goal, hopeless, sum(record.tool in hopeless for record in calls))
 
 
-def _require_one_tool(name: str, calls: Iterable[CallRecord]) -> None:
-    """Two agents may have a tool of this name. A change needs the name that the log has."""
-    tools = sorted({record.tool for record in calls})
-    if len(tools) > 1:
-        raise UsageError(f"--tool {name!r} fits {', '.join(tools[:8])}. Nothing was changed: name one of them")
-
-
-def _sum_up(calls: Sequence[CallRecord], told: Sequence[Resolved], way: Way, hopeless: set[str]) -> None:
-    is_keep = way.state is State.KEPT
-    closed, refused = sum(one.kept if is_keep else one.undone for one in told), [o for o in told if o.newest is None]
-    notify(f"{closed:,} of {len(calls):,} calls are {State.KEPT if is_keep else State.UNDONE}")
-    flagged = sum(not record.may_stand for record in calls)
-    if flagged:
-        notify(only_flagged(flagged))
-    waiting = len(told) - closed - len(refused)
-    if waiting and hopeless:
+def _sum_up(resolved: ResolvedCalls, goal: State, hopeless: set[str], hopeless_calls: int) -> None:
+    notify(f"{resolved.closed:,} of {resolved.chosen:,} calls are {goal}")
+    if resolved.flagged:
+        notify(only_flagged(resolved.flagged))
+    if resolved.waiting and hopeless:
         notify(_no_undo(hopeless))
-    if waiting > sum(record.tool in hopeless for record in calls):
+    if resolved.waiting > hopeless_calls:
         notify(
-            f"{waiting:,} are not {State.KEPT if is_keep else State.UNDONE} yet: check that a compensator for their "
-            "tool is running. `epochfence audit timeline` shows whether it fails"
+            f"{resolved.waiting:,} are not {goal} yet: check that a compensator for their tool is running. "
+            "`epochfence audit timeline` shows whether it fails"
         )
-    if refused:
-        raise EpochfenceError(f"{len(refused):,} calls could not be resolved. The first: {refused[0].why_not}")
-    if closed < len(calls):
+    if resolved.refusals:
+        raise EpochfenceError(
+            f"{len(resolved.refusals):,} calls could not be resolved. The first: {resolved.refusals[0]}"
+        )
+    if resolved.closed < resolved.chosen:
         raise typer.Exit(1)
 
 
@@ -263,7 +222,7 @@ def _in_table(record: CallRecord, partition_count: int) -> CallInTable:
     return CallInTable(partition_of(key_of(record.call_id), partition_count), record)
 
 
-def _show(calls: Sequence[CallInTable], way: Way, hopeless: set[str], as_json: bool) -> None:
+def _show(calls: Sequence[CallInTable], resolution: Resolution, hopeless: set[str], as_json: bool) -> None:
     """Print the chosen calls. Nothing is changed."""
     lines = Lines()
     if as_json:
@@ -286,27 +245,7 @@ def _show(calls: Sequence[CallInTable], way: Way, hopeless: set[str], as_json: b
     if hopeless:
         lines.text(_no_undo(hopeless))
     late = sum(call.record.unsettled or call.record.has_reported_effect for call in calls)
-    if late and way.state is State.UNDONE:
+    if late and resolution is Resolution.DONE:
         lines.text(f"the tool has reported a late effect for {late:,} of them: `epochfence audit find` shows which")
     if any(call.record.may_stand and call.record.tool not in hopeless for call in calls):
-        does = {State.UNDONE: "records that you have undone them", State.KEPT: "records that their effects stay"}
-        lines.text(
-            f"nothing was changed. The same command with --apply {does.get(way.state, 'compensates them again')}"
-        )
-
-
-async def _one_by_one(operator: Operator, call_ids: Iterable[str], way: Way) -> AsyncIterator[Resolved]:
-    for call_id in call_ids:
-        try:
-            found = [found async for found in way.of(operator, call_id)]
-        except EpochfenceError as error:
-            yield Resolved(call_id, None, str(error))
-        else:
-            yield Resolved(call_id, found[-1])
-
-
-async def _printed(resolved: AsyncIterator[Resolved], as_json: bool) -> AsyncIterator[Resolved]:
-    async for one in resolved:
-        if one.newest is not None:
-            _print_decision(one.newest, as_json)
-        yield one
+        lines.text(f"nothing was changed. The same command with --apply {_WITH_APPLY[resolution]}")

@@ -21,10 +21,10 @@ from epochfence.cli._archive import log_options
 from epochfence.cli._lines import Lines
 from epochfence.cli._options import BootstrapServers, Prefix
 from epochfence.cli._streams import notify
-from epochfence.cli.resolve import _user
 from epochfence.clients.connections.opening import connect
 from epochfence.errors import UsageError
 from epochfence.logger import configure_logs
+from epochfence.operations.resolving import user_name
 from epochfence.settings import Settings, load_settings
 from epochfence.stories.sentences import command
 from epochfence.text.printable import printable
@@ -93,7 +93,7 @@ async def _undo(settings: Settings, chosen: Chosen, wait_s: float | None, as_jso
     """
     out, is_asked_for = Lines(), False
     async with connect(settings) as connection:
-        asked = PersonsUndo(CallLog(connection, f"operator {_user()}", _ANSWER_TIMEOUT_MS))
+        asked = PersonsUndo(CallLog(connection, f"operator {user_name()}", _ANSWER_TIMEOUT_MS))
         if chosen.conversation is None:
             await asked.choose_call(chosen.call_id or "")
         else:

@@ -8,8 +8,8 @@ from rich.cells import cell_len
 from rich.text import Text
 
 from epochfence.cli._lines import LINE_CELLS, Cell, broken, cropped, laid_out, moment, size, stacked
+from epochfence.cli._print_table import call_cells, summary
 from epochfence.cli.decisions import decision_cells, decision_notes
-from epochfence.cli.table import call_cells, summary
 from epochfence.clients.reading.table import CallInTable, Standing
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.protocol.decisions import Decision, Dispatch

@@ -49,7 +49,7 @@ ARROWS = {
     "simulation": BELOW,
     "audit": READERS,
     "clients": {"log", *BELOW},
-    "operations": {"engine", *READERS},
+    "operations": {"clients", "engine", *READERS},
     "calls": {"clients", "log", *BELOW},
     "agents": {"calls", "clients", "log", *BELOW},
     "mcp_proxy": {"agents", "calls", "operations", "clients", "broker", "log", *BELOW},

@@ -2,9 +2,10 @@
 
 from collections.abc import Iterator
 
-from epochfence.audit.render.words import mermaid, sentence, shortened
+from epochfence.audit.render.timeline_sections import MomentRow, moment_rows
+from epochfence.audit.render.words import mermaid, shortened
 from epochfence.audit.timeline import Moment, Speaker, Timeline
-from epochfence.protocol.vocabulary import Action, Reason, Verdict
+from epochfence.protocol.vocabulary import Action
 
 _PROCESSOR = "processor"
 _NAME_CHARACTERS = 40
@@ -24,8 +25,8 @@ def _lines(timeline: Timeline) -> Iterator[str]:
         yield f"    participant {speaker}"
     if timeline.lacks is not None:
         yield f"    Note over {_PROCESSOR}: In part: {mermaid(timeline.lacks)}"
-    for moment in timeline.moments:
-        yield from _moment(moment)
+    for row in moment_rows(timeline):
+        yield from _moment(row)
 
 
 def lanes(timeline: Timeline) -> list[Speaker]:
@@ -41,14 +42,12 @@ def receiver(moment: Moment) -> Speaker:
     return _RECEIVERS.get(moment.decision.dispatch.action, Speaker.UNKNOWN)
 
 
-def _moment(moment: Moment) -> Iterator[str]:
-    decision, rejected = moment.decision, moment.decision.verdict is Verdict.REJECT
-    token = "" if moment.token == "none" else f" under {moment.token}"
+def _moment(row: MomentRow) -> Iterator[str]:
+    moment, decision = row.moment, row.moment.decision
     source = "" if moment.source is None else f" by {mermaid(shortened(moment.source, _NAME_CHARACTERS))}"
-    arrow = "-x" if rejected else "->>"
-    yield f"    {moment.speaker}{arrow}{_PROCESSOR}: {mermaid(moment.said + token)}{source}"
-    reason = "" if decision.reason is Reason.NONE else f" {decision.reason}"
-    yield f"    Note over {_PROCESSOR}: seq {decision.seq} {decision.verdict}{reason}<br/>{mermaid(sentence(decision))}"
+    arrow = "-x" if row.is_rejected else "->>"
+    yield f"    {moment.speaker}{arrow}{_PROCESSOR}: {mermaid(row.event)}{source}"
+    yield f"    Note over {_PROCESSOR}: seq {decision.seq} {row.verdict}<br/>{mermaid(row.sentence)}"
     if decision.dispatch is not None:
         tool = mermaid(shortened(decision.dispatch.tool, _NAME_CHARACTERS))
         sent = f"{decision.dispatch.action} in epoch {decision.dispatch.epoch}"

@@ -13,7 +13,8 @@ from functools import cache
 from hashlib import sha256
 from typing import TYPE_CHECKING, Any
 
-from epochfence.audit.render.words import plain, released, sentence, shortened
+from epochfence.audit.render.sections import story_fields
+from epochfence.audit.render.words import plain, released, shortened
 from epochfence.audit.times import duration_words, when
 from epochfence.stories import State, bodies, commands, sentences
 
@@ -70,19 +71,15 @@ def _environment() -> Environment:
         trim_blocks=True,
         undefined=StrictUndefined,
     )
-    environment.globals.update(states=list(State), most_rows=_MOST_ROWS)
+    environment.globals.update(states=list(State), most_rows=_MOST_ROWS, story_fields=story_fields)
     environment.filters.update(
-        answer_of=bodies.answer_of,
-        arguments_of=bodies.arguments_of,
         as_text=bodies.as_text,
         dashed=lambda state: state.replace(" ", "-"),
         duration=duration_words,
-        labels_of=sentences.labels_of,
         lines=_lines,
         next_steps=commands.next_steps,
         released=released,
         roughly=sentences.duration,
-        sentence=sentence,
         shortened=shortened,
         thousands="{:,}".format,
         when=when,

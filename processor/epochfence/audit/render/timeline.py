@@ -7,11 +7,9 @@ from typing import Any, NamedTuple
 
 from epochfence.audit.render.mermaid import lanes, receiver
 from epochfence.audit.render.pages import make_page
+from epochfence.audit.render.timeline_sections import MomentRow, missing_parts, moment_rows
 from epochfence.audit.render.words import shortened
-from epochfence.audit.report import verdict_and_reason
 from epochfence.audit.timeline import Moment, Speaker, Timeline
-from epochfence.audit.times import ALL_TIME, when
-from epochfence.protocol.decisions import Decision
 from epochfence.protocol.vocabulary import Action, Status, Verdict
 from epochfence.wire.jsonl import to_json
 
@@ -22,10 +20,10 @@ def page(timeline: Timeline, *, served: bool = False) -> str:
     rows = list(_rows(timeline, places))
     return make_page(
         "timeline",
-        {"fields": lambda value: list(_flat("", value)), "said": _said, "verdict": _verdict},
+        {"fields": lambda value: list(_flat("", value))},
         served=served,
         timeline=timeline,
-        shown_in_part=_shown_in_part(timeline),
+        missing_parts=missing_parts(timeline),
         width=max(_MIN_WIDTH, _LEFT + _RIGHT + _LANE * len(places)),
         height=rows[-1].top + rows[-1].height + _FOOT,
         head_height=_HEAD,
@@ -33,21 +31,6 @@ def page(timeline: Timeline, *, served: bool = False) -> str:
         bands=list(_bands(rows)),
         rows=rows,
     )
-
-
-def _shown_in_part(timeline: Timeline) -> str:
-    if timeline.within == ALL_TIME:
-        return ""
-    since, until = (None if at is None else when(at) for at in timeline.within)
-    return f"from {since or 'the beginning'} to {until or 'the end'}"
-
-
-def _said(moment: Moment) -> str:
-    return moment.said + ("" if moment.token == "none" else f" under {moment.token}")
-
-
-def _verdict(decision: Decision) -> str:
-    return verdict_and_reason(decision.verdict, decision.reason)
 
 
 _BODIES = ("arguments", "payload", "evidence")
@@ -77,6 +60,7 @@ _LEFT, _RIGHT, _HEAD, _ROW, _SENT, _FOOT = 150, 20, 54, 74, 34, 16
 _LANE, _MIN_WIDTH = 205, 760
 _GAP = 10
 _BOX_HALF, _BOX_HEIGHT = 108, 22
+_BOX_STYLES = {Verdict.REJECT: "box-rejected", Verdict.COMMIT: "box-committed"}
 _SOURCE_CHARACTERS, _TOOL_CHARACTERS = 30, 18
 
 
@@ -112,10 +96,8 @@ class _Box(NamedTuple):
     middle: int
 
 
-class _Row(NamedTuple):
-    moment: Moment
-    passed_ms: int
-    """Since the first event."""
+class _DrawnRow(NamedTuple):
+    words: MomentRow
     top: int
     height: int
     arrow: _Arrow
@@ -130,23 +112,24 @@ class _Band(NamedTuple):
     bottom: int
 
 
-def _rows(timeline: Timeline, places: dict[str, int]) -> Iterator[_Row]:
-    top, begun_ms = _HEAD, timeline.moments[0].decision.input.timestamp_ms
+def _rows(timeline: Timeline, places: dict[str, int]) -> Iterator[_DrawnRow]:
+    top = _HEAD
     middle = places["processor"]
-    for moment in timeline.moments:
-        decision, y = moment.decision, top + 26
-        rejected = decision.verdict is Verdict.REJECT
-        token = "" if moment.token == "none" else f" {moment.token}"
-        style = "rejected" if rejected else "said"
-        arrow = _arrow(style, places[moment.speaker], middle, y, moment.said + token, crossed=rejected)
-        boxed = "box-rejected" if rejected else "box-committed" if decision.verdict is Verdict.COMMIT else "box"
-        box = _Box(boxed, middle - _BOX_HALF, y + 10, 2 * _BOX_HALF, _BOX_HEIGHT, middle)
-        dispatch, released, height = decision.dispatch, None, _ROW
+    for words in moment_rows(timeline):
+        moment, y = words.moment, top + 26
+        text = moment.said if moment.token == "none" else f"{moment.said} {moment.token}"
+        style = "rejected" if words.is_rejected else "said"
+        arrow = _arrow(style, places[moment.speaker], middle, y, text, crossed=words.is_rejected)
+        box_style = _BOX_STYLES.get(moment.decision.verdict, "box")
+        box = _Box(box_style, middle - _BOX_HALF, y + 10, 2 * _BOX_HALF, _BOX_HEIGHT, middle)
+        dispatch = moment.decision.dispatch
+        released = None
+        height = _ROW
         if dispatch is not None:
             what = f"{dispatch.action} {shortened(dispatch.tool, _TOOL_CHARACTERS)} (epoch {dispatch.epoch})"
             released = _arrow("released", middle, places[receiver(moment)], top + _ROW + 14, what, crossed=False)
             height += _SENT
-        yield _Row(moment, decision.input.timestamp_ms - begun_ms, top, height, arrow, box, released)
+        yield _DrawnRow(words, top, height, arrow, box, released)
         top += height
 
 
@@ -175,16 +158,16 @@ def _places(timeline: Timeline) -> dict[str, int]:
     return {name: _LEFT + _LANE // 2 + _LANE * n for n, name in enumerate(names)}
 
 
-def _bands(rows: Sequence[_Row]) -> Iterator[_Band]:
+def _bands(rows: Sequence[_DrawnRow]) -> Iterator[_Band]:
     """A band for each series of decisions with the same live epoch. A new epoch begins at the decision's box."""
     current: _Band | None = None
-    lives = {row.moment.decision.incarnation for row in rows} - {None}
+    lives = {row.words.moment.decision.incarnation for row in rows} - {None}
     for row in rows:
-        decision, middle = row.moment.decision, row.top + _ROW // 2
+        decision, middle = row.words.moment.decision, row.top + _ROW // 2
         if decision.status is None:
             name, style = "", "none"
         else:
-            style = _kind(row.moment, current)
+            style = _kind(row.words.moment, current)
             life = f", incarnation {decision.incarnation}" if len(lives) > 1 else ""
             name = f"epoch {decision.live_epoch}{life}"
         if current is None:

@@ -5,11 +5,11 @@ from collections.abc import Iterable, Iterator
 
 from rich.text import Text
 
+from epochfence.audit.render.sections import FieldKind, story_fields
 from epochfence.cli._lines import STATE_STYLES, Lines, cropped, moment, to_copy
 from epochfence.stories import Story
-from epochfence.stories.bodies import answer_of, arguments_of, as_text
+from epochfence.stories.bodies import as_text
 from epochfence.stories.commands import next_steps
-from epochfence.stories.sentences import labels_of
 from epochfence.text.printable import printable
 
 _NAME_CELLS = 13
@@ -34,18 +34,10 @@ def print_stories(stories: Iterable[Story], log_options: str, *, as_json: bool, 
 def fact_lines(story: Story, *, conversation: bool = True, whole: bool = False) -> Iterator[Text]:
     """The conversation, labels, arguments and answer. `whole`: longer bodies, the tool and the key too."""
     cells = _WHOLE_CELLS if whole else _LISTED_CELLS
-    for name, text in (
-        ("tool", story.tool if whole else None),
-        ("conversation", story.conversation if conversation else None),
-        ("inside", story.outer),
-        ("undo", story.undo_call_id),
-        ("labels", labels_of(story)),
-        ("arguments", story.arguments and cropped(as_text(arguments_of(story))[: cells + 1], cells)),
-        ("answer", story.answer and cropped(as_text(answer_of(story))[: cells + 1], cells)),
-        ("key", story.idempotency_key if whole else None),
-    ):
+    for name, value, kind in story_fields(story, whole=whole, conversation=conversation):
+        text = cropped(as_text(value)[: cells + 1], cells) if kind is FieldKind.BODY else value
         if text:
-            yield _fact(name, str(text))
+            yield _fact(name, text)
 
 
 def step_lines(story: Story) -> Iterator[Text]:

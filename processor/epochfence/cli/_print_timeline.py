@@ -1,0 +1,84 @@
+"""Prints the sections of a timeline on a terminal. `audit/render/timeline_sections.py` has their content."""
+
+from collections.abc import Iterator
+from dataclasses import replace
+
+from rich.cells import cell_len
+from rich.text import Text
+
+from epochfence.audit.render.timeline_sections import MomentRow, missing_parts, moment_rows
+from epochfence.audit.render.words import released
+from epochfence.audit.timeline import Timeline
+from epochfence.cli._lines import STATE_STYLES, STATUS_STYLES, UNSETTLED_STYLE, cropped, moment, room
+from epochfence.cli._print_stories import fact_lines, step_lines
+from epochfence.cli.decisions import VERDICT_STYLES
+from epochfence.protocol.vocabulary import Status
+from epochfence.text.printable import printable
+
+_LABEL = 12
+_FOREIGN = 48
+_TO_COPY = 1_000
+"""People copy keys and the names of tools. No key that epochfence makes is this long."""
+
+
+def timeline_lines(timeline: Timeline) -> Iterator[Text]:
+    """A head, then some lines for each moment. Texts of senders are printable and cropped."""
+    story = timeline.story
+    if story is not None:
+        yield Text(story.sentence, "bold")
+        yield Text(f"  {'outcome':<13}").append(story.headline, STATE_STYLES[story.state])
+        yield from (*fact_lines(story, whole=True), *step_lines(story), Text(""))
+    last = timeline.standing
+    stands = "no record" if last is None else f"{last.status} in epoch {last.live_epoch}"
+    unsettled = ", unsettled" if last is not None and last.unsettled else ""
+    call = f"call {printable(timeline.call_id)}"  # never cropped, because people copy it
+    known = f"partition {timeline.partition}: {len(timeline.moments)} decisions, {stands}{unsettled}"
+    fits = cell_len(call) + 2 + cell_len(known) <= room()
+    yield from map(Text, [f"{call}, {known}"] if fits else [call, known])
+    for part in missing_parts(timeline):
+        yield Text(f"in part: {part}")
+    for row in moment_rows(timeline):
+        yield from _moment(row)
+
+
+def _moment(row: MomentRow) -> Iterator[Text]:
+    event, decision = row.moment, row.moment.decision
+    yield Text("")
+    yield Text(f"seq {decision.seq}  {moment(decision.input.timestamp_ms)}  {row.passed_ms:+,} ms", "bold")
+    source = f", calls itself {cropped(event.source, _FOREIGN)}" if event.source else ""
+    lost = "" if event.lost is None else f"; its record is not shown: {event.lost}"
+    yield from _field("said", f"{event.said} by the {event.speaker}{source}, token {event.token}{lost}")
+    if event.remark:
+        yield from _field("remark", event.remark)
+    yield from _field("decided", f"{row.verdict}. {row.sentence}", VERDICT_STYLES.get(decision.verdict, ""))
+    if decision.dispatch is not None:
+        sent = decision.dispatch
+        shown = replace(
+            sent,
+            tool=cropped(sent.tool, _TO_COPY),
+            idempotency_key=cropped(sent.idempotency_key, _TO_COPY),
+            runner=None if sent.runner is None else cropped(sent.runner, _FOREIGN),
+        )
+        yield from _field("released", released(shown))
+    if decision.status is not None:
+        alarm = ", unsettled" if decision.unsettled else ""
+        style = UNSETTLED_STYLE if decision.unsettled else STATUS_STYLES.get(Status(decision.status), "")
+        yield from _field("then", f"{decision.status}, epoch {decision.live_epoch} live{alarm}", style)
+
+
+def _field(name: str, text: str, style: str = "") -> Iterator[Text]:
+    """A field: its name, and its text in the column behind it."""
+    for number, line in enumerate(_wrapped(printable(text), room() - _LABEL)):
+        label = f"  {name}" if number == 0 else ""
+        yield Text(label.ljust(_LABEL)).append(line, style)
+
+
+def _wrapped(text: str, width: int) -> Iterator[str]:
+    line = ""
+    for word in text.split(" "):
+        if line and cell_len(line) + 1 + cell_len(word) > width:
+            yield line
+            line = word
+        else:
+            line = f"{line} {word}" if line else word
+    yield line

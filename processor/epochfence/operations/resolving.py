@@ -1,0 +1,139 @@
+"""What `epochfence resolve` does: it closes one call, or all chosen calls, in the way that a person says."""
+
+import getpass
+import os
+from collections.abc import AsyncIterator, Callable, Container, Iterable, Sequence
+from enum import Enum
+from typing import NamedTuple
+
+from epochfence.call_view import State, state_after
+from epochfence.clients.operator import NothingToResolveError, Operator, Resolved, is_what_was_wanted
+from epochfence.clients.round_trip import NoSuchCallError
+from epochfence.errors import EpochfenceError, UsageError
+from epochfence.log.committed_decision import CommittedDecision
+from epochfence.protocol.conventions.relations import undo_id
+from epochfence.protocol.decisions import Decision
+from epochfence.protocol.records import CallRecord
+
+_NAMED_TOOLS = 8
+
+OnDecision = Callable[[CommittedDecision], None]
+
+
+class Resolution(Enum):
+    """What the person says. The value is the state of a call right after it."""
+
+    UNDO_AGAIN = State.BEING_UNDONE
+    DONE = State.UNDONE
+    KEEP = State.KEPT
+
+    @property
+    def goal(self) -> State:
+        """The state in which the call is closed."""
+        return State.KEPT if self is Resolution.KEEP else State.UNDONE
+
+    def is_recorded_by(self, decision: Decision) -> bool:
+        """Whether the last decision of `Resolver.resolve` has done what the person asked for."""
+        if self is Resolution.KEEP:
+            return state_after(decision) is State.KEPT
+        return is_what_was_wanted(decision, done=self is Resolution.DONE)
+
+
+class ResolvedCalls(NamedTuple):
+    """The numbers after many calls were resolved."""
+
+    chosen: int
+    closed: int
+    flagged: int
+    """Calls that no command can resolve, because rules 1 have decided them."""
+    waiting: int
+    """Calls whose undo was sent, and has not succeeded."""
+    refusals: list[str]
+    """The reason for each call that could not be resolved."""
+
+
+def user_name() -> str:
+    """The user's name for the log. In a container, the user id may have no name."""
+    try:
+        return os.environ.get("SUDO_USER") or getpass.getuser()
+    except (KeyError, OSError):
+        return f"with the user id {os.getuid()}"
+
+
+def require_one_tool(name: str, calls: Iterable[CallRecord]) -> None:
+    """Raise UsageError if the calls have several tools. Two agents may have a tool of this name."""
+    tools = sorted({record.tool for record in calls})
+    if len(tools) > 1:
+        named = ", ".join(tools[:_NAMED_TOOLS])
+        raise UsageError(f"--tool {name!r} fits {named}. Nothing was changed: name one of them")
+
+
+class Resolver:
+    """Resolves calls in one way. `on_decision` gets the decisions that a person should see, as they come."""
+
+    def __init__(self, operator: Operator, resolution: Resolution, note: str, on_decision: OnDecision) -> None:
+        self._operator = operator
+        self._resolution = resolution
+        self._note = note
+        self._on_decision = on_decision
+
+    async def resolve(self, call_id: str) -> Decision:
+        """Resolve a call, or else the call that undoes it. Returns the last decision, and raises as `Operator`."""
+        try:
+            return await self._resolve_exactly(call_id)
+        except (NothingToResolveError, NoSuchCallError) as error:
+            try:  # a succeeded call needs a person if the call that undoes it does
+                return await self._resolve_exactly(undo_id(call_id))
+            except (NothingToResolveError, NoSuchCallError):
+                raise error from None
+
+    async def resolve_all(self, calls: Sequence[CallRecord], without_undo: Container[str] = ()) -> ResolvedCalls:
+        """Resolve these calls, and wait for their undos. An error of one call does not stop the others.
+
+        A call of a tool `without_undo` that no compensator has answered is left to a person again.
+        """
+        call_ids = [record.call_id for record in calls if record.may_stand]
+        closed = 0
+        refusals = []
+        unanswered = []
+        async for resolved in self._each(call_ids):
+            if resolved.newest is None:
+                refusals.append(resolved.why_not)
+                continue
+            self._on_decision(resolved.newest)
+            newest = resolved.newest.decision
+            closed += state_after(newest) is self._resolution.goal
+            if newest.tool in without_undo and state_after(newest) is State.BEING_UNDONE:
+                unanswered.append(newest)
+        for decision in unanswered:
+            await self._operator.leave_to_a_person(decision)
+        waiting = len(call_ids) - closed - len(refusals)
+        return ResolvedCalls(len(calls), closed, len(calls) - len(call_ids), waiting, refusals)
+
+    async def _resolve_exactly(self, call_id: str) -> Decision:
+        last = None
+        async for last in self._send(call_id):
+            self._on_decision(last)
+        assert last is not None, "each resolution yields a decision or raises"
+        return last.decision
+
+    def _send(self, call_id: str) -> AsyncIterator[CommittedDecision]:
+        if self._resolution is Resolution.KEEP:
+            return self._operator.keep(call_id, self._note)
+        if self._resolution is Resolution.DONE:
+            return self._operator.done(call_id, self._note)
+        return self._operator.compensate_again(call_id)
+
+    def _each(self, call_ids: Iterable[str]) -> AsyncIterator[Resolved]:
+        if self._resolution is Resolution.UNDO_AGAIN:
+            return self._operator.compensate_all_again(call_ids)
+        return self._one_by_one(call_ids)
+
+    async def _one_by_one(self, call_ids: Iterable[str]) -> AsyncIterator[Resolved]:
+        for call_id in call_ids:
+            try:
+                decisions = [committed async for committed in self._send(call_id)]
+            except EpochfenceError as error:
+                yield Resolved(call_id, None, str(error))
+            else:
+                yield Resolved(call_id, decisions[-1])
