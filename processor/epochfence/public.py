@@ -43,6 +43,7 @@ PUBLIC_API = {
         FileJournal Kept KeptAnswer MemoryJournal NoBodyError NoEffect NoSuchCallError NotCompensated Permit Planner
         SqlJournal Terms ToolGateway ToolRun UnderWay Unknown call_ids connect
     """,
+    "epochfence.clients.attention": "with_all_clear",
     "epochfence.clients.blocking": "BlockingConnection Compensator Decisions Planner ToolGateway connect",
     "epochfence.clients.call_ids": "for_business_key for_step key_of mint",
     "epochfence.clients.faust": "acting_on_dispatches decisions_topic event_topic",

@@ -6,7 +6,7 @@ from dataclasses import replace
 from rich.cells import cell_len
 from rich.text import Text
 
-from epochfence.audit.render.timeline_sections import MomentRow, missing_parts, moment_rows
+from epochfence.audit.render.timeline_sections import MomentRow, moment_rows, shown_range
 from epochfence.audit.render.words import released
 from epochfence.audit.timeline import Timeline
 from epochfence.cli._lines import STATE_STYLES, STATUS_STYLES, UNSETTLED_STYLE, cropped, moment, room
@@ -35,7 +35,7 @@ def timeline_lines(timeline: Timeline) -> Iterator[Text]:
     known = f"partition {timeline.partition}: {len(timeline.moments)} decisions, {stands}{unsettled}"
     fits = cell_len(call) + 2 + cell_len(known) <= room()
     yield from map(Text, [f"{call}, {known}"] if fits else [call, known])
-    for part in missing_parts(timeline):
+    for part in filter(None, (shown_range(timeline), timeline.lacks)):
         yield Text(f"in part: {part}")
     for row in moment_rows(timeline):
         yield from _moment(row)

@@ -243,3 +243,45 @@ def test_a_plain_function_gets_no_all_clear():
 
     run(scene())
     assert pager.got == [("alarm", "7")]
+
+
+@pytest.mark.parametrize("has_journal", [True, False])
+def test_a_call_that_ends_between_two_starts_gets_its_all_clear_with_a_journal(has_journal):
+    pager, journal = Pager(), MemoryJournal()
+
+    async def scene():
+        async with shop() as (_, connection, planner):
+            async with pager.on(connection, journal=journal):
+                await give_up(planner, "7")
+                await asyncio.sleep(600)
+            await said(Operator(connection, "ada").keep("7"))
+            await give_up(planner, "never needs a person")
+            pager.is_mended = True
+            for _ in range(2):
+                async with pager.on(connection, journal=journal if has_journal else MemoryJournal()):
+                    await asyncio.sleep(60)
+
+    run(scene())
+    assert pager.got == [("alarm", "7"), ("kept by a person", "7")][: 1 + has_journal]
+
+
+def test_an_all_clear_is_tried_again_also_after_a_restart():
+    pager, journal, tries = Pager(), MemoryJournal(), []
+
+    async def away(story):
+        tries.append(story.call_id)
+        raise ConnectionError
+
+    async def scene():
+        async with shop() as (_, connection, planner):
+            tell = with_all_clear(pager.alarm, away)
+            async with compensator(connection, "charge", pager.undo, journal=journal, on_attention=tell):
+                await give_up(planner)
+                await asyncio.sleep(600)
+                await said(Operator(connection, "ada").done("7"))
+            async with pager.on(connection, journal=journal):
+                await asyncio.sleep(60)
+
+    run(scene())
+    assert len(tries) > 2
+    assert pager.got == [("alarm", "7"), ("undone", "7")]

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 from epochfence.audit.render.mermaid import lanes, receiver
 from epochfence.audit.render.pages import make_page
-from epochfence.audit.render.timeline_sections import MomentRow, missing_parts, moment_rows
+from epochfence.audit.render.timeline_sections import MomentRow, moment_rows, shown_range
 from epochfence.audit.render.words import shortened
 from epochfence.audit.timeline import Moment, Speaker, Timeline
 from epochfence.protocol.vocabulary import Action, Status, Verdict
@@ -23,7 +23,7 @@ def page(timeline: Timeline, *, served: bool = False) -> str:
         {"fields": lambda value: list(_flat("", value))},
         served=served,
         timeline=timeline,
-        missing_parts=missing_parts(timeline),
+        shown_range=shown_range(timeline),
         width=max(_MIN_WIDTH, _LEFT + _RIGHT + _LANE * len(places)),
         height=rows[-1].top + rows[-1].height + _FOOT,
         head_height=_HEAD,

@@ -42,11 +42,8 @@ def _row(moment: Moment, begun_ms: int) -> MomentRow:
     )
 
 
-def missing_parts(timeline: Timeline) -> list[str]:
-    """Each reason why the timeline shows only a part of its call, in a few words."""
-    parts = []
-    if timeline.within != ALL_TIME:
-        parts.append(f"only what was decided from {from_to(timeline.within)}")
-    if timeline.lacks is not None:
-        parts.append(timeline.lacks)
-    return parts
+def shown_range(timeline: Timeline) -> str | None:
+    """The range of a timeline in a few words, or None if it has all times."""
+    if timeline.within == ALL_TIME:
+        return None
+    return f"only what was decided from {from_to(timeline.within)}"
