@@ -88,7 +88,7 @@ bench-check: compiled ## Compare a short run with bench/expected.json: some minu
 	@PYTHONPATH=$(COMPILED) $(BIN)/python -m bench.check
 
 kills: setup ## Kill gateways, compensators and the processor of a log in a file before each of their lines: half an hour
-	@EPOCHFENCE_KILL_EVERY=1 $(BIN)/python -m pytest -q --timeout 1800 tests/system/test_client_kills.py tests/system/test_file_kills.py
+	@EPOCHFENCE_KILL_EVERY=1 $(BIN)/python -m pytest -q --timeout 1800 tests/system/test_client_kills.py tests/system/test_file_kills.py tests/integration/test_finishing_kills.py
 
 explore: setup ## Explore more orders of events than `make test-all`: ten minutes
 	@for orphans in REPORT COMPENSATE; do \
