@@ -14,6 +14,7 @@ import tempfile
 import time
 from contextlib import ExitStack
 from dataclasses import replace
+from itertools import product
 from pathlib import Path
 
 from tests.support.chaos import table
@@ -23,7 +24,11 @@ from tests.support.servers.cluster import provide
 from tests.support.servers.fenced import fence
 
 _SHOWN = ("conversations", "kills", "interrupted turns", "rollbacks", "items with a person")
-HEAD = ("| framework | log | left out | " + " | ".join(_SHOWN) + " | wrong |", "|---" * (len(_SHOWN) + 4) + "|")
+_SHOWN += ("mails", "made twice", "left undone")
+HEAD = (
+    "| framework | log | mails in doubt | left out | " + " | ".join(_SHOWN) + " | wrong |",
+    "|---" * (len(_SHOWN) + 5) + "|",
+)
 
 
 def run(plan: Plan, log: str) -> tuple[str, bool]:
@@ -36,7 +41,7 @@ def run(plan: Plan, log: str) -> tuple[str, bool]:
             plan = replace(plan, log=stack.enter_context(fence(cluster, folder)).variables)
         result = act(plan, folder)
     is_right = bool(result.wrong) if plan.without else not result.wrong and not result.errors
-    cells = [", ".join(plan.frameworks), log, plan.without or "nothing"]
+    cells = [", ".join(plan.frameworks), log, plan.in_doubt, plan.without or "nothing"]
     row = f"| {' | '.join([*cells, *(f'{result.counts[name]:,}' for name in _SHOWN), str(len(result.wrong))])} |"
     print(f"{row}\n  {time.monotonic() - began_s:.0f} s, {dict(result.counts)}", flush=True)
     if is_right:
@@ -51,16 +56,21 @@ def main() -> int:
     parser.add_argument("--framework", choices=FRAMEWORKS, action="append")
     parser.add_argument("--log", choices=("file", "kafka"), action="append")
     parser.add_argument("--without", choices=INGREDIENTS, action="append")
+    parser.add_argument("--in-doubt", choices=("finish", "undo"), action="append", help="for the mails")
     parser.add_argument("--conversations", type=int, default=1000, help="of a run; a fifth without an ingredient")
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--write", action="store_true", help="write the table to tests/support/chaos/README.md")
     given = parser.parse_args()
-    if given.write and (given.framework or given.log or given.without):
+    if given.write and (given.framework or given.log or given.without or given.in_doubt):
         parser.error("--write replaces the whole table, so it needs all runs")
     frameworks, logs = tuple(given.framework or FRAMEWORKS), given.log or ("file", "kafka")
     plan = Plan(frameworks, given.conversations, given.seed)
-    runs = [] if given.without else [(replace(plan, frameworks=(one,)), log) for one in frameworks for log in logs]
-    for without in given.without or (() if given.framework or given.log else INGREDIENTS):
+    runs = []
+    for framework, log in () if given.without else product(frameworks, logs):
+        # Unless a mode is chosen, the mails are undone in doubt only in one more run on the first log.
+        modes = given.in_doubt or (("finish", "undo") if log == logs[0] else ("finish",))
+        runs += [(replace(plan, frameworks=(framework,), in_doubt=mode), log) for mode in modes]
+    for without in given.without or (() if given.framework or given.log or given.in_doubt else INGREDIENTS):
         runs.append((replace(plan, conversations=given.conversations // 5, without=without), logs[0]))
     rows, verdicts = zip(*(run(*one) for one in runs), strict=True)
     print("", *HEAD, *rows, sep="\n")

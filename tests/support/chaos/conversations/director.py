@@ -14,8 +14,8 @@ from dataclasses import dataclass, field
 from itertools import count
 from pathlib import Path
 
-from tests.support.chaos.conversations.judge import Transcript, faults_of, faults_of_permits
-from tests.support.chaos.conversations.model import WISHES
+from tests.support.chaos.conversations.judge import Transcript, faults_of, faults_of_permits, waste_of
+from tests.support.chaos.conversations.model import MAIL_TOOLS, WISHES
 from tests.support.chaos.conversations.shop import Shop
 from tests.support.processes.verbs import ROOT, environment
 
@@ -41,6 +41,8 @@ class Plan:
     log: dict[str, str] = field(default_factory=dict)
     without: str | None = None
     timeout_s: float = 3
+    in_doubt: str = "finish"
+    """The option of the tools that send mails. All other tools are undone in doubt."""
     kill_every: int = 60
     """A replica is killed each time that so many more turns have begun."""
 
@@ -84,6 +86,7 @@ class Director:
             transcripts = await self._converse_all()
             killing.cancel()
             await self._until_all_is_undone()
+            await asyncio.gather(*map(self._ask_for_news, range(len(transcripts)), transcripts))
         finally:
             killing.cancel()
             os.killpg(self._nursery.pid, signal.SIGKILL)
@@ -103,6 +106,7 @@ class Director:
         result.wrong |= faults_of_permits(shop.rows, with_a_person)
         result.counts["permits"] = sum(row.startswith("permit") for row in shop.rows)
         result.counts.update(shop.fates)
+        result.counts.update(waste_of(transcripts, shop.rows, shop.writes))
         result.counts.update(f"a person was told: {story['cause']}" for story in self._told_a_person)
         result.counts.update({"conversations": len(transcripts), "items with a person": len(with_a_person)})
         result.counts["items in the shop"] = sum(map(len, shop.rows.values()))
@@ -132,7 +136,7 @@ class Director:
         framework, items = self._plan.frameworks[number % len(self._plan.frameworks)], count(1)
 
         def wish() -> tuple[str, str, str]:
-            (tool,) = chance.choices(["add", "add_kit", "add_bundle", "add_trip"], [10, 1, 1, 4])
+            (tool,) = chance.choices(["add", "add_kit", "add_bundle", "add_trip", *MAIL_TOOLS], [10, 1, 1, 4, 3, 3, 3])
             item, is_shared = f"{transcript.name}-{next(items)}", tool == "add" and chance.random() < 0.25
             row = f"shelf {number // _NEIGHBOURS}" if is_shared else f"cart {number}"
             if tool == "add_trip":
@@ -147,9 +151,17 @@ class Director:
             await self._turn(framework, transcript, [wish()], chance)
         return transcript
 
+    async def _ask_for_news(self, number: int, transcript: Transcript) -> None:
+        """A model that has read of a call under way learns its end only at another turn."""
+        if any("still under way" in text for text in transcript.read):
+            self._result.counts["conversations with a call under way"] += 1
+            framework = self._plan.frameworks[number % len(self._plan.frameworks)]
+            await self._turn(framework, transcript, [], random.Random(number))
+
     async def _turn(self, framework: str, transcript: Transcript, wishes: list, chance: random.Random) -> None:
         counts = self._result.counts
         counts["turns"] += 1
+        transcript.mails += [item for tool, _, item in wishes if tool in MAIL_TOOLS]
         if counts["turns"] % self._plan.kill_every == 0:
             self._kill_is_due.set()
         order = {"framework": framework, "conversation": transcript.name, "said": WISHES + json.dumps(wishes)}
@@ -168,6 +180,7 @@ class Director:
             with suppress(ConnectionError):
                 await self._order(do="rollback", conversation=transcript.name)
                 transcript.rolled_back_to = self._shop.tickets
+                transcript.mails.clear()
                 return
         raise AssertionError(f"the rollback of {transcript.name} never ends: {self._result.errors[-1:]}")
 
@@ -189,6 +202,7 @@ class Director:
         plan, log = self._plan, self._plan.log or {"EPOCHFENCE_LOG": f"file:{self._folder}/log"}
         setup = {"shop": shop, "director": director, "folder": str(self._folder), "is_kafka": bool(plan.log)}
         setup |= {"frameworks": plan.frameworks, "without": plan.without, "timeout_s": plan.timeout_s}
+        setup |= {"in_doubt": plan.in_doubt}
         command = [sys.executable, "-m", "tests.support.chaos.conversations.replica", json.dumps(setup)]
         with (self._folder / "replicas.txt").open("wb") as output:
             options = {"stdin": subprocess.PIPE, "stdout": output, "stderr": output, "bufsize": 0, "cwd": ROOT}

@@ -27,6 +27,8 @@ class Transcript:
     name: str
     read: list[str] = field(default_factory=list)
     rolled_back_to: int = 0
+    mails: list[str] = field(default_factory=list)
+    """The items that the user has asked to mail since the last rollback."""
 
 
 def _is_part(item: str, whole: str) -> bool:
@@ -71,3 +73,15 @@ def faults_of_permits(rows: dict[str, list[list]], with_a_person: set[str]) -> d
         if permit not in with_a_person:
             faults.setdefault(permit, []).append(f"ticket {ticket} has outlived its last trip")
     return faults
+
+
+def waste_of(transcripts: list[Transcript], rows: dict[str, list[list]], writes: list[dict]) -> dict[str, int]:
+    """Counts of the mails that are still wanted: all, those that were ever made twice, and those that are missing.
+
+    Waste is no fault. A fence that undoes a late mail and lets it be sent again has kept its promise.
+    """
+    wanted = {item for transcript in transcripts for item in transcript.mails}
+    made = Counter(write["item"] for write in writes if write["do"] == "add")
+    held = {item for row in rows.values() for item, _ in row}
+    made_twice = sum(made[item] > 1 for item in wanted)
+    return {"mails": len(wanted), "made twice": made_twice, "left undone": len(wanted - held)}

@@ -20,7 +20,7 @@ from epochfence.agents.recall import recall_tool
 from epochfence.calls import UnknownConversationError
 from epochfence.stories import Story
 from tests.support.chaos.conversations.model import Model
-from tests.support.chaos.conversations.tools import patch_the_core, tools_of
+from tests.support.chaos.conversations.tools import mail_tools, patch_the_core, tools_of
 
 
 class Replica:
@@ -31,6 +31,7 @@ class Replica:
     async def serve(self, orders: asyncio.StreamReader) -> None:
         setup, working = self._setup, set()
         tools, with_transaction = tools_of(setup["shop"], setup["timeout_s"], setup["without"], lambda: self._fence)
+        tools += mail_tools(setup["shop"], setup["timeout_s"], setup["in_doubt"])
         journal = self._folder / f"journal-{self._slot}"
         async with Fence.open(tools, journal=journal, on_attention=self._tell_a_person) as self._fence:
             options = {"restore": "nothing"} if setup["without"] == "restoring" else {}

@@ -1,7 +1,8 @@
 """A shop that knows nothing of keys, fences or calls. A row is a list of items, and each item has a ticket.
 
 A connection carries one request, a line of JSON: `read` a row, `add` an item to it, or `put` a whole row. Adding twice
-adds two items. Writes are slow, fail, and get lost.
+adds two items. Writes are slow, fail, and get lost. Two requests are for tools that finish their calls: an `add` with
+`once` gives the ticket that its row has already, and `search` shows a row only after a delay.
 
 The fence's promise is about requests that land in time. A request names that time as `by_s`, and the shop drops a
 later one, so that a busy machine does not break the promise.
@@ -26,6 +27,7 @@ class Shop:
         self.rows: dict[str, list[list]] = defaultdict(list)
         """Name -> [item, ticket] of each item."""
         self.tickets = 0
+        self._added_s: dict[str, float] = {}
         self.fates: Counter[str] = Counter()
         self.writes: list[dict] = []
         self.requests: set[asyncio.Task] = set()
@@ -46,6 +48,9 @@ class Shop:
     async def _answer(self, request: dict, writer: asyncio.StreamWriter) -> object:
         if request["do"] == "read":
             return self.rows[request["row"]]
+        if request["do"] == "search":
+            is_shown = self._added_s.get(request["row"], 0) + request["lag_s"] <= time.monotonic()
+            return self.rows[request["row"]] if is_shown else []
         shares = FATES[request["do"]]
         (fate,) = self._chance.choices(list(shares), list(shares.values()))
         if fate == "lands after an error":
@@ -58,8 +63,11 @@ class Shop:
         if fate in ("fails", "request lost", "too late"):
             return None
         row = request["row"]
+        if request.get("once") and self.rows[row]:
+            return self.rows[row][0][1] if fate in ("quick", "slow") else None
         if request["do"] == "add":
             self.tickets += 1
+            self._added_s[row] = time.monotonic()
             self.rows[row] = [*self.rows[row], [request["item"], self.tickets]]
         else:
             self.rows[row] = request["items"]

@@ -87,6 +87,44 @@ def _trip_tool(add: Callable, get_permit: Callable, outer_timeout_s: float) -> C
     return add_trip
 
 
+def mail_tools(port: int, timeout_s: float, in_doubt: str) -> list[Callable]:
+    """Three tools for backends with keys, with a search that lags, and with neither. Each call has a row of its own."""
+    settle_s, lag_s = timeout_s * 2 / 3, timeout_s / 4
+
+    async def send(item: str, **more: bool) -> str:
+        call = this_call()
+        by_s = call.deadline_s + settle_s - lag_s - _MARGIN_S
+        ticket = await shop.ask(port, do="add", row=f"mail {call.idempotency_key}", item=item, by_s=by_s, **more)
+        return f"added {item} with ticket {ticket}."
+
+    async def search(call: Undo) -> str | None:
+        found = await shop.ask(port, do="search", row=f"mail {call.key}", lag_s=lag_s)
+        return next((f"added {item} with ticket {ticket}." for item, ticket in found), None)
+
+    async def call_back(undo: Undo) -> None:
+        by_s = time.monotonic() + timeout_s
+        await shop.ask(port, do="put", row=f"mail {undo.key}", items=[], by_s=by_s, item=undo.args["item"])
+
+    options = {"undo": call_back, "in_doubt": in_doubt, "timeout": timeout_s, "settle": settle_s, "labels": _item_of}
+
+    @fenced(idempotent=True, **options)
+    async def mail_with_key(row: str, item: str, remark: str) -> str:
+        """Mail an item."""
+        return await send(item, once=True)
+
+    @fenced(lookup=search, **options)
+    async def mail_with_search(row: str, item: str, remark: str) -> str:
+        """Mail an item."""
+        return await send(item)
+
+    @fenced(max_timeout=timeout_s, **options)
+    async def mail(row: str, item: str, remark: str) -> str:
+        """Mail an item. Its caller leaves early, so a slow call is kept."""
+        return await send(item)
+
+    return [mail_with_key, mail_with_search, mail]
+
+
 def patch_the_core(without: str | None) -> None:
     """Remove an ingredient that no option removes."""
 
