@@ -69,7 +69,8 @@ def answer(text: str) -> dict[str, Any]:
 def test_a_guess_becomes_active_by_the_commands_that_its_comment_names(tmp_path: Path) -> None:
     store = Store(tmp_path)
     assert [name for name, tool in store.check().items() if tool.has_undo] == []
-    assert store.check()["delete_note"].resource == ["$.arguments.path"]
+    assert store.check()["delete_note"].resource == {"file": ["$.arguments.path"]}
+    assert {tool.in_doubt for tool in store.check().values()} == {"finish"}
     comment = next(line for line in store.config.read_text().splitlines() if "mcp probe" in line and " put " in line)
     text = store.config.read_text()
     with Fence(tmp_path, "", server=store.command, **log_in_file(tmp_path)) as fence:
@@ -84,7 +85,8 @@ def test_a_guess_becomes_active_by_the_commands_that_its_comment_names(tmp_path:
             assert (refused["isError"], words(refused)) == (True, "there is such a note already")
     assert store.state == STORE
     assert [name for name, tool in store.check().items() if tool.has_undo] == ["put"]
-    assert store.check()["put"].resource == store.check()["delete"].resource == ["$.arguments.key"]
+    assert store.check()["put"].resource == store.check()["delete"].resource == {"key": ["$.arguments.key"]}
+    assert [name for name, tool in store.check().items() if tool.in_doubt == "undo"] == ["put"]
     assert comment not in store.config.read_text()
 
 

@@ -18,16 +18,39 @@ if TYPE_CHECKING:  # `serve` starts with each client, and needs none of these
     from epochfence.mcp_proxy.status import ConfigStatus
 
 
-class _FileFirst(TyperGroup):
-    """Makes `mcp FILE` short for `mcp serve FILE`. Clients have the short form in their configurations."""
+_SERVER = "epochfence.mcp.server"
+"""The key in the context's `meta` for the command line or the URL of a server without a config."""
+
+
+class _ServeByDefault(TyperGroup):
+    """Makes `mcp FILE`, `mcp URL` and `mcp -- COMMAND` short for `mcp serve …`. Clients have these short forms."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
-        if args and not args[0].startswith("-") and args[0] not in self.commands:
+        if args and args[0] not in self.commands and (not args[0].startswith("-") or "--" in args):
             args = ["serve", *args]
+        if args[:1] == ["serve"]:
+            args, ctx.meta[_SERVER] = _without_server(args)
         return super().parse_args(ctx, args)
 
 
-mcp = typer.Typer(cls=_FileFirst, no_args_is_help=True, help="Fence the tools of an MCP server.")
+def _without_server(args: list[str]) -> tuple[list[str], list[str]]:
+    """Split the words of `serve` into its own ones, and the server's command line or URL, which may be empty."""
+    if args[1:] and args[1].startswith(("http://", "https://")):
+        return [args[0], *args[2:]], [args[1]]
+    if "--" not in args:
+        return args, []
+    at = args.index("--")
+    server = args[at + 1 :]
+    if len(server) == 1 and _is_config(server[0]):  # `--` also stands before a file whose name begins with a hyphen
+        return args, []
+    return args[:at], server
+
+
+def _is_config(word: str) -> bool:
+    return word.endswith(".toml") or (os.path.isfile(word) and not os.access(word, os.X_OK))  # noqa: PTH113
+
+
+mcp = typer.Typer(cls=_ServeByDefault, no_args_is_help=True, help="Fence the tools of an MCP server.")
 
 File = Annotated[Path, typer.Argument(metavar="FILE", help="Names the server and its fenced tools.")]
 Target = Annotated[str, typer.Argument(metavar="FILE_OR_URL", help="A config with a `url`, or the server's URL.")]
@@ -38,9 +61,15 @@ def register(app: typer.Typer) -> None:
     app.add_typer(mcp, name="mcp")
 
 
-@mcp.command(epilog="Example: epochfence mcp serve fence.toml")
+@mcp.command(epilog="Example: epochfence mcp serve -- npx -y @modelcontextprotocol/server-memory")
 def serve(
-    file: File,
+    context: typer.Context,
+    file: Annotated[
+        Path | None,
+        typer.Argument(
+            metavar="FILE | URL | -- COMMAND...", help="A config. Or the server itself: its URL or its command line."
+        ),
+    ] = None,
     observe: Annotated[
         bool,
         typer.Option(
@@ -60,10 +89,13 @@ def serve(
         typer.Option(metavar="ORIGIN", help="With --listen: also accept requests with this Origin. Repeatable."),
     ] = None,
 ) -> None:
-    """Stand between an MCP client and its server. `epochfence mcp FILE` is short for this.
+    """Stand between an MCP client and its server. The word `serve` may be left out.
 
     An MCP client starts this command in place of the server. Standard input and output belong to the protocol. Calls of
     fenced tools go through the log; every other message passes through unchanged.
+
+    Without a config, each call of a tool with an effect is finished: if the client gives up, the model reads the call's
+    end in its next answer, and a repeated call does not run twice.
 
     With --listen, set the variable EPOCHFENCE_MCP_TOKEN if other machines can reach the address. Then every client
     needs its value as the bearer token. Without it, a server behind a URL gets each client's own token.
@@ -73,6 +105,7 @@ def serve(
     - 0: the client has left.
     - 1: FILE is wrong, the server could not be started, or the process that holds the fence has ended.
     """
+    file = _config_for(file, context.meta.get(_SERVER, []), observe=observe)
     if listen is not None:
         from epochfence.mcp_proxy.transport.listen import serve as serve_http
 
@@ -85,6 +118,21 @@ def serve(
     from epochfence.mcp_proxy.pipe import attach
 
     raise typer.Exit(attach(file, observe=observe))
+
+
+def _config_for(file: Path | None, server: list[str], *, observe: bool) -> Path:
+    """The user's config, or one that is written for the server's command line or URL. Raises UsageError."""
+    if file is not None and server:
+        raise UsageError(f"{file} names its server: leave out either the file, or the words after it")
+    if file is not None:
+        return file
+    if not server:
+        raise UsageError("name a config, a URL, or the server's command line after --")
+    if observe:
+        raise UsageError("--observe is for a config: write one with `epochfence mcp check FILE --apply -- COMMAND`")
+    from epochfence.mcp_proxy.authoring.no_config import write_config_for
+
+    return write_config_for(server)
 
 
 @mcp.command(epilog="Example: epochfence mcp check fence.toml --apply")

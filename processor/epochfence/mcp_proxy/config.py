@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from difflib import get_close_matches
 from functools import cached_property
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated, Any, Literal
 from urllib.parse import urlsplit
 
 from pydantic import (
@@ -44,8 +44,19 @@ def _path(text: str) -> str:
     return text
 
 
-def _as_list(value: object) -> object:
-    return [value] if isinstance(value, str) else value
+def _resources(value: object) -> object:
+    """Give `resource` the form of a list, or of a table of lists."""
+    if isinstance(value, dict):
+        return {kind: _texts(texts) for kind, texts in value.items()}
+    return _texts(value)
+
+
+def _texts(value: object) -> list[str]:
+    if isinstance(value, str):
+        return [value]
+    if isinstance(value, list) and all(isinstance(text, str) for text in value):
+        return value
+    raise ValueError('must be a path or a name, a list of them, or a table such as { file = "$.arguments.path" }')
 
 
 def _template(template: Any) -> Any:
@@ -71,16 +82,21 @@ class _Table(BaseModel):
 
 
 class ToolConfig(_Table):
-    """The rules for one fenced tool. Without `undo`, a person is asked."""
+    """The rules for one fenced tool."""
 
+    in_doubt: Literal["undo", "finish"] = "undo"
+    """What happens to a call whose client waits no longer. "undo": it is undone, or a person is asked if the tool has
+    no undo. "finish": it runs to its end, its effect is kept, and the model is told."""
     timeout_s: float = Field(default=30, gt=0, le=86_400)
-    """The deadline of a call. After it, the call is given up, and its effect is undone."""
+    """The deadline of a call, after which it is undone. A call that is finished only waits this long for its start."""
     max_timeout_s: float | None = Field(default=None, gt=0, le=7 * 86_400)
-    """The server's progress starts `timeout_s` anew, up to this time in all."""
+    """The server's progress starts `timeout_s` anew, up to this time in all. For a call that is finished: after this
+    time, its client reads that it is still under way."""
     settle_s: float | None = Field(default=None, ge=0, le=86_400)
-    """See `ServerConfig.settle_s`, which is the default."""
-    resource: Annotated[list[str], BeforeValidator(_as_list), AfterValidator(_template)] = []
-    """Names or paths. Calls with a common value run one after another."""
+    """Time in which a call without an answer may still take effect. The default is the server's `settle_s`."""
+    resource: Annotated[list[str] | dict[str, list[str]], BeforeValidator(_resources), AfterValidator(_template)] = []
+    """Names or paths. Calls with a common value run one after another. A table says the kind of each thing, and
+    then the kinds must be equal too."""
     undo: str | None = Field(default=None, min_length=1)
     """The tool that removes the effect."""
     undo_arguments: Arguments = {}
@@ -97,7 +113,7 @@ class ToolConfig(_Table):
     absent: Pattern | None = None
     """If an error of the undo matches this, there is nothing to undo."""
     undo_failed: Pattern | None = None
-    """If a successful answer of the undo matches this, the effect is still there. See `undo_plan` for the default."""
+    """If a successful answer of the undo matches this, the effect is still there. Default: "Error …"."""
     harmless: Pattern | None = None
     """If an error of this tool matches this, the tool had no effect. After any other error its effect is in doubt."""
     refused: Pattern | None = None
@@ -115,7 +131,7 @@ class ToolConfig(_Table):
     """A tool that finds the call's effect if the answer was lost. Its answer takes the place of the lost one."""
     lookup_arguments: Arguments = {}
     lookup_absent: Pattern | None = None
-    """If this matches an error or an answer of `lookup`, it has found nothing. See `undo_plan` for the default."""
+    """If this matches an error or an answer of `lookup`, it has found nothing. Default: a text like "not found"."""
 
     @model_validator(mode="after")
     def _fits_together(self) -> "ToolConfig":
@@ -200,11 +216,13 @@ class ServerConfig(_Table):
     env: dict[str, str] = {}
     """Variables for the command, besides the client's. `${NAME}` is a variable from the client's environment."""
     account: list[str] | None = None
-    """The variables that tell one account from another. See `accounts` for the default."""
+    """The variables that tell one account from another. By default the variables are judged by their names."""
     url: str | None = Field(default=None, pattern=r"^https?://[^\s/]")
     headers: dict[str, str] = {}
     """Sent with each request to the URL. `${NAME}` is a variable from the client's environment."""
     oauth: OAuth = OAuth()
+    other_tools: Literal["pass", "finish"] = "pass"
+    """What happens to the calls of a tool without a table. With "finish", only tools that read pass through."""
     doubtful: Pattern | None = None
     """The default of `ToolConfig.doubtful`."""
     linger_s: float = Field(default=60, ge=0, le=86_400)
@@ -214,6 +232,8 @@ class ServerConfig(_Table):
     """Time in which a dead server's call may still have an effect elsewhere. After it, the call is undone again."""
     on_attention: str | None = Field(default=None, pattern=r"^[^\x00]*[^\s\x00][^\x00]*$")
     """A shell command for each call that needs a person, like that of `epochfence watch --exec`."""
+    all_clear: bool = False
+    """Whether `on_attention` also runs when a call needs a person no longer."""
 
     @model_validator(mode="after")
     def _is_somewhere(self) -> "ServerConfig":

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING
 from epochfence.errors import EpochfenceError
 from epochfence.logger import Log, configure_logs
 from epochfence.mcp_proxy.authoring.config_warnings import ConfigWarnings
-from epochfence.mcp_proxy.authoring.observed import Observed
+from epochfence.mcp_proxy.authoring.observed import note_answer
 from epochfence.mcp_proxy.config import Config, read_config
 from epochfence.mcp_proxy.fence.accounts import account_of
 from epochfence.mcp_proxy.fence.undo_sessions import UndoSessions
@@ -167,11 +167,13 @@ class Keeper:
                 writer.write(line)
                 await writer.drain()
 
+        session = Session(server, NoFence() if observe else fence, to_client)
         if observe:
-            session = Session(server, NoFence(), to_client, Observed(self._place.observed))
-        else:
-            session = Session(server, fence, to_client)
-        session.account, session.on_tools, session.warn = account, warnings.take_tools, warnings.of_a_call
+            session.on_unfenced_answer = partial(note_answer, self._place.observed)
+        session.account = account
+        session.is_over_http = greeting.over_http
+        session.on_tools = warnings.compare_with
+        session.warn = warnings.of_a_call
         session.tasks = self._fenced_tasks.setdefault(account.environment, {})
         self._caretakers.meet(config.server, account.environment, greeting, session)
         relaying = asyncio.create_task(session.relay())

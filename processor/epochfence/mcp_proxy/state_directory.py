@@ -49,6 +49,10 @@ class Place:
         self.observed = folder / "observed.json"
         self.proven = folder / "proven.json"
         self.warned = folder / "warned"
+        self.untold = folder / "untold"
+        """A file for each call whose end the model has not read."""
+        self.other_tools = folder / "other_tools.json"
+        """The names of the tools that were finished without a table in the config."""
         self.owed = folder / "owed.json"
         self._state = folder / "keeper.json"
         self._name = folder / "name"
@@ -125,6 +129,11 @@ def all_places() -> Iterator[Place]:
 def logins_folder() -> Path:
     """The directory with the tokens of `epochfence mcp login`."""
     return _root().with_name("mcp-logins")
+
+
+def written_configs_folder() -> Path:
+    """The directory with the configs that `epochfence mcp -- COMMAND` writes for itself."""
+    return _root().with_name("mcp-configs")
 
 
 def _root() -> Path:

@@ -17,7 +17,7 @@ class Fenced(NoFence):
     def __init__(self) -> None:
         self.called: list[Message] = []
 
-    def is_fenced(self, tool: str) -> bool:
+    def is_fenced(self, session: Session, tool: str) -> bool:
         return tool != "read"
 
     async def call(self, session: Session, request: Message, line: bytes) -> bytes | None:
@@ -55,7 +55,6 @@ def test_no_odd_line_goes_round_the_fence(value: bytes) -> None:
         call = b'{"jsonrpc":"2.0","id":1,"method":"tools/call","params":{"name":"book","arguments":{"a":%s}}}\n'
         await session.from_client(call % value)
         assert server.got == []
-        await asyncio.wait(session.running)
         assert [json.dumps(one["id"]) for one in fenced.called] == ["1"]
 
     run(scene())

@@ -6,6 +6,7 @@ import shlex
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -13,20 +14,21 @@ from epochfence.errors import EpochfenceError, UsageError
 from epochfence.mcp_proxy.authoring import drafts, misfits, proofs
 from epochfence.mcp_proxy.authoring.drafts import Table
 from epochfence.mcp_proxy.authoring.observed import seen_in
-from epochfence.mcp_proxy.authoring.undo_guessing import UndoGuess, named_things, resource_of, shared_resource, undo_of
+from epochfence.mcp_proxy.authoring.resource_guessing import by_kind, named_things, resource_of, shared_resource
+from epochfence.mcp_proxy.authoring.toml_text import key_lines
+from epochfence.mcp_proxy.authoring.undo_guessing import UndoGuess, undo_of
 from epochfence.mcp_proxy.config import Config, ToolConfig, config_of, read_config
 from epochfence.mcp_proxy.paths import uses
 from epochfence.mcp_proxy.state_directory import place_of
-from epochfence.mcp_proxy.transport.messages import Message, RealServer
+from epochfence.mcp_proxy.transport.messages import RealServer
 from epochfence.mcp_proxy.transport.servers import Greeting, server_of, with_user
 from epochfence.mcp_proxy.transport.session import FencedCalls, NoFence, ServerGoneError, Session
-from epochfence.mcp_proxy.transport.tool_list import NOTHING_SEEN, ListedTool, tool_of
+from epochfence.mcp_proxy.transport.tool_list import NOTHING_SEEN, ListedTool
 from epochfence.system.asyncio_compat import timeout
 from epochfence.text.input import read_file
 
 _ANSWER_S = 60.0
 """Time for the server's first answer. `npx` may have to install the server first."""
-_PAGES = 100
 
 
 @asynccontextmanager
@@ -57,26 +59,11 @@ async def greeted(
         relaying.cancel()
 
 
-async def tools_of(session: Session) -> list[Message]:
-    """Return every tool that the server lists."""
-    tools: list[Message] = []
-    params: dict[str, Any] = {}
-    for _ in range(_PAGES):
-        answer = await session.ask("tools/list", params)
-        if "error" in answer.message:
-            raise EpochfenceError(f"the server does not list its tools: {answer.message['error'].get('message')}")
-        tools += answer.result.get("tools", [])
-        if not answer.result.get("nextCursor"):
-            break
-        params = {"cursor": answer.result["nextCursor"]}
-    return tools
-
-
 async def described(session: Session, path: Path) -> dict[str, ListedTool]:
     """The server's tools by their names, with what `serve --observe` has seen of them."""
+    await session.list_tools()
     seen = seen_in(place_of(path).observed)
-    names = {str(one.get("name")): one for one in await tools_of(session)}
-    return {name: tool_of(one, seen.get(name, NOTHING_SEEN)) for name, one in names.items()}
+    return {name: replace(tool, seen=seen.get(name, NOTHING_SEEN)) for name, tool in session.tools.items()}
 
 
 class ToolFinding(NamedTuple):
@@ -98,18 +85,17 @@ class ToolFinding(NamedTuple):
         """The undo of the tool, or a possible one, in a few words."""
         if not self.tool.has_effect and self.fenced is None:
             return "only reads"
-        fenced = self.fenced if self.fenced is not None and self.fenced.has_undo else ToolConfig(**self.active)
-        if fenced.has_undo:
-            undo = fenced.undo or fenced.undo_new
-            if undo == self.tool.name and uses(fenced.undo_arguments, "before"):
-                return "written back"
-            return f"by {undo}, from its {'answer' if uses(fenced.templates, 'result') else 'arguments'}"
+        for table in (self.fenced, ToolConfig(**self.active)):
+            if table is not None and table.has_undo:
+                return _how_it_is_undone(self.tool.name, table)
+        is_finished = self.fenced is None or self.fenced.in_doubt == "finish"
+        instead = "a call is finished" if is_finished else "a person is asked"
         if self.drafted is None:
-            return "no undo: a person is asked"
+            return f"no undo: {instead}"
         if self.drafted.arguments is None:
             return f"perhaps by {self.drafted.tool}, with values from its answer"
         how = "written back" if uses(self.drafted.arguments, "before") else f"by {self.drafted.tool}"
-        return f"a person is asked; perhaps {how}, if a probe shows it"
+        return f"{instead}; perhaps {how}, if a probe shows it"
 
     def as_json(self) -> dict[str, Any]:
         """The finding as JSON."""
@@ -124,6 +110,15 @@ class ToolFinding(NamedTuple):
         }
 
 
+def _how_it_is_undone(name: str, table: ToolConfig) -> str:
+    undo = table.undo or table.undo_new
+    if misfits.is_write_back(name, undo, table.undo_arguments):
+        return "written back"
+    if uses(table.templates, "result"):
+        return f"by {undo}, from its answer"
+    return f"by {undo}, from its arguments"
+
+
 async def examine(path: Path, text: str = "") -> list[ToolFinding]:
     """Start the server of a config and check its tools. No tool is called. `text`: the config, if there is no file
     yet."""
@@ -136,39 +131,58 @@ async def examine(path: Path, text: str = "") -> list[ToolFinding]:
 
 
 def _with_resources(findings: list[ToolFinding]) -> list[ToolFinding]:
-    """Give each new table and each new undo its resources, also to the other tools that change the same things."""
-    own = {one.tool.name: resource_of(one.tool, one.drafted) for one in findings if one.active and one.drafted}
-    resources = [name for names in own.values() for name in names]
+    """Give each new table and each new undo its resources, also to the other tools that change the same things.
 
-    def completed(one: ToolFinding) -> ToolFinding:
-        named = named_things(one.tool) if one.fenced is None else []
-        names = list(dict.fromkeys([*own.get(one.tool.name, []), *named, *shared_resource(one.tool, resources)]))
-        if not names or not one.tool.has_effect or (one.fenced is not None and one.fenced.resource):
-            return one
-        return one._replace(active={"resource": names if names[1:] else names[0]} | one.active)
+    A resource with a kind never meets one without. So a config that has resources without kinds gets more of these.
+    """
+    of_undos = {
+        finding.tool.name: resource_of(finding.tool, finding.drafted)
+        for finding in findings
+        if finding.active and finding.drafted
+    }
+    protected = [name for names in of_undos.values() for name in names]
+    tables = [finding.fenced for finding in findings if finding.fenced is not None]
+    uses_kinds = not any(table.resource and isinstance(table.resource, list) for table in tables)
 
-    return [completed(one) for one in findings]
+    def completed(finding: ToolFinding) -> ToolFinding:
+        tool = finding.tool
+        if not tool.has_effect or (finding.fenced is not None and finding.fenced.resource):
+            return finding
+        names = of_undos.get(tool.name, []) + shared_resource(tool, protected)
+        if finding.fenced is None:
+            names += named_things(tool)
+        names = list(dict.fromkeys(names))
+        if not names:
+            return finding
+        resource = by_kind(tool, names) if uses_kinds else names
+        return finding._replace(active={"resource": resource} | finding.active)
+
+    return [completed(finding) for finding in findings]
 
 
 def _finding(path: Path, text: str, config: Config, tool: ListedTool, tools: Mapping[str, ListedTool]) -> ToolFinding:
+    """Check one tool against its table in the config `text`. A guess counts only while the table has no undo."""
     fenced = config.tools.get(tool.name)
-    is_open = fenced is None or not (fenced.has_undo or fenced.before)
-    guess = undo_of(tool, tools) if is_open and tool.has_effect and tool.name in tools else None
-    proven = None if guess is None else proofs.proof_of(path, config.server, tool.name, guess)
+    guess = None
+    proven = None
+    if tool.has_effect and tool.name in tools and (fenced is None or not (fenced.has_undo or fenced.before)):
+        guess = undo_of(tool, tools)
+    if guess is not None:
+        proven = proofs.proof_of(path, config.server, tool.name, guess)
     if proven is None and fenced is not None and not drafts.is_untouched(text, tool.name):
-        guess = None
-    active = proven or {}
-    comment = [] if active else drafts.comment_lines(path, tool, guess)
+        guess = None  # a person has removed the suggestion
+    comment = [] if proven else drafts.comment_lines(path, tool, guess)
     if fenced is None:
-        return ToolFinding(tool, None, guess, [], active, comment)
+        return ToolFinding(tool, None, guess, [], proven or {}, comment)
     warnings = [
         *misfits.with_the_server(tool.name, fenced, tools),
         *misfits.in_itself(fenced),
         *misfits.risks(tool, fenced),
     ]
-    active = {key: value for key, value in active.items() if key not in fenced.model_fields_set}
-    is_news = guess is not None and bool(comment) and comment[-1] not in text
-    return ToolFinding(tool, fenced, guess, warnings, active, comment if is_news else [])
+    active = {key: value for key, value in (proven or {}).items() if key not in fenced.model_fields_set}
+    if guess is None or (comment and comment[-1] in text):
+        comment = []
+    return ToolFinding(tool, fenced, guess, warnings, active, comment)
 
 
 # ---- a draft --------------------------------------------------------------------------------------------------------
@@ -176,30 +190,35 @@ def _finding(path: Path, text: str, config: Config, tool: ListedTool, tools: Map
 
 def draft(findings: list[ToolFinding]) -> str:
     """TOML for the tools that have an effect and are not fenced yet. Empty if there is none."""
-    new = [one for one in findings if one.fenced is None and one.tool.has_effect]
-    return "".join(_table(one, drafts.deadline_lines(one.tool)) for one in new)
+    tables = []
+    for finding in findings:
+        if finding.fenced is None and finding.tool.has_effect:
+            first = [] if ToolConfig(**finding.active).has_undo else [drafts.FINISH]
+            tables.append(_table(finding, first + drafts.deadline_lines(finding.tool)))
+    return "".join(tables)
 
 
 def completions(findings: list[ToolFinding]) -> str:
     """The new lines for the tables of an earlier draft, each under the name of its table."""
-    return "".join(_table(one, []) for one in _completed(findings))
+    return "".join(_table(finding, []) for finding in _completed(findings))
 
 
 def _completed(findings: list[ToolFinding]) -> list[ToolFinding]:
-    return [one for one in findings if one.fenced is not None and (one.active or one.comment)]
+    return [finding for finding in findings if finding.fenced is not None and (finding.active or finding.comment)]
 
 
-def _table(one: ToolFinding, first: list[str]) -> str:
-    return "\n".join(["", drafts.header(one.tool.name), *first, *drafts.key_lines(one.active), *one.comment, ""])
+def _table(finding: ToolFinding, first: list[str]) -> str:
+    return "\n".join(["", drafts.header(finding.tool.name), *first, *key_lines(finding.active), *finding.comment, ""])
 
 
 def apply_draft(path: Path, first: str, findings: list[ToolFinding]) -> None:
     """Write the draft and the completions. `first`: the first lines of a new config. Raises UsageError."""
     text = first or read_file(path)
-    for one in _completed(findings):
-        is_replaced = bool(one.comment) or ToolConfig(**one.active).has_undo
-        lines = [*drafts.key_lines(one.active), *one.comment]
-        text = drafts.with_lines(text, one.tool.name, lines, keep_comment=not is_replaced)
+    for finding in _completed(findings):
+        has_undo = ToolConfig(**finding.active).has_undo
+        keep_comment = not finding.comment and not has_undo
+        lines = [*key_lines(finding.active), *finding.comment]
+        text = drafts.with_lines(text, finding.tool.name, lines, keep_comment=keep_comment, has_undo=has_undo)
     if first or completions(findings) or draft(findings):
         drafts.write_config(path, text + draft(findings))
 

@@ -1,16 +1,15 @@
 """Tells a client of `serve` the mistakes in its config, on its standard error and in the keeper's log."""
 
 import hashlib
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
 
 from epochfence.logger import Log
 from epochfence.mcp_proxy.authoring import misfits, proofs
 from epochfence.mcp_proxy.config import Config, ToolConfig
 from epochfence.mcp_proxy.state_directory import Place
-from epochfence.mcp_proxy.transport.tool_list import ListedTool, tool_of
+from epochfence.mcp_proxy.transport.tool_list import ListedTool
 from epochfence.text.printable import printable
 
 log = Log()
@@ -22,7 +21,6 @@ class ConfigWarnings:
     def __init__(self, path: Path, config: Config, place: Place, say: Callable[[str], None]) -> None:
         self._path, self._config, self._place, self._say = path, config, place, say
         self._told: set[str] = set()
-        self._tools: dict[str, ListedTool] = {}
 
     def at_the_start(self) -> None:
         """Tell the mistakes that show without the server."""
@@ -31,15 +29,10 @@ class ConfigWarnings:
             if misfits.may_be_a_guess(fenced) and not proofs.is_proven(self._path, self._config.server, name, fenced):
                 self._tell_once_of_a_guess(name, fenced)
 
-    def take_tools(self, page: dict[str, Any]) -> None:
-        """Take an answer to the client's `tools/list`. After the last page, tell the mistakes that the list shows."""
-        listed = page.get("tools")
-        if not isinstance(listed, list):
-            return
-        self._tools |= {str(one.get("name")): tool_of(one) for one in listed if isinstance(one, dict)}
-        if not page.get("nextCursor"):
-            for name, fenced in self._config.tools.items():
-                self._tell(name, misfits.with_the_server(name, fenced, self._tools))
+    def compare_with(self, tools: Mapping[str, ListedTool]) -> None:
+        """Tell the mistakes that the server's list of tools shows."""
+        for name, fenced in self._config.tools.items():
+            self._tell(name, misfits.with_the_server(name, fenced, tools))
 
     def of_a_call(self, warning: str) -> None:
         """Tell a doubt about a call."""

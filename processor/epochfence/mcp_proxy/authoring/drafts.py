@@ -15,6 +15,8 @@ from pathlib import Path
 from typing import Any
 
 from epochfence.errors import UsageError
+from epochfence.mcp_proxy.authoring.no_config import server_table
+from epochfence.mcp_proxy.authoring.toml_text import as_key, key_lines
 from epochfence.mcp_proxy.authoring.undo_guessing import UndoGuess
 from epochfence.mcp_proxy.config import config_of
 from epochfence.mcp_proxy.paths import is_optional, paths_in, steps_of, uses
@@ -26,15 +28,21 @@ Table = dict[str, Any]
 
 _SHORTEST_S = 10
 """The shortest deadline in a draft."""
-_NO_UNDO = "# No undo is known: if a call is given up, a person is asked."
-_GUESS = "# A guess, and not active: if a call is given up, a person is asked. Try it with a thing that you can spare:"
+FINISH = 'in_doubt = "finish"  # until an undo is proven'
+"""The line of a new table without an undo. It is removed when the table gets one, unless a person has changed it."""
+_NO_UNDO = "# No undo is known."
+_GUESS = "# A guess, and not active. Try it with a thing that you can spare:"
+_EARLIER_COMMENTS = (
+    "# No undo is known: if a call is given up, a person is asked.",
+    "# A guess, and not active: if a call is given up, a person is asked. Try it with a thing that you can spare:",
+)
 _DOUBTFUL = (
     "# An error of the server counts as a call without an effect. If it passes on the timeouts of a service, add:\n"
     '# doubtful = "(?i)timed out|gateway"'
 )
 _OBSERVE = "# Use the tool once under `epochfence mcp serve --observe FILE`, and check again."
 _OUR_COMMENT = re.compile(
-    "|".join(map(re.escape, (_NO_UNDO, _GUESS, _OBSERVE)))
+    "|".join(map(re.escape, (_NO_UNDO, _GUESS, _OBSERVE, *_EARLIER_COMMENTS)))
     + r"|#   epochfence mcp probe .*|# (before|undo|needs_answer)\w* = .*|# \S+ may undo it, but the server does .*"
 )
 
@@ -45,19 +53,12 @@ _OUR_COMMENT = re.compile(
 def first_lines(path: Path, command: list[str]) -> str:
     """The `[server]` table of a new config. `command`: the server's command line, or its URL."""
     name = re.sub(r"[^\w.-]+", "-", path.stem)[:64] or "server"
-    is_url = len(command) == 1 and re.match(r"https?://", command[0])
-    place = {"url": command[0]} if is_url else {"command": command}
-    return "\n".join(["[server]", *key_lines({"name": name, **place}), _DOUBTFUL]) + "\n"
+    return "\n".join([*server_table(name, command), _DOUBTFUL, ""])
 
 
 def header(name: str) -> str:
     """The first line of a tool's table."""
-    return f"[tools.{_key(name)}]"
-
-
-def key_lines(table: Table) -> list[str]:
-    """The keys as TOML."""
-    return [f"{key} = {_value(value)}" for key, value in table.items()]
+    return f"[tools.{as_key(name)}]"
 
 
 def deadline_lines(tool: ListedTool) -> list[str]:
@@ -72,7 +73,7 @@ def comment_lines(path: Path, tool: ListedTool, guess: UndoGuess | None) -> list
     if guess is None:
         return [_NO_UNDO]
     if guess.arguments is None:
-        tools = f"{_key(guess.tool)} may undo it, but the server does not describe the answer of {_key(tool.name)}"
+        tools = f"{as_key(guess.tool)} may undo it, but the server does not describe the answer of {as_key(tool.name)}"
         return [f"# {tools}.", _OBSERVE]
     used = [
         steps_of(path)[1] for path in paths_in(guess.arguments) if uses(path, "arguments") and not is_optional(path)
@@ -91,21 +92,6 @@ def _example(schema: Mapping[str, Any]) -> Any:
         return schema["enum"][0]
     examples = {"integer": 1, "number": 1, "boolean": False, "array": [], "object": {}}
     return examples.get(str(schema.get("type")), "probe")
-
-
-def _value(value: Any) -> str:
-    if isinstance(value, Mapping):
-        pairs = ", ".join(f"{_key(name)} = {_value(one)}" for name, one in value.items())
-        return f"{{ {pairs} }}" if value else "{}"
-    if isinstance(value, list):
-        return f"[{', '.join(map(_value, value))}]"
-    if isinstance(value, str) and "\\" in value and "'" not in value and value.isprintable():
-        return f"'{value}'"
-    return json.dumps(value, ensure_ascii=False).replace("\x7f", "\\u007f")
-
-
-def _key(name: str) -> str:
-    return name if re.fullmatch(r"[A-Za-z0-9_-]+", name) else _value(name)
 
 
 # ---- the file -------------------------------------------------------------------------------------------------------
@@ -127,13 +113,15 @@ def _lines_of_table(lines: list[str], name: str) -> range:
     return range(0)
 
 
-def with_lines(text: str, name: str, new: list[str], *, keep_comment: bool) -> str:
-    """The config with more lines in a tool's table. They replace the comment of an earlier check."""
+def with_lines(text: str, name: str, new: list[str], *, keep_comment: bool, has_undo: bool) -> str:
+    """The config with more lines in a tool's table. They replace an earlier check's comment, and an undo its FINISH."""
     lines = text.splitlines()
     table = _lines_of_table(lines, name)
     if not table.start:
         raise UsageError(f"the config has no line {header(name)}: add these keys yourself: {'; '.join(new)}")
     kept = [lines[at] for at in table if keep_comment or not _OUR_COMMENT.fullmatch(lines[at])]
+    if has_undo:
+        kept = [line for line in kept if line != FINISH]
     return "\n".join([*lines[: table.start], *new, *kept, *lines[table.stop :]]) + "\n"
 
 

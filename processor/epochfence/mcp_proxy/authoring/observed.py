@@ -4,13 +4,13 @@ It keeps no values, only their paths, such as `$.result.json.id`.
 """
 
 import json
-import time
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 from epochfence.mcp_proxy.paths import json_in, step
+from epochfence.mcp_proxy.transport.messages import ServerAnswer
 from epochfence.mcp_proxy.transport.tool_list import NOTHING_SEEN, Seen
 from epochfence.system.files import replace_file
 
@@ -18,33 +18,16 @@ _DEPTH = 4
 _PLACES = 60
 
 
-class Observed:
-    """Observes the calls of a session, and adds them to a file."""
-
-    def __init__(self, path: Path) -> None:
-        self._path = path
-        self._running: dict[str, tuple[str, float]] = {}
-
-    @property
-    def waits(self) -> bool:
-        """Whether a call has no answer yet."""
-        return bool(self._running)
-
-    def begin(self, number: object, tool: str) -> None:
-        """A call begins."""
-        self._running[str(number)] = tool, time.monotonic()
-
-    def end(self, number: object, result: Any) -> None:
-        """An answer has come. It may belong to another request."""
-        tool, since_s = self._running.pop(str(number), ("", 0.0))
-        if not tool or not isinstance(result, dict) or result.get("isError"):
-            return
-        tools = seen_in(self._path)
-        before = tools.get(tool, NOTHING_SEEN)
-        places = dict.fromkeys((*before.answers, *_places(result)))
-        slowest_s = max(before.slowest_s, round(time.monotonic() - since_s, 3))
-        tools[tool] = Seen(before.calls + 1, slowest_s, tuple(places)[:_PLACES])
-        replace_file(self._path, json.dumps({name: one._asdict() for name, one in tools.items()}))
+def note_answer(path: Path, tool: str, took_s: float, answer: ServerAnswer) -> None:
+    """Add a call's time, and the paths of the values in its answer, to the file. Errors are left out."""
+    if not answer.result or answer.result.get("isError"):
+        return
+    tools = seen_in(path)
+    before = tools.get(tool, NOTHING_SEEN)
+    places = dict.fromkeys((*before.answers, *_places(answer.result)))
+    slowest_s = max(before.slowest_s, round(took_s, 3))
+    tools[tool] = Seen(before.calls + 1, slowest_s, tuple(places)[:_PLACES])
+    replace_file(path, json.dumps({name: seen._asdict() for name, seen in tools.items()}))
 
 
 def seen_in(path: Path) -> dict[str, Seen]:

@@ -179,7 +179,8 @@ class Probe:
     async def fenced(self) -> bool:
         """The half with a fence and a temporary log. Returns whether a person must look. Raises WrongUndoError."""
         timeout_s = DEADLINE_S + 2 * self._trial.slowest_reading_s  # `before` must answer within the timeout too
-        tool = self._trial.fenced.model_copy(update={"timeout_s": timeout_s, "max_timeout_s": None, "key": None})
+        changes = {"in_doubt": "undo", "timeout_s": timeout_s, "max_timeout_s": None, "key": None}
+        tool = self._trial.fenced.model_copy(update=changes)
         config = self._config.model_copy(update={"tools": {self._tool: tool}})
         with tempfile.TemporaryDirectory(prefix="epochfence-probe-") as folder:
             settings = load_settings(log=f"file:{folder}/probe.epochfence", bootstrap_servers=None)

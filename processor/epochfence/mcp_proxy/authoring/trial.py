@@ -13,9 +13,10 @@ from typing import Any
 
 from epochfence.errors import EpochfenceError, UsageError
 from epochfence.mcp_proxy.authoring import readings
-from epochfence.mcp_proxy.authoring.drafts import Table, key_lines
+from epochfence.mcp_proxy.authoring.drafts import Table
 from epochfence.mcp_proxy.authoring.misfits import dropped_options, is_write_back, lost_by_write_back
 from epochfence.mcp_proxy.authoring.readings import State, answer_to, difference, read_state, words_in
+from epochfence.mcp_proxy.authoring.toml_text import key_lines
 from epochfence.mcp_proxy.authoring.undo_guessing import UndoGuess
 from epochfence.mcp_proxy.config import ToolConfig
 from epochfence.mcp_proxy.fence.replies import error_of, had_no_effect

@@ -1,13 +1,13 @@
-"""Judges by names, schemas and annotations how a tool could be undone, and which things it changes.
+"""Judges by names, schemas and annotations how a tool could be undone.
 
 The result is a guess. No tool is called.
 """
 
 import re
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any, Final, NamedTuple
 
-from epochfence.mcp_proxy.paths import is_path, paths_in, step, steps_of, uses
+from epochfence.mcp_proxy.paths import step, steps_of, uses
 from epochfence.mcp_proxy.transport.tool_list import (
     BODIES,
     NAMES,
@@ -109,40 +109,6 @@ def expiry_in(tools: Mapping[str, ListedTool]) -> str | None:
             if _EXPIRY.intersection(words_of(name)):
                 return name
     return None
-
-
-def resource_of(tool: ListedTool, undo: UndoGuess) -> list[str]:
-    """The thing that a call changes, so that no other call changes it before a late call's undo.
-
-    If no argument names a thing, it is the tool's subject as a whole, such as all rows.
-    """
-    if undo.is_from_answer:
-        lists = [path.replace("$.result.structuredContent", "$.arguments") for path in paths_in(undo.arguments)]
-        return [path for path in lists if "[*]" in path and _is_in_items(steps_of(path)[1:], tool)]
-    if undo.tool == tool.name and not uses(undo.arguments, "before"):
-        return [step("$.arguments", name) for name in _from_and_to(tool) or ()]
-    passed = [name for name in tool.required if name in (undo.arguments or {}) and name not in BODIES]
-    texts = [name for name in passed if tool.parameters[name].get("type", "string") == "string"]
-    name = next((one for one in NAMES if one in texts), texts[0] if texts else None)
-    return [tool.words[-1] if name is None else step("$.arguments", name)]
-
-
-def _is_in_items(steps: tuple[str, ...], tool: ListedTool) -> bool:
-    return len(steps) == 3 and steps[2] in properties_of(as_object(tool.parameters.get(steps[0], {}).get("items")))
-
-
-def named_things(tool: ListedTool) -> list[str]:
-    """The required parameters that name a thing. Without an undo too, a late call must not overtake the next one."""
-    names = [name for name in tool.required if words_of(name) and words_of(name)[-1] in NAMES]
-    return [step("$.arguments", name) for name in names]
-
-
-def shared_resource(tool: ListedTool, resources: Iterable[str]) -> list[str]:
-    """The parameters and subjects of a tool that are like the resources of other tools."""
-    paths = {one for one in resources if is_path(one)}
-    things = {word for one in paths if len(steps_of(one)) == 2 for word in words_of(one)[-1:]}
-    alike = [step("$.arguments", name) for name in tool.parameters if things.intersection(words_of(name)[-1:])]
-    return alike + sorted(set(resources).intersection(tool.words))
 
 
 # ---- by another tool ------------------------------------------------------------------------------------------------
@@ -325,14 +291,15 @@ def _last_names(path: str) -> tuple[str, str]:
 # ---- by itself ------------------------------------------------------------------------------------------------------
 
 
-def _from_and_to(tool: ListedTool) -> tuple[str, str] | None:
+def from_and_to(tool: ListedTool) -> tuple[str, str] | None:
+    """The parameters for the old place and the new place of a thing. None if the tool has no such pair."""
     pairs = [*_THERE_AND_BACK, *((word, "new_name") for word in tool.words)]
     return next((pair for pair in pairs if set(pair) <= tool.parameters.keys()), None)
 
 
 def _by_moving_back(tool: ListedTool, tools: Mapping[str, ListedTool]) -> UndoGuess | None:
     """A move may overwrite its destination. So the destination is read first, if a tool can."""
-    pair = _from_and_to(tool)
+    pair = from_and_to(tool)
     if pair is None or not _MOVES.intersection(tool.words):
         return None
     source, destination = (step("$.arguments", name) for name in pair)

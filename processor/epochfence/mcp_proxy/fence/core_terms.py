@@ -1,4 +1,4 @@
-"""Translates a fenced tool and its calls into the terms of the core: a Tool, a target and resources.
+"""Translates a fenced tool and its calls into the terms of the core: a Tool, and a target.
 
 The arguments of a call in the log are a JSON object:
 
@@ -7,7 +7,7 @@ The arguments of a call in the log are a JSON object:
 | `arguments`, `meta` | those of the request. `meta` has only the names that the config uses |
 | `by` | the keeper that has made the call |
 | `request` | a name for the request, unique to it |
-| `account`, `environment` | see `Account`. Version 0.2.0 wrote neither |
+| `account`, `environment` | digests of the client's account. Version 0.2.0 wrote neither |
 | `before`, `before_error` | the old state, if the log has no ledgers. Otherwise it is in the call's ledger |
 """
 
@@ -17,36 +17,68 @@ from dataclasses import dataclass
 from typing import Any
 
 from epochfence.calls import Tool
-from epochfence.mcp_proxy.config import ToolConfig
+from epochfence.mcp_proxy.config import ServerConfig, ToolConfig
 from epochfence.mcp_proxy.fence.undo_plan import Values
 from epochfence.mcp_proxy.paths import MISSING, fill, uses
 from epochfence.mcp_proxy.transport.session import PERSON_S
 
-PAUSE_MS = PERSON_S * 1000
+_PAUSE_MS = PERSON_S * 1000
+FINISH_S = 24 * 3600
+"""A call that is finished stays open in the log for this long. Then a person is asked, and its client waits on."""
 
 
 @dataclass(frozen=True, slots=True)
 class PausingTool(Tool):
-    """A tool whose clock may stop for PAUSE_MS. Its `max_timeout_ms` includes that time.
+    """A tool whose clock may stop for `pause_ms`. Its `max_timeout_ms` includes that time.
 
-    Few calls are paused. So other calls on a resource do not wait that long for a call without an undo.
+    Few calls use much of the pause. So it does not count for the time in which a given-up call holds its resources.
     """
+
+    pause_ms: int = _PAUSE_MS
+    is_finished: bool = False
 
     @property
     def quiet_ms(self) -> int:
-        """See Tool."""
-        return self.longest_ms - PAUSE_MS + self.settle_ms
+        """The time from a call's start for which it holds its resources, if it is given up and has no undo.
+
+        A call that is finished is only given up after the proxy has waited for it.
+        """
+        if self.is_finished and self.undo is None:
+            return self.settle_ms
+        return self.longest_ms - self.pause_ms + self.settle_ms
 
     @property
     def timeout_in_log_ms(self) -> int:
-        """See Tool."""
+        """The time of an epoch for the watchdog. It covers the pause, and the wait for a late answer."""
         return max(self.longest_ms, self.quiet_ms + self.linger_ms)
 
     def timeouts_of(self, timeout_in_log_ms: int) -> tuple[int, int]:
-        """See Tool."""
+        """A call's timeout without its pause, and with it. The config may have changed since the call has opened."""
         if timeout_in_log_ms == self.timeout_in_log_ms:
             return self.timeout_ms, self.longest_ms
-        return max(timeout_in_log_ms - PAUSE_MS, 1), timeout_in_log_ms
+        pause_ms = FINISH_S * 1000 if timeout_in_log_ms > FINISH_S * 1000 else _PAUSE_MS
+        return max(timeout_in_log_ms - pause_ms, 1), timeout_in_log_ms
+
+
+def times_of(server: ServerConfig, tool: ToolConfig) -> dict[str, Any]:
+    """The options of a PausingTool that are times."""
+    is_finished = tool.in_doubt == "finish"
+    pause_ms = FINISH_S * 1000 if is_finished else _PAUSE_MS
+    return {
+        "timeout_ms": max(int(tool.timeout_s * 1000), 1),
+        "max_timeout_ms": int((tool.max_timeout_s or tool.timeout_s) * 1000) + pause_ms,
+        "settle_ms": int(settle_s_of(server, tool) * 1000),
+        "linger_ms": int(server.linger_s * 1000),
+        "pause_ms": pause_ms,
+        "is_finished": is_finished,
+    }
+
+
+def settle_s_of(server: ServerConfig, tool: ToolConfig) -> float:
+    """The time in which a call without an answer may still take effect."""
+    if tool.settle_s is None:
+        return server.settle_s
+    return tool.settle_s
 
 
 def undo_target(tool: ToolConfig, body: Values) -> bytes | None:
@@ -59,28 +91,16 @@ def undo_target(tool: ToolConfig, body: Values) -> bytes | None:
     if undo is None or uses(template, "result"):
         return None
     known = {name: value for name, value in template.items() if not uses(value, "before")}
-    return _digest([undo, fill(known, body), body.get("account")])
+    return digest_of([undo, fill(known, body), body.get("account")])
 
 
 def target_of(name: str, tool: ToolConfig, body: Values) -> bytes:
-    """See `Tool.target`. Without a target of the undo, a call waits for a given-up call with equal arguments."""
-    return undo_target(tool, body) or _digest([name, body.get("arguments"), body.get("account")])
+    """The digest by which a call waits for a given-up call: that of its undo, or else that of its arguments."""
+    return undo_target(tool, body) or digest_of([name, body.get("arguments"), body.get("account")])
 
 
-def resources_of(server: str, tool: ToolConfig, body: Values, meta: dict[str, Any]) -> list[str]:
-    """The names of a call's resources in the log. Without `resource`, the thing that `before` reads is one."""
-    world = {"arguments": body["arguments"], "meta": meta}
-    named = []
-    for template in tool.resource:
-        value = fill(template, world)
-        named += value if isinstance(value, list) else [value]
-    if not named and tool.before is not None:
-        named = [fill(tool.before_arguments, world)]
-    return sorted({f"{server}/{_digest([body['account'], one]).hex()[:32]}" for one in named})
-
-
-def _digest(value: Any) -> bytes:
-    """Numbers and their texts are equal here, because many servers take both."""
+def digest_of(value: Any) -> bytes:
+    """The digest of a JSON value. Numbers and their texts are equal here, because many servers take both."""
     return hashlib.sha256(json.dumps(_plain(value), sort_keys=True).encode()).digest()
 
 

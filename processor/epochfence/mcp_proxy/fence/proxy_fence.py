@@ -1,78 +1,88 @@
-"""The fence of one config. It gives each call of a fenced tool to the core, `epochfence.calls`, which decides it."""
+"""The fence of one config. It holds the connection to the log, and gives each call of a fenced tool to the core."""
 
 import asyncio
-import itertools
-import secrets
 from collections.abc import Coroutine
 from contextlib import suppress
 from functools import partial
-from typing import Any
-from weakref import WeakValueDictionary
+from typing import Any, TypeVar
 
-from epochfence.calls import BusyError, Calls, Ended, Identity, Request, RunningCall
-from epochfence.calls.unfinished import UnfinishedCall
-from epochfence.clients import Committed, Connection, FileJournal, Permit, connect
+from epochfence.calls import Calls, Ended
+from epochfence.calls.runs import Run
+from epochfence.calls.unfinished import UnfinishedCall, as_target
+from epochfence.clients import Connection, FileJournal, Permit, connect
+from epochfence.clients.attention import with_all_clear
 from epochfence.clients.connections.interface import LooksBack
-from epochfence.clients.ledgers import LedgersUnavailableError
 from epochfence.clients.round_trip import again_and_again, end_tasks
 from epochfence.errors import EpochfenceError
 from epochfence.logger import Log
 from epochfence.mcp_proxy.config import Config, ToolConfig
-from epochfence.mcp_proxy.fence import core_terms, replies
-from epochfence.mcp_proxy.fence.account_keys import AccountKey, PerhapsRepeatedError
-from epochfence.mcp_proxy.fence.bodies import Bodies, as_canonical
-from epochfence.mcp_proxy.fence.core_terms import PAUSE_MS, PausingTool
+from epochfence.mcp_proxy.fence import core_terms, other_tools, replies, resources
+from epochfence.mcp_proxy.fence.account_keys import PerhapsRepeatedError
+from epochfence.mcp_proxy.fence.bodies import Bodies
+from epochfence.mcp_proxy.fence.call_order import CallOrder
+from epochfence.mcp_proxy.fence.core_terms import PausingTool
 from epochfence.mcp_proxy.fence.earlier_tasks import EarlierTask, earlier_task, enter_task
-from epochfence.mcp_proxy.fence.fenced_call import FencedCall
+from epochfence.mcp_proxy.fence.fenced_call import DECISION_S, FencedCall
+from epochfence.mcp_proxy.fence.finishing import Finishing
+from epochfence.mcp_proxy.fence.finishing_call import FinishingCall
+from epochfence.mcp_proxy.fence.late_answers import close_answered_call
+from epochfence.mcp_proxy.fence.opening import Opening, why_key_is_unfit
+from epochfence.mcp_proxy.fence.other_tools import OtherTools
 from epochfence.mcp_proxy.fence.owed_calls import Owed, ReleasedNotes, write_owed
-from epochfence.mcp_proxy.fence.undo_plan import Values, values_of_request
-from epochfence.mcp_proxy.fence.undo_tool_calls import Caretaker, Undoer
-from epochfence.mcp_proxy.paths import MISSING, fill
+from epochfence.mcp_proxy.fence.undo_tool_calls import SessionFor, Undoer
+from epochfence.mcp_proxy.fence.undoable_call import UndoableCall
+from epochfence.mcp_proxy.fence.untold_calls import CallNews, Fate, UntoldCalls
 from epochfence.mcp_proxy.state_directory import Place
 from epochfence.mcp_proxy.transport.messages import Message
-from epochfence.mcp_proxy.transport.session import ServerGoneError, Session, SignInNeededError
+from epochfence.mcp_proxy.transport.session import Session
+from epochfence.mcp_proxy.transport.tasks import ServerTask
 from epochfence.operations.receivers import Command
+from epochfence.protocol.conventions.relations import undo_id
 from epochfence.settings import Settings
 from epochfence.stories import Story
-from epochfence.stories.relations import undo_id
 from epochfence.system.asyncio_compat import timeout
 from epochfence.system.threads import in_thread
-from epochfence.wire.jsonl import canonical_json
 
 log = Log()
 
-_ANSWER_S = 10
-"""Time for the log's decision after the deadline."""
 _CONNECT_AGAIN_S = 2
 _DELETE_EVERY_S = 3_600
 _KEEP_TRYING_MS = 900_000
 """For an undo that keeps failing, a keeper without clients stays this long."""
 _NOTE_EVERY_S = 0.5
-_POLL_S = 0.02
-_ESCAPED = 6
-"""In a ledger, a character of the old state may take this many bytes."""
+_EXPLAIN_S = 2.0
+"""The longest time for asking the log which call is in the way of another."""
+
+Result = TypeVar("Result")
 
 
 class ProxyFence:
     """The fence for all clients of a config. `run` it in a task.
 
-    `settings`: of the log. The default is `load_settings()`.
+    `session_for` gives a session for an undo whose own server has ended. `settings`: of the log. The default is
+    `load_settings()`.
     """
 
-    def __init__(self, config: Config, place: Place, caretaker: Caretaker, settings: Settings | None = None) -> None:
-        self.config, self._place, self._caretaker, self._settings = config, place, caretaker, settings
+    def __init__(self, config: Config, place: Place, session_for: SessionFor, settings: Settings | None = None) -> None:
+        self.config = config
+        self._place = place
+        self._session_for = session_for
+        self._settings = settings
         self._name = place.keeper_name()
-        life = secrets.token_hex(4)
-        self._request_names = (f"{life}-{number}" for number in itertools.count())
         self._undoer: Undoer | None = None
         self._tools: dict[str, PausingTool] = {}
-        self._asked: dict[tuple[Session, object], FencedCall] = {}
-        self._at_work: set[FencedCall] = set()
-        self._with_keys: WeakValueDictionary[str, Session] = WeakValueDictionary()
-        """The name of an account -> its session that has used a key last."""
-        self._tasks: set[asyncio.Task[None]] = set()
-        self._ready, self._leaving = asyncio.Event(), asyncio.Event()
-        self._why = "it is being opened"
+        """The tools as the core knows them, by their names in the log."""
+        self._other_tools = OtherTools(place.other_tools)
+        self._finishing = Finishing(UntoldCalls(place.untold), self._read_body)
+        self._order = CallOrder()
+        self._unanswered: dict[tuple[Session, object], FencedCall] = {}
+        """The calls whose clients wait, by their sessions and ids."""
+        self._at_servers: set[FencedCall] = set()
+        """The calls that are given to the core, until their tools have ended or will never start."""
+        self._tasks: set[asyncio.Task[Any]] = set()
+        self._ready = asyncio.Event()
+        self._leaving = asyncio.Event()
+        self._why_not_ready = "it is being opened"
 
     # ---- open and close ---------------------------------------------------------------------------------------------
 
@@ -82,7 +92,7 @@ class ProxyFence:
             try:
                 await self._hold()
             except Exception as error:  # noqa: BLE001 - such as a full disk: other calls must go on
-                self._why = str(error) if isinstance(error, EpochfenceError) else type(error).__name__
+                self._why_not_ready = str(error) if isinstance(error, EpochfenceError) else type(error).__name__
                 log.warning("the fence cannot be held for now", kind=type(error).__name__, why=str(error))
                 await self._pause(_CONNECT_AGAIN_S)
 
@@ -92,12 +102,14 @@ class ProxyFence:
                 await self._leaving.wait()
 
     async def _hold(self) -> None:
-        server, notes = self.config.server.name, await in_thread(ReleasedNotes, self._place.notes)
+        """Connect to the log, take up what an earlier keeper has left, and serve calls until the fence is left."""
+        server = self.config.server.name
+        notes = await in_thread(ReleasedNotes, self._place.notes)
         async with connect(self._settings) as connection:
             room = await _room(connection)
             self._bodies = await in_thread(Bodies, self._place.bodies, room, connection.decisions_topic_id)
-            self._undoer = self._undoer or Undoer(self._name, self._bodies, notes, self._caretaker)
-            self._tools |= self._tools_of(self.config, self._undoer)
+            self._undoer = self._undoer or Undoer(self._name, self._bodies, notes, self._session_for)
+            self._tools |= self._tools_of(self.config)
             journal = FileJournal(self._place.folder / "undone.sqlite")
             opening = Calls.open(
                 connection,
@@ -105,9 +117,10 @@ class ProxyFence:
                 name=self._name,
                 agent=f"{server}/",
                 journal=journal,
-                on_attention=self._tell,
+                on_attention=with_all_clear(self._tell, self._tell_all_clear),
             )
             async with opening as self._calls:
+                self._opening = Opening(self._calls, self._bodies, self._undoer, self._name, self._take_tool_end)
                 try:
                     await self._calls.until_log_is_read()
                     await self._end_former_calls(notes)
@@ -129,13 +142,33 @@ class ProxyFence:
         if self.config.server.on_attention is not None:
             await in_thread(Command(self.config.server.on_attention), story)
 
+    async def _tell_all_clear(self, story: Story) -> None:
+        """Run the same command for a call that needs a person no longer, if the config asks for that."""
+        if self.config.server.all_clear:
+            await self._tell(story)
+
     async def _end_former_calls(self, notes: ReleasedNotes) -> None:
-        """Give up the calls that a killed keeper has left open. Their answers are lost, so they are undone."""
+        """Give up the calls that a killed keeper has left open. Their answers are lost."""
         unfinished = self._calls.unfinished
         ours = [one.call_id for one in unfinished if one.runner == self._name and one.given_up_ms is None]
         for call_id in {*ours, *(one.call_id for one in notes.not_over)} - unfinished.runs.keys():
             if isinstance(state := await again_and_again(partial(self._calls.log.state, call_id)), Permit):
+                await self._note_untold(state)
                 await self._calls.log.planner.give_up(state)
+
+    async def _note_untold(self, former: Permit) -> None:
+        """The client of a killed keeper has got no answer. If the call was being finished, its model must be told."""
+        call = await self._calls.log.tool_call(former.call_id, former.incarnation)
+        tool = self._tools.get(call.tool)
+        if tool is None or not tool.is_finished or tool.undo is not None or call.call_id in self._finishing.untold:
+            return
+        body = self._read_body(call.arguments)
+        name = call.tool.partition("/")[2]
+        news = CallNews(call.call_id, name, body.get("arguments", {}), body.get("environment", ""), Fate.NOT_KNOWN)
+        self._finishing.untold.add(news)
+
+    def _read_body(self, body: bytes | None) -> dict[str, Any]:
+        return self._bodies.whole(body)
 
     async def _delete_forgotten_bodies(self) -> None:
         def is_unfinished(call_id: str) -> bool:
@@ -154,7 +187,8 @@ class ProxyFence:
     async def _note_owed_calls(self) -> None:
         """Keep the file for `status` up to date, until the fence is left."""
         assert self._undoer is not None
-        written, waiting = None, self._undoer.waiting
+        written = None
+        waiting = self._undoer.waiting
         while not self._leaving.is_set():
             calls = self._calls.unfinished.calls
             for call_id in [one for one in waiting if one not in calls and undo_id(one) not in calls]:
@@ -198,173 +232,247 @@ class ProxyFence:
         return not call.is_escalated or self._calls.log.now_ms() < call.given_up_ms + _KEEP_TRYING_MS
 
     async def until_ended(self, session: Session, within_s: float) -> None:
-        """Wait for the running tools of a client that has gone. Their late answers are needed for the undo."""
-        late = [call.tool_ended for call in self._at_work if call.session is session]
-        if late:
-            await asyncio.wait(late, timeout=within_s)
+        """Wait `within_s` for the running tools of a client that has gone, and longer while a repeat waits for one."""
+        while late := [call for call in self._running_in(session) if not call.waiting_ended.done()]:
+            await asyncio.wait([call.waiting_ended for call in late], timeout=within_s)
+            if not any(isinstance(call, FinishingCall) and call.repeats for call in late):
+                return
+            within_s = max(within_s, 1)
+
+    def _running_in(self, session: Session) -> list[FencedCall]:
+        return [call for call in self._at_servers if call.session is session and call.run is not None]
+
+    # ---- the tools --------------------------------------------------------------------------------------------------
 
     def take(self, config: Config) -> None:
         """Use this config for new calls, and to undo all open calls."""
         self.config = config
-        if self._ready.is_set() and self._undoer is not None:
-            self._tools |= self._tools_of(config, self._undoer)
+        if self._ready.is_set():
+            self._tools |= self._tools_of(config)
             for tool in self._tools.values():
                 self._calls.register(tool)
 
-    def _tools_of(self, config: Config, undoer: Undoer) -> dict[str, PausingTool]:
-        tools = [self._tool(config, name, fenced, undoer) for name, fenced in config.tools.items()]
+    def _tools_of(self, config: Config) -> dict[str, PausingTool]:
+        tables = dict.fromkeys(self._other_tools.names, other_tools.FINISHED) | config.tools
+        tools = [self._tool(config, name, table) for name, table in tables.items()]
         return {tool.name: tool for tool in tools}
 
-    def _tool(self, config: Config, name: str, fenced: ToolConfig, undoer: Undoer) -> PausingTool:
-        server = config.server
+    def _tool(self, config: Config, name: str, table: ToolConfig) -> PausingTool:
+        """A tool of the config in the terms of the core."""
+        undoer = self._undoer
+        assert undoer is not None, "the log is connected"
         return PausingTool(
-            f"{server.name}/{name}",
-            partial(undoer.undo, fenced) if fenced.has_undo else None,
-            timeout_ms=max(int(fenced.timeout_s * 1000), 1),
-            settle_ms=int((server.settle_s if fenced.settle_s is None else fenced.settle_s) * 1000),
-            max_timeout_ms=int((fenced.max_timeout_s or fenced.timeout_s) * 1000) + PAUSE_MS,
-            lookup=partial(undoer.lookup, fenced) if fenced.lookup else None,
-            linger_ms=int(server.linger_s * 1000),
-            target=lambda arguments: core_terms.target_of(name, fenced, self._bodies.whole(arguments)),
+            f"{config.server.name}/{name}",
+            partial(undoer.undo, table) if table.has_undo else None,
+            lookup=partial(undoer.lookup, table) if table.lookup else None,
+            target=lambda arguments: core_terms.target_of(name, table, self._read_body(arguments)),
             can_undo=lambda effect, call_id: undoer.can_undo(self._calls, effect, call_id),
-            target_scope=server.name,
+            target_scope=config.server.name,
+            **core_terms.times_of(config.server, table),
         )
 
-    # ---- a call -----------------------------------------------------------------------------------------------------
+    def _register_if_new(self, call: FencedCall) -> PausingTool:
+        """Return the call's tool for the core. A tool without a table is registered at its first call."""
+        name_in_log = f"{self.config.server.name}/{call.name}"
+        if call.name not in self.config.tools and call.name not in self._other_tools.names:
+            self._other_tools.add(call.name)
+            self._tools.pop(name_in_log, None)  # it may be that of a table which the config no longer has
+        if name_in_log not in self._tools:
+            self._tools[name_in_log] = self._tool(self.config, call.name, call.tool)
+            self._calls.register(self._tools[name_in_log])
+        return self._tools[name_in_log]
 
-    def is_fenced(self, tool: str) -> bool:
-        """See FencedCalls."""
-        return tool in self.config.tools
+    # ---- what a session asks ----------------------------------------------------------------------------------------
 
-    def cancel(self, session: Session, request_id: object) -> None:
-        """See FencedCalls. If the tool has started, its effect is undone."""
-        if (call := self._asked.get((session, request_id))) is not None:
-            call.cancel()
+    def is_fenced(self, session: Session, tool: str) -> bool:
+        """Whether the fence gets a call. It also gets a call that may only read, to keep its order or to look it up."""
+        if tool in self.config.tools or self._order.has_unsent_calls(session):
+            return True
+        if self.config.server.other_tools == "pass":
+            return False
+        return tool not in session.tools or other_tools.may_have_effect(session, tool)
 
     async def call(self, session: Session, request: Message, line: bytes) -> bytes | None:
-        """See FencedCalls. The call may go on after its reply: as a task, or until the log has decided it."""
-        tool = self.config.tools[request["params"]["name"]]
-        call = FencedCall(session, request, line, tool, lambda call_id: self._calls.give_up(call_id))
-        self._asked[session, request["id"]] = call
+        """Run a call, and return the line for its client. The call may go on after that."""
+        call = self._new_call(session, request, line)
+        self._finishing.untold.note_new_request(session, request["id"])
+        self._unanswered[session, request["id"]] = call
         deciding = self._spawn(self._decide(call))
-        self._watch(call, deciding, asyncio.get_running_loop().time() + tool.timeout_s)
+        self._refuse_later(call, deciding)
         try:
             return await call.reply
         finally:
-            del self._asked[session, request["id"]]
+            del self._unanswered[session, request["id"]]
             if call.run is None and call.is_cancelled:
                 deciding.cancel()
 
-    async def earlier_task(self, session: Session, task_id: str) -> EarlierTask | None:
-        """See FencedCalls."""
-        if not self.config.tools:
-            return None
-        async with timeout(_ANSWER_S):
-            await self._ready.wait()
-            return await earlier_task(self._calls, self.config.server, session, task_id, self._bodies.whole)
+    def _new_call(self, session: Session, request: Message, line: bytes) -> FencedCall:
+        table = self.config.tools.get(request["params"]["name"], other_tools.FINISHED)
+        if table.in_doubt == "undo":
+            return UndoableCall(session, request, line, table, self._give_up, self._enter_task)
+        place = self._order.line_up(session)
+        if table.resource or table.before or table.has_undo:
+            place.leave()  # it may wait long for another call, and later calls must not wait with it
+        return FinishingCall(session, request, line, table, self._give_up, self.config.server, self._is_blocking, place)
 
-    def _spawn(self, work: Coroutine[Any, Any, None]) -> "asyncio.Task[None]":
+    def cancel(self, session: Session, request_id: object, cancellation: Message | None) -> None:
+        """The client waits for a request no longer. `cancellation` is its message, or None if it has gone."""
+        self._finishing.untold.note_dropped_answer(session, request_id)
+        call = self._unanswered.get((session, request_id))
+        if call is not None:
+            call.cancel(cancellation)
+        if isinstance(call, FinishingCall):
+            self._finishing.note_left(call)
+
+    def add_notes(self, session: Session, request_id: object, line: bytes) -> bytes:
+        """Returns a tool's answer, with notes on the finished calls whose ends the model has not read."""
+        return self._finishing.add_notes(session, request_id, line)
+
+    async def earlier_task(self, session: Session, task_id: str) -> EarlierTask | None:
+        """A task of an earlier keeper or token, as the log has decided it. None if the server's own answer is right."""
+        if all(table.in_doubt == "finish" for table in self.config.tools.values()):
+            return None
+        async with timeout(DECISION_S):
+            await self._ready.wait()
+            return await earlier_task(self._calls, self.config.server, session, task_id, self._read_body)
+
+    # ---- a call -----------------------------------------------------------------------------------------------------
+
+    def _spawn(self, work: Coroutine[Any, Any, Result]) -> "asyncio.Task[Result]":
+        """Run work that the keeper's end waits for."""
         task = asyncio.create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         return task
 
-    def _watch(self, call: FencedCall, deciding: "asyncio.Task[None]", until_s: float) -> None:
-        """A client waits for its tool's start until its timeout, and for the decision shortly beyond its deadline."""
-        loop = asyncio.get_running_loop()
-        if call.run is not None:
-            until_s = call.run.deadline_s + _ANSWER_S
-        if loop.time() < until_s:
-            timer = loop.call_later(max(until_s - loop.time(), _POLL_S), self._watch, call, deciding, until_s)
-            deciding.add_done_callback(lambda _: timer.cancel())
-        elif call.run is not None:
-            call.tell(replies.not_recorded(call.name))
-        else:
-            why = call.waits_for if self._ready.is_set() else f"the fence cannot be reached: {self._why}"
+    async def _decide(self, call: FencedCall) -> None:
+        """Bring a call to its end, and tell its client. An error becomes a text for the model."""
+        try:
+            if (why := why_key_is_unfit(call)) is not None:
+                call.tell(replies.nothing_done(call.name, why))
+            elif isinstance(call, FinishingCall):
+                await self._finish(call)
+            elif "task" in call.request["params"]:
+                call.tell(replies.nothing_done(call.name, "it is fenced, and a fenced tool cannot run as a task"))
+            else:
+                call.tell(call.reply_for(await self._run_in_core(call), self._read_body))
+        except PerhapsRepeatedError as error:
+            call.tell(replies.perhaps_another_account(call.name, str(error)))
+        except Exception as error:  # noqa: BLE001 - such as a full disk
+            log.warning("a call was not decided", tool=call.name, kind=type(error).__name__)
+            why = str(error) if isinstance(error, EpochfenceError | OSError) else type(error).__name__
+            call.tell(call.not_started(why) if call.run is None else replies.not_recorded(call.name))
+        finally:
+            if isinstance(call, FinishingCall):
+                call.place_in_line.leave()
+            if call.run is None:
+                self._at_servers.discard(call)
+
+    async def _finish(self, call: FinishingCall) -> None:
+        """Pass on a call that only reads, answer a repeat, and run any other call to its end."""
+        if call.name not in self.config.tools:
+            finishes_others = self.config.server.other_tools == "finish"
+            if finishes_others:
+                await self._other_tools.learn_of(call.session, call.name)
+            if not finishes_others or not other_tools.may_have_effect(call.session, call.name):
+                await call.pass_through()
+                return
+        await self._ready.wait()  # a killed keeper's calls are untold only once the log is read
+        await self._finishing.answer_if_repeat(call)
+        if call.reply.done():
+            return
+        core = self._spawn(self._run_in_core(call))
+        try:
+            await self._finishing.follow(call, core)
+        finally:
+            if call.run is None:
+                core.cancel()
+
+    async def _run_in_core(self, call: FencedCall) -> Ended:
+        await self._ready.wait()
+        self._at_servers.add(call)
+        return await self._opening.run(call, self._register_if_new(call), self.config.server)
+
+    def _give_up(self, call_id: str) -> None:
+        self._calls.give_up(call_id)
+
+    async def _enter_task(self, run: Run, task: ServerTask) -> bool:
+        return await enter_task(self._calls.log, self.config.server, run, task)
+
+    def _take_tool_end(self, call: FencedCall, answer: bytes | None) -> None:
+        """A tool has ended, with this success or with none. After a late answer, a finished call needs no person."""
+        self._at_servers.discard(call)
+        assert call.run is not None
+        is_known = answer is not None or call.had_no_effect
+        if isinstance(call, FinishingCall) and call.run.is_given_up and is_known and not call.tool.has_undo:
+            self._finishing.note_late_answer(call)
+            self._spawn(self._close_answered_call(call.run, answer))
+
+    async def _close_answered_call(self, run: Run, answer: bytes | None) -> None:
+        if run.task is not None:
+            await asyncio.wait([run.task], timeout=DECISION_S)  # it writes the late answer into the log
+        try:
+            until_s = asyncio.get_running_loop().time() + DECISION_S
+            await close_answered_call(self._calls.log, run.call_id, answer, until_s)
+        except EpochfenceError as error:
+            log.warning("a call has its answer, but still needs a person", call_id=run.call_id, why=str(error))
+
+    # ---- a call that does not start ---------------------------------------------------------------------------------
+
+    def _refuse_later(self, call: FencedCall, deciding: "asyncio.Task[None]") -> None:
+        """Look after `timeout_s` whether the call has started."""
+
+        def look() -> None:
+            if call.run is None and not call.reply.done():
+                self._spawn(self._refuse_if_blocked(call, deciding))
+
+        timer = asyncio.get_running_loop().call_later(call.tool.timeout_s, look)
+        deciding.add_done_callback(lambda _: timer.cancel())
+
+    async def _refuse_if_blocked(self, call: FencedCall, deciding: "asyncio.Task[None]") -> None:
+        """Tell a client why its call has not started. A finishing call waits on for a call that is still wanted."""
+        if isinstance(call, FinishingCall):
+            is_behind_a_wanted_call = any(not other.reply.done() for other in self._running_in_the_way(call))
+            if call.is_repeat or is_behind_a_wanted_call:
+                self._refuse_later(call, deciding)
+                return
+        why = await self._why_not_started(call)
+        if call.run is None:
             call.tell(call.not_started(why))
             deciding.cancel()
 
-    async def _decide(self, call: FencedCall) -> None:
+    async def _why_not_started(self, call: FencedCall) -> str:
+        if not self._ready.is_set():
+            return f"the fence cannot be reached: {self._why_not_ready}"
+        if call.is_reading_old_state:
+            return f"{call.tool.before} did not answer in time"
+        if call.in_core is None or not (call.in_core.is_waiting or call.in_core.call_id):
+            return "the log is slow"
         try:
-            call.tell(await self._words_for(call))
-        except PerhapsRepeatedError as error:
-            call.tell(replies.perhaps_another_account(call.name, str(error)))
-        except BusyError as error:
-            call.tell(call.not_started(str(error)))
-        except Exception as error:  # noqa: BLE001 - such as a full disk
-            why = str(error) if isinstance(error, EpochfenceError | OSError) else type(error).__name__
-            log.warning("a call was not decided", tool=call.name, kind=type(error).__name__)
-            call.tell(call.not_started(why) if call.run is None else replies.not_recorded(call.name))
+            async with timeout(_EXPLAIN_S):
+                return await resources.why_blocked(self._calls, await self._calls_in_the_way(call))
+        except (TimeoutError, EpochfenceError):
+            return resources.NOT_OVER
 
-    async def _words_for(self, call: FencedCall) -> bytes | str:
-        if "task" in call.request["params"]:
-            return replies.nothing_done(call.name, "it is fenced, and a fenced tool cannot run as a task")
-        key = None if call.tool.key is None else fill(call.tool.key, {"arguments": call.arguments, "meta": call.meta})
-        if key is MISSING:
-            return replies.nothing_done(call.name, f"it needs {call.tool.key}, which tells it from others")
-        if key is not None and as_canonical(key) is None:
-            return replies.nothing_done(call.name, f"its {call.tool.key} is not valid JSON")
-        await self._ready.wait()
-        assert self._undoer is not None
-        tool, account = self._tools[f"{self.config.server.name}/{call.name}"], call.session.account
-        body = values_of_request(call.tool, call.arguments, call.meta)
-        body |= {"by": self._name, "request": next(self._request_names)}
-        body |= {"account": account.name, "environment": account.environment}
-        self._undoer.remember(body["request"], call.sent)
-        if key is None:
-            return call.words_for(await self._run(call, tool, body, Identity()), self._bodies.whole)
-        self._with_keys[account.name] = call.session
-        identity = AccountKey(
-            self.config.server, tool.name, canonical_json(key), call.session, body, self._bodies.whole, self._is_in_use
-        )
-        ended = await self._run(call, tool, body, identity)
-        if isinstance(ended.outcome, Committed) and ended.run is None:
-            await self._bodies.note_call(ended.outcome.call_id, *call.bodies)  # a repetition has its own arguments
-            await identity.require_same_environment(self._calls.log, ended.outcome)
-        return call.words_for(ended, self._bodies.whole)
+    async def _calls_in_the_way(self, call: FencedCall) -> list[str]:
+        """The call_ids that a call may be waiting for: by its key, its resources, or the target of its undo."""
+        call_ids = [other.run.call_id for other in self._running_in_the_way(call) if other.run is not None]
+        if call.in_core is not None and call.in_core.call_id is not None:
+            call_ids.append(call.in_core.call_id)
+        call_ids += await resources.newest_claimants(self._calls, call.resources)
+        tool = self._tools[f"{self.config.server.name}/{call.name}"]
+        for target in [*call.targets, tool.target(call.bodies[0])]:
+            if target is not None:
+                call_ids += self._calls.unfinished.with_target(as_target(tool, target))
+        return call_ids
 
-    async def _is_in_use(self, account: str) -> bool:
-        """See AccountKey. Only a server behind a URL can say that a token has ended."""
-        session = self._with_keys.get(account)
-        if session is None or not session.has_client:
-            return False
-        try:
-            return self.config.server.url is None or not (await session.ask("tools/list", {})).never_ran
-        except (SignInNeededError, ServerGoneError):
-            return False
+    def _running_in_the_way(self, call: FencedCall) -> list[FencedCall]:
+        """The running calls of this keeper that have a resource or a target in common with a call."""
+        return [other for other in self._at_servers if other.run is not None and other.conflicts_with(call)]
 
-    async def _run(self, call: FencedCall, tool: PausingTool, body: Values, identity: Identity) -> Ended:
-        request = Request(tool, await self._for_log(call, body), partial(self._execute, call), identity)
-        request.resources = core_terms.resources_of(self.config.server.name, call.tool, body, call.meta)
-        request.before = partial(self._before, call, {}, _ESCAPED) if call.tool.before else None
-        # A call of version 0.2.0 has no account.
-        bodies = [body, body | {"account": None}] if self._calls.unfinished.has_targets else [body]
-        request.alone_on = [target for one in bodies if (target := core_terms.undo_target(call.tool, one))]
-        try:
-            return await call.run_in(self._calls, request)
-        except LedgersUnavailableError:
-            if call.tool.resource:
-                raise
-        # The processor is held at rules without ledgers. As in version 0.2.0, the old state goes into the arguments.
-        request.resources, request.before, request.last_arguments = (), None, partial(self._before, call, body, 1)
-        return await call.run_in(self._calls, request)
-
-    async def _before(self, call: FencedCall, body: Values, share: int) -> bytes:
-        return await self._for_log(call, body | await call.read_old_state(), share)
-
-    async def _for_log(self, call: FencedCall, body: Values, share: int = 1) -> bytes:
-        call.bodies.append(await self._bodies.for_log(body, share))
-        return call.bodies[-1]
-
-    async def _execute(self, call: FencedCall, running: RunningCall) -> bytes:
-        self._at_work.add(call)
-        try:
-            await self._bodies.note_call(running.call_id, *call.bodies)
-            answer = await call.execute(self._bodies, running, partial(enter_task, self._calls.log, self.config.server))
-            await self._bodies.note_call(running.call_id, answer)
-            return answer
-        finally:
-            self._at_work.discard(call)
+    def _is_blocking(self, call: FencedCall) -> bool:
+        """Whether a client of this keeper waits for a call that cannot start before this one has ended."""
+        return any(other.run is None and other.conflicts_with(call) for other in self._unanswered.values())
 
 
 async def _room(connection: Connection) -> int:

@@ -7,7 +7,7 @@ from typing import Any
 from epochfence.mcp_proxy.config import ToolConfig
 from epochfence.mcp_proxy.paths import text_of
 from epochfence.mcp_proxy.patterns import matches
-from epochfence.mcp_proxy.transport.messages import Message, ServerAnswer, to_line
+from epochfence.mcp_proxy.transport.messages import Message, ServerAnswer, object_in, to_line
 
 _LEAVE_IT = "Do not call it again for this request: tell the user, and let the user decide."
 EXCERPT_CHARACTERS = 1_000
@@ -73,6 +73,63 @@ def not_recorded(tool: str) -> str:
 def forgotten(tool: str) -> str:
     """The log does not know the call any more."""
     return f"It is not known whether {tool} counts as done: the fence has forgotten the call. {_LEAVE_IT}"
+
+
+def under_way(tool: str) -> str:
+    """The call runs on, and the fence will tell its end."""
+    return f"{tool} is still under way. Do not call it again: its end will be added to the answer of a later call."
+
+
+def not_repeated(tool: str) -> str:
+    """The model has repeated a given-up call whose effect is not known."""
+    return (
+        f"{tool} was not run again: an equal call was given up, and the server has not said whether it took effect. "
+        "Check whether its effect is there. If it is missing, call the tool again, and that call will run."
+    )
+
+
+def repeated_answer_note(tool: str) -> str:
+    """The note beside the first call's answer, for a call that has repeated it."""
+    return (
+        f"[epochfence] This is the answer of an equal, earlier call of {tool}, which you had not read. The tool has "
+        "run once. Call it again only if you want it to run a second time."
+    )
+
+
+def succeeded_note(call: str, answer: str) -> str:
+    """The note about a given-up call that has succeeded. `call`: its tool and its arguments."""
+    return (
+        f"[epochfence] The earlier call {call} has succeeded, although you did not get its answer. Its effect is kept, "
+        f"so do not repeat it. Its answer was: {answer[:EXCERPT_CHARACTERS]}"
+    )
+
+
+def failed_note(call: str, error: str) -> str:
+    """The note about a call that the model has last read of as not over, and that has failed."""
+    return f"[epochfence] The earlier call {call} has failed, so it may be made again. Its error was: {error}"
+
+
+def not_known_note(call: str) -> str:
+    """The note about a given-up call that has no answer."""
+    return (
+        f"[epochfence] The earlier call {call} was given up, and the server has not said whether it took effect. "
+        "Check that before you repeat it."
+    )
+
+
+def with_notes(answer: Message, notes: list[str]) -> Message:
+    """A copy of a tool's answer, with a text part for each note after its own parts."""
+    result = answer["result"]
+    parts = [{"type": "text", "text": note} for note in notes]
+    return answer | {"result": result | {"content": [*result.get("content", []), *parts]}}
+
+
+def can_take_notes(answer: Message) -> bool:
+    """Whether an answer is the result of a tool. An error of the protocol, a task and a question have no content."""
+    result = object_in(answer, "result")
+    if result.get("resultType", "complete") != "complete" or "task" in result or "result" not in answer:
+        return False
+    return isinstance(result.get("content", []), list)
 
 
 def error_result(words: str) -> dict[str, Any]:

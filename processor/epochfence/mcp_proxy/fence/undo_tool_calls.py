@@ -34,8 +34,8 @@ from epochfence.mcp_proxy.transport.session import ServerGoneError, Session, Sig
 from epochfence.mcp_proxy.transport.tasks import call_to_the_end
 from epochfence.system.asyncio_compat import timeout
 
-Caretaker = Callable[[str | None], Awaitable[Session]]
-"""Returns a session without a client, for the `environment` of an account. See `UndoSessions.session_for`."""
+SessionFor = Callable[[str | None], Awaitable[Session]]
+"""Returns a session without a client, for the `environment` of an account."""
 
 _ANSWER_S = 60.0
 """The longest time for an answer of the undo."""
@@ -74,8 +74,8 @@ class Sent:
 class Undoer:
     """The functions that the core gets for the tools of one server. `keeper`: the name of this keeper."""
 
-    def __init__(self, keeper: str, bodies: Bodies, notes: ReleasedNotes, caretaker: Caretaker) -> None:
-        self._keeper, self._bodies, self._notes, self._caretaker = keeper, bodies, notes, caretaker
+    def __init__(self, keeper: str, bodies: Bodies, notes: ReleasedNotes, session_for: SessionFor) -> None:
+        self._keeper, self._bodies, self._notes, self._session_for = keeper, bodies, notes, session_for
         self._sent: OrderedDict[str, Sent] = OrderedDict()
         self.waiting: dict[str, Waiting] = {}
         """By the call_id of the effect."""
@@ -136,11 +136,11 @@ class Undoer:
         self.waiting[effect.call_id] = Waiting(str(error), is_for_sign_in, pause_s or 1, until_s)
 
     async def _session(self, effect: Effect, values: Values) -> Session:
-        """The call's own session if it can be used. After a refused token, a caretaker has the newest credentials."""
+        """The call's own session if it can be used. After a refused token, a new session has the newest credentials."""
         sent = self._sent.get(values.get("request", ""))
         if sent is not None and sent.session.is_alive and effect.call_id not in self.waiting:
             return sent.session
-        return await self._caretaker(values.get("environment"))
+        return await self._session_for(values.get("environment"))
 
     async def _send(self, effect: Effect, values: Values, request: ToolRequest) -> ServerAnswer:
         """Raises CannotUndoNow, NotCompensated if the request was not sent, and NoReplyError."""

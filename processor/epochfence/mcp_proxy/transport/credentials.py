@@ -26,6 +26,7 @@ _CHANGING_CLAIMS: Final = frozenset(
     | {"scope", "scp", "client_id", "azp", "cid", "appid", "uti", "rh", "aio", "origin_jti", "event_id"}
 )
 """These claims differ between two tokens of one user. Any other claim may name a tenant or a workspace."""
+_SCOPES: Final = 100
 _NAME_CHARACTERS: Final = 64
 _DIGEST_CHARACTERS: Final = 24
 
@@ -78,6 +79,25 @@ class Login(NamedTuple):
     def belongs_to(self, user: str) -> None:
         """Store the user who has signed in."""
         replace_file(self.folder / "user", user, private=True)
+
+    @property
+    def wanted_scopes(self) -> list[str]:
+        """The scopes that the server has asked for with a 403, and that no sign-in has asked for yet."""
+        try:
+            return (self.folder / "scopes").read_text("utf-8").split()
+        except FileNotFoundError:
+            return []
+
+    def add_wanted_scopes(self, scopes: list[str]) -> None:
+        """Store more scopes for the next sign-in. Raises OSError."""
+        known = self.wanted_scopes
+        wanted = list(dict.fromkeys([*known, *scopes]))[-_SCOPES:]
+        if wanted != known:
+            replace_file(self.folder / "scopes", " ".join(wanted), private=True)
+
+    def forget_wanted_scopes(self) -> None:
+        """Let the next sign-in ask only for the usual scopes. Raises OSError."""
+        (self.folder / "scopes").unlink(missing_ok=True)
 
 
 def login_of(server: ServerConfig) -> Login:

@@ -1,6 +1,6 @@
 """`epochfence mcp serve --listen`: serves MCP clients over streamable HTTP.
 
-This module decides who may enter. `http_sessions` and `http_requests` serve the two kinds of clients. Needs
+This module decides who may enter. `listen_sessions` and `listen_requests` serve the two kinds of clients. Needs
 `epochfence[mcp]`.
 """
 
@@ -33,6 +33,7 @@ from epochfence.mcp_proxy.transport.messages import (
     object_in,
     too_long,
 )
+from epochfence.mcp_proxy.transport.odd_text import masked
 from epochfence.mcp_proxy.transport.servers import Greeting, headers_for
 
 with extra("mcp"):
@@ -204,14 +205,15 @@ async def _content_of(request: Request) -> tuple[bytes, Message] | Response:
         return b"", {}
     if not request.headers.get("content-type", "").lower().startswith("application/json"):
         return refusal(415, INVALID_REQUEST, "the Content-Type must be application/json")
-    declared, content = request.headers.get("content-length", ""), bytearray()
-    if not (is_too_long := declared.isdecimal() and int(declared) > messages.MESSAGE_MAX_BYTES):
-        async for chunk in request.stream():
-            content += chunk
-            if is_too_long := len(content) > messages.MESSAGE_MAX_BYTES:
-                break
-    if is_too_long:
+    declared = request.headers.get("content-length", "")
+    if declared.isdecimal() and int(declared) > messages.MESSAGE_MAX_BYTES:
         return refusal(413, INVALID_REQUEST, too_long("the message"))
+    received = bytearray()
+    async for chunk in request.stream():
+        received += chunk
+        if len(received) > messages.MESSAGE_MAX_BYTES:
+            return refusal(413, INVALID_REQUEST, too_long("the message"))
+    content = masked(bytes(received))
     try:
         body = json.loads(content)
     except (ValueError, RecursionError):
@@ -220,7 +222,7 @@ async def _content_of(request: Request) -> tuple[bytes, Message] | Response:
         return refusal(400, INVALID_REQUEST, "the body must be one message")
     if body.get("method") == NEW_TOKEN:
         return refusal(400, METHOD_NOT_FOUND, "this method is not for clients")
-    return bytes(content), body
+    return content, body
 
 
 def _read_again(body: bytes, receive: Receive) -> Receive:

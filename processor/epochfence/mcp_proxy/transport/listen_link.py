@@ -16,6 +16,7 @@ from epochfence.mcp_proxy.pipe import END, link_to_keeper
 from epochfence.mcp_proxy.state_directory import place_of
 from epochfence.mcp_proxy.transport import messages
 from epochfence.mcp_proxy.transport.messages import LongLine, Message, fault_of, lines_of, object_in, protocol_error
+from epochfence.mcp_proxy.transport.odd_text import masked, unmasked
 
 with extra("mcp"):
     from starlette.responses import JSONResponse, Response
@@ -51,20 +52,28 @@ class Link:
             await self._writer.drain()
 
     async def messages(self) -> AsyncIterator[Message]:
-        """The server's messages, until it ends."""
+        """The server's messages, until it ends. They have masks for halves of characters, which the SDK refuses."""
         with suppress(ConnectionError):
             async for found in lines_of(self._reader):
-                line = found.errors("server")[1] or b"" if isinstance(found, LongLine) else found
+                line = _line_for(found)
                 if line.startswith(END):
                     self.why = line[2:].decode("utf-8", "replace").strip() or self.why  # after the exit code
                     return
                 with suppress(ValueError, RecursionError):
-                    if isinstance(message := json.loads(line), dict):
+                    if isinstance(message := json.loads(masked(line)), dict):
                         yield message
 
     def close(self) -> None:
         """Close the connection, because the client has gone."""
         self._writer.close()
+
+
+def _line_for(found: bytes | LongLine) -> bytes:
+    """The line itself, or the error that takes the place of an answer over the limit."""
+    if isinstance(found, LongLine):
+        _, onward = found.errors("server")
+        return onward or b""
+    return found
 
 
 Connect = Callable[[User | None], Awaitable[Link]]
@@ -80,7 +89,7 @@ async def open_link(config: Path, user: User | None, *, observe: bool = False) -
 
 def _json_of(message: Message) -> bytes:
     """Escapes would make a text up to three times as long, and so bring it over the limit."""
-    return json.dumps(message, separators=(",", ":"), ensure_ascii=False).encode("utf-8", "backslashreplace")
+    return unmasked(json.dumps(message, separators=(",", ":"), ensure_ascii=False).encode("utf-8", "backslashreplace"))
 
 
 def json_response(message: Message, status: int = 200, headers: dict[str, str] | None = None) -> Response:

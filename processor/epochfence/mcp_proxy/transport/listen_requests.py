@@ -9,7 +9,8 @@ import secrets
 import time
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import aclosing, suppress
-from typing import Any, Final, NamedTuple
+from dataclasses import dataclass, field
+from typing import Any, Final
 
 from pydantic import ValidationError
 
@@ -26,7 +27,6 @@ from epochfence.mcp_proxy.transport.listen_link import (
     refusal,
     servers_refusal,
 )
-from epochfence.mcp_proxy.transport.listen_sessions import named_request
 from epochfence.mcp_proxy.transport.messages import (
     INVALID_REQUEST,
     PARSE_ERROR,
@@ -37,6 +37,13 @@ from epochfence.mcp_proxy.transport.messages import (
     object_in,
     protocol_error,
     sender_in,
+)
+from epochfence.mcp_proxy.transport.open_requests import (
+    OpenRequests,
+    RenamedRequest,
+    names_a_request,
+    progress_token_of,
+    remove_request_key,
 )
 from epochfence.system.asyncio_compat import timeout
 
@@ -67,24 +74,26 @@ _SCHEMAS_S = 30.0
 """The time for which the list of tools is trusted, and the longest wait for it."""
 _SWEEP_S = 1.0
 _PAGES = 100
-_SUBSCRIPTION: Final = "io.modelcontextprotocol/subscriptionId"
 _LOG_LEVEL: Final = "io.modelcontextprotocol/logLevel"
 _STREAM_HEADERS: Final = {"Cache-Control": "no-cache, no-transform", "X-Accel-Buffering": "no"}
 
 
-class _Open(NamedTuple):
-    said: "asyncio.Queue[Message | None]"
+@dataclass(eq=False, kw_only=True)
+class _StreamedRequest(RenamedRequest):
+    """`messages`: the server's messages about the request. None in it means that the connection has ended."""
+
     wants_logs: bool
+    messages: "asyncio.Queue[Message | None]" = field(default_factory=asyncio.Queue)
 
 
-class _Shared:
+class _SharedLink:
     """A connection to the keeper for many requests. Each request gets a new id for the server."""
 
     def __init__(self, connect: Connect, user: User | None) -> None:
         self._connect, self._user = connect, user
         self._link: Link | None = None
         self._opening = asyncio.Lock()
-        self._open: dict[str, _Open] = {}
+        self._open: OpenRequests[_StreamedRequest] = OpenRequests()
         self._schemas: dict[str, Any] = {}
         self._listed_s: float | None = None
         self._active_s = time.monotonic()
@@ -108,28 +117,28 @@ class _Shared:
                 self._has_answered = True
                 if said.get("method") == "notifications/tools/list_changed":
                     self._listed_s = None
-                if isinstance(ours := self._request_of(said), str) and ours in self._open:
-                    self._open[ours].said.put_nowait(said)
+                request = self._request_of(said)
+                if request is not None:
+                    remove_request_key(said)
+                    request.messages.put_nowait(said)
         finally:
             self._link = self._listed_s = None
             self._has_answered = False
             link.close()
-            for one in self._open.values():
-                one.said.put_nowait(None)
+            for request in self._open:
+                request.messages.put_nowait(None)
 
-    def _request_of(self, said: Message) -> object:
-        """The id of the request that a message belongs to.
+    def _request_of(self, message: Message) -> _StreamedRequest | None:
+        """The request that a server's message belongs to.
 
         Over stdio a log message does not say it. If several open requests want logs, none of them gets the message.
         """
-        if "method" not in said:
-            return said.get("id")
-        params = object_in(said, "params")
-        named = named_request(said) or params.get("progressToken") or object_in(params, "_meta").get(_SUBSCRIPTION)
-        if named is None and said["method"] == "notifications/message":
-            wanting = [ours for ours, one in self._open.items() if one.wants_logs]
-            return wanting[0] if len(wanting) == 1 else None
-        return named
+        if names_a_request(message):
+            return self._open.about(message)
+        wanting = [request for request in self._open if request.wants_logs]
+        if message["method"] == "notifications/message" and len(wanting) == 1:
+            return wanting[0]
+        return None
 
     async def answers(self, request: Message) -> AsyncGenerator[Message | None, None]:
         """Yield the server's messages about a request, and None after each silence. The answer comes last.
@@ -139,30 +148,35 @@ class _Shared:
         # A ping begins a stream, after which the client cannot get a 401. So wait longer while the keeper starts.
         silence_s = PING_S if self._has_answered else 3 * PING_S
         link = await self._open_link()
-        ours, theirs = f"http-{secrets.token_hex(8)}", request["id"]
-        meta = dict(request["params"]["_meta"])
-        token = meta.get("progressToken")
-        if token is not None:
-            meta["progressToken"] = ours
-        queue: asyncio.Queue[Message | None] = asyncio.Queue()
-        self._open[ours] = _Open(queue, _LOG_LEVEL in meta and request["method"] != "subscriptions/listen")
+        number = f"http-{secrets.token_hex(8)}"
+        client_token = progress_token_of(request)
+        opened = _StreamedRequest(
+            number=number,
+            method=request["method"],
+            progress_token=None if client_token is None else number,  # two clients may have chosen the same token
+            client_number=request["id"],
+            client_token=client_token,
+            wants_logs=_LOG_LEVEL in request["params"]["_meta"] and request["method"] != "subscriptions/listen",
+        )
+        self._open.add(opened)
         is_answered = False
         try:
-            await link.send({**request, "id": ours, "params": {**request["params"], "_meta": meta}})
+            await link.send(opened.for_server(request))
             while not is_answered:
                 try:
                     async with timeout(silence_s):
-                        said = await queue.get() or protocol_error(ours, TRANSPORT_ERROR, link.why)
+                        message = await opened.messages.get() or protocol_error(number, TRANSPORT_ERROR, link.why)
                 except TimeoutError:
                     yield None
                     continue
-                is_answered = "method" not in said
-                yield _given_back(said, ours, theirs, token)
+                is_answered = "method" not in message
+                yield opened.for_client(message)
         finally:
-            del self._open[ours]
+            self._open.pop(number)
             self._active_s = time.monotonic()
             if not is_answered:
-                await link.send({"jsonrpc": "2.0", "method": "notifications/cancelled", "params": {"requestId": ours}})
+                params = {"requestId": number}
+                await link.send({"jsonrpc": "2.0", "method": "notifications/cancelled", "params": params})
 
     async def wrong_header(self, request: Message, headers: Any) -> InboundLadderRejection | None:
         """Compare the headers `Mcp-Param-*` of a call with the arguments that the tool's schema names for them."""
@@ -202,23 +216,12 @@ class _Shared:
             self._link.close()
 
 
-def _given_back(said: Message, ours: str, theirs: Any, token: Any) -> Message:
-    """Put the client's own ids back into a message."""
-    part = "params" if "method" in said else "result"
-    values = dict(object_in(said, part))
-    if values.get("progressToken") == ours:
-        values["progressToken"] = token
-    if object_in(values, "_meta").get(_SUBSCRIPTION) == ours:
-        values["_meta"] = {**values["_meta"], _SUBSCRIPTION: theirs}
-    return said | ({part: values} if values else {}) | ({} if "method" in said else {"id": theirs})
-
-
 class Requests:
     """All requests without a session of one address."""
 
     def __init__(self, connect: Connect) -> None:
         self._connect = connect
-        self._shared: dict[User | None, _Shared] = {}
+        self._shared: dict[User | None, _SharedLink] = {}
         self._sweeping: asyncio.Task[None] | None = None
 
     async def answer(self, request: Request, body: Message, user: User | None, challenge: Challenge | None) -> Response:
@@ -242,14 +245,14 @@ class Requests:
         await answers.aclose()
         return servers_refusal(first, challenge) or json_response(first, _status_of(first, body))
 
-    def _shared_of(self, user: User | None) -> _Shared | None:
+    def _shared_of(self, user: User | None) -> _SharedLink | None:
         if user not in self._shared:
             if len(self._shared) >= LINKS:
                 idlest = max(self._shared, key=lambda one: self._shared[one].idle_s)
                 if not self._shared[idlest].idle_s:
                     return None
                 self._shared.pop(idlest).close()
-            self._shared[user] = _Shared(self._connect, user)
+            self._shared[user] = _SharedLink(self._connect, user)
             if self._sweeping is None or self._sweeping.done():
                 self._sweeping = asyncio.create_task(self._sweep())
         return self._shared[user]

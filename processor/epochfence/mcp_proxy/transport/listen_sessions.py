@@ -19,11 +19,18 @@ from epochfence.mcp_proxy.transport.credentials import NEW_TOKEN
 from epochfence.mcp_proxy.transport.listen_link import Challenge, Connect, Link, Send, User, refusal, servers_refusal
 from epochfence.mcp_proxy.transport.messages import (
     INVALID_REQUEST,
-    REQUEST_KEY,
     TRANSPORT_ERROR,
     Message,
     object_in,
     protocol_error,
+)
+from epochfence.mcp_proxy.transport.odd_text import unmasked
+from epochfence.mcp_proxy.transport.open_requests import (
+    OpenRequests,
+    RenamedRequest,
+    names_a_request,
+    progress_token_of,
+    remove_request_key,
 )
 from epochfence.system.asyncio_compat import timeout
 
@@ -126,14 +133,6 @@ class Events(EventStore):
         return None if stream.is_over else stream.name
 
 
-class _Open(NamedTuple):
-    """A request without an answer, with its client's id and progress token."""
-
-    number: Any
-    token: Any
-    method: str
-
-
 class _Session:
     """A client with a session."""
 
@@ -148,11 +147,14 @@ class _Session:
         self._link: Link | None = None
         self._greeting: Message = {}
         self._renewing = asyncio.Lock()
-        self._open: dict[str, _Open] = {}
+        self._open: OpenRequests[RenamedRequest] = OpenRequests()
         """Requests without an answer, by the ids that the server gets. Some clients give every request the id 1. If a
         client uses an id again while its call runs, the new request would get the old answer. So the server gets new
         ids."""
-        self._number = self._served = 0
+        self._answered: deque[RenamedRequest] = deque(maxlen=_STREAMS)
+        """The newest answered requests. The fence must learn of a cancellation that has crossed an answer."""
+        self._number = 0
+        self._served = 0
         self._active_s = time.monotonic()
         self._first: dict[str, asyncio.Future[Message]] = {}
         """The first message for each request whose response is being sent."""
@@ -205,6 +207,7 @@ class _Session:
     async def handle(self, request: Request, send: Send, body: Message, challenge: Challenge | None) -> None:
         """Handle one HTTP request."""
         self._served += 1
+        send = _without_masks(send)
         try:
             if self.why is not None:
                 await refusal(200, TRANSPORT_ERROR, self.why, body.get("id"))(request.scope, request.receive, send)
@@ -258,8 +261,8 @@ class _Session:
             async with self.transport.connect() as (incoming, outgoing):
                 self.ready.set()
                 ways = [
-                    asyncio.create_task(self._up(incoming, outgoing)),
-                    asyncio.create_task(self._down(outgoing)),
+                    asyncio.create_task(self._relay_to_server(incoming, outgoing)),
+                    asyncio.create_task(self._relay_to_client(outgoing)),
                 ]
                 try:
                     await asyncio.wait(ways, return_when=asyncio.FIRST_COMPLETED)
@@ -270,29 +273,54 @@ class _Session:
         finally:
             self._link.close()
 
-    async def _up(self, incoming: Any, outgoing: Any) -> None:
-        async for found in incoming:
-            if isinstance(found, SessionMessage):
-                message = found.message.model_dump(mode="json", by_alias=True, exclude_unset=True)
+    async def _relay_to_server(self, incoming: Any, outgoing: Any) -> None:
+        """Pass on the client's messages. Its requests get new ids, and its cancellations name these."""
+        async for received in incoming:
+            if not isinstance(received, SessionMessage):
+                continue
+            message = received.message.model_dump(mode="json", by_alias=True, exclude_unset=True)
+            cancelled = None
+            if isinstance(received.message, JSONRPCRequest):
+                message = self._open_request(message)
+            elif message.get("method") == "notifications/cancelled":
                 params = object_in(message, "params")
-                cancelled: _Open | None = None
-                if isinstance(found.message, JSONRPCRequest):
-                    theirs, self._number = message["id"], self._number + 1
-                    self._open = {ours: one for ours, one in self._open.items() if one.number != theirs}
-                    message["id"] = f"http-{self._number}"
-                    token = object_in(params, "_meta").get("progressToken")
-                    self._open[message["id"]] = _Open(theirs, token, message["method"])
-                    self._greeting = message if message["method"] == "initialize" else self._greeting
-                elif message.get("method") == "notifications/cancelled":
-                    known = [ours for ours, one in self._open.items() if one.number == params.get("requestId")]
-                    if known:
-                        params["requestId"], cancelled = known[0], self._open.pop(known[0])
-                assert self._link is not None, "the session runs"
-                await self._link.send(message)
-                if cancelled is not None:  # in this protocol only an answer ends a request's stream
-                    await outgoing.send(_error(cancelled.number, _CANCELLED, "the request was cancelled"))
+                cancelled = self._pop_request(params.get("requestId"))
+                newest_first = [cancelled] if cancelled else reversed(self._answered)
+                for request in newest_first:
+                    if request.client_number == params.get("requestId"):
+                        params["requestId"] = request.number
+                        break
+            assert self._link is not None, "the session runs"
+            await self._link.send(message)
+            if cancelled is not None:  # in this protocol only an answer ends a request's stream
+                await outgoing.send(_error(cancelled.client_number, _CANCELLED, "the request was cancelled"))
 
-    async def _down(self, outgoing: Any) -> None:
+    def _open_request(self, request: Message) -> Message:
+        """Enter a client's request into the table. Returns the request that the server gets."""
+        self._pop_request(request["id"])
+        self._number += 1
+        token = progress_token_of(request)
+        opened = RenamedRequest(
+            number=f"http-{self._number}",
+            method=request["method"],
+            progress_token=token,
+            client_number=request["id"],
+            client_token=token,
+        )
+        self._open.add(opened)
+        if opened.method == "initialize":
+            self._greeting = opened.for_server(request)
+        return opened.for_server(request)
+
+    def _pop_request(self, client_number: object) -> RenamedRequest | None:
+        """Remove the open request with this id of the client, and return it."""
+        for request in self._open:
+            if request.client_number == client_number:
+                return self._open.pop(request.number)
+        return None
+
+    async def _relay_to_client(self, outgoing: Any) -> None:
+        """Pass on the server's messages until it ends. Then each request that still waits gets an error."""
         link = None
         while link is not self._link:  # it changes when a client signs in
             link = self._link
@@ -303,66 +331,71 @@ class _Session:
         with suppress(TimeoutError):
             async with timeout(_LAST_WORDS_S):
                 while self._first:  # some may be on their way to us
-                    while self._open:
-                        await outgoing.send(_error(self._open.popitem()[1].number, TRANSPORT_ERROR, link.why))
+                    for request in self._open.pop_all():
+                        await outgoing.send(_error(request.client_number, TRANSPORT_ERROR, link.why))
                     await asyncio.sleep(_POLL_S)
 
     async def _read(self, link: Link, outgoing: Any) -> None:
-        async for said in link.messages():
-            is_answer = "method" not in said
-            request = self._open.pop(str(said.get("id")), None) if is_answer else self._request_of(said)
-            if is_answer and request is None:
-                continue  # the client has used this id for another request
-            if request is not None:
-                said |= {"id": request.number} if is_answer else {}
-                self._active_s = time.monotonic()
-                if (first := self._first.get(str(request.number))) is not None and not first.done():
-                    first.set_result(said)
-            await self._pass_on(said, request, outgoing)
-            if request is not None and request.method == "initialize" and "error" in said:
+        """Pass on the messages of one connection to the keeper, each on the stream of its request."""
+        async for message in link.messages():
+            request = self._request_of(message)
+            remove_request_key(message)
+            if request is None:
+                if "method" in message:  # an answer is dropped: the client has used its id for another request
+                    await self._pass_on(message, None, outgoing)
+                continue
+            if "method" not in message:
+                self._open.pop(request.number)
+                self._answered.append(request)
+            message = request.for_client(message)
+            self._active_s = time.monotonic()
+            first = self._first.get(str(request.client_number))
+            if first is not None and not first.done():
+                first.set_result(message)
+            await self._pass_on(message, request.client_number, outgoing)
+            if request.method == "initialize" and "error" in message:
                 link.why = "the server has refused the session"
                 return
 
-    async def _pass_on(self, said: Message, request: _Open | None, outgoing: Any) -> None:
+    async def _pass_on(self, message: Message, client_number: Any, outgoing: Any) -> None:
+        """Give a message to the SDK's transport. `client_number`: the request whose stream gets it, or None."""
         try:
-            message = jsonrpc_message_adapter.validate_python(said, by_name=False)
+            parsed = jsonrpc_message_adapter.validate_python(message, by_name=False)
         except ValidationError:  # it may hold anything: many servers print their log there
-            log.warning("the server said something that is no message", is_answer="method" not in said)
-            if request is not None and "method" not in said:
-                await outgoing.send(_error(request.number, _INTERNAL, "the server's answer is no message"))
+            log.warning("the server said something that is no message", is_answer="method" not in message)
+            if "method" not in message:
+                await outgoing.send(_error(client_number, _INTERNAL, "the server's answer is no message"))
             return
-        related = None if request is None else request.number
-        await outgoing.send(SessionMessage(message, ServerMessageMetadata(related_request_id=related)))
+        await outgoing.send(SessionMessage(parsed, ServerMessageMetadata(related_request_id=client_number)))
 
-    def _request_of(self, said: Message) -> _Open | None:
+    def _request_of(self, message: Message) -> RenamedRequest | None:
         """The request whose stream gets this message. Most messages do not say it.
 
         A client need not have a stream of its own. So a question or a log message goes with the newest request.
         """
-        params = object_in(said, "params")
-        if (named := named_request(said)) is not None:
-            return self._open.get(named)
-        if (token := params.get("progressToken")) is not None:
-            return next((one for one in self._open.values() if one.token == token), None)
-        connected = [one for one in self._open.values() if str(one.number) in self._first] or list(self._open.values())
-        is_about_a_request = "id" in said or said["method"] == "notifications/message"
-        return connected[-1] if connected and (is_about_a_request or len(self._open) == 1) else None
-
-
-def named_request(said: Message) -> str | None:
-    """Take the id of its request out of a log message, if the transport has put it there."""
-    params = object_in(said, "params")
-    meta = object_in(params, "_meta")
-    if REQUEST_KEY not in meta:
+        if names_a_request(message):
+            return self._open.about(message)
+        connected = [request for request in self._open if str(request.client_number) in self._first]
+        candidates = connected or list(self._open)
+        is_about_a_request = "id" in message or message["method"] == "notifications/message"
+        if candidates and (is_about_a_request or len(self._open) == 1):
+            return candidates[-1]
         return None
-    named = str(meta.pop(REQUEST_KEY))
-    if not meta:
-        del params["_meta"]
-    return named
 
 
 def _error(number: Any, code: int, message: str) -> SessionMessage:
     return SessionMessage(jsonrpc_message_adapter.validate_python(protocol_error(number, code, message)))
+
+
+def _without_masks(send: Send) -> Send:
+    """A `send` that puts halves of characters back into the events of a stream. The SDK has only seen their masks."""
+
+    async def send_unmasked(part: Any) -> None:
+        if part["type"] == "http.response.body" and part.get("more_body"):
+            part = part | {"body": unmasked(part.get("body", b""))}
+        await send(part)
+
+    return send_unmasked
 
 
 def _held_back(

@@ -17,6 +17,7 @@ from epochfence.text.input import at_home
 with extra("mcp"):
     import httpx2
     from mcp.client.oauth import (
+        Challenge,
         OAuthError,
         PreRegistrationRequiredError,
         UserAuth,
@@ -48,7 +49,9 @@ async def sign_in(server: ServerConfig) -> str:
     login, auth = login_of(server), _auth_here(server)
     try:
         login.folder.mkdir(parents=True, exist_ok=True, mode=0o700)
-        await authorize_in_browser(auth)
+        challenge = _challenge_for(server, login.wanted_scopes)
+        login.forget_wanted_scopes()  # a scope that the provider refuses must not make every later login fail
+        await authorize_in_browser(auth, challenge)
         tokens = await auth.get_tokens()
         assert tokens is not None, "they were stored a moment ago"
         claims = claims_of(f"Bearer {tokens.access_token}")
@@ -64,6 +67,13 @@ async def sign_in(server: ServerConfig) -> str:
     except OSError as error:
         raise UsageError(f"the tokens cannot be stored in {login.folder}: {error.strerror}") from None
     return user
+
+
+def _challenge_for(server: ServerConfig, scopes: list[str]) -> Challenge | None:
+    """The server's 403 for these scopes. With it, the SDK asks for them besides those that the login has already."""
+    if not scopes or server.url is None:
+        return None
+    return Challenge(server_url=server.url, params={"error": "insufficient_scope", "scope": " ".join(scopes)})
 
 
 async def sign_out(server: ServerConfig) -> bool | None:

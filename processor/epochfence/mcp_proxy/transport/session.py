@@ -1,14 +1,13 @@
-"""Connects one client with its real server. Messages that are not fenced calls pass through unchanged."""
+"""Connects one client with its real server. The fence gets the calls of fenced tools, and all else passes through."""
 
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
-from functools import partial
+from dataclasses import dataclass
 from typing import Any, NamedTuple, Protocol
 
 from epochfence.errors import EpochfenceError
-from epochfence.mcp_proxy.authoring.observed import Observed
 from epochfence.mcp_proxy.transport.messages import (
     INVALID_REQUEST,
     METHOD_NOT_FOUND,
@@ -33,13 +32,19 @@ from epochfence.mcp_proxy.transport.messages import (
     sender_in,
     to_line,
 )
+from epochfence.mcp_proxy.transport.open_requests import OpenRequest, OpenRequests, progress_token_of
+from epochfence.mcp_proxy.transport.tool_list import ListedTool, tool_of
 from epochfence.system.asyncio_compat import timeout
 
-_DISCOVER_S = 15.0
-_ABOUT_A_TASK = ("tasks/get", "tasks/cancel")
-_FREE_TASKS = 1_000
 PERSON_S = 1_800
 """The longest time for an answer of a person whom the server asks. The deadline does not run meanwhile."""
+_DISCOVER_S = 15.0
+_ABOUT_A_TASK = ("tasks/get", "tasks/cancel")
+_ABOUT_TOOLS = ("tools/call", "tools/list")
+_FREE_TASKS = 1_000
+_PAGES = 100
+_OPEN_REQUESTS = 10_000
+"""With more open requests than this, the oldest one that nobody waits for is forgotten."""
 
 
 class ServerGoneError(Exception):
@@ -51,7 +56,7 @@ class SignInNeededError(EpochfenceError):
 
 
 class Account(NamedTuple):
-    """The account of a client: see `accounts`.
+    """The account of a client, as digests of its environment and its credentials.
 
     `name`: clients with different names have different accounts. Empty if nothing names an account. `environment`:
     clients with the same value certainly have the same account. `lasting`: the part of `name` that a new token leaves
@@ -63,17 +68,33 @@ class Account(NamedTuple):
     lasting: str = ""
 
 
+@dataclass(eq=False, kw_only=True)
+class SentRequest(OpenRequest):
+    """A request that this session's server has got. `answer` is None if the server's answer goes to the client."""
+
+    tool: str = ""
+    sent_s: float = 0.0
+    answer: "asyncio.Future[ServerAnswer] | None" = None
+    hides_progress: bool = False
+    """Set when the client waits no longer. Some clients end the connection if they get progress for such a request."""
+    may_stay_unanswered: bool = False
+    """Set when the server has got its cancellation. Then the client may use the id again."""
+
+
 class FencedCalls(Protocol):
     """Handles the calls of fenced tools for a session."""
 
-    def is_fenced(self, tool: str) -> bool:
-        """Whether the config fences the tool."""
+    def is_fenced(self, session: "Session", tool: str) -> bool:
+        """Whether a call of this tool goes to `call`, and not straight to the server."""
 
     async def call(self, session: "Session", request: Message, line: bytes) -> bytes | None:
-        """Run a call. Returns the line for the client, or None if the client has cancelled the call."""
+        """Run a call. Returns the line for the client, or None if the fence has no answer for it."""
 
-    def cancel(self, session: "Session", request_id: object) -> None:
-        """The client has cancelled the request."""
+    def cancel(self, session: "Session", request_id: object, cancellation: Message | None) -> None:
+        """The client has sent this cancellation for a request, which may be answered already. None: it has gone."""
+
+    def add_notes(self, session: "Session", request_id: object, line: bytes) -> bytes:
+        """Returns the answer to a call of any tool, with notes on the calls whose ends the model has not read."""
 
     async def earlier_task(self, session: "Session", task_id: str) -> "FencedTask | None":
         """A task that is not in `Session.tasks`, if the fence answers for it. Raises EpochfenceError, TimeoutError and
@@ -101,22 +122,56 @@ class FollowedTask(FencedTask, Protocol):
 
 
 class NoFence:
-    """For a session without fenced tools. See FencedCalls."""
+    """The `FencedCalls` of a session in which every message passes through."""
 
-    def is_fenced(self, tool: str) -> bool:
-        """See FencedCalls."""
+    def is_fenced(self, session: "Session", tool: str) -> bool:
+        """No tool is fenced."""
         return False
 
     async def call(self, session: "Session", request: Message, line: bytes) -> bytes | None:
-        """See FencedCalls."""
+        """A session never calls this, because no tool is fenced."""
         raise AssertionError("nothing is fenced")
 
-    def cancel(self, session: "Session", request_id: object) -> None:
-        """See FencedCalls."""
+    def cancel(self, session: "Session", request_id: object, cancellation: Message | None) -> None:
+        """There is no call to cancel."""
+
+    def add_notes(self, session: "Session", request_id: object, line: bytes) -> bytes:
+        """There are no notes."""
+        return line
 
     async def earlier_task(self, session: "Session", task_id: str) -> FencedTask | None:
-        """See FencedCalls."""
+        """The server answers for all its tasks."""
         return None
+
+
+class _ServerQuestions:
+    """The server's open requests to the client, such as a question for a person.
+
+    Each is forgotten after PERSON_S, because some servers give up without a message, and some clients never answer.
+    """
+
+    def __init__(self) -> None:
+        self._timers: dict[str, asyncio.TimerHandle] = {}
+        self._is_closed = False
+
+    def __bool__(self) -> bool:
+        return bool(self._timers)
+
+    def add(self, number: object) -> None:
+        self.remove(number)
+        if not self._is_closed:
+            self._timers[id_text(number)] = asyncio.get_running_loop().call_later(PERSON_S, self.remove, number)
+
+    def remove(self, number: object) -> None:
+        timer = self._timers.pop(id_text(number), None)
+        if timer is not None:
+            timer.cancel()
+
+    def close(self) -> None:
+        """No question will be answered any more."""
+        self._is_closed = True
+        for number in list(self._timers):
+            self.remove(number)
 
 
 def with_state(notification: Message, state: Message) -> Message:
@@ -127,47 +182,48 @@ def with_state(notification: Message, state: Message) -> Message:
 
 
 class Session:
-    """The session of one client with its server. `to_client` is None if there is no client, to undo calls of earlier
-    clients."""
+    """The session of one client with its server.
+
+    `to_client` gets each line for the client. It is None for a session of epochfence itself, such as one for undos.
+    """
 
     def __init__(
-        self,
-        server: RealServer,
-        fenced: FencedCalls,
-        to_client: Callable[[bytes], Awaitable[None]] | None,
-        observed: Observed | None = None,
+        self, server: RealServer, fenced: FencedCalls, to_client: Callable[[bytes], Awaitable[None]] | None
     ) -> None:
-        self._server, self._fenced, self._to_client, self._observed = server, fenced, to_client, observed
-        self._answers: dict[str, asyncio.Future[ServerAnswer]] = {}
-        self._running: dict[object, asyncio.Task[None]] = {}
-        self._asked: dict[str, asyncio.TimerHandle] = {}
-        """Questions of the server to the client, by their ids. Each is forgotten after PERSON_S, because some servers
-        give up without a message, and some clients never answer."""
-        self._silent: dict[object, str] = {}
-        """Progress token -> id of a fenced call that runs on after its answer. Some clients end the connection if they
-        get progress for a call that they do not wait for."""
-        self._own = 0
-        self._is_silent = False
+        self._server = server
+        self._fenced = fenced
+        self._to_client = to_client
+        self._sent: OpenRequests[SentRequest] = OpenRequests()
+        """The requests of the fence and of epochfence itself, and the client's requests about tools."""
+        self._answering: dict[object, asyncio.Task[None]] = {}
+        """The client's requests that the fence has not answered yet, by their ids."""
+        self._questions = _ServerQuestions()
+        self._own_requests = 0
+        self._background: set[asyncio.Task[None]] = set()
+        self.is_alive = True
+        """False when the server has ended."""
+        self.is_over_http = False
+        self.account = Account()
         self.initialize: Message | None = None
         """The parameters of the client's `initialize`."""
         self.era: dict[str, Any] = {}
         """The sender's data in the client's last request, if it uses protocol 2026-07-28."""
-        self.account = Account()
-        self.on_tools: Callable[[Message], None] | None = None
-        """Gets each answer to the client's `tools/list`."""
-        self._listing: set[str] = set()
-        self.on_progress: dict[object, Callable[[], None]] = {}
-        """Progress token of a fenced call -> the function that is told of its progress."""
+        self.tools: dict[str, ListedTool] = {}
+        """The tools that the server has listed in this session, by their names."""
         self.tasks: dict[str, FollowedTask] = {}
         """The tasks of fenced calls by their ids. The sessions of an account share this: a task outlives one."""
         self.own_tasks: set[FollowedTask] = set()
         """The tasks that this session's server still runs."""
         self._free_tasks: deque[str] = deque(maxlen=_FREE_TASKS)
-        """The newest tasks of tools that are not fenced. A new server may use the id of an earlier task again."""
+        """The newest tasks that the server itself answers for. A new server may use the id of an earlier task again."""
+        self.on_progress: dict[object, Callable[[Message], None]] = {}
+        """Progress token of a fenced call -> the function that gets its notifications."""
+        self.on_tools: Callable[[dict[str, ListedTool]], None] = lambda _: None
+        """Gets `tools` when the client has read the last page of the list."""
+        self.on_unfenced_answer: Callable[[str, float, ServerAnswer], None] = lambda *_: None
+        """Gets the tool, the seconds and the answer of each call that has passed through."""
         self.warn: Callable[[str], None] = lambda _: None
         """Tells a person."""
-        self._soon: set[asyncio.Task[None]] = set()
-        self.is_alive = True
 
     @property
     def has_client(self) -> bool:
@@ -175,36 +231,49 @@ class Session:
         return self.is_alive and self._to_client is not None
 
     @property
+    def has_many_clients(self) -> bool:
+        """Whether clients share this session. Those of protocol 2026-07-28 do so behind `--listen`."""
+        return self.is_over_http and bool(self.era)
+
+    @property
     def asks_client(self) -> bool:
         """Whether the server waits for an answer of the client, its model or a person."""
-        return bool(self._asked)
+        return bool(self._questions)
 
     # ---- from the client ------------------------------------------------------------------------------------------
 
     async def from_client(self, line: bytes) -> None:
         """Handle a line of the client: send it to the server or to the fence."""
         try:
-            message = parse_line(line)
+            parsed = parse_line(line)
         except RecursionError:  # it may contain a fenced call, so the server must not get it
             await self.say(to_line(protocol_error(None, PARSE_ERROR, "the message is nested too deep")))
             return
         except ValueError:
-            message = None  # let the server answer
-        several = message if isinstance(message, list) else [message]
-        ours = [one for one in several if self._look_at(one)]
-        if not ours:
-            await self._server.send(line)
-            return
-        # A batch (protocol 2025-03-26) is split, so that its fenced calls go to the fence.
-        if theirs := [one for one in several if not any(one is other for other in ours)]:
-            await self._server.send(to_line(theirs))
-        for one in ours:
-            if one["method"] == "notifications/cancelled":
-                # The server does not get the cancellation. If it stopped the tool, there would be no late answer, and
-                # the effect would stay unknown.
-                self._fenced.cancel(self, one["params"]["requestId"])
+            parsed = None  # let the server answer
+        if isinstance(parsed, list):
+            await self._from_batch(parsed, line)
+        elif isinstance(parsed, dict) and self._is_for_fence(parsed):
+            await self._give_to_fence(parsed, line)
+        else:
+            await self.pass_on(parsed, line)
+
+    async def _from_batch(self, batch: list[Any], line: bytes) -> None:
+        """Split a batch (protocol 2025-03-26), so that its fenced calls go to the fence."""
+        for_fence = []
+        for_server = []
+        for message in batch:
+            if isinstance(message, dict) and self._is_for_fence(message):
+                for_fence.append(message)
             else:
-                await self._call(one, line if message is one else to_line(one))
+                self._note_passing(message)
+                for_server.append(message)
+        if not for_fence:
+            await self._server.send(line)
+        elif for_server:
+            await self._server.send(to_line(for_server))
+        for message in for_fence:
+            await self._give_to_fence(message, to_line(message))
 
     async def refuse(self, line: LongLine) -> None:
         """Handle a line of the client that is over the limit."""
@@ -214,56 +283,102 @@ class Session:
         if onward is not None:
             await self.from_client(onward)
 
-    def _look_at(self, message: object) -> bool:
-        """Store the data of a client's message. Returns whether the message is for the fence."""
-        if not isinstance(message, dict):
-            return False
-        params = message.get("params")
-        params = params if isinstance(params, dict) else {}
-        meta = params.get("_meta")
-        if isinstance(meta, dict) and VERSION_KEY in meta:
-            self.era = sender_in(meta)
+    def _is_for_fence(self, message: Message) -> bool:
+        """Whether a client's message is a fenced call, is about such a call, or has the id of one."""
         method = message.get("method")
-        if method is None:
-            # An answer to the server. Its id may be equal to the id of a fenced call.
-            self._note_asked(message.get("id"), asked=False)
+        params = object_in(message, "params")
+        if method == "notifications/cancelled":
+            return self._is_fenced_id(params.get("requestId"))
+        if method is None or "id" not in message:  # an answer to the server may have the id of a fenced call
             return False
-        if method == "initialize" and VERSION_KEY not in object_in(params, "_meta"):
-            self.initialize, self.era = params, {}  # many clients try 2026-07-28 first, and fall back to this
-        elif method == "tools/list" and self.on_tools is not None and is_id(message.get("id")):
-            self._listing.add(id_text(message["id"]))
-        elif method == "tools/call" and "id" in message and isinstance(params.get("name"), str):
-            if self._observed is not None and is_id(message["id"]):
-                self._observed.begin(message["id"], params["name"])
-            if self._fenced.is_fenced(params["name"]):
-                return True
-        elif method in _ABOUT_A_TASK and "id" in message and self._may_be_fenced(params):
+        name = params.get("name")
+        if method == "tools/call" and isinstance(name, str) and self._fenced.is_fenced(self, name):
             return True
-        elif method == "notifications/cancelled":
-            # The cancellation may come after the client's answer, while the server's answer is still expected.
-            number = params.get("requestId")
-            return is_id(number) and (number in self._running or id_text(number) in self._answers)
-        # The answer would be taken for the answer of a fenced call with this id. So `_call` refuses the request.
-        return is_id(message.get("id")) and id_text(message["id"]) in self._answers
+        if method in _ABOUT_A_TASK and self._may_be_fenced(params):
+            return True
+        return self._is_fenced_id(message["id"])
+
+    def _is_fenced_id(self, number: object) -> bool:
+        """Whether the fence owes the client an answer with this id, or the server owes the fence one."""
+        sent = self._sent.get(number)
+        if sent is None:
+            return is_id(number) and number in self._answering
+        return sent.answer is not None and not sent.may_stay_unanswered
 
     def _may_be_fenced(self, about_a_task: Message) -> bool:
+        """Whether the task in these parameters may belong to a fenced call. Only tasks of 2026-07-28 can."""
         task_id = about_a_task.get("taskId")
-        is_new_era = self.initialize is None or bool(self.era) or str(task_id) in self.tasks
-        return task_id is not None and is_new_era and str(task_id) not in self._free_tasks
+        if task_id is None or str(task_id) in self._free_tasks:
+            return False
+        names_its_version = VERSION_KEY in object_in(about_a_task, "_meta")
+        return self.initialize is None or bool(self.era) or names_its_version or str(task_id) in self.tasks
 
-    async def _call(self, request: Message, line: bytes) -> None:
-        number = request["id"]
-        if not is_id(number) or number in self._running or id_text(number) in self._answers:
-            # An error with the id of a running call would end that call for the client.
-            known = number if is_id(number) and number not in self._running else None
-            why = "a request needs an id that no other request has"
-            await self.say(to_line(protocol_error(known, INVALID_REQUEST, why)))
+    async def pass_on(self, message: object, line: bytes) -> None:
+        """Send a client's message to the server unchanged. The client gets the server's answer."""
+        self._note_passing(message)
+        await self._server.send(line)
+
+    def _note_passing(self, message: object) -> None:
+        """Note what a client's message says about the session, on its way to the server."""
+        if not isinstance(message, dict):
             return
-        answer = self._answer_for_task if request["method"] in _ABOUT_A_TASK else self._answer_call
-        self._running[number] = asyncio.create_task(answer(request, line))
+        self._note_protocol(message)
+        method = message.get("method")
+        params = object_in(message, "params")
+        if method is None:
+            self._questions.remove(message.get("id"))
+        elif method == "notifications/cancelled":
+            self._note_cancellation(params.get("requestId"), message)
+        elif is_id(message.get("id")):
+            self._forget(message["id"])
+            if method in _ABOUT_TOOLS:
+                now_s = asyncio.get_running_loop().time()
+                self._enter(
+                    SentRequest(number=message["id"], method=method, tool=str(params.get("name")), sent_s=now_s)
+                )
+
+    def _note_cancellation(self, number: object, cancellation: Message) -> None:
+        """The cancellation of a request that is answered already has crossed its answer. The fence must know that."""
+        sent = self._sent.get(number)
+        if sent is None and is_id(number):
+            self._fenced.cancel(self, number, cancellation)
+        elif sent is not None and sent.answer is None:
+            self._sent.pop(number)
+
+    def _note_protocol(self, message: Message) -> None:
+        params = object_in(message, "params")
+        meta = object_in(params, "_meta")
+        if VERSION_KEY in meta:
+            self.era = sender_in(meta)
+        elif message.get("method") == "initialize":  # many clients try 2026-07-28 first, and fall back to this
+            self.initialize = params
+            self.era = {}
+
+    async def _give_to_fence(self, message: Message, line: bytes) -> None:
+        """The fence decides whether the server gets a cancellation, because an undo needs the server's late answer."""
+        self._note_protocol(message)
+        if message["method"] == "notifications/cancelled":
+            self._fenced.cancel(self, message["params"]["requestId"], message)
+            return
+        number = message["id"]
+        if not is_id(number) or number in self._answering:
+            await self._refuse_id(None)  # an error with the id of a running call would end that call for the client
+        elif self._is_fenced_id(number):
+            await self._refuse_id(number)  # its answer would be taken for the late answer of the fenced call
+        elif message["method"] in _ABOUT_A_TASK:
+            self._answering[number] = asyncio.create_task(self._answer_for_task(message, line))
+        else:
+            self._answering[number] = asyncio.create_task(self._answer_call(message, line))
+            await asyncio.sleep(0)  # the fence must know the call before the next line, which may cancel it
+
+    async def _refuse_id(self, number: object) -> None:
+        why = "a request needs an id that no other request has"
+        await self.say(to_line(protocol_error(number, INVALID_REQUEST, why)))
 
     async def _answer_for_task(self, request: Message, line: bytes) -> None:
-        number, task_id = request["id"], str(object_in(request, "params").get("taskId"))
+        """Answer `tasks/get` or `tasks/cancel`. The server gets the request if the task is of no fenced call."""
+        number = request["id"]
+        task_id = str(object_in(request, "params").get("taskId"))
         try:
             task = self.tasks.get(task_id) or await self._fenced.earlier_task(self, task_id)
             if task is None:
@@ -271,33 +386,37 @@ class Session:
                 return
             if request["method"] == "tasks/cancel":
                 task.give_up()
-            result = await task.for_client() if request["method"] == "tasks/get" else {"resultType": "complete"}
+                result = {"resultType": "complete"}
+            else:
+                result = await task.for_client()
             await self.say(to_line({"jsonrpc": "2.0", "id": number, "result": result}))
         except (EpochfenceError, TimeoutError, ServerGoneError):
             await self.say(to_line(protocol_error(number, TRANSPORT_ERROR, "the fence does not answer: ask again")))
         finally:
-            del self._running[number]
+            del self._answering[number]
 
     async def _answer_call(self, request: Message, line: bytes) -> None:
-        number, meta = request["id"], request["params"].get("_meta")
+        """Let the fence run a call, and send its answer to the client. The server's tool may run on after that."""
+        number = request["id"]
         try:
             answer = await self._fenced.call(self, request, line)
-            if id_text(number) in self._answers and isinstance(meta, dict) and is_id(meta.get("progressToken")):
-                self._silent[meta["progressToken"]] = id_text(number)
+            sent = self._sent.get(number)
+            if sent is not None and sent.answer is not None:
+                sent.hides_progress = True
             if answer is not None:
-                await self.say(answer)
+                await self.say(self._fenced.add_notes(self, number, answer))
         finally:
-            del self._running[number]
+            del self._answering[number]
 
     @property
     def running(self) -> list["asyncio.Task[None]"]:
         """The fenced calls that the client waits for."""
-        return list(self._running.values())
+        return list(self._answering.values())
 
     def cancel_all(self) -> None:
-        """Cancel all fenced calls, because the client has gone."""
-        for number in self._running:
-            self._fenced.cancel(self, number)
+        """Tell the fence that the client of all its calls has gone."""
+        for number in self._answering:
+            self._fenced.cancel(self, number, None)
         for task in self.own_tasks:
             task.give_up()
 
@@ -307,13 +426,13 @@ class Session:
             await self._to_client(line)
 
     def say_soon(self, line: bytes) -> None:
-        """Like `say`, for a caller that cannot wait."""
+        """Send a line to the client in the background, for a caller that cannot wait."""
         self._spawn(self.say(line))
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
         task = asyncio.create_task(work)
-        self._soon.add(task)
-        task.add_done_callback(self._soon.discard)
+        self._background.add(task)
+        task.add_done_callback(self._background.discard)
 
     def forget_client(self) -> None:
         """Send no more lines to the client."""
@@ -325,85 +444,112 @@ class Session:
         """Handle the server's lines until it ends: send them to the client, or to the waiting call."""
         try:
             async for line in self._server.lines():
-                if not self._is_for_us(line):
-                    await self.say(line)
+                for_client = self._take_from_server(line)
+                if for_client is not None:
+                    await self.say(for_client)
         finally:
             self.is_alive = False
-            for answer in self._answers.values():
-                if not answer.done():
-                    answer.set_exception(ServerGoneError())
-            self._answers.clear()
-            self._note_asked(None, asked=False)
+            for sent in list(self._sent):
+                self._forget(sent.number)
+            self._questions.close()
 
-    def _is_for_us(self, line: bytes) -> bool:
-        is_observed = self._listing or b'"taskId"' in line or (self._observed is not None and self._observed.waits)
-        if not (self._answers or self._silent or self._asked or is_observed) and self._to_client is not None:
-            return False
-        message = message_in(line)
+    def _take_from_server(self, line: bytes) -> bytes | None:
+        """Handle a line of the server. Returns the line that the client gets for it, or None."""
+        may_matter = self._sent or self._questions or self._to_client is None or b'"taskId"' in line
+        message = message_in(line) if may_matter else None
         if message is None:
-            return False
-        number, method = message.get("id"), message.get("method")
-        if method is None:
-            if self._observed is not None and is_id(number):
-                self._observed.end(number, message.get("result"))
-            if self.on_tools is not None and id_text(number) in self._listing:
-                self._listing.remove(id_text(number))
-                self.on_tools(object_in(message, "result"))
-            waiting = self._answers.pop(id_text(number), None) if is_id(number) else None
-            if waiting is not None and self._silent:
-                self._silent = {token: its for token, its in self._silent.items() if its != id_text(number)}
-            if waiting is not None and not waiting.done():
-                waiting.set_result(ServerAnswer(message, line))
-            if object_in(message, "result").get("resultType") == "task":
-                self._note_task(str(message["result"].get("taskId")), is_free=waiting is None)
-            return waiting is not None
-        if number is not None:
-            if self._to_client is None:
-                refusal = protocol_error(number, METHOD_NOT_FOUND, "the client has gone")
-                answer = {"jsonrpc": "2.0", "id": number, "result": {}} if method == "ping" else refusal
-                self._spawn(self._server.send(to_line(answer)))
-            elif is_id(number):
-                self._note_asked(number, asked=True)
-        return self._takes_notification(message)
+            return line
+        if message.get("method") is None:
+            return self._take_answer(ServerAnswer(message, line))
+        if message.get("id") is not None:
+            self._take_question(message)
+            return line
+        return self._take_notification(message, line)
 
-    def _takes_notification(self, message: Message) -> bool:
-        method, params = message.get("method"), object_in(message, "params")
-        if method == "notifications/cancelled":  # the client need not answer that any more
-            self._note_asked(params.get("requestId"), asked=False)
+    def _take_answer(self, answer: ServerAnswer) -> bytes | None:
+        """Close the request of an answer. Returns the line for the client, or None if the fence takes the answer."""
+        sent = self._sent.pop(answer.message.get("id"))
+        if answer.result.get("resultType") == "task":
+            self.note_task(str(answer.result.get("taskId")), is_free=sent is None or sent.answer is None)
+        if sent is None:
+            return answer.line
+        if sent.method == "tools/list" and isinstance(listed := answer.result.get("tools"), list):
+            self.tools |= {str(tool.get("name")): tool_of(tool) for tool in listed if isinstance(tool, dict)}
+            if sent.answer is None and not answer.result.get("nextCursor"):
+                self.on_tools(self.tools)
+        if sent.answer is not None:
+            if not sent.answer.done():
+                sent.answer.set_result(answer)
+            return None
+        if sent.method != "tools/call":
+            return answer.line
+        self.on_unfenced_answer(sent.tool, asyncio.get_running_loop().time() - sent.sent_s, answer)
+        return self._fenced.add_notes(self, sent.number, answer.line)
+
+    def _take_question(self, question: Message) -> None:
+        """Note a request of the server to the client. If there is no client, answer in its place."""
+        number = question["id"]
+        if self._to_client is not None:
+            self._questions.add(number)
+        elif question["method"] == "ping":
+            self._spawn(self._server.send(to_line({"jsonrpc": "2.0", "id": number, "result": {}})))
+        else:
+            self._spawn(self._server.send(to_line(protocol_error(number, METHOD_NOT_FOUND, "the client has gone"))))
+
+    def _take_notification(self, notification: Message, line: bytes) -> bytes | None:
+        """Handle a notification of the server. Returns its line, or None if the client must not get it now."""
+        method = notification["method"]
+        params = object_in(notification, "params")
+        if method == "notifications/cancelled":  # the client need not answer that question any more
+            self._questions.remove(params.get("requestId"))
         elif method == "notifications/progress" and is_id(token := params.get("progressToken")):
             if token in self.on_progress:
-                self.on_progress[token]()
-            return token in self._silent or str(token).startswith(OWN_ID)
+                self.on_progress[token](notification)
+            sent = self._sent.about(notification)
+            if str(token).startswith(OWN_ID) or (sent is not None and sent.hides_progress):
+                return None
         elif method == "notifications/tasks" and self._may_be_fenced(params):
-            if (task := self.tasks.get(str(params["taskId"]))) is not None:
-                return task.hides(message)
-            if params.get("status") == "completed":
-                self._spawn(self._announce_earlier_task(message))
-                return True
-        return False
+            task = self.tasks.get(str(params["taskId"]))
+            if task is not None and task.hides(notification):
+                return None
+            if task is None and params.get("status") == "completed":
+                self._spawn(self._announce_earlier_task(notification))
+                return None
+        return line
 
-    def _note_task(self, task_id: str, *, is_free: bool) -> None:
+    def note_task(self, task_id: str, *, is_free: bool) -> None:
+        """Note whether the server itself answers the client's questions about a task, or the fence does."""
         if is_free:
             self._free_tasks.append(task_id)
         elif task_id in self._free_tasks:
             self._free_tasks.remove(task_id)
 
     async def _announce_earlier_task(self, notification: Message) -> None:
-        """If the fence does not answer, the notification is dropped. The client can still ask."""
+        """Pass on the end of a task with the state that the fence has decided, if it was a fenced call's task.
+
+        If the fence does not answer, the notification is dropped. The client can still ask.
+        """
         with suppress(EpochfenceError, TimeoutError, ServerGoneError):
             task = await self._fenced.earlier_task(self, str(notification["params"]["taskId"]))
-            await self.say(to_line(notification if task is None else with_state(notification, await task.for_client())))
+            if task is not None:
+                notification = with_state(notification, await task.for_client())
+            await self.say(to_line(notification))
 
-    def _note_asked(self, number: object, *, asked: bool) -> None:
-        gone = [id_text(number)] if is_id(number) else []
-        if not self.is_alive or self._is_silent:
-            gone, asked = list(self._asked), False
-        for known in gone:
-            if known in self._asked:
-                self._asked.pop(known).cancel()
-        if asked:
-            forget = partial(self._note_asked, number, asked=False)
-            self._asked[id_text(number)] = asyncio.get_running_loop().call_later(PERSON_S, forget)
+    # ---- the table of requests ------------------------------------------------------------------------------------
+
+    def _enter(self, request: SentRequest) -> None:
+        """Enter a request that the server gets next."""
+        self._forget(request.number)
+        self._sent.add(request)
+        if len(self._sent) > _OPEN_REQUESTS:
+            unawaited = (sent.number for sent in self._sent if sent.answer is None or sent.may_stay_unanswered)
+            self._forget(next(unawaited, None))
+
+    def _forget(self, number: object) -> None:
+        """Expect no answer to a request any more. A caller of `request` gets ServerGoneError."""
+        sent = self._sent.pop(number)
+        if sent is not None and sent.answer is not None and not sent.answer.done():
+            sent.answer.set_exception(ServerGoneError())
 
     # ---- our own requests -----------------------------------------------------------------------------------------
 
@@ -412,9 +558,29 @@ class Session:
         if not self.is_alive:
             raise ServerGoneError
         answer: asyncio.Future[ServerAnswer] = asyncio.get_running_loop().create_future()
-        self._answers[id_text(message["id"])] = answer
+        token = progress_token_of(message)
+        self._enter(SentRequest(number=message["id"], method=message["method"], progress_token=token, answer=answer))
         await self._server.send(line or to_line(message))
         return await answer
+
+    def send_cancellation(self, cancellation: Message) -> None:
+        """Let the server cancel a call that was sent with `request`. Most servers then give no answer."""
+        sent = self._sent.get(cancellation["params"]["requestId"])
+        if sent is not None:
+            sent.may_stay_unanswered = True
+            self._spawn(self._server.send(to_line(cancellation)))
+
+    async def list_tools(self) -> None:
+        """Ask for all pages of the server's tools, which fills `tools`. Raises EpochfenceError and ServerGoneError."""
+        params: dict[str, Any] = {}
+        for _ in range(_PAGES):
+            answer = await self.ask("tools/list", params)
+            if "error" in answer.message:
+                why = object_in(answer.message, "error").get("message")
+                raise EpochfenceError(f"the server does not list its tools: {why}")
+            if not answer.result.get("nextCursor"):
+                return
+            params = {"cursor": answer.result["nextCursor"]}
 
     async def call_tool(self, name: str, arguments: dict[str, Any]) -> ServerAnswer:
         """Call a tool for epochfence itself, to read data or to undo a call."""
@@ -422,11 +588,11 @@ class Session:
 
     async def ask(self, method: str, params: dict[str, Any]) -> ServerAnswer:
         """Send a request of epochfence itself. Raises SignInNeededError, and the errors of `request`."""
-        self._own += 1
-        params = {**params, **({"_meta": self.era} if self.era else {})}
-        answer = await self.request(
-            {"jsonrpc": "2.0", "id": f"{OWN_ID}{self._own}", "method": method, "params": params}
-        )
+        self._own_requests += 1
+        if self.era:
+            params = params | {"_meta": self.era}
+        number = f"{OWN_ID}{self._own_requests}"
+        answer = await self.request({"jsonrpc": "2.0", "id": number, "method": method, "params": params})
         if fault_of(answer.message) is Fault.SIGN_IN:
             raise SignInNeededError(answer.message["error"].get("message"))
         return answer
@@ -444,11 +610,11 @@ class Session:
         answer = await self.ask("initialize", params)
         if "error" not in answer.message:
             await self._server.send(to_line({"jsonrpc": "2.0", "method": "notifications/initialized"}))
-        elif not await self._needs_no_session():
+        elif not await self._switch_to_no_session():
             raise EpochfenceError(f"the server refuses a session: {object_in(answer.message, 'error').get('message')}")
 
-    async def _needs_no_session(self) -> bool:
-        """Whether the server speaks protocol 2026-07-28, which has no `initialize`. If so, use that protocol."""
+    async def _switch_to_no_session(self) -> bool:
+        """Use protocol 2026-07-28, which has no `initialize`, if the server speaks it. Returns whether it does."""
         self.era = dict(zip(SENDER_KEYS, ("2026-07-28", {}, OURSELVES), strict=True))
         with suppress(TimeoutError, ServerGoneError):
             async with timeout(_DISCOVER_S):
@@ -465,20 +631,23 @@ class Session:
         Many servers end with their input, even if a tool runs. So their input stays open for up to `within_s`, until
         the answers of the abandoned calls have come. The undo needs these answers.
         """
-        self._is_silent = True  # it will not answer the server's questions
-        self._note_asked(None, asked=False)
-        while self._running:
-            await asyncio.wait(self._running.values())
+        self._questions.close()
+        while self._answering:
+            await asyncio.wait(self._answering.values())
         self.cancel_all()
         with suppress(TimeoutError):
             async with timeout(within_s):
-                while self.own_tasks or self._answers:
+                while self.own_tasks or self._awaited_answers():
                     for task in list(self.own_tasks):
                         await task.ended.wait()
-                    if self._answers:
-                        await asyncio.wait(self._answers.values())
+                    if answers := self._awaited_answers():
+                        await asyncio.wait(answers)
                     await asyncio.sleep(0)  # an answer may be the handle of a task
         self._server.end_input()
+
+    def _awaited_answers(self) -> list["asyncio.Future[ServerAnswer]"]:
+        answers = [sent.answer for sent in self._sent if not sent.may_stay_unanswered]
+        return [answer for answer in answers if answer is not None and not answer.done()]
 
     async def close(self) -> None:
         """End the server."""

@@ -3,6 +3,7 @@
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from itertools import pairwise
 from typing import Any, Final, NamedTuple
 
 Schema = Mapping[str, Any]
@@ -45,6 +46,8 @@ class ListedTool:
     gives: Schema | None = None
     is_read_only: bool | None = None
     seen: Seen = NOTHING_SEEN
+    is_idempotent: bool = False
+    """Whether the server says that a second, equal call has no further effect."""
 
     @property
     def words(self) -> list[str]:
@@ -70,6 +73,15 @@ class ListedTool:
     def _names_a_change(self) -> bool:
         """True for `search_and_replace` and `get_or_create`, and not for `list_updates`."""
         return bool(_WRITES.intersection(_words_as_written(self.name)))
+
+    @property
+    def subject(self) -> str | None:
+        """The word after the verb of its name: "issue" for `jira_update_issue_status`. None if it has only one word."""
+        words = self.words
+        for verb, subject in pairwise(words):
+            if verb in _WRITES or verb in _MAKES:
+                return subject
+        return words[-1] if words[1:] else None
 
     @property
     def makes_something(self) -> bool:
@@ -110,6 +122,7 @@ def tool_of(listed: Mapping[str, Any], seen: Seen = NOTHING_SEEN) -> ListedTool:
         gives if isinstance(gives, dict) else None,
         is_read_only if isinstance(is_read_only, bool) else None,
         seen,
+        is_idempotent=as_object(hints).get("idempotentHint") is True,
     )
 
 

@@ -4,7 +4,9 @@ The SDK's transport turns every failure into an error of the protocol, and drops
 know whether a tool may have run. Needs `epochfence[mcp]`.
 """
 
+import json
 import logging
+import re
 from collections.abc import AsyncGenerator, Mapping
 from contextlib import suppress
 from contextvars import ContextVar
@@ -17,6 +19,8 @@ from epochfence.mcp_proxy.config import ServerConfig
 from epochfence.mcp_proxy.transport import messages
 from epochfence.mcp_proxy.transport.credentials import Login, Passed, login_of
 from epochfence.mcp_proxy.transport.messages import OWN_ID, Fault, Message, fault_error, too_long
+from epochfence.mcp_proxy.transport.odd_text import masked_stream, unmasked
+from epochfence.mcp_proxy.transport.open_requests import OpenRequest
 from epochfence.system.asyncio_compat import timeout
 
 with extra("mcp"):
@@ -43,6 +47,7 @@ _MAY_HAVE_RUN: Final = (303, 408, 499)
 _SDK_NO_ANSWER: Final = ("Failed to parse ", "SSE stream ", "Unexpected content type", "server answered a request with")
 _SDK_NO_BODY: Final = ("Server returned an error response", "Session terminated", "Not Found")
 """The beginnings of the errors that the SDK makes up: for an answer that it cannot read, and for a bare status."""
+_SCOPE: Final = re.compile(r'(?<![\w-])scope\s*=\s*(?:"([^"]*)"|([^\s,]*))', re.IGNORECASE)
 _LOGIN: Final = "run `epochfence mcp login` with the config or the server's URL"
 REDIRECT_URI: Final = "http://127.0.0.1:8766/callback"
 """The default for a registered client. A provider compares it with the registration, so its port is fixed."""
@@ -52,10 +57,11 @@ OLD_TRANSPORT: Final = (
 )
 
 
-class Exchange:
+class Exchange(OpenRequest):
     """A request, and the head of the server's last HTTP response to it. `status` is None until there is one."""
 
     def __init__(self, request: JSONRPCRequest) -> None:
+        super().__init__(number=request.id, method=request.method)
         self.request = request
         self.status: int | None = None
         self.headers: Mapping[str, str] = {}
@@ -74,25 +80,62 @@ EXCHANGE: Final[ContextVar[Exchange | None]] = ContextVar("exchange", default=No
 Token = tuple[Login, UserAuth] | Passed | None
 
 
+class _MaskingClient(httpx2.AsyncClient):
+    """The HTTP client for the SDK. The server gets halves of characters as they were sent, and the SDK gets masks."""
+
+    def build_request(self, *arguments: Any, **options: Any) -> httpx2.Request:
+        """Build a request whose JSON has no masks."""
+        message = options.pop("json", None)
+        if message is None:
+            return super().build_request(*arguments, **options)
+        options["content"] = unmasked(json.dumps(message, separators=(",", ":"), ensure_ascii=False).encode())
+        request = super().build_request(*arguments, **options)
+        request.headers.setdefault("Content-Type", "application/json")
+        return request
+
+    async def send(self, *arguments: Any, **options: Any) -> httpx2.Response:
+        """Send a request. Each way to read the response's body uses `aiter_bytes`, and so gets the masks."""
+        response = await super().send(*arguments, **options)
+        read_body = response.aiter_bytes
+
+        def read_masked_body(chunk_size: int | None = None) -> AsyncGenerator[bytes, None]:
+            return masked_stream(read_body(chunk_size))
+
+        response.aiter_bytes = read_masked_body  # type: ignore[method-assign]
+        return response
+
+
 class Access:
     """The rights with which a server is called: headers of the config, and a login or a client's own token."""
 
     def __init__(self, headers: Mapping[str, str], user: str, token: Token) -> None:
-        self._headers, self._user = headers, user
-        self.passed = token if isinstance(token, Passed) else None
+        self._headers = headers
+        self._user = user
+        self.passed: Passed | None = None
+        self.login: Login | None = None
         self._auth: httpx2.Auth | None = None
-        if token is not None:
-            self._auth = _PassedAuth(token) if isinstance(token, Passed) else _LoginAuth(user, *token)
+        if isinstance(token, Passed):
+            self.passed = token
+            self._auth = _PassedAuth(token)
+        elif token is not None:
+            self.login = token[0]
+            self._auth = _LoginAuth(user, *token)
 
     def client(self) -> httpx2.AsyncClient:
         """A new HTTP client with these rights."""
-        return httpx2.AsyncClient(
+        return _MaskingClient(
             headers=dict(self._headers),
             auth=self._auth,
             verify=certificates(),
             timeout=httpx2.Timeout(_CONNECT_S, read=None),  # the server may ask a person before it answers
-            event_hooks={"request": [_note_request], "response": [_note_response]},
+            event_hooks={"request": [_note_request], "response": [_note_response, self._note_missing_scopes]},
         )
+
+    async def _note_missing_scopes(self, response: httpx2.Response) -> None:
+        """Store the scopes that a 403 names, so that the next `login` asks for them."""
+        if self.login is not None and response.status_code == 403:
+            with suppress(OSError):
+                self.login.add_wanted_scopes(missing_scopes(response.headers.get("www-authenticate", "")))
 
     def who_must_sign_in(self) -> str:
         """A sentence for a person, after the server has asked for a token."""
@@ -181,12 +224,22 @@ class _LoginAuth(httpx2.Auth):
         return flow
 
 
+def missing_scopes(challenge: str) -> list[str]:
+    """The scopes that a header `WWW-Authenticate` names for the error `insufficient_scope`."""
+    named = _SCOPE.search(challenge)
+    if named is None or "insufficient_scope" not in challenge:
+        return []
+    return (named[1] or named[2] or "").split()
+
+
 def fault_in(exchange: Exchange, said: JSONRPCError, cause: Exception | None, access: Access) -> Message | None:
     """The error for the client, if the transport has failed. None if `said` is the server's own answer.
 
     `cause`: the exception that the SDK has caught.
     """
-    number, status, text = exchange.request.id, exchange.status, said.error.message
+    number = exchange.request.id
+    status = exchange.status
+    text = said.error.message
     challenge = exchange.headers.get("www-authenticate", "")
     if exchange.is_too_long:
         return fault_error(number, Fault.LOST, too_long("the answer of the server"))
@@ -197,7 +250,9 @@ def fault_in(exchange: Exchange, said: JSONRPCError, cause: Exception | None, ac
     if isinstance(cause, OAuthError) and not isinstance(cause, AuthorizationRequiredError) and status != 403:
         return fault_error(number, Fault.SIGN_IN, f"the token of the login cannot be used or renewed now: {cause}")
     if isinstance(cause, OAuthError) or status == 401 or (status == 403 and "insufficient_scope" in challenge):
-        wants = "a token with more scopes (HTTP 403)" if status == 403 else "a valid token (HTTP 401)"
+        wants = "a valid token (HTTP 401)"
+        if status == 403:
+            wants = f"a token with more scopes (HTTP 403, it names {' '.join(missing_scopes(challenge)) or 'none'})"
         text = f"the server wants {wants}: {access.who_must_sign_in()}"
         return fault_error(number, Fault.SIGN_IN, text, status=status or 401, challenge=challenge)
     if status is None and isinstance(cause, _NEVER_SENT):

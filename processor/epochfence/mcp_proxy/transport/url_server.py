@@ -1,7 +1,6 @@
 """A real server behind a URL. It gets and sends lines like a server process. Needs `epochfence[mcp]`."""
 
 import asyncio
-import json
 from collections.abc import AsyncIterator, Mapping
 from contextlib import suppress
 from typing import Any, Final, NamedTuple, TypeGuard
@@ -22,10 +21,13 @@ from epochfence.mcp_proxy.transport.messages import (
     Message,
     fault_error,
     object_in,
+    parse_line,
     protocol_error,
     to_line,
     too_long,
 )
+from epochfence.mcp_proxy.transport.odd_text import masked, unmasked
+from epochfence.mcp_proxy.transport.open_requests import OpenRequests
 from epochfence.mcp_proxy.transport.url_exchange import (
     EXCHANGE,
     OLD_TRANSPORT,
@@ -69,7 +71,7 @@ _REPEATED_ID: Final = f"{OWN_ID}again"
 _READY: Final = {"jsonrpc": "2.0", "method": "notifications/initialized"}
 
 
-class _Said(NamedTuple):
+class _Incoming(NamedTuple):
     """A message and its link. Without a message, the link has ended. Without a link, all have ended."""
 
     link: "_Link | None"
@@ -82,12 +84,12 @@ class _Link:
     """One session with the server. It has its own task, because the SDK's transport must end in the task that began
     it.
 
-    `open`: the requests without an answer, by their ids.
+    `open`: the requests without an answer.
     """
 
-    def __init__(self, url: str, access: Access, said: "asyncio.Queue[_Said]") -> None:
-        self._url, self._access, self._said = url, access, said
-        self.open: dict[str, Exchange] = {}
+    def __init__(self, url: str, access: Access, incoming: "asyncio.Queue[_Incoming]") -> None:
+        self._url, self._access, self._incoming = url, access, incoming
+        self.open: OpenRequests[Exchange] = OpenRequests()
         self._leaving, self._begun = asyncio.Event(), asyncio.Event()
         self.task = asyncio.create_task(self._run())
 
@@ -115,12 +117,12 @@ class _Link:
         finally:
             self._begun.set()
             if not self._leaving.is_set():
-                self._said.put_nowait(_Said(self, None))
+                self._incoming.put_nowait(_Incoming(self, None))
 
     async def _read(self, incoming: Any) -> None:
         async for found in incoming:
             if isinstance(found, SessionMessage):
-                self._said.put_nowait(_Said(self, found, incoming.last_context.get(EXCHANGE)))
+                self._incoming.put_nowait(_Incoming(self, found, incoming.last_context.get(EXCHANGE)))
             else:
                 log.warning("the server sent something that is not a message", kind=type(found).__name__)
 
@@ -128,7 +130,7 @@ class _Link:
         """Send a message. If the session has ended, the message is dropped."""
         exchange = Exchange(message.message) if isinstance(message.message, JSONRPCRequest) else None
         if exchange is not None:
-            self.open[str(exchange.request.id)] = exchange
+            self.open.add(exchange)
         EXCHANGE.set(exchange)
         await self._begun.wait()
         if not self.task.done():
@@ -160,7 +162,7 @@ class UrlServer:
         self, url: str, headers: Mapping[str, str], *, user: str = "", token: Token = None, names_requests: bool = False
     ) -> None:
         self._url, self._access, self._names_requests = url, Access(headers, user, token), names_requests
-        self._said: asyncio.Queue[_Said] = asyncio.Queue()
+        self._incoming: asyncio.Queue[_Incoming] = asyncio.Queue()
         self._version: str | None = None
         self._initialize: JSONRPCRequest | None = None
         self._parameter_headers: dict[str, dict[tuple[str, ...], str]] = {}
@@ -178,12 +180,12 @@ class UrlServer:
 
     async def start(self) -> None:
         """See RealServer. If the server does not answer, each request gets an error."""
-        self._links = [_Link(self._url, self._access, self._said)]
+        self._links = [_Link(self._url, self._access, self._incoming)]
 
     async def send(self, line: bytes) -> None:
         """See RealServer."""
         try:
-            message = jsonrpc_message_adapter.validate_json(line, by_name=False)
+            message = jsonrpc_message_adapter.validate_json(masked(line), by_name=False)
         except ValidationError:
             await self._refuse(line)
             return
@@ -194,29 +196,34 @@ class UrlServer:
             return
         if method == "notifications/cancelled" and self._version is None:
             # Without a session, the SDK cancels by closing the request's stream, so no answer will come.
-            self._links[-1].open.pop(str(params.get("requestId")), None)
+            self._links[-1].open.pop(params.get("requestId"))
         if _begins_a_session(message):
             self._initialize, self._version, self._is_greeted = message, None, True
         if self._is_greeted:
             await self._send(message)
             return
         self._waiting.append(message)
-        if isinstance(message, JSONRPCRequest) and _REPEATED_ID not in self._links[-1].open:
+        if isinstance(message, JSONRPCRequest) and self._links[-1].open.get(_REPEATED_ID) is None:
             await self._renew_session()
 
     async def _refuse(self, line: bytes) -> None:
         """Send the messages of a batch one by one, because protocols after 2025-03-26 have no batches. Refuse other
-        values."""
+        values. A request gets its refusal under its own id, so that its client does not wait."""
         try:
-            several = json.loads(line)
+            several = parse_line(masked(line))
         except (ValueError, RecursionError):
             several = None
         if isinstance(several, list) and several:
             for one in several:
                 await self.send(to_line(one))
             return
-        refusal = protocol_error(None, PARSE_ERROR, "this is not a message of the protocol")
-        self._said.put_nowait(_Said(self._links[-1], SessionMessage(jsonrpc_message_adapter.validate_python(refusal))))
+        number = None
+        if isinstance(several, dict) and "method" in several and type(several.get("id")) in (str, int):
+            number = several["id"]
+        refusal = protocol_error(number, PARSE_ERROR, "this is not a message of the protocol")
+        self._incoming.put_nowait(
+            _Incoming(self._links[-1], SessionMessage(jsonrpc_message_adapter.validate_python(refusal)))
+        )
 
     async def _send(self, message: Any) -> None:
         headers = None if _begins_a_session(message) else self._headers_of(message)
@@ -240,11 +247,11 @@ class UrlServer:
     async def lines(self) -> AsyncIterator[bytes]:
         """See RealServer."""
         while True:
-            link, found, about = await self._said.get()
+            link, found, about = await self._incoming.get()
             if link is None or (found is None and link is self._links[-1]):
                 return
             for message in self._lost_with(link) if found is None else await self._for_client(link, found, about):
-                yield _line_of(message)
+                yield unmasked(_line_of(message))
             if self._input_has_ended and not self._is_asked:
                 return
 
@@ -255,7 +262,7 @@ class UrlServer:
 
     def _lost_with(self, link: _Link) -> list[Any]:
         """Answers for the requests that were still open when their session ended."""
-        lost, link.open = list(link.open.values()), {}
+        lost = link.open.pop_all()
         if link in self._links:
             self._links.remove(link)
         return [fault_error(one.request.id, Fault.LOST, "the session has ended") for one in lost]
@@ -269,7 +276,7 @@ class UrlServer:
                 message.params = {**params, "_meta": {**object_in(params, "_meta"), REQUEST_KEY: about.request.id}}
             return [message]
         number = str(message.id)
-        exchange = link.open.pop(number, None)
+        exchange = link.open.pop(message.id)
         request = exchange.request if exchange is not None else None
         if exchange is not None and isinstance(message, JSONRPCError):
             message = await self._explained(exchange, message, getattr(found.metadata, "cause", None))
@@ -342,7 +349,7 @@ class UrlServer:
     async def _renew_session(self) -> None:
         assert self._initialize is not None, "only a session can be forgotten"
         log.info("the server has forgotten the session, and a new one is begun")
-        link = _Link(self._url, self._access, self._said)
+        link = _Link(self._url, self._access, self._incoming)
         self._links.append(link)
         self._leave_former()
         self._version = None
@@ -350,10 +357,9 @@ class UrlServer:
         await self._send(self._initialize.model_copy(update={"id": _REPEATED_ID}))
 
     def _wait_no_longer(self, link: _Link) -> None:
-        if _REPEATED_ID in link.open:
-            del link.open[_REPEATED_ID]
+        if link.open.pop(_REPEATED_ID) is not None:
             error = fault_error(_REPEATED_ID, Fault.REFUSED, "the server does not begin a session")
-            self._said.put_nowait(_Said(link, SessionMessage(JSONRPCError.model_validate(error))))
+            self._incoming.put_nowait(_Incoming(link, SessionMessage(JSONRPCError.model_validate(error))))
 
     async def _begin(self, answer: JSONRPCResponse | JSONRPCError) -> list[Any]:
         """Continue in the new session, or answer the requests that wait for it."""
@@ -380,11 +386,11 @@ class UrlServer:
         """See RealServer."""
         self._input_has_ended = True
         if not self._is_asked:
-            self._said.put_nowait(_Said(None, None))
+            self._incoming.put_nowait(_Incoming(None, None))
 
     async def close(self) -> None:
         """See RealServer."""
-        self._said.put_nowait(_Said(None, None))
+        self._incoming.put_nowait(_Incoming(None, None))
         await asyncio.gather(*(link.leave() for link in self._links), *self._leaving)
 
 

@@ -1,0 +1,69 @@
+"""`epochfence mcp -- COMMAND`: writes the config that a server without one gets. It finishes every tool with an effect.
+
+The keeper and `mcp status` know a server by the path of its config. So each command has one file, in the state
+directory. Only its owner can read the file, because a command line may hold a secret.
+"""
+
+import hashlib
+import json
+import re
+from pathlib import Path, PurePath
+from urllib.parse import urlsplit
+
+from epochfence.errors import UsageError
+from epochfence.mcp_proxy.authoring.toml_text import key_lines
+from epochfence.mcp_proxy.state_directory import written_configs_folder
+from epochfence.system.files import replace_file
+
+_STARTS_A_PROGRAM = re.compile(r"bunx?|deno|dlx|docker|env|exec|node|npm|npx|pipx|pnpm|python[\d.]*|run|tool|uvx?|yarn")
+"""These words of a command line do not name the server. A later word does."""
+_NAME_CHARACTERS = 40
+
+
+def is_url(command: list[str]) -> bool:
+    """Whether the words that name a server are a URL, and not a command line."""
+    return len(command) == 1 and command[0].startswith(("http://", "https://"))
+
+
+def server_table(name: str, command: list[str]) -> list[str]:
+    """The lines of the table `[server]` for a command line or a URL."""
+    place = {"url": command[0]} if is_url(command) else {"command": command}
+    return ["[server]", *key_lines({"name": name, **place})]
+
+
+def write_config_for(command: list[str]) -> Path:
+    """Write the config for a command line or a URL, unless it exists, and return its path. Raises UsageError."""
+    name = f"{_name_in(command)}-{hashlib.sha256(json.dumps(command).encode()).hexdigest()[:8]}"
+    path = written_configs_folder() / f"{name}.toml"
+    text = "\n".join([*server_table(name, command), 'other_tools = "finish"', ""])
+    try:
+        path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
+        if not path.exists() or path.read_bytes() != text.encode():
+            replace_file(path, text, private=True)
+    except OSError as error:
+        raise UsageError(f"cannot write {error.filename}: {error.strerror}. See XDG_STATE_HOME") from None
+    except UnicodeError:
+        raise UsageError("the server's command line is not valid UTF-8") from None
+    return path
+
+
+def _name_in(command: list[str]) -> str:
+    """A short name for the log: the host, the package or the program. Options and variables are left out."""
+    if is_url(command):
+        try:
+            name = urlsplit(command[0]).hostname or ""
+        except ValueError:
+            raise UsageError("the URL has no valid host and port") from None
+    else:
+        name = _program_in(command)
+    return re.sub(r"[^\w.-]+", "-", name, flags=re.ASCII).strip(".-")[:_NAME_CHARACTERS] or "server"
+
+
+def _program_in(command: list[str]) -> str:
+    follows_an_option = False
+    for word in command:
+        name = PurePath(word).name
+        if not (follows_an_option or word.startswith("-") or "=" in word or _STARTS_A_PROGRAM.fullmatch(name)):
+            return re.sub(r"(\.[cm]?[jt]s|\.py|@.*|:.*)$", "", name)
+        follows_an_option = word.startswith("-") and "=" not in word and word not in ("-y", "--yes", "-m", "-i", "--rm")
+    return ""

@@ -1,0 +1,174 @@
+"""A call of a tool with `in_doubt = "finish"`, as its server sees it. It has no deadline, and is never cut off.
+
+The call stays open in the log until the server answers. Only a cancelled call may never get an answer. `cancellations`
+has the rules for such a call, and this module follows them.
+"""
+
+import asyncio
+from collections.abc import Callable
+from weakref import ref
+
+from epochfence.calls import RunningCall
+from epochfence.calls.runs import Run
+from epochfence.mcp_proxy.config import ServerConfig, ToolConfig
+from epochfence.mcp_proxy.fence import cancellations
+from epochfence.mcp_proxy.fence.bodies import Bodies
+from epochfence.mcp_proxy.fence.call_order import PlaceInLine
+from epochfence.mcp_proxy.fence.cancellations import CancellationStep, CancelledCall
+from epochfence.mcp_proxy.fence.core_terms import FINISH_S, settle_s_of
+from epochfence.mcp_proxy.fence.fenced_call import FencedCall
+from epochfence.mcp_proxy.fence.untold_calls import CallNews
+from epochfence.mcp_proxy.transport.messages import Message, ServerAnswer, is_id, to_line
+from epochfence.mcp_proxy.transport.session import Session
+from epochfence.mcp_proxy.transport.tasks import ServerTask, is_handle
+
+_TICK_S = 0.5
+
+
+class FinishingCall(FencedCall):
+    """A request that runs to its end, also if its client waits no longer.
+
+    `is_blocking` says whether another call waits for a resource of this one.
+    """
+
+    def __init__(
+        self,
+        session: Session,
+        request: Message,
+        line: bytes,
+        tool: ToolConfig,
+        give_up: Callable[[str], None],
+        server: ServerConfig,
+        is_blocking: Callable[[FencedCall], bool],
+        place_in_line: PlaceInLine,
+    ) -> None:
+        super().__init__(session, request, line, tool, give_up)
+        self.linger_s = server.linger_s
+        self.settle_s = settle_s_of(server, tool)
+        self._is_blocking = is_blocking
+        self.place_in_line = place_in_line
+        self.news = CallNews("", self.name, self.arguments, session.account.environment, session=ref(session))
+        """Its call_id is set when the server gets the request."""
+        self.started: asyncio.Future[float] = asyncio.get_running_loop().create_future()
+        """The time of the event loop at which the server has got the request."""
+        self.concluded: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        """Done when `news` has a fate other than RUNNING."""
+        self.repeats: list[FinishingCall] = []
+        """The equal calls that wait for this call's answer."""
+        self.is_repeat = False
+        """Whether this call waits for an equal call."""
+        self.is_told_to_wait = False
+        """Whether the model has read that this call is under way, or that its end is not known."""
+        self.has_task_handle = False
+        """Whether the client has got the handle of a task. Then it asks the server for the end."""
+        self.cancellation: Message | None = None
+        self.is_cancellation_sent = False
+        self._is_timeout = False
+        self._waits_since_s = 0.0
+        self._ticking: asyncio.TimerHandle | None = None
+
+    async def pass_through(self) -> None:
+        """The tool is not fenced after all. Send the call in its turn, and let the server answer the client."""
+        await self.place_in_line.wait_for_turn()
+        self.place_in_line.leave()
+        if not self.reply.done():
+            self.reply.set_result(None)
+            await self.session.pass_on(self.request, self.line)
+
+    async def execute(self, bodies: Bodies, running: RunningCall) -> bytes:
+        """Lift the deadline, wait for the client's earlier calls to be sent, and run the tool for the core."""
+        running.run.restart(self.tool.timeout_s)
+        running.run.postpone(FINISH_S)
+        await self.place_in_line.wait_for_turn()
+        self.place_in_line.leave()
+        return await super().execute(bodies, running)
+
+    async def _ask_server(self, run: Run) -> ServerAnswer:
+        """Send the request, and follow a task to its end. Raises ServerGoneError."""
+        self.news.call_id = run.call_id
+        self.started.set_result(asyncio.get_running_loop().time())
+        token = self.meta.get("progressToken")
+        if is_id(token):
+            self.session.on_progress[token] = self._show_progress_to_repeats
+        try:
+            answer = await self.session.request(self.request, self.line)
+        finally:
+            if is_id(token) and self.session.on_progress.get(token) == self._show_progress_to_repeats:
+                del self.session.on_progress[token]
+        if is_handle(answer):
+            return await self._follow_task(answer)
+        return answer
+
+    def _show_progress_to_repeats(self, notification: Message) -> None:
+        """Many clients wait as long as they get progress."""
+        for repeat in self.repeats:
+            token = repeat.meta.get("progressToken")
+            if token is not None and not repeat.reply.done():
+                params = notification["params"] | {"progressToken": token}
+                repeat.session.say_soon(to_line(notification | {"params": params}))
+
+    async def _follow_task(self, handle: ServerAnswer) -> ServerAnswer:
+        """Give the client the handle, and return the task's end for the log. The server answers for the task."""
+        task = ServerTask(self.session, handle)
+        self.session.note_task(task.task_id, is_free=True)
+        self.has_task_handle = not self.reply.done()
+        self.tell(handle.line)
+        return await task.follow()
+
+    @property
+    def had_no_effect(self) -> bool:
+        """Whether the server has answered that the call did nothing. Its word that it has got a cancellation is not."""
+        if self.answer is not None and cancellations.only_confirms_cancellation(self.answer):
+            return False
+        return super().had_no_effect
+
+    # ---- a client that waits no longer ------------------------------------------------------------------------------
+
+    def cancel(self, cancellation: Message | None) -> None:
+        """The client waits no longer. A call that has not started never will, and any other runs on."""
+        if self.reply.done():
+            return
+        self.is_cancelled = True
+        self.reply.set_result(None)
+        self.cancellation = cancellation
+        self._is_timeout = cancellation is not None and cancellations.is_timeout(cancellation)
+        self.restart_patience()
+
+    def take_cancellation_of(self, repeat: "FinishingCall") -> None:
+        """A repeat of this call waits no longer. If a person has cancelled the repeat, the person means this call."""
+        if repeat.cancellation is not None and self.reply.done() and not self.is_cancellation_sent:
+            params = repeat.cancellation["params"] | {"requestId": self.request["id"]}
+            self.cancellation = repeat.cancellation | {"params": params}
+            self._is_timeout = cancellations.is_timeout(repeat.cancellation)
+        if not self.is_cancellation_sent:
+            self.restart_patience()
+
+    def restart_patience(self) -> None:
+        """Count the wait for a cancelled call from now."""
+        self._waits_since_s = asyncio.get_running_loop().time()
+        self._tick()
+
+    def _tick(self) -> None:
+        """Do the step that is due for a cancelled call without an answer, and look again shortly."""
+        if self._ticking is not None:
+            self._ticking.cancel()
+        if self.cancellation is None or self.run is None or self.waiting_ended.done():
+            return
+        loop = asyncio.get_running_loop()
+        facts = CancelledCall(
+            is_sent=self.is_cancellation_sent,
+            is_timeout=self._is_timeout,
+            is_repeated=bool(self.repeats),
+            blocks_a_call=self._is_blocking(self),
+            waited_s=loop.time() - self._waits_since_s,
+        )
+        step = cancellations.next_step(facts, self.linger_s, self.settle_s)
+        if step is CancellationStep.GIVE_UP:
+            self._give_up(self.run.call_id)
+            self._end_waiting()
+            return
+        if step is CancellationStep.SEND:
+            self.session.send_cancellation(self.cancellation)
+            self.is_cancellation_sent = True
+            self._waits_since_s = loop.time()
+        self._ticking = loop.call_later(_TICK_S, self._tick)

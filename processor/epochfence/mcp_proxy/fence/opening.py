@@ -1,0 +1,157 @@
+"""Gives a client's request to the core: its body for the log, its identity, its resources and its function."""
+
+import itertools
+import secrets
+from collections.abc import Callable
+from functools import partial
+from weakref import WeakValueDictionary
+
+from epochfence.calls import BusyError, Calls, Ended, Identity, Request, RunningCall
+from epochfence.clients import Committed
+from epochfence.clients.ledgers import LedgersUnavailableError
+from epochfence.mcp_proxy.config import ServerConfig
+from epochfence.mcp_proxy.fence import core_terms
+from epochfence.mcp_proxy.fence.account_keys import AccountKey
+from epochfence.mcp_proxy.fence.bodies import Bodies, as_canonical
+from epochfence.mcp_proxy.fence.core_terms import PausingTool
+from epochfence.mcp_proxy.fence.fenced_call import FencedCall
+from epochfence.mcp_proxy.fence.resources import resources_of
+from epochfence.mcp_proxy.fence.undo_plan import Values, values_of_request
+from epochfence.mcp_proxy.fence.undo_tool_calls import Undoer
+from epochfence.mcp_proxy.paths import MISSING, fill
+from epochfence.mcp_proxy.transport.session import ServerGoneError, Session, SignInNeededError
+from epochfence.wire.jsonl import canonical_json
+
+_ESCAPED = 6
+"""In a ledger, a character of the old state may take this many bytes."""
+
+
+def why_key_is_unfit(call: FencedCall) -> str | None:
+    """The reason if the config gives the call a key, and the request has no valid value for it."""
+    key = _key_of(call)
+    if key is MISSING:
+        return f"it needs {call.tool.key}, which tells it from others"
+    if key is not None and as_canonical(key) is None:
+        return f"its {call.tool.key} is not valid JSON"
+    return None
+
+
+def _key_of(call: FencedCall) -> object:
+    if call.tool.key is None:
+        return None
+    return fill(call.tool.key, {"arguments": call.arguments, "meta": call.meta})
+
+
+class Opening:
+    """Opens calls for as long as one connection to the log lasts.
+
+    `keeper`: this keeper's name in the log. `on_tool_end` gets each call whose tool has started, after the tool's end,
+    with its answer as the log gets it, or None if it has not succeeded.
+    """
+
+    def __init__(
+        self,
+        calls: Calls,
+        bodies: Bodies,
+        undoer: Undoer,
+        keeper: str,
+        on_tool_end: Callable[[FencedCall, bytes | None], None],
+    ) -> None:
+        self._calls = calls
+        self._bodies = bodies
+        self._undoer = undoer
+        self._keeper = keeper
+        self._on_tool_end = on_tool_end
+        life = secrets.token_hex(4)
+        self._request_names = (f"{life}-{number}" for number in itertools.count())
+        self._with_keys: WeakValueDictionary[str, Session] = WeakValueDictionary()
+        """The name of an account -> its session that has used a key last."""
+
+    async def run(self, call: FencedCall, tool: PausingTool, server: ServerConfig) -> Ended:
+        """Run a call in the core, and return its outcome. Raises PerhapsRepeatedError, and the errors of the log."""
+        account = call.session.account
+        body = values_of_request(call.tool, call.arguments, call.meta)
+        body |= {"by": self._keeper, "request": next(self._request_names)}
+        body |= {"account": account.name, "environment": account.environment}
+        self._undoer.remember(body["request"], call.sent)
+        values = {"arguments": call.arguments, "meta": call.meta}
+        call.resources = resources_of(server.name, account.name, call.tool, values)
+        key = _key_of(call)
+        if key is None:
+            return await self._run_as(Identity(), call, tool, body)
+        self._with_keys[account.name] = call.session
+        is_in_use = partial(self._is_in_use, server)
+        identity = AccountKey(server, tool.name, canonical_json(key), call.session, body, self._bodies.whole, is_in_use)
+        ended = await self._run_as(identity, call, tool, body)
+        if isinstance(ended.outcome, Committed) and ended.run is None:
+            await self._bodies.note_call(ended.outcome.call_id, *call.bodies)  # a repetition has its own arguments
+            await identity.require_same_environment(self._calls.log, ended.outcome)
+        return ended
+
+    async def _is_in_use(self, server: ServerConfig, account: str) -> bool:
+        """Whether a client of an account is connected with a token that works. Only a URL can refuse a token."""
+        session = self._with_keys.get(account)
+        if session is None or not session.has_client:
+            return False
+        if server.url is None:
+            return True
+        try:
+            answer = await session.ask("tools/list", {})
+        except (SignInNeededError, ServerGoneError):
+            return False
+        return not answer.never_ran
+
+    async def _run_as(self, identity: Identity, call: FencedCall, tool: PausingTool, body: Values) -> Ended:
+        """Build the core's request for a call with this identity, and run it."""
+        bodies = [body]
+        if self._calls.unfinished.has_targets:
+            bodies.append(body | {"account": None})  # a call of version 0.2.0 has no account
+        targets = [core_terms.undo_target(call.tool, each) for each in bodies]
+        call.targets = [target for target in targets if target is not None]
+        request = Request(tool, await self._for_log(call, body), partial(self._execute, call), identity)
+        request.resources = call.resources
+        request.alone_on = call.targets
+        if call.tool.before is not None:
+            request.before = partial(self._with_old_state, call, {}, _ESCAPED)
+        try:
+            return await self._run_when_free(call, request)
+        except LedgersUnavailableError:
+            if call.tool.resource:
+                raise
+        # The processor is held at rules without ledgers. As in version 0.2.0, the old state goes into the arguments.
+        request.resources = call.resources = []
+        request.before = None
+        request.last_arguments = partial(self._with_old_state, call, body, 1)
+        return await self._run_when_free(call, request)
+
+    async def _run_when_free(self, call: FencedCall, request: Request) -> Ended:
+        """Run a request, however long it must wait for earlier calls. The proxy has its own limit for that wait."""
+        while True:
+            started = self._calls.start(request)
+            call.in_core = started.call
+            try:
+                return await self._calls.wait(started)
+            except BusyError:
+                continue
+
+    async def _with_old_state(self, call: FencedCall, body: Values, share: int) -> bytes:
+        """Read the old state, and return it for the log together with `body`."""
+        return await self._for_log(call, body | await call.read_old_state(), share)
+
+    async def _for_log(self, call: FencedCall, body: Values, share: int = 1) -> bytes:
+        """Turn values into a body that takes at most one `share`-th of the log's room, and note it for the call."""
+        for_log = await self._bodies.for_log(body, share)
+        call.bodies.append(for_log)
+        return for_log
+
+    async def _execute(self, call: FencedCall, running: RunningCall) -> bytes:
+        """Run the tool for the core. The files of large bodies are tied to the call, so that they end with it."""
+        answer = None
+        try:
+            await self._bodies.note_call(running.call_id, *call.bodies)
+            answer = await call.execute(self._bodies, running)
+            await self._bodies.note_call(running.call_id, answer)
+            return answer
+        finally:
+            if call.run is not None:
+                self._on_tool_end(call, answer)

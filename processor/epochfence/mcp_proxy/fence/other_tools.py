@@ -1,0 +1,63 @@
+"""The tools without a table in a config with `other_tools = "finish"`: which of them are fenced, and their names.
+
+A tool passes through if it only reads, by its `readOnlyHint` or else by a name such as `get_issue`. Any other tool is
+finished. The next keeper needs the names of these tools, to find the calls that a killed keeper has left open.
+"""
+
+import asyncio
+import json
+import re
+from contextlib import suppress
+from pathlib import Path
+from weakref import WeakKeyDictionary
+
+from epochfence.errors import EpochfenceError
+from epochfence.mcp_proxy.config import ToolConfig
+from epochfence.mcp_proxy.transport.session import ServerGoneError, Session
+from epochfence.mcp_proxy.transport.tool_list import ListedTool
+from epochfence.system.asyncio_compat import timeout
+from epochfence.system.files import replace_file
+
+FINISHED = ToolConfig(in_doubt="finish")
+"""The table that each of these tools has."""
+_NAME = re.compile(r"[^\x00-\x1f\ud800-\udfff]{1,200}")
+"""The log can hold these names. A call with another name passes through, and its server refuses it."""
+_MOST_NAMES = 10_000
+_LIST_S = 5.0
+
+
+class OtherTools:
+    """The tools that one keeper finishes without a table. `file` stores their names."""
+
+    def __init__(self, file: Path) -> None:
+        self._file = file
+        self.names: list[str] = []
+        with suppress(OSError, ValueError, TypeError):
+            self.names = [str(name) for name in json.loads(file.read_bytes())]
+        self._listings: WeakKeyDictionary[Session, asyncio.Task[None]] = WeakKeyDictionary()
+
+    def add(self, name: str) -> None:
+        """Store the name of a tool before its first call opens. Raises OSError."""
+        names = [*self.names, name][-_MOST_NAMES:]
+        replace_file(self._file, json.dumps(names))
+        self.names = names
+
+    async def learn_of(self, session: Session, name: str) -> None:
+        """Ask a session's server once for its tools, if its client calls a tool that it has not listed."""
+        if name in session.tools:
+            return
+        if session not in self._listings:
+            self._listings[session] = asyncio.create_task(_list_tools(session))
+        await asyncio.shield(self._listings[session])
+
+
+async def _list_tools(session: Session) -> None:
+    with suppress(EpochfenceError, ServerGoneError, TimeoutError):  # then the tool's name decides
+        async with timeout(_LIST_S):
+            await session.list_tools()
+
+
+def may_have_effect(session: Session, name: str) -> bool:
+    """Whether calls of a tool without a table are finished, by what the session knows of the tool."""
+    listed = session.tools.get(name) or ListedTool(name)
+    return not listed.is_safe_to_call and _NAME.fullmatch(name) is not None

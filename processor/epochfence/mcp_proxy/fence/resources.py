@@ -1,0 +1,70 @@
+"""The things that a call changes, and the words for a call that has waited in vain for one of them.
+
+Calls with a common resource run one after another. The core keeps that order; this module only names the resources.
+"""
+
+from collections.abc import Iterable
+from typing import Any
+
+from epochfence.calls import Calls
+from epochfence.calls.call_log import is_over
+from epochfence.clients import Escalated, Permit
+from epochfence.mcp_proxy.config import ToolConfig
+from epochfence.mcp_proxy.fence.core_terms import digest_of
+from epochfence.mcp_proxy.paths import fill
+from epochfence.protocol.conventions import ledgers
+from epochfence.stories.commands import command
+
+NOT_OVER = "an earlier call on the same object is not over yet"
+
+
+def resources_of(server: str, account: str, tool: ToolConfig, request: dict[str, Any]) -> list[str]:
+    """The names of a call's resources in the log. `request` has the call's `arguments` and `meta`.
+
+    Without `resource` in the config, the thing that `before` reads is the resource.
+    """
+    things: list[Any] = []
+    if isinstance(tool.resource, dict):
+        for kind, templates in tool.resource.items():
+            things += [{kind: value} for value in _values_of(templates, request)]
+    else:
+        things += _values_of(tool.resource, request)
+    if not things and tool.before is not None:
+        things = [fill(tool.before_arguments, request)]
+    return sorted({f"{server}/{digest_of([account, thing]).hex()[:32]}" for thing in things})
+
+
+def _values_of(templates: list[str], request: dict[str, Any]) -> list[Any]:
+    """The values of names and paths. A path to a list gives each of its items."""
+    values = []
+    for template in templates:
+        value = fill(template, request)
+        if isinstance(value, list):
+            values += value
+        else:
+            values.append(value)
+    return values
+
+
+async def newest_claimants(calls: Calls, resources: Iterable[str]) -> list[str]:
+    """The call_ids of the calls that have claimed these resources last. Raises ClusterError."""
+    call_ids = []
+    for name in resources:
+        claim = await calls.log.ledger(ledgers.resource(name)).read_newest()
+        if claim is not None:
+            call_ids.append(claim.call.call_id)
+    return call_ids
+
+
+async def why_blocked(calls: Calls, candidates: Iterable[str]) -> str:
+    """Words that name the first of these calls that is not over, and the command for it. Raises ClusterError."""
+    for call_id in candidates:
+        state = await calls.log.state(call_id)
+        if is_over(state):
+            continue
+        resolve = f"`{command('resolve', call_id, '--keep')}` frees the object (`--done` if the call's effect is gone)"
+        if isinstance(state, Escalated):
+            return f"{NOT_OVER}: the call {call_id} needs a person. {resolve}"
+        doing = "is running" if isinstance(state, Permit) else "is being undone"
+        return f"{NOT_OVER}: the call {call_id} {doing}. If it comes to need a person, {resolve}"
+    return f"{NOT_OVER}. `epochfence mcp status` shows the calls that are not over"

@@ -1,0 +1,140 @@
+"""A call of a tool with `in_doubt = "undo"`. It has a deadline, and is undone if it misses that or is cancelled.
+
+The server never gets the call's cancellation. It would give no answer then, and the undo may need the answer.
+"""
+
+import asyncio
+import json
+import secrets
+from collections.abc import Awaitable, Callable
+from functools import partial
+
+from epochfence.calls.runs import Run
+from epochfence.mcp_proxy.config import ToolConfig
+from epochfence.mcp_proxy.fence import replies
+from epochfence.mcp_proxy.fence.fenced_call import DECISION_S, FencedCall
+from epochfence.mcp_proxy.transport.messages import OWN_ID, Message, ServerAnswer, to_line
+from epochfence.mcp_proxy.transport.session import PERSON_S, Session
+from epochfence.mcp_proxy.transport.tasks import ServerTask, is_handle
+
+_TICK_S = 1.0
+
+EnterTask = Callable[[Run, ServerTask], Awaitable[bool]]
+"""Writes down in the log which call a task belongs to. Returns whether the log has taken it."""
+
+
+class UndoableCall(FencedCall):
+    """A request that is undone unless its success comes in time."""
+
+    def __init__(
+        self,
+        session: Session,
+        request: Message,
+        line: bytes,
+        tool: ToolConfig,
+        give_up: Callable[[str], None],
+        enter_task: EnterTask,
+    ) -> None:
+        super().__init__(session, request, line, tool, give_up)
+        self._enter_task = enter_task
+        self._task: ServerTask | None = None
+        """Set if the client has got the handle of a task. It learns the call's end by asking for that task."""
+        self._is_told = False
+        self._ticking: asyncio.TimerHandle | None = None
+        self._watching_log: asyncio.TimerHandle | None = None
+
+    async def _ask_server(self, run: Run) -> ServerAnswer:
+        """Start the deadline, send the request, and follow a task to its end. Raises ServerGoneError."""
+        run.restart(self.tool.max_timeout_s or self.tool.timeout_s)
+        self._tick(run, asyncio.get_running_loop().time(), PERSON_S)
+        self._watch_log(run)
+        token = self._listen_for_progress(run)
+        try:
+            answer = await self.session.request(self.request, self.line)
+            if is_handle(answer):
+                return await self._follow_task(answer, run)
+            return answer
+        finally:
+            if self._ticking is not None:
+                self._ticking.cancel()
+            self.session.on_progress.pop(token, None)
+
+    def _tick(self, run: Run, ticked_s: float, pause_left_s: float) -> None:
+        """Stop the deadline's clock while the server waits for the client, its model or a person."""
+        if run.is_given_up:
+            return
+        loop = asyncio.get_running_loop()
+        if self.session.asks_client or (self._task is not None and self._task.waits_for_input):
+            paused_s = min(loop.time() - ticked_s, pause_left_s)
+            run.postpone(paused_s)
+            pause_left_s -= paused_s
+        tick_s = min(self.tool.timeout_s / 4, _TICK_S)
+        self._ticking = loop.call_later(tick_s, self._tick, run, loop.time(), pause_left_s)
+
+    def _watch_log(self, run: Run) -> None:
+        """Tell the client that the fence does not answer, if there is no decision shortly after the deadline."""
+        loop = asyncio.get_running_loop()
+        left_s = run.deadline_s + DECISION_S - loop.time()
+        if left_s <= 0:
+            self.tell(replies.not_recorded(self.name))
+        elif not self._is_told:
+            self._watching_log = loop.call_later(left_s + 0.01, self._watch_log, run)  # the deadline may move meanwhile
+
+    def _listen_for_progress(self, run: Run) -> object:
+        """Let the server's progress move the deadline, if the config allows that. Returns the progress token.
+
+        A server reports progress only if the request has a token, so a request without one gets a token of ours.
+        """
+        if self.tool.max_timeout_s is None:
+            return None
+        token = self.meta.get("progressToken")
+        if not isinstance(token, str | int):
+            token = f"{OWN_ID}{secrets.token_hex(8)}"
+            params = self.request["params"] | {"_meta": self.meta | {"progressToken": token}}
+            self.line = to_line(self.request | {"params": params})
+        self.session.on_progress[token] = lambda _: run.heartbeat()
+        return token
+
+    async def _follow_task(self, handle: ServerAnswer, run: Run) -> ServerAnswer:
+        """Give the client the handle, if the log knows its call, and return the task's end as the call's answer."""
+        task = ServerTask(self.session, handle, partial(self.cancel, None))
+        self.session.own_tasks.add(task)
+        self.session.tasks[task.task_id] = task
+        try:
+            is_entered = not self.reply.done() and await self._enter_task(run, task)
+            if is_entered and not self.reply.done():
+                self._task = task
+                self.reply.set_result(handle.line)
+            else:
+                self.session.tasks.pop(task.task_id, None)
+            if self.tool.max_timeout_s is None:
+                return await task.follow()
+            return await task.follow(run.heartbeat)
+        finally:
+            task.ended.set()
+            self.session.own_tasks.discard(task)
+
+    def cancel(self, cancellation: Message | None) -> None:
+        """The client does not want the call any more. If the tool has started, its effect is undone."""
+        if self._is_told or self.is_cancelled:
+            return
+        self.is_cancelled = True
+        if not self.reply.done():
+            self.reply.set_result(None)
+        if self.run is not None:
+            self._give_up(self.run.call_id)
+
+    def tell(self, reply: bytes | str) -> None:
+        """Give the client a line, or an error with this text: as its answer, or as the end of its task. Only once."""
+        if self._is_told:
+            return
+        self._is_told = True
+        if self._watching_log is not None:
+            self._watching_log.cancel()
+        if self._task is None:
+            super().tell(reply)
+            return
+        cancelled = reply if self.is_cancelled and isinstance(reply, str) else None
+        self._task.decide(json.loads(self._as_line(reply)), cancelled)
+        forget = partial(self.session.tasks.pop, self._task.task_id, self._task)
+        asyncio.get_running_loop().call_later(self._task.kept_ms / 1000, forget)

@@ -1,0 +1,181 @@
+"""The calls whose ends the model has not read, because their client has given up or died.
+
+The model reads such an end once: as the answer to an equal call, or as a note in the answer to any other call. A call
+belongs to its client's session. After that client has gone, it belongs to every client of the same account.
+
+A keeper ends soon after its last client, so each ended call is also stored in a file until it is told.
+"""
+
+import asyncio
+import hashlib
+import json
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from enum import StrEnum
+from pathlib import Path
+from typing import Any
+from weakref import ref
+
+from epochfence.logger import Log
+from epochfence.mcp_proxy.fence import replies
+from epochfence.mcp_proxy.paths import text_of
+from epochfence.mcp_proxy.transport.messages import Message, ServerAnswer, id_text
+from epochfence.mcp_proxy.transport.session import Session
+from epochfence.system.files import replace_file
+
+log = Log()
+
+_KEEP_S = 24 * 3600
+_MOST_CALLS = 1_000
+_NOTES_IN_AN_ANSWER = 5
+_ARGUMENT_CHARACTERS = 300
+_CROSSING_S = 5.0
+"""A cancellation that comes this soon after an answer has crossed it, and its client has dropped the answer."""
+_STORED = ("call_id", "tool", "arguments", "environment", "fate", "answer", "since_s")
+
+
+class Fate(StrEnum):
+    """What the fence knows of a call that its server has got."""
+
+    RUNNING = "running"
+    SUCCEEDED = "succeeded"
+    FAILED = "failed"
+    NOT_KNOWN = "not known"
+
+
+@dataclass(eq=False)
+class CallNews:
+    """What the model may have to be told about a call.
+
+    `environment` names the account of its client. `answer` is the server's message, if the call has succeeded or
+    failed. `session` gives the client's session, or None if that is gone. `since_s` is in seconds since 1970.
+    """
+
+    call_id: str
+    tool: str
+    arguments: dict[str, Any]
+    environment: str
+    fate: Fate = Fate.RUNNING
+    answer: Message = field(default_factory=dict)
+    since_s: float = field(default_factory=time.time)
+    session: Callable[[], Session | None] = lambda: None
+
+    def is_for(self, session: Session) -> bool:
+        """Whether the model of this session is the one to be told."""
+        own = self.session()
+        if own is not None and own.has_client:
+            return own is session
+        return self.environment == session.account.environment
+
+    def is_equal_to(self, tool: str, arguments: dict[str, Any]) -> bool:
+        """Whether a call has the same tool and arguments. Python's own comparison would take `true` for 1."""
+        if self.tool != tool or self.arguments != arguments:
+            return False
+        return json.dumps(self.arguments, sort_keys=True) == json.dumps(arguments, sort_keys=True)
+
+    @property
+    def note(self) -> str:
+        """The note about the call's end."""
+        arguments = json.dumps(self.arguments, ensure_ascii=False)
+        if len(arguments) > _ARGUMENT_CHARACTERS:
+            arguments = arguments[:_ARGUMENT_CHARACTERS] + "…"
+        call = f"{self.tool} {arguments}"
+        answer = ServerAnswer(self.answer, b"")
+        if self.fate is Fate.SUCCEEDED:
+            text = text_of(answer.result) or json.dumps(answer.result.get("structuredContent", "no text"))
+            return replies.succeeded_note(call, text)
+        if self.fate is Fate.FAILED:
+            return replies.failed_note(call, replies.error_of(answer) or text_of(answer.result))
+        return replies.not_known_note(call)
+
+
+class UntoldCalls:
+    """The untold calls of one keeper, oldest first. `folder` has their files."""
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+        self._calls: dict[str, CallNews] = {news.call_id: news for news in _read_folder(folder)}
+        self._just_told: dict[tuple[Session, str], list[CallNews]] = {}
+        """The calls that an answer has told of, by its session and its id, until a cancellation cannot cross it."""
+        self._drop_old_calls()
+
+    def __bool__(self) -> bool:
+        return bool(self._calls)
+
+    def __contains__(self, call_id: str) -> bool:
+        return call_id in self._calls
+
+    def add(self, news: CallNews) -> None:
+        """Note that the model has not read this news. Call this again when its fate has changed."""
+        self._calls[news.call_id] = news
+        self._drop_old_calls()
+        if news.fate is Fate.RUNNING:
+            return  # if the keeper is killed now, the next one finds the open call in the log
+        try:
+            self._folder.mkdir(exist_ok=True, mode=0o700)
+            stored = {name: getattr(news, name) for name in _STORED}
+            replace_file(self._file_of(news), json.dumps(stored), private=True)
+        except OSError as error:
+            log.warning("only this keeper can tell the model of a call", call_id=news.call_id, why=error.strerror)
+
+    def remove(self, news: CallNews) -> None:
+        """The model needs no news of this call."""
+        if self._calls.pop(news.call_id, None) is not None:
+            with suppress(OSError):
+                self._file_of(news).unlink(missing_ok=True)
+
+    def equal_to(self, session: Session, tool: str, arguments: dict[str, Any]) -> list[CallNews]:
+        """The untold calls that a new call of this session repeats."""
+        return [news for news in self._for(session) if news.is_equal_to(tool, arguments)]
+
+    def ended_for(self, session: Session) -> list[CallNews]:
+        """The untold calls that the next answer in this session should have notes on."""
+        return [news for news in self._for(session) if news.fate is not Fate.RUNNING][:_NOTES_IN_AN_ANSWER]
+
+    def _for(self, session: Session) -> list[CallNews]:
+        oldest_s = time.time() - _KEEP_S
+        return [news for news in self._calls.values() if news.since_s > oldest_s and news.is_for(session)]
+
+    def note_told(self, news: CallNews, session: Session, request_id: object) -> None:
+        """The answer to this request tells the model of a call."""
+        self.remove(news)
+        news.session = ref(session)
+        key = session, id_text(request_id)
+        if key not in self._just_told:
+            told = self._just_told[key] = []
+            asyncio.get_running_loop().call_later(_CROSSING_S, self._end_crossing_time, key, told)
+        self._just_told[key].append(news)
+
+    def _end_crossing_time(self, key: tuple[Session, str], told: list[CallNews]) -> None:
+        if self._just_told.get(key) is told:
+            del self._just_told[key]
+
+    def note_new_request(self, session: Session, request_id: object) -> None:
+        """A client uses an id again. So a cancellation with this id is not about the earlier answer."""
+        self._just_told.pop((session, id_text(request_id)), None)
+
+    def note_dropped_answer(self, session: Session, request_id: object) -> None:
+        """The client has cancelled a request that was just answered. What that answer told is untold again."""
+        for news in self._just_told.pop((session, id_text(request_id)), []):
+            self.add(news)
+
+    def _drop_old_calls(self) -> None:
+        oldest_s = time.time() - _KEEP_S
+        calls = list(self._calls.values())
+        for news in [*calls[:-_MOST_CALLS], *(news for news in calls if news.since_s <= oldest_s)]:
+            self.remove(news)
+
+    def _file_of(self, news: CallNews) -> Path:
+        return self._folder / f"{hashlib.sha256(news.call_id.encode()).hexdigest()[:32]}.json"
+
+
+def _read_folder(folder: Path) -> list[CallNews]:
+    """The stored calls, oldest first. A file that cannot be read is left out."""
+    calls = []
+    for file in folder.glob("*.json"):
+        with suppress(OSError, ValueError, TypeError, KeyError):
+            stored = json.loads(file.read_bytes())
+            calls.append(CallNews(**stored | {"fate": Fate(stored["fate"])}))
+    return sorted(calls, key=lambda news: news.since_s)

@@ -1,0 +1,106 @@
+"""Seeded calls, cancellations and slow answers go to a server twice: through the proxy without a config, and directly.
+
+Each answer and the final state must be equal, apart from the proxy's notes and the duplicates that it has prevented.
+The direct run leaves out these duplicates. It also leaves out the timeouts, whose calls the proxy lets run on.
+"""
+
+import asyncio
+import random
+from dataclasses import dataclass
+
+import pytest
+
+from epochfence.mcp_proxy.transport.session import NoFence
+from epochfence.testing import MemoryCluster, run
+from tests.support.mcp_peers.in_virtual_time import held
+from tests.support.mcp_peers.journal_server import HABITS, NO_CONFIG, TIMEOUT, ImpatientClient, JournalServer
+
+CALLS = 25
+
+
+@dataclass(eq=False)
+class Planned:
+    """A call at `at_s`. With `reason`, its client gives up 0.3 s later. `retries`: the call that this one repeats."""
+
+    at_s: float
+    tool: str
+    arguments: dict
+    reason: str | None = None
+    retries: "Planned | None" = None
+
+
+def plan(rng):
+    """Calls begin at whole seconds, some in one burst. Slow ones end between these, each at its own time."""
+    calls, at_s = [], 0
+    for number in range(CALLS):
+        at_s += rng.choice([0, 1, 1, 3])
+        after_s = rng.choice([0, 0, 1, 4, 9, 45])
+        arguments = {"value": f"v{number}.", "after_s": after_s and after_s + 0.5 + number / 100}
+        call = Planned(at_s, rng.choice(["add", "add", "add", "fail", "entries"]), arguments)
+        calls.append(call)
+        if after_s and rng.random() < 0.5:
+            call.reason = TIMEOUT if after_s < 10 and rng.random() < 0.5 else "stopped"
+            if call.tool == "add" and call.reason == TIMEOUT and rng.random() < 0.7:
+                calls.append(Planned(at_s + rng.choice([1, 2, 12]), "add", arguments, retries=call))
+    return sorted(calls, key=lambda call: call.at_s)
+
+
+async def play(client, calls, *, sends_timeouts):
+    """Returns each call's answer in parts, or None, and the calls that a note had told of when each call was sent."""
+    loop = asyncio.get_running_loop()
+    began_s, numbers, notes_before = loop.time(), {}, {}
+    events = [(call.at_s, call, False) for call in calls] + [
+        (call.at_s + 0.3, call, True) for call in calls if call.reason
+    ]
+    for at_s, call, is_cancellation in sorted(events, key=lambda event: event[0]):
+        if began_s + at_s > loop.time() + 0.001:
+            await asyncio.sleep(began_s + at_s - loop.time())
+        if not is_cancellation:
+            notes_before[call] = " ".join(part for parts in answers_of(client).values() for part in parts[1:])
+            numbers[call] = await client.begin(call.tool, **call.arguments)
+        elif sends_timeouts or call.reason != TIMEOUT:
+            await client.cancel(numbers[call], call.reason)
+    await asyncio.sleep(120)
+    answers = answers_of(client)
+    return {call: answers.get(number) for call, number in numbers.items()}, notes_before
+
+
+def answers_of(client):
+    results = {said["id"]: said["result"] for said in client.told if "result" in said}
+    return {
+        number: [
+            (result["content"][0]["text"], result.get("isError")),
+            *(part["text"] for part in result["content"][1:]),
+        ]
+        for number, result in results.items()
+    }
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_the_proxy_changes_nothing_but_duplicates(tmp_path, seed):
+    calls, habit = plan(random.Random(seed)), HABITS[seed % len(HABITS)]
+
+    async def both():
+        journal, server = [], None
+        async with held(tmp_path, NO_CONFIG, MemoryCluster(), lambda: server) as fence:
+            server = JournalServer(journal, habit)
+            client = ImpatientClient(fence, server)
+            proxied, notes_before = await play(client, calls, sends_timeouts=True)
+            last_notes = [part for _ in range(CALLS // 5) for part in (await client.read("entries"))[1:]]
+            server.end()
+        duplicates = [call for call in calls if call.retries and call.arguments["value"] not in notes_before[call]]
+        direct_journal = []
+        direct_client = ImpatientClient(NoFence(), JournalServer(direct_journal, habit))
+        direct, _ = await play(direct_client, [call for call in calls if call not in duplicates], sends_timeouts=False)
+
+        assert journal == direct_journal
+        for call in calls:
+            if call.reason is None:
+                assert proxied[call][0] == direct[call.retries if call in duplicates else call][0], call
+        notes = [*last_notes, *(part for parts in proxied.values() if parts for part in parts[1:])]
+        for call in calls:
+            if call.tool == "add" and call.reason and call.arguments["value"] in journal:
+                is_repeated = any(duplicate.retries is call for duplicate in duplicates)
+                assert is_repeated or any(call.arguments["value"] in note for note in notes), "an effect is untold"
+
+    run(both())

@@ -1,0 +1,337 @@
+"""Calls that are finished, in virtual time: what the server gets, what the model reads, and what stays open."""
+
+import asyncio
+import functools
+import itertools
+
+import pytest
+
+from epochfence.mcp_proxy.fence.cancellations import CancellationStep, CancelledCall, next_step
+from epochfence.mcp_proxy.transport.messages import to_line
+from epochfence.mcp_proxy.transport.session import Account
+from epochfence.protocol.conventions.closings import KEPT_EXECUTION_ID
+from epochfence.protocol.vocabulary import Status
+from epochfence.testing import MemoryCluster, run
+from tests.support.mcp_peers.in_virtual_time import StoreServer, held, text
+from tests.support.mcp_peers.journal_server import HABITS, NO_CONFIG, TIMEOUT, ImpatientClient, JournalServer
+
+SLOW = {"value": "a", "after_s": 5}
+ON_A_FILE = '[tools.add]\nin_doubt = "finish"\nresource = { file = "$.arguments.file" }\n'
+
+
+class World:
+    def __init__(self, folder):
+        self.folder, self.journal, self.cluster = folder, [], MemoryCluster()
+
+    def held(self, tools=NO_CONFIG):
+        return held(self.folder, tools, self.cluster, lambda: JournalServer(self.journal))
+
+    def client(self, fence, habit="answers", account=None):
+        self.server = JournalServer(self.journal, habit)
+        return ImpatientClient(fence, self.server, account)
+
+    @property
+    def open_calls(self):
+        return [record.status for record in self.cluster.records() if not record.closed]
+
+
+@pytest.fixture
+def world(tmp_path):
+    return World(tmp_path)
+
+
+def scene(play):
+    return functools.wraps(play)(lambda **given: run(play(**given)))
+
+
+def now_s():
+    return asyncio.get_running_loop().time()
+
+
+@pytest.mark.parametrize("takes_s", [31, 7_200])
+@scene
+async def test_a_client_that_waits_gets_the_answer_and_only_effects_are_on_record(world, takes_s):
+    async with world.held() as fence:
+        client = world.client(fence)
+        assert await client.read("add", value="a", after_s=takes_s) == ["entry 1"]
+        assert await client.read("entries") == ["a"]
+        assert [(record.tool, record.closed) for record in world.cluster.records()] == [("store/add", True)]
+
+
+@pytest.mark.parametrize(
+    ("habit", "journal", "note", "open_calls"),
+    [
+        ("answers", ["a"], "has succeeded", []),
+        ("refuses", [], None, []),
+        ("stops", [], "has not said whether", [Status.ESCALATED]),
+        ("is silent", ["a"], "has not said whether", [Status.ESCALATED]),
+        ("confirms", ["a"], "has not said whether", [Status.ESCALATED]),
+    ],
+)
+@scene
+async def test_a_cancellation_reaches_the_server_and_the_model_reads_the_end_once(
+    world, habit, journal, note, open_calls
+):
+    async with world.held() as fence:
+        client = world.client(fence, habit)
+        number = await client.give_up("add", **SLOW)
+        cancelled_s = now_s()
+        await asyncio.sleep(60)
+        assert (world.server.cancelled, world.journal, world.open_calls) == ({number: cancelled_s}, journal, open_calls)
+        _, *notes = await client.read("entries")
+        assert [note in said and '"value": "a"' in said for said in notes] == [True] * bool(note)
+        assert await client.read("add", **SLOW) == [f"entry {len(journal) + 1}"]
+        world.server.end()
+
+
+@pytest.mark.parametrize("habit", HABITS)
+@pytest.mark.parametrize("again_s", [0, 10])
+@scene
+async def test_a_timeout_and_a_retry_make_one_effect(world, habit, again_s):
+    async with world.held() as fence:
+        client = world.client(fence, habit)
+        await client.give_up("add", TIMEOUT, **SLOW)
+        await asyncio.sleep(again_s)
+        answer, note = await client.read("add", **SLOW)
+        assert (answer, "has run once" in note) == ("entry 1", True)
+        assert (await client.read("entries"), world.open_calls) == (["a"], [])
+        assert await client.read("add", **SLOW) == ["entry 2"]
+
+
+@scene
+async def test_repeats_that_time_out_too_keep_a_long_call_running_and_get_its_progress(world):
+    async with world.held() as fence:
+        client = world.client(fence, "stops")
+        for _ in range(5):
+            await client.give_up("add", TIMEOUT, value="a", after_s=200)
+            await asyncio.sleep(15)
+        number = await client.begin("add", value="a", after_s=200)
+        assert ((await client.texts(number))[0], world.journal) == ("entry 1", ["a"])
+        assert [said["params"]["progressToken"] for said in client.told if "method" in said] == [f"p{number}"]
+
+
+@pytest.mark.parametrize("is_repeat_stopped", [False, True])
+@scene
+async def test_a_timeout_reaches_the_server_if_nobody_wants_the_call(world, is_repeat_stopped):
+    async with world.held() as fence:
+        client = world.client(fence, "refuses")
+        number = await client.give_up("add", TIMEOUT, value="a", after_s=500)
+        due_s = now_s() + 20
+        if is_repeat_stopped:
+            await client.give_up("add", value="a", after_s=500)
+            due_s = now_s()
+        await asyncio.sleep(600)
+        assert world.server.cancelled == {number: pytest.approx(due_s, abs=0.6)}
+        assert (world.journal, world.open_calls) == ([], [])
+
+
+@pytest.mark.parametrize(("tool", "is_refused"), [("add", True), ("mark", False)])
+@scene
+async def test_a_repeat_of_a_call_that_nobody_knows_is_refused_once_unless_it_is_idempotent(world, tool, is_refused):
+    async with world.held() as fence:
+        client = world.client(fence, "is silent")
+        await client.give_up(tool, **SLOW)
+        if is_refused:
+            assert "was not run again" in (await client.read(tool, **SLOW))[0]
+        assert await client.read(tool, **SLOW) == ["entry 2"]
+        await asyncio.sleep(60)
+        assert await client.read("entries") == ["a a"]
+        world.server.end()
+
+
+@pytest.mark.parametrize(("tool", "note", "is_kept"), [("add", "has succeeded", True), ("fail", "has failed", False)])
+@scene
+async def test_an_answer_after_a_person_was_asked_closes_the_call(world, tool, note, is_kept):
+    async with world.held() as fence:
+        client = world.client(fence)
+        await client.give_up(tool, value="a", after_s=100)
+        await asyncio.sleep(60)
+        assert (world.open_calls, "has not said" in (await client.read("entries"))[1]) == ([Status.ESCALATED], True)
+        await asyncio.sleep(60)
+        assert (world.open_calls, note in (await client.read("entries"))[1]) == ([], True)
+        assert any(found.decision.execution_id == KEPT_EXECUTION_ID for found in world.cluster.decisions()) is is_kept
+        await asyncio.sleep(10)
+        assert fence.is_idle
+
+
+@pytest.mark.parametrize("is_same_keeper", [True, False])
+@scene
+async def test_the_next_client_of_the_account_gets_the_answer_of_a_dead_one(world, is_same_keeper):
+    async def come_back(fence):
+        assert await world.client(fence, account=Account("bob", "bob")).read("entries") == ["a"]
+        assert (await world.client(fence).read("add", **SLOW))[0] == "entry 1"
+
+    async with world.held() as fence:
+        client = world.client(fence)
+        await client.begin("add", **SLOW)
+        await asyncio.sleep(1)
+        client.die()
+        await asyncio.sleep(10)
+        if is_same_keeper:
+            await come_back(fence)
+    async with world.held() as fence:
+        if not is_same_keeper:
+            await come_back(fence)
+        assert (await world.client(fence).read("entries"), world.open_calls) == (["a"], [])
+
+
+@scene
+async def test_another_live_client_is_not_told_and_its_equal_call_runs(world):
+    async with world.held() as fence:
+        first, second = world.client(fence), world.client(fence)
+        await first.give_up("add", **SLOW)
+        assert await second.read("add", **SLOW) == ["entry 2"]
+        assert (await first.read("add", **SLOW))[0] == "entry 1"
+
+
+@scene
+async def test_a_cancellation_that_crosses_the_answer_leaves_the_call_untold(world):
+    async with world.held() as fence:
+        client = world.client(fence)
+        for _ in range(2):
+            number = await client.begin("add", value="a")
+            assert (await client.texts(number))[0] == "entry 1"
+            await client.cancel(number, TIMEOUT)
+        await client.texts(number := await client.begin("entries"))
+        await client.cancel(number, TIMEOUT)
+        assert "has succeeded" in (await client.read("entries"))[1]
+
+
+@pytest.mark.parametrize(("apart_s", "journal"), [(0, ["a", "a"]), (3, ["a"])])
+@scene
+async def test_an_equal_call_without_a_cancellation_is_a_repeat_unless_it_is_of_the_same_turn(world, apart_s, journal):
+    async with world.held() as fence:
+        client = world.client(fence)
+        await client.begin("add", **SLOW)
+        await asyncio.sleep(apart_s)
+        await client.read("add", **SLOW)
+        await asyncio.sleep(10)
+        assert world.journal == journal
+
+
+@scene
+async def test_a_call_that_is_cancelled_in_the_same_read_never_starts(world):
+    async with world.held() as fence:
+        client = world.client(fence)
+        await client.cancel(await client.begin("add", value="a"))
+        await asyncio.sleep(5)
+        assert (await client.read("entries"), world.open_calls) == ([""], [])
+
+
+@scene
+async def test_the_id_of_a_cancelled_call_can_be_used_again(world):
+    async with world.held() as fence:
+        client = world.client(fence, "stops")
+        number = await client.give_up("add", **SLOW)
+        await asyncio.sleep(0.1)
+        world.server.cancelled.clear()
+        params = {"name": "add", "arguments": {"value": "b"}}
+        await client.session.from_client(to_line({"id": number, "method": "tools/call", "params": params}))
+        assert ((await client.texts(number))[0], world.journal) == ("entry 1", ["b"])
+        await asyncio.sleep(30)
+
+
+@scene
+async def test_a_server_that_ends_leaves_a_call_to_a_person(world):
+    async with world.held() as fence:
+        client = world.client(fence)
+        number = await client.begin("add", **SLOW)
+        await asyncio.sleep(1)
+        world.server.end()
+        assert "It is not known whether add was done" in (await client.texts(number))[0]
+        await asyncio.sleep(30)
+        assert world.open_calls == [Status.ESCALATED]
+
+
+@scene
+async def test_after_max_timeout_the_model_reads_that_the_call_is_under_way_and_later_its_end(world):
+    async with world.held('[tools.add]\nin_doubt = "finish"\nmax_timeout_s = 40\n') as fence:
+        client = world.client(fence)
+        assert "still under way" in (await client.read("add", value="a", after_s=300))[0]
+        assert "still under way" in (await client.read("add", value="a", after_s=300))[0]
+        await asyncio.sleep(300)
+        entries, note = await client.read("entries")
+        assert (entries, "has succeeded" in note, world.open_calls) == ("a", True, [])
+
+
+@scene
+async def test_a_lookup_gives_the_answer_that_was_lost(world):
+    async def put(server, params):
+        server.store["k"] = "landed"
+        return {"error": {"code": -32001, "message": "Request timed out"}}
+
+    table = '[tools.put]\nin_doubt = "finish"\nlookup = "get"\nlookup_arguments = { key = "$.arguments.key" }\n'
+    async with world.held(table) as fence:
+        assert await ImpatientClient(fence, StoreServer({}, put=put)).read("put", key="k") == ["landed"]
+        assert world.open_calls == []
+
+
+@scene
+async def test_a_client_gets_a_task_from_the_server_and_the_log_gets_its_end(world):
+    async def start(server, params):
+        return {"result": {"resultType": "task", "taskId": "t", "status": "working"}}
+
+    async def get(server, params):
+        end = {"status": "completed", **text("built")} if now_s() > done_s else {"status": "working"}
+        return {"result": {"taskId": "t", **end}}
+
+    async with world.held() as fence:
+        done_s = now_s() + 100
+        client = ImpatientClient(fence, StoreServer({}, put=start, tasks_get=get))
+        assert (await client.ask("tools/call", name="put", arguments={}))["result"]["taskId"] == "t"
+        await asyncio.sleep(60)
+        assert world.open_calls == [Status.INFLIGHT]
+        await asyncio.sleep(60)
+        assert (await client.ask("tasks/get", taskId="t"))["result"]["result"] == text("built")["result"]
+        assert (world.open_calls, await client.read("get", key="k")) == ([], ["not found"])
+
+
+# ---- resources ------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(("habit", "takes_s", "waits_s"), [("answers", 2, 1), ("refuses", 50, 0), ("stops", 50, 2)])
+@scene
+async def test_a_resource_is_free_when_the_server_has_answered_or_stays_silent(world, habit, takes_s, waits_s):
+    async with world.held(ON_A_FILE) as fence:
+        client = world.client(fence, habit)
+        await client.give_up("add", file="f", value="a", after_s=takes_s)
+        began_s = now_s()
+        await client.read("add", file="f", value="b")
+        assert (world.journal[-1], now_s() - began_s) == ("b", pytest.approx(waits_s, abs=0.7))
+        world.server.end()
+
+
+@scene
+async def test_a_call_waits_without_a_limit_for_a_call_that_is_still_wanted(world):
+    async with world.held(ON_A_FILE) as fence:
+        client = world.client(fence)
+        await client.begin("add", file="f", value="a", after_s=400)
+        await asyncio.sleep(1)
+        assert await client.read("add", file="f", value="b") == ["entry 2"]
+
+
+@pytest.mark.parametrize(("kind", "journal"), [("user", ["b", "a"]), ("file", ["a", "b"])])
+@scene
+async def test_resources_of_two_kinds_do_not_meet_by_their_values(world, kind, journal):
+    async with world.held(ON_A_FILE + ON_A_FILE.replace("add", "mark").replace("{ file", "{ " + kind)) as fence:
+        client = world.client(fence)
+        await client.begin("add", file=7, **SLOW)
+        await asyncio.sleep(1)
+        await client.read("mark", file=7, value="b")
+        await asyncio.sleep(10)
+        assert world.journal == journal
+
+
+# ---- the rules for a cancellation -----------------------------------------------------------------------------------
+
+
+def test_each_cancellation_is_sent_in_the_end_and_no_call_is_given_up_before():
+    for flags in itertools.product([False, True], repeat=4):
+        at_once, in_the_end = (next_step(CancelledCall(*flags, waited_s), 60, 10) for waited_s in (0, 60))
+        call = CancelledCall(*flags, 0)
+        if call.is_sent:
+            assert (at_once, in_the_end) == (CancellationStep.WAIT, CancellationStep.GIVE_UP)
+        elif call.is_repeated:
+            assert (at_once, in_the_end) == (CancellationStep.WAIT, CancellationStep.WAIT)
+        else:
+            assert (at_once is CancellationStep.WAIT, in_the_end) == (call.is_timeout, CancellationStep.SEND)
