@@ -183,3 +183,22 @@ def test_a_session_goes_on_after_a_sign_in_that_a_tool_has_asked_for(tmp_path: P
         assert client.call("mine").status_code == 401
         client.token = "ada"
         assert client.words("mine") == "yours"
+
+
+def test_half_a_character_passes_and_a_crossed_answer_is_given_again(tmp_path: Path, monkeypatch) -> None:
+    with (
+        Fence(tmp_path, 'other_tools = "finish"\n', **log_in_file(tmp_path)) as fence,
+        in_this_process(fence, monkeypatch) as url,
+    ):
+        client = HttpClient(url, has_session=True)
+
+        def book(number: int) -> dict:
+            params = {"name": "book", "arguments": {"seat": "1", "order": "half \ud83c"}}
+            body = json.dumps({"jsonrpc": "2.0", "id": number, "method": "tools/call", "params": params})
+            headers = client.headers | {"Content-Type": "application/json"}
+            return messages_in(httpx.post(url, content=body, headers=headers, timeout=60))[-1]["result"]
+
+        first = book(2)
+        assert first["structuredContent"]["order"] == "half \ud83c"
+        client.post({"jsonrpc": "2.0", "method": "notifications/cancelled", "params": {"requestId": 2}})
+        assert (book(3)["structuredContent"], fence.held()) == (first["structuredContent"], ["1"])

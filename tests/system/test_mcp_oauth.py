@@ -86,6 +86,16 @@ def test_one_login_serves_check_and_calls_and_is_renewed(tmp_path: Path) -> None
         assert (files_with_a_token(seats, tmp_path), seats.provider.valid) == ([], {})
 
 
+def test_the_next_login_asks_for_the_scope_that_a_403_has_named(tmp_path: Path) -> None:
+    with fenced_seats(tmp_path) as (seats, fence):
+        sign_in(fence)
+        seats.wants_scope = "seats:write"
+        assert "it names seats:write" in fence.verb("check").stderr
+        seats.wants_scope = None
+        sign_in(fence)
+        assert seats.provider.asked_scopes == ["seats", "seats seats:write"]
+
+
 def test_an_undo_waits_for_the_login_of_its_own_user(tmp_path: Path) -> None:
     with fenced_seats(tmp_path) as (seats, fence):
         assert sign_in(fence).startswith("signed in: ada")

@@ -108,7 +108,7 @@ class Resources:
                 state = None
                 if holder.call_id not in own and holder not in self._succeeded:
                     state = await self._calls.state(holder.call_id)
-                    if not self._has_left(state, free_at_ms):
+                    if not await self._has_left(state, free_at_ms):
                         if until_s is None:
                             return None
                         await self._until_left(holder.call_id, free_at_ms, until_s)
@@ -118,9 +118,14 @@ class Resources:
             if not has_waited:
                 return Free(name, head.count, top)
 
-    def _has_left(self, state: Standing | None, free_at_ms: float) -> bool:
-        """A call without an undo holds its resources only while its requests can land."""
-        return is_over(state) or (isinstance(state, Escalated) and self._calls.now_ms() >= free_at_ms)
+    async def _has_left(self, state: Standing | None, free_at_ms: float) -> bool:
+        """Whether a call holds its resources no longer.
+
+        A call that needs a person holds them only while its requests can land, or while its undo is tried again.
+        """
+        if not isinstance(state, Escalated):
+            return is_over(state)
+        return self._calls.now_ms() >= free_at_ms or await self._calls.refusal(state) is not None
 
     async def _until_left(self, call_id: str, free_at_ms: float, until_s: float) -> None:
         loop = asyncio.get_running_loop()
@@ -128,7 +133,7 @@ class Resources:
         look_until_s = min(until_s, loop.time() + free_in_s + 0.01) if free_in_s > 0 else until_s
         async with aclosing(self._calls.states(call_id, look_until_s)) as states:
             async for state in states:
-                if self._has_left(state, free_at_ms):
+                if await self._has_left(state, free_at_ms):
                     return
         if look_until_s == until_s:
             raise BusyError(call_id)

@@ -59,6 +59,7 @@ class Provider:
         self.clients = {"by-hand": "s3cret"}
         self.grants: list[str] = []
         self.issued: list[str] = []
+        self.asked_scopes: list[str] = []
         self.valid: dict[str, str] = {}
         self._codes, self._refreshable = {}, {}
 
@@ -107,6 +108,7 @@ class Provider:
     async def _authorize(self, request) -> Response:
         asked, code = dict(request.query_params), secrets.token_hex(8)
         self._codes[code] = self.user, asked
+        self.asked_scopes.append(asked.get("scope", ""))
         answer = {"error": "access_denied"} if self.user is None else {"code": code}
         return RedirectResponse(f"{asked['redirect_uri']}?{urlencode(answer | {'state': asked['state']})}", 302)
 
@@ -143,6 +145,8 @@ class Seats:
         self.provider, self.url = provider, ""
         self.held: set[tuple[str, str]] = set()
         self.bookings = 0
+        self.wants_scope: str | None = None
+        """If set, each message gets a 403 that names this scope."""
         self.let_answer = threading.Event()
 
     def app(self, origin: str) -> Starlette:
@@ -169,7 +173,15 @@ class Seats:
 
         for name, work in {"book": book, "book_soon": book, "free": free}.items():
             server.add_tool(work, name=name)
-        return server.streamable_http_app()
+        app = server.streamable_http_app()
+
+        async def guarded(scope, receive, send) -> None:
+            if self.wants_scope is None or scope.get("method") != "POST":
+                return await app(scope, receive, send)
+            challenge = f'Bearer error="insufficient_scope", scope="{self.wants_scope}"'
+            return await Response(None, 403, {"WWW-Authenticate": challenge})(scope, receive, send)
+
+        return guarded
 
 
 @contextmanager

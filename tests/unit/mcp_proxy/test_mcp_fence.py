@@ -232,6 +232,33 @@ async def test_a_call_waits_for_another_tool_on_its_resource(world):
         assert world.store == {"k": "old!", "other": "!"}
 
 
+@pytest.mark.parametrize("tools", [WRITE_BACK, DELETE], ids=["by its resource", "by its undo"])
+@scene
+async def test_a_blocked_call_is_told_the_call_in_its_way_and_the_command_that_frees_it(world, tools):
+    async def refuse(server, params):
+        return text("the disk is full", isError=True)
+
+    async with world.held(tools) as fence:
+        client = Client(fence, server := world.server(delete=refuse))
+        await client.call("put", key="k", value="late", after_s=8)
+        await asyncio.sleep(120)
+        (late,) = [record.call_id for record in world.cluster.records() if record.tool == "store/put"]
+        said = await client.call("put", key="k", value="next")
+        assert f"the call {late} needs a person. `epochfence resolve {late} --keep` frees the object" in said
+        server.instead.clear()
+        await asyncio.sleep(400)
+
+
+@scene
+async def test_a_call_whose_undo_is_refused_does_not_block_the_next_one(world):
+    async with world.held(WRITE_BACK.partition("undo_new")[0]) as fence:
+        client = Client(fence, world.server())
+        await client.call("put", key="k", value="late", after_s=8)
+        await asyncio.sleep(60)
+        assert await client.call("put", key="k", value="next") == "done"
+        assert (world.store, world.open_calls) == ({"k": "next"}, [Status.ESCALATED])
+
+
 @pytest.mark.parametrize(("takes_s", "is_kept"), [(3, True), (7, False)])
 @scene
 async def test_a_call_waits_for_another_tool_with_the_same_undo(world, takes_s, is_kept):

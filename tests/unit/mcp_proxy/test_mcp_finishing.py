@@ -6,7 +6,7 @@ import itertools
 
 import pytest
 
-from epochfence.mcp_proxy.fence.cancellations import CancellationStep, CancelledCall, next_step
+from epochfence.mcp_proxy.fence.cancellations import CancellationStep, CancelledCall, is_timeout, next_step
 from epochfence.mcp_proxy.transport.messages import to_line
 from epochfence.mcp_proxy.transport.session import Account
 from epochfence.protocol.conventions.closings import KEPT_EXECUTION_ID
@@ -267,6 +267,17 @@ async def test_a_lookup_gives_the_answer_that_was_lost(world):
 
 
 @scene
+async def test_a_timeout_that_a_bridge_passes_on_is_not_recorded_as_a_failure(world):
+    async def put(server, params):
+        return text("Error calling tool put: MCP error -32001: Request timed out", isError=True)
+
+    async with world.held() as fence:
+        (said,) = await ImpatientClient(fence, StoreServer({}, put=put)).read("put", key="k")
+        await asyncio.sleep(10)
+        assert ("It is not known" in said, "-32001" in said, world.open_calls) == (True, True, [Status.ESCALATED])
+
+
+@scene
 async def test_a_client_gets_a_task_from_the_server_and_the_log_gets_its_end(world):
     async def start(server, params):
         return {"result": {"resultType": "task", "taskId": "t", "status": "working"}}
@@ -335,3 +346,18 @@ def test_each_cancellation_is_sent_in_the_end_and_no_call_is_given_up_before():
             assert (at_once, in_the_end) == (CancellationStep.WAIT, CancellationStep.WAIT)
         else:
             assert (at_once is CancellationStep.WAIT, in_the_end) == (call.is_timeout, CancellationStep.SEND)
+
+
+@pytest.mark.parametrize(
+    ("reason", "is_a_timeout"),
+    [
+        (TIMEOUT, True),
+        ("timed out after 60.0s", True),
+        ("context deadline exceeded", True),
+        ("McpError: MCP error -32001: AbortError: This operation was aborted", False),
+        ("caller cancelled", False),
+        (None, False),
+    ],
+)
+def test_the_reasons_of_the_sdks_tell_a_timeout_from_a_person(reason, is_a_timeout):
+    assert is_timeout({"params": {"requestId": 1, "reason": reason}}) is is_a_timeout

@@ -199,3 +199,41 @@ def test_a_client_that_falls_back_to_a_session_leaves_no_version_on_our_requests
         return session.era
 
     assert asyncio.run(scene()) == {}
+
+
+ODD_TEXTS = [
+    "half \ud83c",
+    "\udf89 first",
+    "whole \U0001f389",
+    "no escape \\ud83c",
+    "\\\ud83c\ud83c",
+    "a line\u2028end\x85",
+]
+
+
+@pytest.mark.parametrize("is_stream", [False, True])
+def test_text_that_passes_over_stdio_passes_to_a_url_and_back(is_stream: bool) -> None:
+    arguments = {text: text for text in ODD_TEXTS}
+
+    async def echo(request) -> Response:
+        message = json.loads(await request.body())
+        body = json.dumps({"jsonrpc": "2.0", "id": message["id"], "result": message["params"]["arguments"]})
+        if is_stream:
+            return StreamingResponse(iter(f"data: {body}\n\n"), media_type="text/event-stream")
+        return Response(body, media_type="application/json")
+
+    async def scene(url: str) -> dict:
+        async with session_with(url) as session:
+            return (await session.call_tool("echo", arguments)).result
+
+    with web(echo) as origin:
+        assert asyncio.run(scene(f"{origin}/mcp")) == arguments
+
+
+def test_a_request_that_the_sdk_refuses_gets_its_error_under_its_own_id() -> None:
+    async def scene() -> int:
+        async with session_with("http://127.0.0.1:1/mcp") as session:
+            answer = await session.request({"jsonrpc": "2.0", "id": 7, "method": "tools/call", "params": "none"})
+            return answer.message["error"]["code"]
+
+    assert asyncio.run(scene()) == -32700

@@ -11,7 +11,7 @@ from weakref import ref
 from epochfence.calls import RunningCall
 from epochfence.calls.runs import Run
 from epochfence.mcp_proxy.config import ServerConfig, ToolConfig
-from epochfence.mcp_proxy.fence import cancellations
+from epochfence.mcp_proxy.fence import cancellations, replies
 from epochfence.mcp_proxy.fence.bodies import Bodies
 from epochfence.mcp_proxy.fence.call_order import PlaceInLine
 from epochfence.mcp_proxy.fence.cancellations import CancellationStep, CancelledCall
@@ -117,8 +117,10 @@ class FinishingCall(FencedCall):
 
     @property
     def had_no_effect(self) -> bool:
-        """Whether the server has answered that the call did nothing. Its word that it has got a cancellation is not."""
-        if self.answer is not None and cancellations.only_confirms_cancellation(self.answer):
+        """Whether the server has answered that the call did nothing. Two kinds of errors do not say that."""
+        if self.answer is None:
+            return False
+        if cancellations.only_confirms_cancellation(self.answer) or replies.is_timeout_of_a_bridge(self.answer):
             return False
         return super().had_no_effect
 

@@ -189,3 +189,8 @@ def never_ran(answer: ServerAnswer) -> bool:
 def is_lost(answer: ServerAnswer) -> bool:
     """Whether an error comes from the way to the server, so that the tool may still run."""
     return answer.is_lost or ("error" in answer.message and _LOST.match(error_of(answer) or "") is not None)
+
+
+def is_timeout_of_a_bridge(answer: ServerAnswer) -> bool:
+    """Whether an error says that the server has given up waiting for another MCP server, whose tool may still run."""
+    return "MCP error -32001: Request timed out" in (error_of(answer) or "")

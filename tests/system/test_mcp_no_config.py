@@ -1,0 +1,103 @@
+"""`epochfence mcp -- COMMAND` and `epochfence mcp URL`, as a client starts them."""
+
+import json
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+from epochfence.mcp_proxy.authoring.no_config import write_config_for
+from epochfence.mcp_proxy.config import read_config
+from tests.support.mcp_peers import mcp_server
+from tests.support.mcp_peers.mcp_client import Client, log_in_file
+from tests.support.processes.verbs import command_line, environment
+from tests.support.servers.corner import until
+
+
+class User:
+    """A user without a config."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder, self.data = folder, folder / "data"
+        self.variables = {"XDG_STATE_HOME": str(folder / "state"), **log_in_file(folder)}
+
+    def client(self) -> Client:
+        return Client(command_line("mcp", "--", sys.executable, mcp_server.__file__, str(self.data)), **self.variables)
+
+    def verb(self, *words: str) -> "subprocess.CompletedProcess[str]":
+        variables = environment() | self.variables
+        return subprocess.run(
+            command_line(*words), env=variables, capture_output=True, text=True, timeout=60, check=False
+        )
+
+    def kill_keepers(self) -> None:
+        for note in self.folder.glob("state/epochfence/mcp/*/keeper.json"):
+            pid = json.loads(note.read_text())["pid"]
+            with suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)
+            until(lambda pid=pid: not Path(f"/proc/{pid}/fd").exists(), "the keeper to be gone")
+            note.unlink()
+
+
+@pytest.fixture
+def user(tmp_path: Path) -> Iterator[User]:
+    user = User(tmp_path)
+    yield user
+    user.kill_keepers()
+
+
+def test_the_next_client_gets_the_answer_of_a_dead_one_and_the_next_keeper_tells_of_a_lost_call(user: User) -> None:
+    with user.client() as dying, user.client() as client:
+        dying.begin("book", seat="1", take_when="go")
+        until(lambda: "begin 1" in mcp_server.done(user.data), "the call")
+        dying.die()
+        client.result(client.ask("ping"))  # the keeper has read the other client's end before this
+        again = client.begin("book", seat="1", take_when="go")
+        (user.data / "go").touch()
+        assert "The tool has run once" in client.result(again)["content"][-1]["text"]
+        client.begin("book", seat="2", take_when="never")
+        until(lambda: "begin 2" in mcp_server.done(user.data), "the call")
+        user.kill_keepers()
+    with user.client() as client:
+        assert "was not run again" in client.call("book", seat="2", take_when="never")["content"][0]["text"]
+        until(lambda: "a person must look" in user.verb("mcp", "status").stdout, "the alarm")
+    assert [line for line in mcp_server.done(user.data) if "begin" in line] == ["begin 1", "begin 2"]
+
+
+@pytest.mark.parametrize(
+    ("command", "name"),
+    [
+        (["npx", "-y", "@modelcontextprotocol/server-memory@1.2"], "server-memory"),
+        (["docker", "run", "-i", "--rm", "-e", "TOKEN=secret", "--env", "secret", "mcp/git:latest"], "git"),
+        (["uvx", "--from", "secret", "mcp-server-sqlite", "--key", "secret"], "mcp-server-sqlite"),
+        (["python3", "-m", "notes.server"], "notes.server"),
+        (["https://user:secret@mcp.example.com/secret"], "mcp.example.com"),
+        (["npx"], "server"),
+    ],
+)
+def test_the_name_in_the_log_is_that_of_the_server(tmp_path, monkeypatch, command: list[str], name: str) -> None:
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    path = write_config_for(command)
+    server = read_config(path).server
+    assert (server.name[:-9], server.command or [server.url], path.stat().st_mode & 0o777) == (name, command, 0o600)
+
+
+@pytest.mark.parametrize(
+    ("words", "code", "why"),
+    [
+        (["--"], 2, "name a config, a URL, or the server's command line"),
+        (["fence.toml", "--", "server", "-v"], 2, "fence.toml names its server"),
+        (["serve", "--", "missing.toml"], 1, "missing.toml"),
+        (["--observe", "--", "server"], 2, "--observe is for a config"),
+        (["--", "no-such-server", "--help"], 1, "'no-such-server' cannot be started"),
+        (["http://[1"], 2, "no valid host"),
+    ],
+)
+def test_wrong_words_are_told(user: User, words: list[str], code: int, why: str) -> None:
+    told = user.verb("mcp", *words)
+    assert (told.returncode, why in told.stderr) == (code, True), told.stderr
