@@ -90,7 +90,7 @@ bench-check: compiled ## Compare a short run with bench/expected.json: some minu
 kills: setup ## Kill gateways, compensators and the processor of a log in a file before each of their lines: half an hour
 	@EPOCHFENCE_KILL_EVERY=1 $(BIN)/python -m pytest -q --timeout 1800 tests/system/test_client_kills.py tests/system/test_file_kills.py tests/integration/test_finishing_kills.py
 
-explore: setup ## Explore more orders of events than `make test-all`: ten minutes
+explore: setup ## Explore more orders of events than `make test-all`: about 40 minutes
 	@for orphans in REPORT COMPENSATE; do \
 	  $(BIN)/epochfence explore --orphans $$orphans; \
 	  $(BIN)/epochfence explore --orphans $$orphans --epochs 4 --deliveries 1; \
@@ -99,6 +99,7 @@ explore: setup ## Explore more orders of events than `make test-all`: ten minute
 	  $(BIN)/epochfence explore --orphans $$orphans --policy REPLAY --deliveries 1 --duplicates 0 --hostile 1; \
 	done
 	@$(BIN)/epochfence explore --two-calls --epochs 2 --deliveries 1 --duplicates 0 --states 3000000
+	@$(BIN)/python -m tests.support.replicas.holds
 	@$(BIN)/epochfence explore --seal
 	@$(BIN)/python -m tests.support.replicas
 

@@ -15,7 +15,13 @@ def test_the_program_of_a_page_prints_what_its_comments_say(page, tmp_path):
     text = (
         (ROOT / "docs" / page).read_text().rpartition("\n## Calls\n")[2]
     )  # the planner's page has another program too
-    (program,) = re.findall(r"^```python\n(.*?)^```$", text, re.MULTILINE | re.DOTALL)
+    programs = re.findall(r"^```python\n(.*?)^```$", text, re.MULTILINE | re.DOTALL)
+    assert programs
+    for program in programs:
+        assert_prints_its_comments(program, tmp_path)
+
+
+def assert_prints_its_comments(program, tmp_path):
     variables = environment() | {"EPOCHFENCE_LOG": address(tmp_path)}
     try:
         printed = subprocess.check_output([sys.executable, "-c", program], env=variables, text=True, timeout=120)

@@ -111,7 +111,7 @@ async def _undo(settings: Settings, chosen: Chosen, wait_s: float | None, as_jso
     elif wait_s is not None:
         notify(f"{states.count(UNDONE):,} of {len(states):,} calls are undone")
         if stuck := next((line for line in lines if line.state in UNFINISHED), None):
-            notify(f"the request stays on record. {_next_step(stuck, chosen, log)}")
+            notify(f"the request stays on record. {_next_step(stuck, log)}")
     elif is_asked_for:
         notify(
             "a rollback of these calls is on record already, and has not ended. With --apply the command waits for it"
@@ -121,10 +121,9 @@ async def _undo(settings: Settings, chosen: Chosen, wait_s: float | None, as_jso
     return CANNOT not in states if wait_s is None else set(states) <= {UNDONE}
 
 
-def _next_step(stuck: Line, chosen: Chosen, log: str) -> str:
+def _next_step(stuck: Line, log: str) -> str:
     if stuck.reason == NO_PROCESS:
-        check = ". Then repeat this command, because an agent skips a call if it does not have the tool"
-        return f"Start the agent or proxy if it does not run{'' if chosen.conversation is None else check}"
+        return "Start the agent or proxy if it does not run"
     step = f"`{command('audit timeline', stuck.call_id, log)}` shows how the next undo stands"
     if stuck.state != NEEDS_A_PERSON:
         return step

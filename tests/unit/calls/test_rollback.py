@@ -259,6 +259,25 @@ async def test_an_undo_that_calls_a_fenced_tool_is_told_to_call_the_backend(shop
     assert "add is fenced, and an undo must not call it" in told[0].cause
 
 
+@scene
+async def test_a_rollback_that_waits_for_a_later_call_ends_the_finishing_of_an_earlier_one_at_once(shop):
+    add, tries = shop.tool(), []
+
+    @fenced(undo=lambda undo: None, in_doubt="finish", idempotent=True, timeout=3, max_timeout=300)
+    async def send() -> None:
+        tries.append(asyncio.get_running_loop().time())
+        raise ConnectionError
+
+    fence = await shop.open(add, send)
+    sending = asyncio.create_task(shop.ask(fence, send))
+    await asyncio.sleep(1)
+    await shop.ask(fence, add, "a")
+    began_s = asyncio.get_running_loop().time()
+    shop.undo_fails = lambda undo: asyncio.get_running_loop().time() < began_s + 60
+    assert (await fence.rollback("trip")).not_undone == []
+    assert (isinstance(await sending, NotDone), max(tries) <= began_s) == (True, True)
+
+
 # ---- transactions ----------------------------------------------------------------------------------------------------
 
 

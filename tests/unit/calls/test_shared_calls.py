@@ -4,6 +4,7 @@ import asyncio
 import random
 from contextlib import suppress
 from contextvars import Context
+from functools import partial
 
 import pytest
 
@@ -405,3 +406,81 @@ async def test_a_repetition_finishes_an_undo_by_id_whose_process_has_died_after_
         with pytest.raises(LookupError):
             await fence.undo(shop.ids[0])
     assert (await add("a"), shop.undone, shop.started) == (1, ["a"], ["a", "a"])
+
+
+@scene
+async def test_a_running_transaction_adds_no_call_and_no_hold_after_the_plan_of_its_rollback(shop):
+    fence, add = await shop.replica(key=by_row)
+    await shop.ask(fence, add, "theirs", conversation="other")
+
+    async def block():
+        async with fence.transaction("trip"):
+            await add("a")
+            await asyncio.sleep(2)
+            await add("theirs")
+            await add("b")
+
+    running = asyncio.create_task(block())
+    await asyncio.sleep(1)
+    shop.undo_fails = lambda undo: not running.done()
+    assert (await fence.rollback("trip")).not_undone == []
+    with pytest.raises(NotDone):
+        await running
+    assert ((await fence.rollback("other")).not_undone, shop.changed, "b" in shop.started) == ([], {}, False)
+
+
+@scene
+async def test_a_rollback_that_is_repeated_late_leaves_the_next_run_of_a_key(shop):
+    fence, add = await shop.replica(key=by_row)
+    await book(fence, add, ["a"])
+    await book(fence, add, ["a"], "other")
+    for name in ("trip", "other"):
+        await fence.rollback(name)
+    await book(fence, add, ["a"], "third")
+    for name in ("trip", "other"):
+        assert (await fence.rollback(name)).not_undone == []
+    assert (shop.changed, shop.undone) == ({"a": 1}, ["a"])
+
+
+@scene
+async def test_a_cancelled_transaction_releases_what_its_parallel_calls_have_got(shop):
+    fence, add = await shop.replica(key=by_row)
+    await shop.ask(fence, add, "theirs", conversation="other")
+
+    async def block():
+        async with fence.transaction("trip"):
+            await asyncio.gather(add("theirs"), add("quick"), add("slow", takes=2))
+
+    running = asyncio.create_task(block())
+    await asyncio.sleep(1)
+    assert len((await fence.rollback("other")).not_undone) == 1
+    running.cancel()
+    await asyncio.gather(running, asyncio.sleep(60), return_exceptions=True)
+    assert (shop.changed, shop.for_a_person()) == ({}, [])
+
+
+@scene
+async def test_the_retries_of_a_nested_transaction_do_not_release_the_hold_of_the_outer_one(shop):
+    fence, add = await shop.replica(key=by_row)
+    async with fence.transaction("trip"):
+        await add("a")
+        for _ in range(3):
+            with suppress(LookupError):
+                await book(fence, add, ["a", "b"], "part", then=give_up)
+    assert (shop.changed, shop.started, shop.undone) == ({"a": 1}, list("abbb"), list("bbb"))
+
+
+@pytest.mark.parametrize("way", ["rollback", "undo"])
+@scene
+async def test_the_last_holder_learns_that_the_undo_of_the_shared_call_was_refused(shop, way):
+    keyed, plain = shop.tool(key=by_row, name="keyed"), shop.tool()
+    fence = await shop.open(keyed, plain)
+    await shop.ask(fence, keyed, "a", conversation="owner")
+    await book(fence, keyed, ["a"])
+    await shop.ask(fence, plain, "a", conversation="other")
+    await fence.rollback("owner")
+    take_back = partial(fence.rollback, "trip") if way == "rollback" else partial(fence.undo, "transaction/trip/0")
+    assert (await take_back()).not_undone == [(shop.ids[0], "keyed", "a later call has changed the resource")]
+    assert shop.for_a_person() == [f"undo/{shop.ids[0]}"]
+    await fence.rollback("other")
+    assert ((await take_back()).not_undone, shop.changed, shop.for_a_person()) == ([], {}, [])

@@ -30,12 +30,13 @@ from epochfence.calls.tools import PersonNeeded
 from epochfence.calls.unfinished import Unfinished
 from epochfence.clients.call_state import CallHistory
 from epochfence.clients.operator import NothingToResolveError, Operator
-from epochfence.clients.outcomes import Cancelled, Committed, Compensated, Compensating, Escalated, Failed, Kept, Permit
+from epochfence.clients.outcomes import Cancelled, Committed, Compensating, Escalated, Failed, Kept, Permit
 from epochfence.clients.planner import Terms
 from epochfence.clients.round_trip import CallConflictError, again_and_again, end_tasks, new_id
 from epochfence.errors import LogError, UsageError
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.failed_undos import has_no_undo
+from epochfence.protocol.conventions.finishing import is_finishing
 from epochfence.protocol.conventions.ledgers import CallRef, CallTakenBack, as_label
 from epochfence.protocol.conventions.relations import (
     CLAIMS,
@@ -187,20 +188,22 @@ class TakingBack:
         return report_of([result, *await self._released_by(KnownCall(given_up, call).lineage)])
 
     async def _released_by(self, lineage: str) -> list[UndoResult]:
-        """The keyed calls that the ended undo of an outer call has left to their holders, or has undone for others."""
+        """The keyed calls that the ended undo of an outer call has left to their holders, or has undone for others.
+
+        An undo of the second kind that was refused gets another try, because the outer call's own undo is over.
+        """
+        work = _Work(Planning(self._calls, Scope(ScopeKind.INNER_CALLS, lineage), is_preview=True))
         results = []
-        for step in await Planning(self._calls, Scope(ScopeKind.INNER_CALLS, lineage), is_preview=True).steps():
+        for step in await work.planning.steps():
             if step.found is None:
                 continue
-            call = step.found.call
-            if step.obstacle is not None and step.obstacle.reason is WhyNotUndone.HELD:
-                results.append(UndoResult(call.call_id, call.tool, step.obstacle))
-            elif step.within is None:
-                undo = await self._calls.state(undo_id(call.call_id))
-                if isinstance(undo, Escalated | Compensated):
-                    obstacle = await self._end(self._calls.states(undo_id(call.call_id)), call)
-                    results.append(UndoResult(call.call_id, call.tool, obstacle))
-        return results
+            is_held = step.obstacle is not None and step.obstacle.reason is WhyNotUndone.HELD
+            if is_held or (step.within is None and await self._has_undo_call(step.found.call.call_id)):
+                results.append(await self._take_back(step, work))
+        return [result for result in results if result is not None]
+
+    async def _has_undo_call(self, call_id: str) -> bool:
+        return await self._calls.state(undo_id(call_id)) is not None
 
     async def inner_calls(self, lineage: str, known_here: Sequence[str], *, asks_again: bool = True) -> InnerCalls:
         """Refuse further inner calls of a call, and release those that it has."""
@@ -214,6 +217,7 @@ class TakingBack:
         steps = await again_and_again(planning.steps)
         if not steps:
             return []
+        await again_and_again(partial(self._end_finishing, steps))
         await again_and_again(partial(planning.memory.renew, planning.facts))
         renewing = asyncio.create_task(planning.memory.renew_while_waiting(planning.facts))
         work = _Work(planning, asks_again=asks_again)
@@ -231,6 +235,12 @@ class TakingBack:
         finally:
             await end_tasks([renewing])
         return ends
+
+    async def _end_finishing(self, steps: Sequence[UndoStep]) -> None:
+        """A call that the fence finishes must not be sent again while it waits for its turn."""
+        going = [step.found for step in steps if step.found is not None and step.obstacle is None]
+        finishing = [found for found in going if is_finishing(found.call.labels)]
+        await for_each(finishing, lambda found: give_up(self._calls, found.state, found.call))
 
     # ---- one step ---------------------------------------------------------------------------------------------------
 
