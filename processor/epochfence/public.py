@@ -13,6 +13,7 @@ PUBLIC_API = {
     "epochfence.agents.adapter": """
         CallIdentity ErrorAnswer ListedCall Missed MissedCall ModelCall current_conversation current_model_call
     """,
+    "epochfence.agents.checking": "ToolCheck ToolFinding check_tools",
     "epochfence.agents.fastmcp": "FenceMiddleware",
     "epochfence.agents.google_adk": "FencePlugin conversation_of rewind",
     "epochfence.agents.langchain": "FenceMiddleware RunEndsError rollback_to rollback_to_blocking",

@@ -147,15 +147,15 @@ def test_a_file_gets_ledgers_when_a_new_program_starts_its_processor(released, t
             ended.update(running.stop())
         with pytest.raises(LedgersUnavailableError, match="under rules 2"):
             beside_an_old_agent("held", load_settings(log=log, rules_version=2))
-        assert beside_an_old_agent("raised", load_settings(log=log)) == [[b"raised"]] * len(NAMES)
         end_processors(path)
-        with blocking.connect(log):  # a view needs a processor
-            assert append_to_all(log, b"again") == [[b"raised", b"again"]] * len(NAMES)
-            assert_old_readers_see_the_calls(released, tmp_path, {"EPOCHFENCE_LOG": log}, ended)
+        with blocking.connect(log):
+            assert append_to_all(log, b"raised") == [[b"raised"]] * len(NAMES)
+            beside = old(released, tmp_path, {"EPOCHFENCE_LOG": log}, "-c", OLD_VIEW)
+            assert "was written by a newer epochfence" in beside.stderr
     finally:
         end_processors(path)
     proof = proof_of(path)
     assert (proof.findings, proof.counts["calls"]) == ([], len(ended))
     alone = old(released, tmp_path, {"EPOCHFENCE_LOG": log}, "-c", OLD_VIEW)
     assert alone.returncode != 0
-    assert "rules_version 3" in alone.stderr
+    assert "was written by a newer epochfence" in alone.stderr

@@ -5,7 +5,8 @@ A context variable names the innermost block. It goes on naming a block that the
 1. A generator yields within a transaction. The generator shares its context with its reader, who is outside.
 2. A block ends in another context than it began in. Python closes an abandoned async generator in a task of its own.
 
-So a transaction remembers the frame of its generator, and each block remembers how it has ended.
+So a block remembers the frame of its generator, and how it has ended. The reader of a step stays within that step
+until it ends, because programs for earlier versions may rely on it.
 """
 
 import asyncio
@@ -16,6 +17,8 @@ import threading
 from collections.abc import Iterator
 from types import FrameType
 from weakref import WeakSet
+
+from epochfence.errors import MisplacedError
 
 _GENERATOR = inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR
 _LENDERS = ("contextlib", "_pytest", "pytest_asyncio")
@@ -41,8 +44,22 @@ def _package_of(frame: FrameType | None) -> str:
     return "" if frame is None else str(frame.f_globals.get("__name__", "")).partition(".")[0]
 
 
-def frame_of_block(caller: FrameType) -> FrameType:
-    """The frame whose `with` has opened a block. That may be through context managers that `contextlib` has made."""
+def frame_of_block(caller: FrameType, name: str) -> FrameType:
+    """The frame whose `with` has opened a block. That may be through context managers that `contextlib` has made.
+
+    Raises MisplacedError with the block's `name` if AnyIO has opened it in a worker thread, as for a plain dependency
+    of FastAPI. That thread has a copy of the request's context, and drops it.
+    """
+    frame = _first_own_frame(caller)
+    if _package_of(frame) == "anyio":
+        raise MisplacedError(
+            f"{name} would not cover the request's calls, because a plain dependency runs in a thread with a context "
+            "of its own. Make the dependency `async def`"
+        )
+    return frame
+
+
+def _first_own_frame(caller: FrameType) -> FrameType:
     for frame in stack_from(caller):
         is_lent = frame.f_code.co_flags & _GENERATOR and _package_of(frame.f_back) in _LENDERS
         if not is_lent and _package_of(frame) != "contextlib":
@@ -50,19 +67,12 @@ def frame_of_block(caller: FrameType) -> FrameType:
     return caller
 
 
-def is_lent_to_nobody(frame: FrameType) -> bool:
-    """Whether AnyIO has opened the block in a worker thread, as for a plain dependency of FastAPI.
-
-    That thread has a copy of the request's context, and drops it. So no call of the request would be in the block.
-    """
-    return _package_of(frame) == "anyio"
-
-
 class Block:
-    """An open or ended block. `frame` is that of its `with`, if a reader of a generator must count as outside."""
+    """An open or ended block. `frame` is that of its `with`. `holds_reader`: its generator's reader is within it."""
 
-    def __init__(self, frame: FrameType | None = None) -> None:
-        self.generator = frame if frame is not None and frame.f_code.co_flags & _GENERATOR else None
+    def __init__(self, frame: FrameType, *, holds_reader: bool) -> None:
+        self.generator = frame if frame.f_code.co_flags & _GENERATOR else None
+        self._holds_reader = holds_reader
         self.has_ended_well = False
         """Set for a transaction that has committed."""
         self._opener: object = _runner()
@@ -85,8 +95,9 @@ class Block:
             runner = _runner()
             is_started_later = self._alive_at_the_end is not None and runner not in self._alive_at_the_end
             return runner is self._opener or is_started_later
-        generator = self.generator
-        return generator is not None and _runner() is self._opener and generator not in stack_from(sys._getframe())
+        if self.generator is None or self._holds_reader:
+            return False
+        return _runner() is self._opener and self.generator not in stack_from(sys._getframe())
 
     def is_at_a_yield(self) -> bool:
         """Whether its generator waits for the reader. Another task may then be the generator's, or the reader's."""

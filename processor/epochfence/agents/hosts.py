@@ -23,8 +23,8 @@ def warn_of_unknown_place(core: Core, tool: FencedTool, place: Place | None) -> 
     if place is not None:
         if place.blocks and place.blocks[-1].block.is_at_a_yield():
             tool.warn_once(
-                "a task calls this tool while a generator waits within a transaction. The call joins that transaction",
-                what_to_do="if the task is the reader's, open a fence.step in the reader before it starts the task",
+                "this tool is called while a generator waits within a step or a transaction. The call joins that block",
+                what_to_do="if the call is the reader's, open a fence.step in the reader, before it starts a task",
             )
         return
     if IS_IN_UNDO.get():

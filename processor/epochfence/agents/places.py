@@ -12,10 +12,9 @@ from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
 from functools import wraps
 from hashlib import sha256
-from types import FrameType
 from typing import Any, NamedTuple, Protocol, TypeVar, cast
 
-from epochfence.agents.blocks import Block, stack_from
+from epochfence.agents.blocks import Block, frame_of_block, stack_from
 from epochfence.agents.declared import Door, FencedTool
 from epochfence.agents.model_messages import FenceAwayError, NotDone
 from epochfence.calls.call_log import TRANSACTION, kind_of
@@ -212,13 +211,10 @@ def at(place: Place) -> Iterator[None]:
 
 
 class OpenBlock:
-    """A step or a transaction, which is the innermost place from now until `close`. `around` is the place outside.
+    """A step or a transaction, which is the innermost place from now until `close`. `around` is the place outside."""
 
-    `frame` is that of the block's `with`. Without it, the reader of a generator counts as within the block.
-    """
-
-    def __init__(self, place: Place, around: Place | None, frame: FrameType | None = None) -> None:
-        self.block = Block(frame)
+    def __init__(self, place: Place, around: Place | None, block: Block) -> None:
+        self.block = block
         self.around = around
         self.place: Place | None = place._replace(blocks=(*place.blocks, self))
         self._token = CURRENT.set(self.place)
@@ -242,7 +238,7 @@ class OpenBlock:
 
 
 _IN_GENERATORS: list[OpenBlock] = []
-"""The open transactions of generators, oldest first."""
+"""The open blocks of generators, oldest first."""
 
 
 def current() -> Place | None:
@@ -257,7 +253,7 @@ def current() -> Place | None:
 
 
 def _of_running_generator(place: Place | None) -> Place | None:
-    """A generator may be resumed in another context, as a streaming response is. It is still within its transaction."""
+    """A generator may be resumed in another context, as a streaming response is. It is still within its block."""
     newest_first = _IN_GENERATORS[::-1]
     for frame in stack_from(sys._getframe()):
         for opened in newest_first:
@@ -340,7 +336,7 @@ def in_step(fence: Door, identity: CallIdentity, *, repeats: bool, undo_if_cance
     open_calls: set[Callable[[], None]] = set()
     if undo_if_cancelled:
         place = place._replace(undone_if_cancelled=open_calls)
-    opened = OpenBlock(place, around)
+    opened = OpenBlock(place, around, Block(frame_of_block(sys._getframe(), "the step"), holds_reader=True))
     try:
         yield
     except (CancelledError, KeyboardInterrupt):

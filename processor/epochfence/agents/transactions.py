@@ -6,13 +6,13 @@ from functools import partial
 from types import FrameType, TracebackType
 
 from epochfence.agents import places
-from epochfence.agents.blocks import frame_of_block, is_lent_to_nobody
+from epochfence.agents.blocks import Block, frame_of_block
 from epochfence.agents.core_access import Core, running_loop
 from epochfence.agents.declared import Door
 from epochfence.agents.model_messages import FenceAwayError, given_up, no_effect
 from epochfence.calls import BusyError, Ended, NotUndone, OuterCallEndedError
 from epochfence.clients.outcomes import Committed, Compensated, Escalated, Failed
-from epochfence.errors import MisplacedError, UsageError
+from epochfence.errors import UsageError
 
 _MOST_NAMED = 10
 
@@ -52,13 +52,7 @@ class TransactionBlock:
         if self._is_used:
             raise UsageError("a transaction is used once: call fence.transaction again")
         self._is_used = True
-        frame = frame_of_block(caller)
-        if is_lent_to_nobody(frame):
-            raise MisplacedError(
-                f"{self._label} would not cover the request's calls, because a plain dependency runs in a thread with "
-                "a context of its own. Make the dependency `async def`, with `async with fence.transaction(…)`"
-            )
-        return frame
+        return frame_of_block(caller, self._label)
 
     async def _begin(self, around: places.Place | None) -> None:
         try:
@@ -76,7 +70,8 @@ class TransactionBlock:
     def _enter(self, around: places.Place | None, frame: FrameType) -> "TransactionBlock":
         assert self._transaction.outer is not None
         self.call_id = self._transaction.outer.call_id
-        self._opened = places.OpenBlock(places.of_transaction(self._fence, self._transaction, around), around, frame)
+        place = places.of_transaction(self._fence, self._transaction, around)
+        self._opened = places.OpenBlock(place, around, Block(frame, holds_reader=False))
         self._core.calls_outside[self] = self._calls_outside
         return self
 

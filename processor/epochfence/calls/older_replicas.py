@@ -19,6 +19,7 @@ from epochfence.clients.round_trip import again_and_again, new_id
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.logger import Log
 from epochfence.protocol.conventions.closings import Closer, closing_of
+from epochfence.protocol.conventions.relations import block_of
 from epochfence.protocol.events import Result
 from epochfence.protocol.vocabulary import EventType, Outcome, Verdict
 
@@ -35,9 +36,19 @@ def closed_early(unfinished: Unfinished, found: CommittedDecision) -> tuple[Unfi
     call, run = unfinished.calls.get(decision.call_id), unfinished.runs.get(decision.call_id)
     if call is None or run is None or run.phase is not Phase.IN_DOUBT or decision.unsettled:
         return None
-    if call.tool.undo is None or closing_of(decision).by is not Closer.UNDO:
+    if not _must_settle(call) or closing_of(decision).by is not Closer.UNDO:
         return None
     return (call, run) if found.timestamp_ms + _CLOCKS_DIFFER_MS < _settled_ms(call) else None
+
+
+def _must_settle(call: UnfinishedCall) -> bool:
+    """Whether `_settled_ms` is the earliest time at which this version would close the call."""
+    dispatch = None if call.released is None else call.released.decision.dispatch
+    if dispatch is None or dispatch.evidence is not None or call.had_no_effect:
+        return False
+    if block_of(call.call_id, call.tool.name) is not None:
+        return False  # a transaction sends no request of its own
+    return call.tool.undo is not None and call.tool.in_doubt != "finish"
 
 
 def _settled_ms(call: UnfinishedCall) -> int:

@@ -210,7 +210,8 @@ def _answer_in(committed: CommittedDecision, body_bytes: int) -> LedgerAnswer:
     if answer is None and decision.reason is Reason.MALFORMED and decision.rules_version < ledgers.FIRST_RULES:
         raise LedgersUnavailableError(
             f"the processor decides under rules {decision.rules_version}, and this needs rules {ledgers.FIRST_RULES}: "
-            "upgrade the processor, and remove its setting rules_version. On a file, first end all older programs"
+            "upgrade the processor, and remove its setting rules_version. On a file, an older program has started the "
+            "processor: when no older program is left, end the processor too. `epochfence doctor` shows its process"
         )
     if answer is None or answer.said is Said.MALFORMED:
         why = decision.reason if answer is None else answer.said

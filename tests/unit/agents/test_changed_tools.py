@@ -5,6 +5,7 @@ import json
 import random
 import sys
 import types
+from collections import Counter
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
 
@@ -12,7 +13,8 @@ import pytest
 
 from epochfence.agents import Fence, NotDone, ToolChangedError, classes, fenced, this_call
 from epochfence.agents.adapter import CallIdentity, ModelCall
-from epochfence.clients import Planner, call_ids
+from epochfence.agents.checking import check_tools
+from epochfence.clients import MemoryJournal, Planner, call_ids
 from epochfence.errors import UsageError
 from tests.support.logs.shop import scene
 
@@ -147,14 +149,15 @@ async def test_an_undo_that_reads_no_changed_value_runs(shop):
     assert shop.undone == [(7, "north")]
 
 
+def with_old_state(kind):
+    reader = f"def read(args) -> {kind}: return '0042'"
+    return source("", reader, "undone.append(undo.before)", "resource=lambda args: 'r', before=read")
+
+
 @scene
 async def test_an_old_state_that_today_s_annotation_would_change_is_left_to_a_person(shop):
-    def code(kind):
-        reader = f"def read(args) -> {kind}: return '0042'"
-        return source("", reader, "undone.append(undo.before)", "resource=lambda args: 'r', before=read")
-
-    await call(shop, code("str"), "tool()")
-    assert "before=" in (await roll_back(shop, code("int"))).not_undone[0].reason
+    await call(shop, with_old_state("str"), "tool()")
+    assert "before=" in (await roll_back(shop, with_old_state("int"))).not_undone[0].reason
     assert shop.undone == []
 
 
@@ -338,11 +341,66 @@ async def test_a_fence_names_the_undos_that_it_cannot_run_and_an_earlier_name_ru
 
 
 @scene
+async def test_the_positions_of_version_0_2_0_in_a_journal_hide_no_undo(shop):
+    await given_up_with(shop, {"a": 1})
+    journal = MemoryJournal()
+    async with shop.cluster.connect() as connection:
+        ends = Counter(found.partition for found in shop.cluster.decisions())
+        journal.done_keys(connection.decisions_topic_id, "agent").move(ends)
+    await shop.open(fenced(undo=shop.undone.append, name="tool")(lambda a: None), journal=journal)
+    await asyncio.sleep(60)
+    assert shop.undone[0].args == {"a": 1}
+
+
+@scene
 async def test_a_name_belongs_to_one_tool(shop):
     with pytest.raises(UsageError, match="both claim the calls of add"):
         await shop.open(shop.tool(), shop.tool(name="put", was="add"))
     with pytest.raises(UsageError, match="was is"):
         shop.tool(was=[shop.tool()])
+
+
+# ---- before a deploy -------------------------------------------------------------------------------------------------
+
+
+async def checked(shop, code):
+    async with release(type(shop)(), code) as (_, app):
+        return check_tools([app.tool], shop.cluster)
+
+
+@pytest.mark.parametrize(
+    ("after", "problem", "caution"),
+    [
+        (source("a: str, depot: str = 'south'"), None, None),
+        (source("a: str, depot: str = 'north'", options="name='new', was='tool'"), None, None),
+        (source("a: str, depot: str = 'north', new: int = 1"), None, "no value of 'new'"),
+        (source("a: int, depot: str = 'north'"), "the value of 'a'", None),
+        (source("a: str"), "the call had 'depot'", None),
+        (source("a: str, depot: str = 'north'", options="name='new'"), "no tool has this name", None),
+    ],
+)
+@scene
+async def test_the_check_names_the_standing_calls_that_new_code_could_not_undo(shop, after, problem, caution):
+    before = source("a: str, depot: str = 'north'", options="refused=lambda answer: answer == '0'", returns="a")
+    async with release(shop, before) as (fence, app):
+        with fence.step("trip", step=1, tool_call_id="a"):
+            await app.tool("0042"), await app.tool("0"), await app.tool("007")
+        await fence.undo("step/trip/1/a/2")
+    check = await checked(shop, after)
+    assert check.calls == 1
+    for findings, expected in ((check.problems, problem), (check.cautions, caution)):
+        assert [(expected in str(one), one.call_ids) for one in findings] == [(True, ["step/trip/1/a/0"])] * bool(
+            expected
+        )
+
+
+@scene
+async def test_the_check_reads_the_old_states_and_leaves_other_agents_alone(shop):
+    await call(shop, with_old_state("str"), "tool()")
+    fence = await shop.open(add := shop.tool(), name="other")
+    await shop.ask(fence, add, "a", conversation="other")
+    assert (await checked(shop, with_old_state("str"))).problems == []
+    assert "problem: tool: the value of before=" in str(await checked(shop, with_old_state("int")))
 
 
 # ---- any change ------------------------------------------------------------------------------------------------------
@@ -450,7 +508,9 @@ async def test_any_change_gives_the_right_value_a_refusal_or_a_person(shop, firs
         is_refused = isinstance(second, ToolChangedError)
         assert is_refused or as_plain(second, exact=False) == as_plain(first, exact=False), seed
         ends["refusal" if is_refused else "answer"] += 1
+        check = await checked(shop, code)
         report = await roll_back(shop, code, module)
+        assert bool(check.problems) == bool(report.not_undone), seed
         assert len(report.undone) == len(shop.undone) == 1 - len(report.not_undone), seed
         for values in shop.undone:
             assert as_plain(values, exact=True) == as_plain(shop.started[0], exact=True), seed

@@ -153,6 +153,19 @@ async def test_a_task_that_outlives_a_block_may_open_a_step_only_if_the_block_ha
     assert (isinstance(await task, NotDone), shop.changed) == (fails, {} if fails else {"a": 1})
 
 
+@scene
+async def test_a_failed_transaction_is_over_at_its_end(shop, caplog):
+    fence = await shop.open(book := booking(shop))
+    with suppress(KeyError):
+        async with fence.transaction("trip"):
+            await book("a")
+            raise KeyError
+    await asyncio.sleep(1)
+    decided = len(shop.cluster.decisions())
+    await asyncio.sleep(600)
+    assert (len(shop.cluster.decisions()), "another replica" in caplog.text) == (decided, False)
+
+
 # ---- generators ------------------------------------------------------------------------------------------------------
 
 
@@ -239,6 +252,27 @@ async def test_an_abandoned_generator_s_step_takes_no_later_call(shop):
     await asyncio.sleep(1)
     with pytest.raises(UsageError, match="no identity"):
         await book("flight")
+
+
+@scene
+async def test_a_generator_stays_within_its_step_in_each_task_and_its_reader_is_warned(shop, caplog):
+    fence = await shop.open(book := booking(shop))
+
+    async def progress():
+        with fence.step("chat", step=1, tool_call_id="a"):
+            yield await book("flight")
+            yield await book("hotel")
+
+    async def resume():
+        return await anext(stream)
+
+    stream = progress()
+    assert [await asyncio.create_task(resume()) for _ in range(2)] == ["flight", "hotel"]
+    await stream.aclose()
+    assert (len(await fence.calls_of("chat")), caplog.text) == (2, "")
+    async for _ in progress():
+        await book("by the reader", takes=len(shop.changed))
+    assert "a generator waits" in caplog.text
 
 
 # ---- threads ---------------------------------------------------------------------------------------------------------

@@ -9,7 +9,7 @@ from confluent_kafka import OFFSET_INVALID, KafkaError, KafkaException, TopicPar
 from confluent_kafka.admin import OffsetSpec
 
 from epochfence.broker.lost_markers import write_lost_markers
-from epochfence.errors import AccessError
+from epochfence.errors import AccessError, ClusterError
 from epochfence.log.kafka.requests import list_offsets
 
 PLACE = TopicPartition("schemas", 0)
@@ -24,7 +24,8 @@ class Found:
 class StubbornAdmin:
     """Answers with one error until it is asked for metadata, as librdkafka's client does."""
 
-    def __init__(self, code: int | None, *, offset: int = 7) -> None:
+    def __init__(self, code: int | None, *, offset: int = 7, brokers: int = 1) -> None:
+        self._brokers = dict.fromkeys(range(brokers))
         self._code = code
         self._offset = offset
 
@@ -39,7 +40,7 @@ class StubbornAdmin:
     def list_topics(self, topic: str | None = None, **options: Any) -> Any:
         if topic is not None:
             self._code, self._offset = None, 7
-        return SimpleNamespace(topics={PLACE.topic: SimpleNamespace(error=None, partitions=[0])})
+        return SimpleNamespace(topics={PLACE.topic: SimpleNamespace(error=None, partitions=[0])}, brokers=self._brokers)
 
 
 @pytest.mark.parametrize(
@@ -54,6 +55,15 @@ class StubbornAdmin:
 def test_after_an_election_the_leaders_are_asked_for_and_then_the_offsets(code: int) -> None:
     admin: Any = StubbornAdmin(code)
     assert list_offsets("ask", admin, {PLACE: LATEST}) == {PLACE: 7}
+
+
+@pytest.mark.parametrize("code", [KafkaError._TRANSPORT, KafkaError._TIMED_OUT])
+def test_a_dead_leader_is_waited_out_only_where_another_broker_can_follow(code: int) -> None:
+    admin: Any = StubbornAdmin(code, brokers=3)
+    assert list_offsets("ask", admin, {PLACE: LATEST}) == {PLACE: 7}
+    alone: Any = StubbornAdmin(code)
+    with pytest.raises(ClusterError):
+        list_offsets("ask", alone, {PLACE: LATEST})
 
 
 def test_any_other_error_is_told_at_once() -> None:

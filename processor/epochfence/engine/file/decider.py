@@ -56,6 +56,8 @@ class Decider:
         try:
             self._log.sync()  # the last processor may have been killed in the middle of a commit
             with self._log.transaction():
+                if format == FORMAT:
+                    self._log.upgrade()  # a fence of 0.2.0 would close and confirm calls whose rules it does not know
                 self._note_identity()
                 lookup = FileSchemaLookup(path)
                 numbers = range(self.facts.partition_count)

@@ -5,7 +5,8 @@ offset, broker time, key, value. Older records are in packs. `epoch-table` has o
 columns that a start and the forgetting of calls need. The row of a closed call has a loan (packs.py) in place of long
 arguments. Transactions take no offsets in `decisions`, so a decision has the offset `seq` - 1.
 
-Format 1 has neither packs nor loans. A file keeps its format until `upgrade`, so programs of 0.2.0 can share it.
+Format 1 has neither packs nor loans. Programs of 0.2.0 can share a file until `upgrade`, which a processor calls
+unless it is held at rules 2.
 
 Only the processor writes. SQLite's write-ahead log lets all others read at the same time.
 """

@@ -15,6 +15,8 @@ from epochfence.log.kafka.errors import BETWEEN_LEADERS, NO_ANSWER, NOT_ALLOWED
 Returned = TypeVar("Returned")
 
 _ELECTION_POLL_S = 0.1
+_ANSWERS_IN_AN_ELECTION = 3
+_ANOTHER_BROKER_S = 3.0
 _WITHOUT_A_LEADER = BETWEEN_LEADERS | {KafkaError._NOENT}
 """_NOENT means "No leaders found". The admin client still reports it minutes after the election of a leader."""
 
@@ -85,11 +87,14 @@ def look_up(
 
     An admin client keeps its list of leaders for minutes, even after an answer that the list is old. After an election
     it would get the same error again and again. So this function first makes it look up the leaders.
+
+    A broker that was killed stays the leader until its session has ended, by default after 9 seconds. Until then it
+    does not answer. So while another broker answers, this waits for three times `timeout_s`.
     """
-    deadline = time.monotonic() + timeout_s
+    deadline = time.monotonic() + _ANSWERS_IN_AN_ELECTION * timeout_s
     while True:
         futures = admin.list_offsets(dict(asked), isolation_level=level, request_timeout=timeout_s)
-        if not any(map(_is_between_leaders, futures.values())):
+        if not any(map(_is_between_leaders, futures.values())) and not _has_dead_leader(admin, futures):
             return {place: wait(what, future, to_describe(place.topic)) for place, future in futures.items()}
         if time.monotonic() > deadline:
             raise no_answer(what, "it has no leader")
@@ -104,6 +109,17 @@ def _ask_for_leaders(what: str, admin: AdminClient, topic: str, timeout_s: float
     error = metadata.topics[topic].error
     if error is not None and error.code() in NOT_ALLOWED:
         raise missing_right(what, to_describe(topic))
+
+
+def _has_dead_leader(admin: AdminClient, futures: Mapping[TopicPartition, "Future[ListOffsetsResultInfo]"]) -> bool:
+    """Whether a leader has not answered, although the cluster does."""
+    for place, future in futures.items():
+        if future.done() and any(failed_with(future, code) for code in NO_ANSWER):
+            try:
+                return len(admin.list_topics(place.topic, timeout=_ANOTHER_BROKER_S).brokers) > 1
+            except KafkaException:
+                return False
+    return False
 
 
 def _is_between_leaders(future: "Future[ListOffsetsResultInfo]") -> bool:

@@ -1,0 +1,176 @@
+"""The programs of docs/hosts.md and docs/changing-a-tool.md run in their real hosts. The backend is a folder."""
+
+import re
+import socket
+import subprocess
+import sys
+from contextlib import contextmanager, suppress
+
+import httpx
+import pytest
+
+from tests.support.logs.file_log import address, end_processors, until
+from tests.support.processes.verbs import ROOT, environment, run_verb
+
+WAREHOUSE = """
+import hashlib, pathlib
+
+def _file(key, depot):
+    return pathlib.Path("shipped", depot + hashlib.sha256(key.encode()).hexdigest())
+
+def send(key, parcel, depot="north"):
+    if parcel == "lost":  # the test lets this request land later
+        pathlib.Path("request.new").write_text(str(_file(key, depot)))
+        pathlib.Path("request.new").rename("request")
+        raise TimeoutError
+    _file(key, depot).write_text(parcel)
+
+def cancel(key, depot="north"):
+    _file(key, depot).unlink(missing_ok=True)
+    pathlib.Path("cancelled").touch()
+"""
+CELERY = """
+broker_url = "filesystem://"
+broker_transport_options = {"data_folder_in": "queue", "data_folder_out": "queue", "control_folder": "control"}
+worker_enable_remote_control = False
+"""
+NOTEBOOK = """
+from IPython.core.interactiveshell import InteractiveShell
+cells = open("notebook.py").read().split("\\n# %%\\n")
+for cell in (*cells, cells[1].replace("hello", "welcome"), cells[3]):
+    InteractiveShell.instance().run_cell(cell).raise_error()
+"""
+
+
+def programs_of(page):
+    text = (ROOT / "docs" / page).read_text()
+    return {name: code for code, name in re.findall(r"```python\n(# (\w+\.py).*?)```", text, re.DOTALL)}
+
+
+class Host:
+    def __init__(self, folder):
+        self.folder = folder
+        self.variables = environment() | {"EPOCHFENCE_LOG": address(folder), "IPYTHONDIR": str(folder)}
+        (folder / "shipped").mkdir()
+        self.write(programs_of("hosts.md") | {"warehouse.py": WAREHOUSE})
+
+    def write(self, programs):
+        for name, code in programs.items():
+            (self.folder / name).write_text(code)
+
+    def run(self, *words):
+        command = [sys.executable, "-B", *words]
+        return subprocess.run(command, cwd=self.folder, env=self.variables, capture_output=True, text=True, timeout=200)
+
+    @contextmanager
+    def serving(self, *words):
+        with (self.folder / "server.log").open("w") as log:
+            server = subprocess.Popen(
+                [sys.executable, "-B", *words], cwd=self.folder, env=self.variables, stdout=log, stderr=log
+            )
+        try:
+            yield server
+        finally:
+            server.terminate()
+            server.wait(120)
+
+    @property
+    def logged(self):
+        return (self.folder / "server.log").read_text()
+
+    @property
+    def shipped(self):
+        return sorted(file.read_text() for file in (self.folder / "shipped").iterdir())
+
+    def land_the_lost_request(self):
+        """It lands after the first undo, so only the last undo can remove it."""
+        until(lambda: (self.folder / "request").exists() and (self.folder / "cancelled").exists(), "the first undo")
+        (self.folder / (self.folder / "request").read_text()).write_text("lost")
+
+
+@pytest.fixture
+def host(tmp_path):
+    yield Host(tmp_path)
+    end_processors(tmp_path / "agent.epochfence")
+
+
+@contextmanager
+def web(host, *options):
+    with socket.socket() as free:
+        free.bind(("127.0.0.1", 0))
+        port = free.getsockname()[1]
+
+    def post(order, **params):
+        return httpx.post(f"http://127.0.0.1:{port}/orders/{order}", params=params, timeout=100, trust_env=False)
+
+    def answers():
+        with suppress(httpx.TransportError):
+            return post("without parameters")
+
+    with host.serving("-m", "uvicorn", "web:app", "--host", "127.0.0.1", "--port", str(port), *options):
+        until(answers, "the server")
+        yield post
+
+
+def test_fastapi_with_two_workers_ships_a_repeated_order_once_and_a_failed_one_never(host):
+    with web(host, "--workers", "2", "--timeout-worker-healthcheck", "60") as post:
+        assert [post("1", parcel="lamp", paid=True).json() for _ in range(4)] == ["lamp is on its way"] * 4
+        assert post("2", parcel="desk", paid=False).status_code == 402
+        assert host.shipped == ["lamp"]
+
+
+def test_the_fence_names_the_missing_lines_of_a_fastapi_app(host):
+    page = (host.folder / "web.py").read_text()
+    plain = page.replace("async def unit_of_work", "def unit_of_work").replace("async with request", "with request")
+    left_open = (
+        "\n@app.post('/orders/left/open')\ndef left_open():\n    with FENCE.step('a', step=1, tool_call_id='a'):\n"
+    )
+    host.write({"web.py": f"{plain}{left_open}        return ship('lamp')\nFENCE = Fence.start([ship])\n"})
+    with web(host) as post:
+        assert (post("1", parcel="desk", paid=True).status_code, post("left/open").status_code) == (500, 200)
+    assert "Make the dependency `async def`" in host.logged
+    assert "in the app's lifespan" in host.logged
+    assert host.shipped == ["lamp"]
+
+
+@pytest.mark.parametrize("recycling", [[], ["--max-tasks-per-child=1"]], ids=["warm shutdown", "recycling"])
+def test_a_celery_worker_removes_a_late_effect_before_its_process_ends(host, recycling):
+    (host.folder / "queue").mkdir()
+    host.write({"celeryconfig.py": CELERY})
+    host.variables["CELERY_CONFIG_MODULE"] = "celeryconfig"
+    assert host.run("-c", "import tasks; tasks.send.delay('lost')").returncode == 0
+    alone = ["--without-gossip", "--without-mingle", "--without-heartbeat"]
+    with host.serving("-m", "celery", "-A", "tasks", "worker", "-c1", *alone, *recycling):
+        host.land_the_lost_request()
+    assert host.shipped == []
+
+
+def test_a_thread_pool(host):
+    said = host.run("pool.py").stderr
+    assert "The calls of the transaction order 5 have been undone. They are: ship" in said
+    assert (host.shipped, (host.folder / "cancelled").exists()) == ([], True)
+
+
+def test_a_notebook_whose_cell_is_edited(host):
+    ran = host.run("-c", NOTEBOOK)
+    assert (ran.returncode, ran.stdout.splitlines()) == (0, ["hello kim", "welcome kim"])
+
+
+def test_a_short_job_and_then_a_change_of_its_tool(host):
+    for parcels in (["box 1"], ["box 1", "box 2"]):
+        assert host.run("job.py", "monday", *parcels).returncode == 0
+    assert host.shipped == ["box 1", "box 2"]
+
+    page = programs_of("changing-a-tool.md")
+    exported = run_verb("audit", "export", str(host.folder / "production"), "--log", address(host.folder))
+    assert exported.returncode == 0, exported.stderr
+    check = ["-c", "import test_tools; test_tools.test_the_stored_calls_can_be_undone()"]
+    host.write({"test_tools.py": page["test_tools.py"]})
+    assert host.run(*check).returncode == 0
+    host.write({"tools.py": (host.folder / "tools.py").read_text().replace("parcel", "box")})
+    assert "problem: ship: the call had 'parcel', and the tool has no such parameter now" in host.run(*check).stderr
+
+    host.write({"tools.py": page["tools.py"]})
+    rollback = "import epochfence, tools; print(epochfence.Fence.start([tools.dispatch]).rollback_blocking(%r))"
+    assert host.run("-c", rollback % "dispatch monday").stdout.count("was undone") == 2
+    assert host.shipped == []
