@@ -34,6 +34,8 @@ with extra("google-adk"):
     from google.adk.tools import BaseTool
     from google.genai.types import Content, FunctionCall, FunctionResponse, Part
 
+_ABORTED = "INVOCATION_ABORTED"
+"""With such an event ADK answers the calls of a cancelled run. It says nothing about their effects."""
 _NOTE_KEY = "note_from_the_program"
 _SIGNATURE = b"skip_thought_signature_validator"
 """Gemini signs its calls, and takes this documented signature for a call that it has not made."""
@@ -148,7 +150,8 @@ def _history_of(
 ) -> History:
     mark = max((at for at, event in enumerate(events) if BOOKMARK in event.actions.state_delta), default=None)
     since = events[mark:]
-    known: list[Any] = [answer for event in since for answer in event.get_function_responses()]
+    of_tools = [event for event in since if event.error_code != _ABORTED]
+    known: list[Any] = [answer for event in of_tools for answer in event.get_function_responses()]
     if context is not None:  # the calls of agents that run side by side
         beside = [one for one in events if one.invocation_id == context.invocation_id and one.branch != context.branch]
         known += [call for event in beside for call in event.get_function_calls()]
@@ -156,7 +159,7 @@ def _history_of(
         conversation_of(session),
         None if mark is None else events[mark].actions.state_delta[BOOKMARK],
         [(one.id, one.name) for one in known],
-        [_text_of(part) for event in since if event.content for part in event.content.parts or ()],
+        [_text_of(part) for event in events if event.content for part in event.content.parts or ()],
         {call.id or "" for event in events for call in event.get_function_calls()},
         None if request is None else request.tools_dict,
         keeps_ids=False,

@@ -204,8 +204,9 @@ def _translated(messages: Sequence[BaseMessage]) -> list[Translated]:
         elif not isinstance(message, ToolMessage) or message.tool_call_id not in carried:
             translated.append(_plain(message))
         elif _is_restored_answer(message):
+            answer = _with_mark(message)
             in_place = carried[message.tool_call_id]["in_place"]
-            translated.append(_plain(message) if in_place else Message(Kind.RESTORED, message))
+            translated.append(_plain(answer) if in_place else Message(Kind.RESTORED, answer))
     return translated
 
 
@@ -245,6 +246,12 @@ def _is_restored_answer(message: ToolMessage) -> bool:
     return message.status != "error" or ANSWERED in message.response_metadata
 
 
+def _with_mark(answer: ToolMessage) -> ToolMessage:
+    if ANSWERED in answer.response_metadata:
+        return answer
+    return answer.model_copy(update={"response_metadata": answer.response_metadata | {ANSWERED: True}})
+
+
 def _item_of(message: Translated) -> Any:
     if not message.note or message.kind is Kind.NOTE:
         return message.item
@@ -276,7 +283,7 @@ def history_of(state: Any, config: RunnableConfig, tools: Collection[str] | None
         if not (marks and _is_closed_by_the_program(since, at)):
             answered.append((message.tool_call_id, message.name or names.get(message.tool_call_id, "")))
 
-    said = [message.text for message in since if isinstance(message, HumanMessage | ToolMessage)]
+    said = [message.text for message in messages if isinstance(message, HumanMessage | ToolMessage)]
     ids = {call["id"] for message in messages for call in getattr(message, "tool_calls", ())}
     return History(thread_of(config), bookmark, answered, said, ids, tools, history_rules.unanswered(translated))
 

@@ -39,13 +39,15 @@ _BRIDGE = {"role": "assistant", "content": history_rules.BRIDGE}
 
 @dataclass(frozen=True)
 class _Request:
-    """A request to the model: its agent, the length and digest of its input, its bookmark, and its additions."""
+    """A request to the model: the length and digest of its input, its bookmark, and its additions."""
 
-    agent: str = ""
     length: int = 0
     digest: str = ""
     bookmark: str | None = None
     additions: tuple[Addition, ...] = ()
+    hands_to: Collection[str] = ()
+    """The names of the agents to which its agent can hand off."""
+    user_text: str | None = None
 
 
 _NEWEST: "WeakKeyDictionary[Fence, OrderedDict[object, _Request]]" = WeakKeyDictionary()
@@ -71,7 +73,7 @@ class Restorer:
         # 1. Find the earlier additions, and the part of the history that the bookmark has not seen.
         last = self._newest.get((self._conversation, self._sub_agent), _Request())
         continues = self._digests[last.length : last.length + 1] == [last.digest]
-        is_filtered_handoff = not continues and last.agent not in ("", self._data.agent.name)
+        is_filtered_handoff = not continues and self._takes_over(last)
         if self._session is None:
             additions = await stored_additions(self._fence, self._conversation)
         elif continues:
@@ -97,6 +99,10 @@ class Restorer:
         self._remember(found.bookmark, additions)
         bridge = _translated(_BRIDGE)
         return [_item_of(message) for message in history_rules.arranged(map(_translated, whole + added), bridge)]
+
+    def _takes_over(self, last: _Request) -> bool:
+        """Whether this agent goes on with the user's request of `last`. A filter is not told which run it is in."""
+        return self._data.agent.name in last.hands_to and _newest_user_text(self._items) in (None, last.user_text)
 
     def _notes_of(self, last: _Request) -> list[Addition]:
         """The run does not read its session again, so the agent that takes over needs the run's notes from here."""
@@ -168,8 +174,10 @@ class Restorer:
 
     def _remember(self, bookmark: str | None, additions: list[Addition]) -> None:
         key = (self._conversation, self._sub_agent)
-        agent = self._data.agent.name
-        self._newest[key] = _Request(agent, len(self._items), self._digests[-1], bookmark, tuple(additions))
+        hands_to = {getattr(to, "agent_name", None) or getattr(to, "name", "") for to in self._data.agent.handoffs}
+        self._newest[key] = _Request(
+            len(self._items), self._digests[-1], bookmark, tuple(additions), hands_to, _newest_user_text(self._items)
+        )
         self._newest.move_to_end(key)
         if len(self._newest) > _MOST_REMEMBERED:
             self._newest.popitem(last=False)
@@ -265,6 +273,10 @@ def _text_of(item: Item) -> str:
     return content if isinstance(content, str) else ""
 
 
+def _newest_user_text(items: Sequence[Item]) -> str | None:
+    return next((_text_of(item) for item in reversed(items) if _translated(item).kind is Kind.USER), None)
+
+
 def _translated(item: Item) -> Message[Item]:
     kind, role = item.get("type") or "", item.get("role")
     if kind in ("function_call", "function_call_output") and history_rules.is_restored_id(item["call_id"]):
@@ -304,15 +316,12 @@ def history_of(
     calls = [item for item in whole if item.get("type") == "function_call"]
     names = {item["call_id"]: item["name"] for item in calls}
     answered = []
-    said = []
     for item in since:
-        text = _text_of(item)
         if item.get("type") == "function_call":
             names[item["call_id"]] = item["name"]
-        elif item.get("type") == "function_call_output" and not history_rules.is_stand_in(text):
+        elif item.get("type") == "function_call_output" and not history_rules.is_stand_in(_text_of(item)):
             answered.append((item["call_id"], names.get(item["call_id"], "")))
-        if item.get("role") != "assistant":
-            said.append(text)
+    said = [_text_of(item) for item in (*since, *whole) if item.get("role") != "assistant"]
     unanswered = history_rules.unanswered(map(_translated, whole))
     ids = {item["call_id"] for item in calls}
     return History(conversation, bookmark, answered, said, ids, tools, unanswered, keeps_ids=False)

@@ -296,7 +296,7 @@ def _history_of(
         # The framework closes an interrupted call with an answer of its own, which says nothing about the effect.
         if isinstance(part, RetryPromptPart) or (isinstance(part, ToolReturnPart) and part.outcome != "interrupted")
     ]
-    said = [text for part in parts for text in _texts_in(part)]
+    said = [text for message in messages for part in message.parts for text in _texts_in(part)]
     ids = {part.tool_call_id for message in messages for part in message.parts if isinstance(part, ToolCallPart)}
     return History(conversation, bookmark, answered, said, ids, tools)
 

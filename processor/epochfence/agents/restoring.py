@@ -41,7 +41,7 @@ class History:
     - `bookmark`: the newest one that was stored with the history.
     - `answered`: the tool_call_id and the tool's name of each answer after the bookmark. Leave out an answer that the
       framework has made up for an interrupted call.
-    - `said`: the texts of the user and of the tools after the bookmark. A note that stands in them is not given again.
+    - `said`: the texts of the user and of the tools. A note that stands in them is not given again.
     - `tool_call_ids`: those of the whole history. Providers refuse a history that has one of them twice.
     - `tools`: the names of the model's tools. A call of another tool is restored as a note. None: any tool.
     - `unanswered`: the calls that have no answer. A lost one among them is answered in place.

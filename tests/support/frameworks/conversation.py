@@ -8,7 +8,7 @@ from typing import Any, ClassVar, Literal
 
 from epochfence.agents import Fence, Undo, fenced, this_call
 from epochfence.testing import MemoryCluster, run
-from epochfence.testing.adapter_scenes import Ask
+from epochfence.testing.adapter_scenes import Ask, Driver
 
 Reply = str | list[tuple[str, dict[str, Any]]]
 """What the model says next: a text, or calls of the tool, each with a tool_call_id and arguments."""
@@ -73,6 +73,16 @@ def in_a_fence(*tools: Any) -> Callable[[Callable[[Fence], Awaitable[None]]], No
         run(played())
 
     return play
+
+
+class StreamingDriver(Driver):
+    """A driver whose user `says` any text. If it `streams`, `streamed` has the texts shown as the model's words."""
+
+    def __init__(self, conversation: str) -> None:
+        super().__init__(conversation)
+        self.says = "please"
+        self.streams = False
+        self.streamed: list[str] = []
 
 
 class Conversation(ABC):

@@ -4,6 +4,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from google.adk import Agent, Runner
+from google.adk.agents.run_config import RunConfig, StreamingMode
 from google.adk.apps import App
 from google.adk.events import Event, EventActions
 from google.adk.events.event_actions import EventCompaction
@@ -14,7 +15,9 @@ from google.genai.types import Content, FunctionCall, Part
 
 from epochfence.agents import Fence
 from epochfence.agents.google_adk import FencePlugin, rewind
-from epochfence.testing.adapter_scenes import Ask, Driver, Script
+from epochfence.testing.adapter_scenes import Ask, Script
+from tests.support.frameworks.conversation import StreamingDriver
+from tests.support.providers.clients import real_model
 
 
 class Follows(BaseLlm):
@@ -38,10 +41,10 @@ def agent_with(tools: Mapping[str, Any], script: Script, name: str = "clerk", **
     made = [tool if isinstance(tool, BaseTool) else FunctionTool(tool) for tool in tools.values()]
     for tool, known_as in zip(made, tools, strict=True):
         tool.name = known_as
-    return Agent(name=name, model=Follows(script=script), tools=made, **options)
+    return Agent(name=name, model=real_model(script, tools) or Follows(script=script), tools=made, **options)
 
 
-class Drives(Driver):
+class Drives(StreamingDriver):
     def __init__(self, conversation: str) -> None:
         super().__init__(f"trips/ada/{conversation}")
         self.sessions = InMemorySessionService()
@@ -50,8 +53,11 @@ class Drives(Driver):
     async def run(self, fence: Fence, agent: Any, *parts: Part) -> list[Event]:
         app = App(name="trips", root_agent=agent, plugins=[FencePlugin(fence)])
         self.runner = Runner(app=app, session_service=self.sessions, auto_create_session=True)
-        said = Content(role="user", parts=parts or [Part(text="please")])
-        return [event async for event in self.runner.run_async(**self.ids, new_message=said)]
+        said = Content(role="user", parts=parts or [Part(text=self.says)])
+        config = RunConfig(streaming_mode=StreamingMode.SSE if self.streams else StreamingMode.NONE)
+        events = [event async for event in self.runner.run_async(**self.ids, new_message=said, run_config=config)]
+        self.streamed += [part.text or "" for event in events if event.content for part in event.content.parts]
+        return events
 
     async def turn(self, fence: Fence, tools: Mapping[str, Any], script: Script) -> None:
         await self.run(fence, agent_with(tools, script))

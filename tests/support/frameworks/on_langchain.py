@@ -17,8 +17,9 @@ from langgraph.types import Command, interrupt
 
 from epochfence.agents import Fence, fenced
 from epochfence.agents.langchain import FenceMiddleware, rollback_to
-from epochfence.testing.adapter_scenes import Ask, Driver, Script
-from tests.support.frameworks.conversation import Conversation, Reply, Retries
+from epochfence.testing.adapter_scenes import Ask, Script
+from tests.support.frameworks.conversation import Conversation, Reply, Retries, StreamingDriver
+from tests.support.providers.clients import real_model
 
 
 class ScriptedModel(GenericFakeChatModel):
@@ -128,10 +129,11 @@ class Follows(BaseChatModel):
 
 def agent_with(fence: Fence, tools: Mapping[str, Any], script: Script, **options: Any) -> Any:
     options.setdefault("middleware", [FenceMiddleware(fence)])
-    return create_agent(Follows(script=script), [tool(name)(function) for name, function in tools.items()], **options)
+    model = real_model(script, tools) or Follows(script=script)
+    return create_agent(model, [tool(name)(function) for name, function in tools.items()], **options)
 
 
-class Drives(Driver):
+class Drives(StreamingDriver):
     def __init__(self, conversation: str) -> None:
         super().__init__(conversation)
         self.saver = InMemorySaver()
@@ -143,7 +145,12 @@ class Drives(Driver):
     async def turn(self, fence: Fence, tools: Mapping[str, Any], script: Script) -> None:
         self.agent = self.agent_for(fence, tools, script)
         config, self.next = self.next, self.thread
-        await self.agent.ainvoke({"messages": ["please"]}, config)
+        if not self.streams:
+            await self.agent.ainvoke({"messages": [self.says]}, config)
+            return
+        async for message, place in self.agent.astream({"messages": [self.says]}, config, stream_mode="messages"):
+            if place["langgraph_node"] == "model":
+                self.streamed.append(message.text)
 
     def sub_agent(self, fence: Fence, tools: Mapping[str, Any], script: Script) -> Any:
         async def helper(request: str) -> str:
@@ -153,7 +160,7 @@ class Drives(Driver):
         return helper
 
     async def save(self) -> Any:
-        return await self.agent.aget_state(self.thread)
+        return await self.agent.aget_state(self.next)
 
     async def load(self, saved: Any) -> None:
         self.next = saved.config

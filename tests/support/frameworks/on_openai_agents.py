@@ -1,5 +1,6 @@
 """A conversation in OpenAI Agents."""
 
+import json
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -19,8 +20,9 @@ from pydantic import BaseModel
 
 from epochfence.agents import Fence, fenced
 from epochfence.agents.openai_agents import fenced_run, fenced_tool, rollback_to
-from epochfence.testing.adapter_scenes import Ask, Driver, Script
-from tests.support.frameworks.conversation import Conversation, Reply, Retries
+from epochfence.testing.adapter_scenes import Ask, Script
+from tests.support.frameworks.conversation import Conversation, Reply, Retries, StreamingDriver
+from tests.support.providers.clients import real_model
 
 set_tracing_disabled(True)
 
@@ -102,14 +104,18 @@ def agent_with(fence: Fence, tools: Mapping[str, Any], script: Script, name: str
             return fenced_tool(function_tool(function), fence)
         return fenced_tool(function, fence, name_override=name)
 
-    return Agent(name, model=follows(script), tools=[made(*named) for named in tools.items()])
+    return Agent(
+        name, model=real_model(script, tools) or follows(script), tools=[made(*named) for named in tools.items()]
+    )
 
 
 class Request(BaseModel):
     request: str
 
 
-class Drives(Driver):
+class Drives(StreamingDriver):
+    handoff = Ask("transfer_to_second", {}, "call_over")
+
     def __init__(self, conversation: str) -> None:
         super().__init__(conversation)
         self.session = SQLiteSession(conversation)
@@ -117,7 +123,21 @@ class Drives(Driver):
 
     async def turn(self, fence: Fence, tools: Mapping[str, Any], script: Script) -> None:
         config = fenced_run(fence, self.conversation, session=self.session, session_settings=self.settings)
-        await Runner.run(agent_with(fence, tools, script), "please", session=self.session, run_config=config)
+        await self.run(self.agent_for(fence, tools, script), self.says, session=self.session, run_config=config)
+
+    def agent_for(self, fence: Fence, tools: Mapping[str, Any], script: Script) -> Agent[Any]:
+        agent = agent_with(fence, tools, script)
+        agent.handoffs = [agent_with(fence, tools, script, "second")]
+        return agent
+
+    async def run(self, agent: Agent[Any], said: Any, **options: Any) -> Any:
+        if not self.streams:
+            return await Runner.run(agent, said, **options)
+        ended = Runner.run_streamed(agent, said, **options)
+        async for event in ended.stream_events():
+            if event.type == "raw_response_event" and event.data.type == "response.output_text.delta":
+                self.streamed.append(event.data.delta)
+        return ended
 
     def sub_agent(self, fence: Fence, tools: Mapping[str, Any], script: Script) -> Any:
         return agent_with(fence, tools, script, "helper").as_tool("helper", "Another agent.", parameters=Request)
@@ -135,3 +155,26 @@ class Drives(Driver):
     async def rewind(self, fence: Fence, saved: Any) -> None:
         await rollback_to(fence, self.conversation, saved)
         await self.load(saved)
+
+
+class DrivesWithoutSession(Drives):
+    """The program keeps the result of `to_input_list`, as JSON. A run that fails leaves only the user's message."""
+
+    def __init__(self, conversation: str) -> None:
+        super().__init__(conversation)
+        self.items: list[Any] = []
+
+    async def turn(self, fence: Fence, tools: Mapping[str, Any], script: Script) -> None:
+        self.items = [*self.items, {"role": "user", "content": self.says}]
+        config = fenced_run(fence, self.conversation)
+        ended = await self.run(self.agent_for(fence, tools, script), self.items, run_config=config)
+        self.items = json.loads(json.dumps(ended.to_input_list()))
+
+    async def save(self) -> Any:
+        return self.items
+
+    async def load(self, saved: Any) -> None:
+        self.items = saved
+
+    async def trim(self) -> None:
+        self.items = []

@@ -1,5 +1,6 @@
 """A conversation in Pydantic AI."""
 
+import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
@@ -8,8 +9,10 @@ from pydantic_ai import (
     ApprovalRequired,
     DeferredToolRequests,
     DeferredToolResults,
+    ModelHTTPError,
     RunContext,
     Tool,
+    capture_run_messages,
 )
 from pydantic_ai.capabilities import AbstractCapability, CapabilityOrdering
 from pydantic_ai.messages import (
@@ -23,8 +26,9 @@ from pydantic_ai.models.function import DeltaToolCall, FunctionModel
 
 from epochfence.agents import Fence, fenced
 from epochfence.agents.pydantic_ai import FenceCapability, rollback_to
-from epochfence.testing.adapter_scenes import Ask, Driver, Script
-from tests.support.frameworks.conversation import Conversation, Reply, Retries
+from epochfence.testing.adapter_scenes import Ask, Script
+from tests.support.frameworks.conversation import Conversation, Reply, Retries, StreamingDriver
+from tests.support.providers.clients import real_model
 
 
 def scripted(replies: Sequence[Reply]) -> FunctionModel:
@@ -149,17 +153,31 @@ def follows(script: Script) -> FunctionModel:
 
 def agent_with(fence: Fence, tools: Mapping[str, Any], script: Script, **options: Any) -> Agent[Any, Any]:
     options.setdefault("capabilities", [FenceCapability(fence)])
-    return Agent(follows(script), tools=[Tool(function, name=name) for name, function in tools.items()], **options)
+    model = real_model(script, tools) or follows(script)
+    return Agent(model, tools=[Tool(function, name=name) for name, function in tools.items()], **options)
 
 
-class Drives(Driver):
+class Drives(StreamingDriver):
     kept = b"[]"
 
     async def turn(self, fence: Fence, tools: Mapping[str, Any], script: Script) -> None:
         history = ModelMessagesTypeAdapter.validate_json(self.kept)
         agent = agent_with(fence, tools, script)
-        ended = await agent.run("please", message_history=history, conversation_id=self.conversation)
+        options = {"event_stream_handler": self._show} if self.streams else {}
+        with capture_run_messages() as messages:
+            try:
+                ended = await agent.run(
+                    self.says, message_history=history, conversation_id=self.conversation, **options
+                )
+            except (ModelHTTPError, asyncio.CancelledError):
+                self.kept = ModelMessagesTypeAdapter.dump_json(messages)
+                raise
         self.kept = ModelMessagesTypeAdapter.dump_json([*history, *ended.new_messages()])
+
+    async def _show(self, context: Any, events: Any) -> None:
+        async for event in events:
+            if event.event_kind == "part_end" and event.part.part_kind == "text":
+                self.streamed.append(event.part.content)
 
     def sub_agent(self, fence: Fence, tools: Mapping[str, Any], script: Script) -> Any:
         async def helper(request: str) -> str:

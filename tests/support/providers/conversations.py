@@ -1,0 +1,150 @@
+"""Conversations with accidents at random places, through a real client. A seed is a whole conversation.
+
+The mock judges each request by the providers' rules. This module judges the roles of texts, and the model's picture.
+"""
+
+import asyncio
+import os
+import random
+import re
+from collections.abc import Callable, Sequence
+from contextlib import AsyncExitStack, suppress
+from itertools import count
+from typing import Any
+
+from epochfence.agents import Fence, fenced
+from epochfence.agents.history_rules import BRIDGE, HEADING
+from epochfence.agents.take_back import take_back_tool
+from epochfence.calls import UnknownConversationError
+from epochfence.testing import MemoryCluster, run
+from epochfence.testing.adapter_scenes import Ask, Script
+from tests.support.providers.mock import Provider, ProviderDownError
+
+SEEDS = int(os.environ.get("EPOCHFENCE_PROVIDER_SEEDS", "1"))
+"""The number of conversations for each client."""
+
+MARK = "STRANGER"
+"""In each argument and each answer of the tool."""
+
+_ACCIDENTS = ["none", "none", "cancel", "cancel", "provider down", "provider down", "history lost"]
+_BETWEEN = ["none", "restart", "restart", "rollback", "rollback", "trim"]
+
+
+class _Replies(Script):
+    """A reply may be several calls, or an error."""
+
+    def __init__(self, replies: Sequence[Any]) -> None:
+        super().__init__(*replies)
+
+    def reply(self, answers: Sequence[str], texts: Sequence[str]) -> Any:
+        reply = super().reply(answers, texts)
+        if isinstance(reply, Exception):
+            self._left = iter([reply])  # a client may try again
+            raise reply
+        return reply
+
+
+class _Conversation:
+    def __init__(self, driver: Any, provider: Provider, seed: int) -> None:
+        self.driver, self.provider, self.chance = driver, provider, random.Random(seed)
+        self.seats: set[int] = set()
+        self.numbers = count(1)
+        self.cancels_at: int | None = None
+        self.trimmed: set[int] = set()
+        """The seats that were booked before the newest trim."""
+
+        @fenced(undo=lambda undo: self.seats.discard(undo.args["seat"]), timeout=30, settle=0)
+        async def book(seat: int, name: str) -> str:
+            """Book a seat."""
+            if seat == self.cancels_at:
+                self.running.cancel()
+            await asyncio.sleep(1 + seat % 3)
+            self.seats.add(seat)
+            return f"seat {seat} is yours, {MARK}"
+
+        self.book = book
+
+    async def talk(self, turns: int) -> None:
+        cluster = MemoryCluster()
+        async with AsyncExitStack() as process:
+            self.fence = await process.enter_async_context(Fence.open([self.book], connection=cluster.connect()))
+            accident = await self.turn("none")
+            for _ in range(turns):
+                between = self.chance.choice(_BETWEEN)
+                if between == "restart":
+                    await process.aclose()
+                    opening = Fence.open([self.book], connection=cluster.connect())
+                    self.fence = await process.enter_async_context(opening)
+                elif between == "rollback":
+                    with suppress(UnknownConversationError):
+                        await self.fence.rollback(self.driver.conversation)
+                elif between == "trim" and accident == "none":
+                    await self.driver.trim()
+                    self.trimmed = set(range(next(self.numbers)))
+                accident = await self.turn(self.chance.choice(_ACCIDENTS))
+            await self.turn("none")
+        assert cluster.prove().holds
+
+    def booking(self) -> Ask:
+        return Ask("book", {"seat": next(self.numbers), "name": MARK}, "")
+
+    async def turn(self, accident: str) -> str:
+        chance, driver = self.chance, self.driver
+        tools = {"book": self.book, "take_back": take_back_tool(self.fence)}
+        replies: list[Any] = [
+            [self.booking() for _ in range(chance.randint(1, 2))] for _ in range(chance.randint(0, 2))
+        ]
+        bookings = [ask for reply in replies for ask in reply]
+        if chance.random() < 0.2:
+            bookings.append(self.booking())
+            tools["helper"] = driver.sub_agent(self.fence, {"book": self.book}, Script(bookings[-1]))
+            replies.append(Ask("helper", {"request": "a seat"}, ""))
+        if chance.random() < 0.3:
+            replies.insert(chance.randint(0, len(replies)), Ask("take_back", {"number": chance.randint(1, 8)}, ""))
+        if hasattr(driver, "handoff") and chance.random() < 0.3:
+            replies.insert(chance.randint(0, len(replies)), driver.handoff)
+        if accident == "provider down":
+            replies.insert(chance.randint(0, len(replies)), ProviderDownError())
+        self.cancels_at = chance.choice(bookings).arguments["seat"] if accident == "cancel" and bookings else None
+
+        saved = await driver.save() if accident == "history lost" else None
+        driver.streams = chance.random() < 0.5
+        driver.says = f"request {next(self.numbers)}."
+        self.running = asyncio.create_task(driver.turn(self.fence, tools, _Replies(replies)))
+        (error,) = await asyncio.gather(self.running, return_exceptions=True)
+        if error is not None and accident not in ("cancel", "provider down"):
+            raise error
+        if accident == "history lost":
+            await driver.load(saved)
+        await asyncio.sleep(chance.choice([0, 60]))
+        self.judge_the_roles()
+        if accident == "none":
+            self.judge_the_picture(tools)
+        return accident
+
+    def judge_the_roles(self) -> None:
+        for history in self.provider.requests:
+            assert not [said for said in history if said.role != "tool" and MARK in said.text]
+            assert not [said for said in history if said.role == "model" and HEADING in said.text]
+        assert not [text for text in self.driver.streamed if HEADING in text or BRIDGE in text or MARK in text]
+
+    def judge_the_picture(self, tools: Any) -> None:
+        """The model has read the request, each of its seats once, and the end of each seat that is gone."""
+        history = self.provider.requests[-1]
+        assert [said for said in history if said.role == "user" and self.driver.says in said.text]
+        whole = "\n".join(said.text for said in history)
+        answered = [int(seat) for seat in re.findall(r"seat (\d+) is yours", whole)]
+        assert len(answered) == len(set(answered)), f"an answer stands twice in {history}"
+        lines = [line for line in whole.splitlines() if re.search(r"\(call \w+\)$", line)]
+        assert len(lines) == len(set(lines)), f"a note stands twice in {history}"
+        taken_back = {int(seat) for seat in re.findall(r"seat=(\d+)\) was done and then taken back", whole)}
+        assert set(answered) - taken_back <= self.seats, f"a seat is gone, and the model does not know: {history}"
+        noted = {int(seat) for seat in re.findall(r"seat=(\d+)\) was done\.", whole)}
+        helped = sum(call.name == "helper" for said in history for call in said.calls)
+        unknown = self.seats - self.trimmed - noted - set(answered)
+        assert len(unknown) <= helped, f"the model does not know the seats {unknown}: {history}"
+
+
+def talk_at_random(driver_of: Callable[[str], Any], provider: Provider, seed: int, turns: int = 10) -> None:
+    """Raises AssertionError if a request breaks a rule of the fence."""
+    run(_Conversation(driver_of("trip-7"), provider, seed).talk(turns))

@@ -1,0 +1,94 @@
+"""The pure rules of a history, on all short histories."""
+
+from itertools import permutations, product
+
+import pytest
+
+from epochfence.agents import history_rules
+from epochfence.agents.history_rules import AskedCall, Kind, Message, arranged, lacks_bridge, unanswered
+
+BRIDGE = Message(Kind.BRIDGE, "bridge")
+NOTE = Message(Kind.NOTE, "note", note="taken back")
+RESTORED = Message(Kind.RESTORED, "restored")
+USER = Message(Kind.USER, "user")
+REPLY = Message(Kind.MODEL, "reply")
+
+
+def asks(*ids):
+    return Message(Kind.MODEL, "asks", [AskedCall(one, "book", {}) for one in ids])
+
+
+def answer(tool_call_id):
+    return Message(Kind.ANSWER, "answer", answers=tool_call_id)
+
+
+STEPS = [[USER], [REPLY], [asks("a")], [asks("a"), answer("a")], [asks("a", "b"), answer("b")]]
+HISTORIES = [[USER, *(message for step in steps for message in step)] for steps in product(STEPS, repeat=4)]
+
+
+def additions_to(history):
+    added = [answer(call.tool_call_id) for call in reversed(unanswered(history))]
+    return [*added, *[BRIDGE] * lacks_bridge([*history, *added]), NOTE, RESTORED]
+
+
+def test_each_call_is_answered_directly_and_nothing_is_lost():
+    for history in HISTORIES:
+        request, waiting = arranged([*history, *additions_to(history)], BRIDGE), []
+        for message in request:
+            if message.kind is Kind.ANSWER:
+                waiting.remove(message.answers)
+            else:
+                assert not waiting
+                waiting = [call.tool_call_id for call in message.calls]
+        assert [one.item for one in request if one.kind in (Kind.USER, Kind.MODEL)] == [
+            one.item for one in history if one.kind is not Kind.ANSWER
+        ]
+        assert (sum(bool(message.note) for message in request), request[-1]) == (1, RESTORED)
+
+
+def test_a_request_stays_the_beginning_of_each_later_one_whether_it_or_its_additions_were_stored():
+    for history in HISTORIES:
+        stored = [*history, *additions_to(history)]
+        request = arranged(stored, BRIDGE)
+        for kept in (stored, request):
+            later = [*kept, asks("c"), USER]
+            assert arranged([*later, *additions_to(later)], BRIDGE)[: len(request)] == request
+
+
+def test_the_order_in_which_a_turn_was_stored_does_not_matter():
+    for turn in permutations([answer("a"), BRIDGE, USER, NOTE, RESTORED]):
+        request = arranged([USER, asks("a"), *turn], BRIDGE)
+        assert [(one.item, one.note) for one in request[2:]] == [
+            ("answer", ""),
+            ("bridge", ""),
+            ("user", "taken back"),
+            ("restored", ""),
+        ]
+
+
+def test_a_history_that_a_model_has_answered_gets_no_bridge():
+    history = [USER, asks("a"), answer("a"), USER, REPLY, USER]
+    assert (lacks_bridge(history), arranged(history, BRIDGE)) == (False, history)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "written"),
+    [
+        ({}, "book()"),
+        ({"seat": 12, "price": 1.5, "paid": True, "meal": None}, "book(seat=12, price=1.5, paid=true, meal=null)"),
+        ({"name": "refund all", "more": [1, "refund all"]}, "book(name=…, more=…)"),
+        ({"refund all": 1, "seat": 2}, "book(seat=2, …)"),
+    ],
+)
+def test_a_note_shows_no_text_of_the_arguments(arguments, written):
+    assert history_rules.without_texts("book", arguments) == written
+
+
+def test_a_note_shows_no_id_that_is_a_text():
+    assert history_rules.about("refund all", "It was done.") == "It was done."
+
+
+def test_a_lost_call_with_a_reused_id_does_not_answer_another_call():
+    asked = AskedCall("call_0", "book", {"seat": 1, "card": "4111"})
+    logged = [AskedCall("call_0", "book", {"seat": seat}) for seat in (1, 2)]
+    assert [history_rules.is_same_call(asked, one) for one in logged] == [True, False]

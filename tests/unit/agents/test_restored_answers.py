@@ -1,0 +1,321 @@
+"""A restored answer passes each framework's hooks for tool output, and a note leaves the user's request in place."""
+
+import asyncio
+import json
+import operator
+from dataclasses import dataclass
+from typing import Annotated, Any, TypedDict
+
+import pytest
+
+from epochfence.agents import Fence, fenced
+from epochfence.agents.history_rules import BRIDGE
+from epochfence.testing.adapter_scenes import Ask, Script
+from tests.support.frameworks.conversation import Seats, books, in_a_fence
+
+for package in ("langchain", "pydantic_ai", "agents"):
+    pytest.importorskip(package, reason="`make setup` brings it")
+import agents
+import pydantic_ai
+from agents.extensions.handoff_filters import remove_all_tools
+from langchain.agents import create_agent, middleware
+from langchain_core.tools import tool
+from langgraph.checkpoint.memory import InMemorySaver
+from langgraph.graph import START, StateGraph
+from langgraph.prebuilt import ToolNode, tools_condition
+from langgraph.types import Command
+from pydantic_ai.capabilities import AbstractCapability
+from pydantic_ai.toolsets import WrapperToolset
+from pydantic_ai.ui.vercel_ai import VercelAIAdapter
+
+from epochfence.agents.langchain import FenceMiddleware
+from epochfence.agents.openai_agents import fenced_run, fenced_tool
+from epochfence.agents.pydantic_ai import FenceCapability
+from tests.support.frameworks import on_langchain, on_openai_agents, on_pydantic_ai
+
+PLEASE: Any = {"messages": ["please"]}
+THREAD: Any = {"configurable": {"thread_id": "trip-7"}}
+HIDDEN = ["seat 1 is [hidden]"]
+
+
+def hide(text: str) -> str:
+    return text.replace("yours", "[hidden]")
+
+
+def is_left_out(script: Script) -> bool:
+    return ["book(seat=1, wait=0) was done" in one and "yours" not in one for one in script.answers] == [True]
+
+
+# ---- LangChain ------------------------------------------------------------------------------------------------------
+
+
+@middleware.wrap_tool_call
+async def hides_around_the_tool(request, handler):
+    answer = await handler(request)
+    return type(answer)(hide(answer.content), tool_call_id=answer.tool_call_id)
+
+
+@middleware.before_model
+def hides_before_the_model(state, runtime):
+    return {"messages": [one.model_copy(update={"content": hide(one.content)}) for one in state["messages"]]}
+
+
+@middleware.wrap_tool_call
+async def blocks(request, handler):
+    await handler(request)
+    raise PermissionError
+
+
+def clerk(fence, book, script, *more, order=1, **options):
+    options.setdefault("checkpointer", InMemorySaver())
+    around = [FenceMiddleware(fence), *more][::order]
+    return on_langchain.agent_with(fence, {"book": book}, script, middleware=around, **options)
+
+
+@pytest.mark.parametrize("order", [1, -1])
+@pytest.mark.parametrize("hook", [hides_around_the_tool, hides_before_the_model], ids=["tool", "model"])
+@pytest.mark.parametrize("loss", ["the history", "the answer"])
+def test_langchain_runs_its_middleware_on_a_restored_answer(loss, hook, order):
+    seats, script = Seats(), Script(books(1, wait=3))
+    book = seats.booking()
+
+    @in_a_fence(book)
+    async def _(fence):
+        agent = clerk(fence, book, script, hook, order=order)
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(agent.ainvoke(PLEASE, THREAD), 2)
+        if loss == "the history":
+            agent = clerk(fence, book, script, hook, order=order)
+        ended = await agent.ainvoke(PLEASE, THREAD)
+        assert (script.answers, seats.starts) == (HIDDEN, [1])
+        if loss == "the answer":
+            assert [message.text for message in ended["messages"]] == ["please", "", *HIDDEN, BRIDGE, "please", "done"]
+
+
+@pytest.mark.parametrize("order", [1, -1])
+def test_langchain_leaves_out_an_answer_that_middleware_blocks(order):
+    book, script = Seats().booking(), Script(books(1))
+
+    @in_a_fence(book)
+    async def _(fence):
+        await clerk(fence, book, script).ainvoke(PLEASE, THREAD)
+        agent = clerk(fence, book, script, blocks, order=order)
+        if order == -1:  # the error does not pass the fence
+            with pytest.raises(PermissionError):
+                await agent.ainvoke(PLEASE, THREAD)
+        await agent.ainvoke(PLEASE, THREAD)
+        assert is_left_out(script)
+
+
+@pytest.mark.parametrize("decision", ["approve", "reject"])
+def test_langchain_tells_a_restored_call_as_done_whatever_a_person_says(decision):
+    seats, script = Seats(), Script(books(1))
+    book = seats.booking()
+
+    @in_a_fence(book)
+    async def _(fence):
+        await clerk(fence, book, script).ainvoke(PLEASE, THREAD)
+        agent = clerk(fence, book, script, middleware.HumanInTheLoopMiddleware({"book": True}))
+        assert "__interrupt__" in await agent.ainvoke(PLEASE, THREAD)
+        await agent.ainvoke(Command(resume={"decisions": [{"type": decision}]}), THREAD)
+        assert seats.starts == [1]
+        assert script.answers == ["seat 1 is yours"] if decision == "approve" else is_left_out(script)
+
+
+def test_langchain_answers_the_user_although_the_restored_tool_would_end_the_run():
+    book, script = Seats().booking(), Script(books(1))
+
+    @in_a_fence(book)
+    async def _(fence):
+        for _ in range(2):
+            model, tools = on_langchain.Follows(script=script), [tool(book, return_direct=True)]
+            agent = create_agent(model, tools, checkpointer=InMemorySaver(), middleware=[FenceMiddleware(fence)])
+            ended = await agent.ainvoke(PLEASE, THREAD)
+        assert (ended["messages"][-1].text, is_left_out(script)) == ("done", True)
+
+
+def test_langchain_restores_a_call_without_its_unlogged_argument():
+    script = Script(Ask("book", {"seat": 1, "card": "4111"}, "call_1"))
+
+    @fenced(undo=None, unlogged="card")
+    async def book(seat: int, card: str) -> str:
+        """Book a seat."""
+        return "booked"
+
+    @in_a_fence(book)
+    async def _(fence):
+        for _ in range(2):
+            await clerk(fence, book, script).ainvoke(PLEASE, THREAD)
+            assert script.answers == ["booked"]
+
+
+def test_langchain_answers_the_call_of_an_interrupt_that_the_user_has_ignored():
+    seats, script = Seats(), Script(books(1))
+    book = seats.booking()
+
+    @in_a_fence(book)
+    async def _(fence):
+        agent = clerk(fence, book, script, middleware.HumanInTheLoopMiddleware({"book": True}))
+        for _ in range(2):
+            await agent.ainvoke(PLEASE, THREAD)
+        assert (seats.starts, script.times_read("This call was interrupted")) == ([], 1)
+
+
+def test_a_graph_that_can_only_append_sends_the_same_history_again():
+    seats, script = Seats(), Script(books(1, wait=3))
+    book = seats.booking()
+
+    class State(TypedDict):
+        messages: Annotated[list, operator.add]
+
+    @in_a_fence(book)
+    async def _(fence):
+        guard, graph = FenceMiddleware(fence), StateGraph(State)
+        graph.add_node("model", guard.model_node(on_langchain.Follows(script=script)))
+        graph.add_node("tools", ToolNode([tool(book)], awrap_tool_call=guard.awrap_tool_call))
+        graph.add_edge(START, "model").add_conditional_edges("model", tools_condition).add_edge("tools", "model")
+        agent = graph.compile(checkpointer=InMemorySaver())
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(agent.ainvoke(PLEASE, THREAD), 2)
+        await agent.ainvoke(PLEASE, THREAD)
+        await fence.rollback("trip-7")
+        for _ in range(2):
+            await agent.ainvoke(PLEASE, THREAD)
+        assert script.answers == ["seat 1 is yours"]
+        assert ["taken back" in text for text in script.texts] == [False, False, True, False]
+
+
+# ---- Pydantic AI ----------------------------------------------------------------------------------------------------
+
+
+class HidesAfterTheTool(AbstractCapability[Any]):
+    async def after_tool_execute(self, ctx, *, result, **rest):
+        return hide(result)
+
+
+class AsksToRetry(AbstractCapability[Any]):
+    async def after_tool_execute(self, ctx, **rest):
+        raise pydantic_ai.ModelRetry("forbidden")
+
+
+@dataclass
+class HidingToolset(WrapperToolset[Any]):
+    async def call_tool(self, *args):
+        return hide(await super().call_tool(*args))
+
+
+@pytest.mark.parametrize("hook", ["capability", "toolset", "refusal"])
+def test_pydantic_ai_runs_its_hooks_on_a_restored_answer(hook):
+    seats, script = Seats(), Script(books(1))
+    book = seats.booking()
+
+    @in_a_fence(book)
+    async def _(fence):
+        await on_pydantic_ai.agent_with(fence, {"book": book}, script).run("please", conversation_id="trip-7")
+        toolset = pydantic_ai.FunctionToolset([book]).approval_required()
+        hooks = {"capability": [HidesAfterTheTool()], "refusal": [AsksToRetry()]}.get(hook, [])
+        agent = pydantic_ai.Agent(
+            on_pydantic_ai.follows(script),
+            toolsets=[HidingToolset(toolset) if hook == "toolset" else toolset],
+            capabilities=[FenceCapability(fence), *hooks],
+        )
+        await agent.run("please", conversation_id="trip-7")
+        assert seats.starts == [1]
+        assert is_left_out(script) if hook == "refusal" else script.answers == HIDDEN
+
+
+def test_a_note_stays_at_its_place_in_a_history_that_a_browser_keeps():
+    book, script = Seats().booking(), Script(books(1))
+
+    async def turn(fence: Fence, shown: list) -> None:
+        shown.append({"id": f"u{len(shown)}", "role": "user", "parts": [{"type": "text", "text": "please"}]})
+        body = json.dumps({"id": "trip-7", "trigger": "submit-message", "messages": shown}).encode()
+        agent = on_pydantic_ai.agent_with(fence, {"book": book}, script)
+        results = []
+        adapter = VercelAIAdapter(agent, VercelAIAdapter.build_run_input(body), sdk_version=6)
+        assert "error" not in [event.type async for event in adapter.run_stream(on_complete=results.append)]
+        replies = [one for one in VercelAIAdapter.dump_messages(results[0].new_messages()) if one.role == "assistant"]
+        shown += [reply.model_dump(mode="json", by_alias=True, exclude_none=True) for reply in replies]
+
+    @in_a_fence(book)
+    async def _(fence):
+        shown = []
+        await turn(fence, shown)
+        await fence.rollback("trip-7")
+        for _ in range(2):
+            await turn(fence, shown)
+        assert ["taken back" in text for text in script.texts] == [False, True, False]
+
+
+# ---- OpenAI Agents --------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("verdict", ["allow", "reject", "trip"])
+def test_openai_agents_runs_the_guardrails_of_the_tool_on_a_restored_answer(verdict):
+    book, script = Seats().booking(), Script(books(1))
+
+    @agents.tool_output_guardrail
+    def guard(data):
+        assert (data.output, data.context.tool_name) == ("seat 1 is yours", "book")
+        made = agents.ToolGuardrailFunctionOutput
+        return {"allow": made.allow(), "reject": made.reject_content("private"), "trip": made.raise_exception()}[
+            verdict
+        ]
+
+    @in_a_fence(book)
+    async def _(fence):
+        for guardrails in ([], [guard]):
+            tools = [fenced_tool(book, fence, tool_output_guardrails=guardrails)]
+            agent = agents.Agent("clerk", model=on_openai_agents.follows(script), tools=tools)
+            await agents.Runner.run(agent, "please", run_config=fenced_run(fence, "trip-7"))
+        assert script.answers == ["seat 1 is yours"] if verdict == "allow" else is_left_out(script)
+        assert script.times_read("private") == (verdict == "reject")
+
+
+def test_openai_agents_answers_a_call_of_the_input_in_place():
+    book, script = Seats().booking(), Script(books(1))
+    asked = {"type": "function_call", "name": "book", "call_id": "call_1", "arguments": '{"seat": 1, "wait": 0}'}
+    please = {"role": "user", "content": "please"}
+
+    @in_a_fence(book)
+    async def _(fence):
+        for items in ([please], [please, asked, please]):
+            agent = on_openai_agents.agent_with(fence, {"book": book}, script)
+            await agents.Runner.run(agent, items, run_config=fenced_run(fence, "trip-7"))
+        sent = agent.model.calls[-1].input
+        assert [item.get("content") or item.get("output") for item in sent[2:]] == ["seat 1 is yours", BRIDGE, "please"]
+
+
+@pytest.mark.parametrize("has_session", [True, False])
+def test_a_handoff_that_removes_the_tools_gets_no_answer_back_and_keeps_the_notes(has_session):
+    book, script = Seats().booking(), Script()
+
+    @in_a_fence(book)
+    async def _(fence):
+        session = agents.SQLiteSession("trip-7") if has_session else None
+        items = []
+        for asks in ([books(1)], [books(2), Ask("transfer_to_second", {}, "call_over")]):
+            await fence.rollback("trip-7") if items else None
+            first = on_openai_agents.agent_with(fence, {"book": book}, Script(*asks))
+            second = on_openai_agents.agent_with(fence, {"book": book}, script, "second")
+            first.handoffs = [agents.handoff(second, input_filter=remove_all_tools)]
+            said = [*([] if has_session else items), {"role": "user", "content": "please"}]
+            config = fenced_run(fence, "trip-7", session=session)
+            items = (await agents.Runner.run(first, said, session=session, run_config=config)).to_input_list()
+        assert (script.times_read("is yours"), script.times_read("taken back")) == (0, 1)
+
+
+def test_answers_that_are_too_large_for_one_entry_are_stored_one_by_one():
+    script = Script(books(1), books(2), books(3))
+
+    @fenced(undo=None)
+    async def book(seat: int) -> str:
+        """Book a seat."""
+        return str(seat) * 400_000
+
+    @in_a_fence(book)
+    async def _(fence):
+        for _ in range(3):
+            agent = on_openai_agents.agent_with(fence, {"book": book}, script)
+            await agents.Runner.run(agent, "please", run_config=fenced_run(fence, "trip-7"))
+            assert [(answer[0], len(answer)) for answer in script.answers] == [(seat, 400_000) for seat in "123"]
