@@ -50,7 +50,7 @@ google-adk: $(GOOGLE_ADK)/.installed
 $(GOOGLE_ADK)/.installed: $(INSTALLED)
 	@echo "installing Google's ADK into $(GOOGLE_ADK)"
 	@$(PYTHON) -m venv --clear --without-pip $(GOOGLE_ADK)
-	@EPOCHFENCE_COMPILE=0 $(INSTALL_FOR_ADK) --editable '.[google-adk]' pytest pytest-timeout
+	@EPOCHFENCE_COMPILE=0 $(INSTALL_FOR_ADK) --editable '.[google-adk]' litellm pytest pytest-timeout
 	@touch $@
 
 compiled: $(COMPILED)/.made ## Compile the hot path to machine code: a minute
@@ -102,6 +102,7 @@ explore: setup ## Explore more orders of events than `make test-all`: about 40 m
 	@$(BIN)/python -m tests.support.replicas.holds
 	@$(BIN)/epochfence explore --seal
 	@$(BIN)/python -m tests.support.replicas
+	@$(BIN)/python -m tests.support.replicas.finishing
 
 seeds: setup ## Simulate whole runs with random faults: 5,000 runs in some minutes (SEEDS=100)
 	@$(BIN)/python -m tests.support.seeded --seeds $(or $(SEEDS),5000)

@@ -151,9 +151,13 @@ class Entering:
 
     async def _find_equal_call(self, requested: CallRequested, head: Head | None) -> None:
         conversation = self._request.conversation
-        if conversation is not None and head is not None:
-            equal_calls = self._services.equal_calls
-            self.equal_call = await equal_calls.to_follow(conversation, head, requested, self._tool, self._replaces)
+        if conversation is None or head is None:
+            return
+        equal_calls = self._services.equal_calls
+        equal_call = await equal_calls.to_follow(conversation, head, requested, self._tool, self._replaces)
+        # The entries travel beside the ToolCall, so the request may have gone on to another call meanwhile.
+        if requested.first_id == self._identity.first_id:
+            self.equal_call = equal_call
 
     async def _read_newest_run(self) -> None:
         """The log may have forgotten a key's first run, and still know a later one."""

@@ -115,7 +115,9 @@ class Opening:
             return known(await call_run.open(tool_call, None, idempotent=False))
         function = partial(single_try.run_tool, services, request, self._entering, run, free)
         starts_again = request.tool.idempotent and not request.resources and run.call_id not in services.unfinished.runs
-        return known(await call_run.open(tool_call, function, idempotent=starts_again))
+        state = known(await call_run.open(tool_call, function, idempotent=starts_again))
+        run.is_second_start = starts_again and isinstance(state, Permit) and not state.opened_here
+        return state
 
     def _begin(self, run: Run, state: Opened) -> None:
         run.opened(state.incarnation, self._lineage)

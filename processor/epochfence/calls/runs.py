@@ -84,6 +84,8 @@ class Run:
         """Set for a transaction whose block is over. It takes no new inner calls."""
         self.has_lost_caller = False
         """Set for a finishing call whose caller is cancelled."""
+        self.is_second_start = False
+        """Whether an idempotent tool may have started for this call before. Its phase says nothing about that start."""
         self.is_later_run = False
         """Whether an earlier run of the call had inner calls of its own, which were undone."""
         self.incarnation = -1

@@ -28,6 +28,10 @@ log = Log()
 _LONGEST_PAUSE_S = 1.0
 
 
+class SecondStartRefusedError(EpochfenceError):
+    """The second start of an idempotent tool has had no effect. The first start may have one, so the doubt stays."""
+
+
 async def run_tool(
     services: Services, request: Request, entering: Entering, run: Run, free: list[Free], given: ToolRun
 ) -> bytes:
@@ -42,6 +46,10 @@ async def run_tool(
             with spans.span("late answer", run.tool.name, call_id=run.call_id):
                 return answer
         return answer
+    except NoEffect as refusal:
+        if run.is_second_start:
+            raise SecondStartRefusedError from refusal
+        raise
     finally:
         if run.cancelling is not None:
             await asyncio.shield(run.cancelling)
@@ -51,6 +59,9 @@ async def _execute(services: Services, request: Request, call: RunningCall, befo
     try:
         answer = await _answer_of_tool_or_lookup(request, call, before)
     except NoEffect as refusal:
+        if call.run.is_second_start:
+            call.run.meets(Happened.RAISED)
+            raise
         await take_back_inner_calls(services, call.run, refusal)
         call.run.meets(Happened.REFUSED)
         raise

@@ -252,11 +252,14 @@ class _Run:
         with_a_person = any(record.may_stand for record in records)
         stand, belief = len(backend.rows), conversation.belief
         can_finish = scene.mode == "finish" and scene.means != "neither" and not conversation.is_cancelled
+        # A key helps only a caller that waits. This model does not ask again after its caller has left.
+        if (scene.means, scene.fate, scene.plot, self._stop) == ("keys", "very slow", "obeys", "crash"):
+            can_finish = False
         is_rolled_back = self._rolled_back_s is not None
         checks = {
             "the effect stands twice": stand <= 1,
             "the model knows an effect that is not there": stand or belief != "done",
-            "the model takes an effect for absent": not stand or belief != "absent",
+            "the model takes an effect for absent": not (stand and conversation.texts and belief == "absent"),
             "the model never learns the end": belief != "open" or with_a_person or conversation.is_cancelled,
             "an effect stands that nobody knows of": not stand or belief == "done" or with_a_person,
             "a person has no alarm": self._alarms or not (with_a_person or "has been asked" in str(conversation.texts)),

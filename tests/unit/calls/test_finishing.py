@@ -290,7 +290,7 @@ async def test_a_repeated_step_does_not_run_anew_if_the_model_has_made_the_call_
 # ---- equal calls --------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("options", [{}, {"undo": True}, {"resource": lambda args: "mailbox"}], ids=str)
+@pytest.mark.parametrize("options", [{}, {"undo": True}, {"resource": lambda args: "mailbox"}], ids=["", "undo", "resource"])
 @pytest.mark.parametrize("after_s", [0, 100], ids=["under way", "kept"])
 @scene
 async def test_an_equal_call_gets_the_answer_once_and_is_then_a_new_call(shop, options, after_s):
@@ -505,6 +505,18 @@ async def test_a_replica_without_a_caller_keeps_what_the_search_finds_and_sends_
     assert (len(office.requests), alarms, sorted(shop.states().values())) == (2, [], ["kept", "undone"])
     state = await fence._core.calls.log.state("step/trip%201/1/a/0")
     assert isinstance(state, KeptAnswer)
+
+
+@pytest.mark.parametrize("undo", [True, False])
+@scene
+async def test_without_finishing_the_refusal_of_a_second_start_says_nothing_about_the_first(shop, undo):
+    office = PostOffice(Fate(10, 1e9), REFUSED, takes_keys=True)
+    fence, send, _ = await opened(shop, office, undo=undo, in_doubt="undo")
+    await crash_after(shop, 1, office.tool(undo=undo, in_doubt="undo"), step=1)
+    told = await shop.ask(fence, send, 7, step=1)
+    await asyncio.sleep(LONG_S)
+    assert not told.is_without_effect
+    assert (len(office.mails), len(shop.for_a_person())) == ((0, 0) if undo else (1, 1))
 
 
 # ---- what the model learns ----------------------------------------------------------------------------------------

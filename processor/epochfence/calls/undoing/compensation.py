@@ -223,7 +223,9 @@ class Compensation:
         """The phase of the call's tool, if this process has run its only try."""
         own_run = self._services.unfinished.runs.get(self._run.call_id)
         has_several_tries = self._tries is not None and self._tries.begun > 1
-        return None if own_run is None or has_several_tries else own_run.phase
+        if own_run is None or own_run.is_second_start or has_several_tries:
+            return None
+        return own_run.phase
 
     def _may_be_forgotten(self) -> bool:
         """Whether a ledger of the call can have been forgotten. Then an empty one proves nothing."""

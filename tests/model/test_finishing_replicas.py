@@ -1,0 +1,34 @@
+"""Calls in doubt on two replicas. These tests try a part of the stops, and `make explore` tries all."""
+
+from unittest import mock
+
+import pytest
+
+from epochfence.calls.finishing import rules
+from tests.support.replicas.finishing import Scene, explore, scenes
+
+
+def wrong(runs):
+    return [str(played) for played in runs if played.wrong]
+
+
+@pytest.mark.parametrize("mode", ["finish", "undo"])
+def test_the_backend_holds_what_the_model_has_read(mode):
+    assert wrong(explore(scenes([mode])[::3], every=97)) == []
+
+
+@pytest.mark.parametrize(
+    "scene",
+    [
+        Scene("finish", "keys", False, "very slow", "insists"),
+        Scene("undo", "keys and search", True, "lost, then refused", "obeys"),
+    ],
+    ids=["an equal call takes over after a crash", "a second start is refused"],
+)
+def test_every_stop_of_a_scene(scene):
+    assert wrong(explore([scene])) == []
+
+
+def test_the_judge_notices_a_try_that_begins_while_a_request_can_land():
+    with mock.patch.object(rules, "quiet_ms", return_value=0):
+        assert wrong(explore([Scene("finish", "search", False, "answer lost", "obeys")], every=1_001))
