@@ -12,8 +12,10 @@ from epochfence.errors import UsageError
 from epochfence.testing import MemoryCluster
 from epochfence.testing.adapter_scenes import Ask, Script
 
-for package in ("langchain", "pydantic_ai", "agents", "fastmcp"):
-    pytest.importorskip(package, reason="`make setup` brings it")
+pytest.importorskip("langchain", reason="`make setup` brings it")
+pytest.importorskip("pydantic_ai", reason="`make setup` brings it")
+pytest.importorskip("agents", reason="`make setup` brings it")
+pytest.importorskip("fastmcp", reason="`make setup` brings it")
 import agents
 import fastmcp
 import httpx2

@@ -13,8 +13,9 @@ from epochfence.agents.history_rules import BRIDGE
 from epochfence.testing.adapter_scenes import Ask, Script
 from tests.support.frameworks.conversation import Seats, books, in_a_fence
 
-for package in ("langchain", "pydantic_ai", "agents"):
-    pytest.importorskip(package, reason="`make setup` brings it")
+pytest.importorskip("langchain", reason="`make setup` brings it")
+pytest.importorskip("pydantic_ai", reason="`make setup` brings it")
+pytest.importorskip("agents", reason="`make setup` brings it")
 import agents
 import pydantic_ai
 from agents.extensions.handoff_filters import remove_all_tools
