@@ -290,7 +290,9 @@ async def test_a_repeated_step_does_not_run_anew_if_the_model_has_made_the_call_
 # ---- equal calls --------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("options", [{}, {"undo": True}, {"resource": lambda args: "mailbox"}], ids=["", "undo", "resource"])
+@pytest.mark.parametrize(
+    "options", [{}, {"undo": True}, {"resource": lambda args: "mailbox"}], ids=["", "undo", "resource"]
+)
 @pytest.mark.parametrize("after_s", [0, 100], ids=["under way", "kept"])
 @scene
 async def test_an_equal_call_gets_the_answer_once_and_is_then_a_new_call(shop, options, after_s):
