@@ -63,7 +63,8 @@ def shown(command: Any) -> list[Any]:
 
 
 def row(parameter: Any) -> str:
-    return f"| `{written(parameter)}` | {meaning(parameter)} |"
+    name = written(parameter).replace("|", r"\|")
+    return f"| `{name}` | {meaning(parameter)} |"
 
 
 def table(rows: list[str]) -> list[str]:

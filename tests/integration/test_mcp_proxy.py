@@ -182,7 +182,8 @@ def test_an_undo_gets_the_part_of_meta_that_it_names_and_the_log_gets_no_more(tm
 def test_a_call_like_one_that_is_being_undone_waits_for_that(seats: Fence, client: Client) -> None:
     too_late(client, "book-seat", seat="again", take_when="again is taken")
     refused = words(client.call("book-seat", seat="again"))
-    assert refused.endswith("is not over yet. Nothing was done.")
+    assert "an earlier call on the same object is not over yet: the call " in refused
+    assert refused.endswith("Nothing was done.")
     seats.let("again is taken")
     until(lambda: "free again" in seats.done(), "the undo")
     until(lambda: "isError" not in client.call("book-seat", seat="again"), "its turn")

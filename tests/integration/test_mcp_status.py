@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from epochfence.mcp_proxy.authoring.drafts import FINISH
 from epochfence.mcp_proxy.config import read_config
 from tests.support.mcp_peers.mcp_client import Client, Fence, log_in_file, words
 from tests.support.processes.verbs import command_line, environment
@@ -76,7 +77,7 @@ def test_status_does_not_say_that_a_call_runs_or_is_being_undone_without_a_keepe
     assert all("start the client" in one["waits"] for one in calls)
 
 
-def test_observed_calls_complete_the_draft(tmp_path: Path) -> None:
+def test_observed_calls_complete_a_guess_that_a_person_can_make_active(tmp_path: Path) -> None:
     with Fence(tmp_path, "", **log_in_file(tmp_path)) as fence:
         assert "[tools.book]\nundo" not in fence.verb("check").stdout
         command = command_line("mcp", "serve", "--observe", str(fence.config))
@@ -84,6 +85,8 @@ def test_observed_calls_complete_the_draft(tmp_path: Path) -> None:
             assert "reference" in words(client.call("book", seat="1"))
         assert fence.held() == ["1"]
         assert fence.verb("check", "--apply").returncode == 0
+        drafted = fence.config.read_text("utf-8")
+        fence.config.write_text(drafted.replace("\n# undo", "\nundo").replace(FINISH, ""), "utf-8")
         with fence.client() as client:
             client.begin("book", seat="2", say_when="said")
             until(lambda: fence.held() == ["1", "2"], "the seat to be taken")
@@ -108,8 +111,9 @@ def test_observed_calls_complete_a_draft_that_is_in_the_config(tmp_path: Path) -
         with Client(command_line("mcp", "serve", "--observe", str(fence.config)), **fence.variables) as client:
             client.call("book", seat="1")
         shown = fence.verb("check").stdout
-        assert read_config(fence.config).tools["book"].undo is None
+        guess = '# undo = "cancel_booking"'
+        assert (guess in shown, guess in fence.config.read_text("utf-8")) == (True, False)
         fence.verb("check", "--apply")
-        assert read_config(fence.config).tools["book"].undo == "cancel_booking"
-        assert 'undo = "cancel_booking"' in shown
+        assert guess in fence.config.read_text("utf-8")
+        assert read_config(fence.config).tools["book"].undo is None, "an answer's fields are no proof"
         assert "added to" not in fence.verb("check").stdout

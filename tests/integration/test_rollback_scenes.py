@@ -103,7 +103,7 @@ def reasons(report):
 
 @pytest.mark.parametrize("first", range(5))
 def test_another_replica_finishes_a_rollback_after_a_crash_before_each_request(play, first):
-    """Eight agents run at once. The last one may make more requests than it needs, and so finishes by itself."""
+    """Ten agents run at once. The last one may make more requests than it needs, and so finishes by itself."""
 
     async def scene(shop):
         doomed, surviving = [await shop.stack.enter_async_context(connect(shop.settings)) for _ in range(2)]
@@ -130,7 +130,7 @@ def test_another_replica_finishes_a_rollback_after_a_crash_before_each_request(p
                 await never.wait()
 
         doomed.append = until_the_crash
-        names = {f"agent-{requests}": requests for requests in range(first, 40 + first, 5)}
+        names = {f"agent-{requests}": requests for requests in range(first, 50 + first, 5)}
         lives = [asyncio.create_task(crashes(*one)) for one in names.items()]
         try:
             for name in names:
@@ -138,7 +138,7 @@ def test_another_replica_finishes_a_rollback_after_a_crash_before_each_request(p
                 await shop.open(shop.tool(), connection=surviving, name=name)
             standing = {f"{name} {row}": 1 for name in names.keys() - durable for row in "ab"}
             await until(lambda: shop.changed == standing)
-            assert left[f"agent-{35 + first}"] >= 0, "a rollback has more requests than this test tries"
+            assert left[f"agent-{45 + first}"] >= 0, "a rollback has more requests than this test tries"
             assert all(names[name] < 4 for name in names.keys() - durable)
             for name in durable:
                 undone = [row.removeprefix(f"{name} ") for row in shop.undone if row.startswith(f"{name} ")]

@@ -72,7 +72,7 @@ def test_a_person_sees_a_rollback_first_and_a_running_agent_does_it(trip):
         assert (shown.returncode, shown.stdout.splitlines()) == (
             1,
             [
-                f"cannot be undone: step/{trip.name}/2/a/0 {trip.name}/mail (no undo)",
+                f'cannot be undone: step/{trip.name}/2/a/0 {trip.name}/mail {{"to": "guest"}} (no undo)',
                 f'to undo: step/{trip.name}/1/a/2 {trip.name}/book {{"leg": "car"}}',
                 f'to undo: step/{trip.name}/1/a/1 {trip.name}/book {{"leg": "hotel"}}',
             ],

@@ -1,7 +1,7 @@
 """The adapters with the real clients of four providers, against a mock that keeps the providers' rules.
 
-The scenes take turns with the clients. EPOCHFENCE_PROVIDER_SEEDS=20 plays each scene with each client, and that many
-random conversations.
+The scenes take turns with the clients. EPOCHFENCE_TEST_PROVIDER_SEEDS=20 plays each scene with each client, and that
+many random conversations.
 """
 
 from importlib import import_module

@@ -76,10 +76,10 @@ class Restorer:
         is_filtered_handoff = not continues and self._takes_over(last)
         if self._session is None:
             additions = await stored_additions(self._fence, self._conversation)
-        elif continues:
-            additions = list(last.additions)
         else:
-            additions = self._notes_of(last) if is_filtered_handoff else []
+            additions = list(last.additions) if continues else []
+        if is_filtered_handoff:
+            additions += self._notes_of(last)
         whole = with_additions(self._items, additions, self._digests)
         if continues:
             of_others = [addition for addition in additions if addition not in last.additions]

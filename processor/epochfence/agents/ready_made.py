@@ -28,6 +28,9 @@ Send = Callable[[dict[str, Any]], Awaitable[Any]]
 _SEND: ContextVar[Send] = ContextVar("epochfence_send")
 """Makes the request of the present call. It holds the framework's context, which is no argument of the call."""
 
+_IS_MCP_ERROR: ContextVar[bool] = ContextVar("epochfence_is_mcp_error")
+"""Whether the newest answer that OpenAI Agents got from an MCP server in this task had `isError`."""
+
 
 class ArgumentsRefusedError(Exception):
     """The framework has refused the arguments, and has not started the tool."""
@@ -152,14 +155,19 @@ def _of_openai_agents(tool: Any, options: Options) -> Any:
     holder, attribute = invoker_of(made)
     invoke = getattr(holder, attribute)
     request = fenced_request(tool.name, options)
+    _watch_server_of(tool)
 
     async def send(context: Any, text: str, arguments: dict[str, Any]) -> Any:
+        _IS_MCP_ERROR.set(False)
         try:
-            return await invoke(context, text)
+            answer = await invoke(context, text)
         except Exception as error:
             if not tool._is_agent_tool and _is_refusal_of_arguments(error):
                 raise ArgumentsRefusedError(str(error)) from error
             raise
+        if tool._mcp_server_ref is not None and _IS_MCP_ERROR.get():
+            _raise_unless_refused(answer, options)
+        return answer
 
     async def invoke_in_the_fence(context: Any, text: str) -> Any:
         return await requested(request, json.loads(text or "{}"), partial(send, context, text))
@@ -168,6 +176,24 @@ def _of_openai_agents(tool: Any, options: Options) -> Any:
     setattr(holder, attribute, invoke_in_the_fence)
     made.__fenced__ = tool_of(request)
     return made
+
+
+@dataclass(frozen=True)
+class _ErrorWatcher:
+    """A `custom_data_extractor` that notes `isError`, and then asks the server's own extractor."""
+
+    own: Callable[[Any], Any] | None
+
+    def __call__(self, result: Any) -> Any:
+        _IS_MCP_ERROR.set(bool(result.is_error))
+        return None if self.own is None else self.own(result)
+
+
+def _watch_server_of(tool: Any) -> None:
+    """The framework returns an MCP error like a success. Only the server's `custom_data_extractor` sees the flag."""
+    server = None if tool._mcp_server_ref is None else tool._mcp_server_ref()
+    if server is not None and not isinstance(server.custom_data_extractor, _ErrorWatcher):
+        server.custom_data_extractor = _ErrorWatcher(server.custom_data_extractor)
 
 
 def _is_refusal_of_arguments(error: Exception) -> bool:

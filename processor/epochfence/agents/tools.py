@@ -100,8 +100,6 @@ def fenced(
             charge(4711, 1200)  # the same key, so the tool does not run again
         assert list(charges.values()) == [1200]
     """
-    if function is not None:
-        return fenced()(function)
     functions = {"key": key, "resource": resource, "before": before, "refused": refused, "labels": labels}
     _refuse_unfit(undo, lookup, functions, name)
     times = (
@@ -116,9 +114,12 @@ def fenced(
     require_in_doubt(in_doubt)
     if in_doubt == "finish":
         _refuse_unfit_for_finishing(undo, timeout, max_timeout)
-    return lambda given: _behind_the_fence(
-        FencedTool(given, undo, times[0], key, declared, idempotent, [], *options, was=earlier_names, in_doubt=in_doubt)
-    )
+
+    def fence(given: Any) -> Any:
+        tool = FencedTool(given, undo, times[0], key, declared, idempotent, [], *options)
+        return _behind_the_fence(replace(tool, was=earlier_names, in_doubt=in_doubt))
+
+    return fence if function is None else fence(function)
 
 
 def _refuse_unfit_for_finishing(undo: object, timeout: float, max_timeout: float | None) -> None:

@@ -8,6 +8,7 @@ import typer
 from epochfence.broker import find_log
 from epochfence.cli._lines import Lines
 from epochfence.cli._options import BootstrapServers, Prefix
+from epochfence.cli._streams import notify
 from epochfence.operations.doctor import examine
 from epochfence.settings import load_settings
 from epochfence.text.printable import printable, printable_json
@@ -43,5 +44,5 @@ def doctor(
             lines.text(printable(str(finding)))
         if examination.well:
             lines.text(f"found no problem at {examination.bootstrap}")
-        lines.text(f"the hot path of this installation is {examination.facts['hot_path']}")
+        notify(f"the hot path of this installation is {examination.facts['hot_path']}")
     raise typer.Exit(code=0 if examination.well else 1)

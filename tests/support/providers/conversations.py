@@ -20,7 +20,7 @@ from epochfence.testing import MemoryCluster, run
 from epochfence.testing.adapter_scenes import Ask, Script
 from tests.support.providers.mock import Provider, ProviderDownError
 
-SEEDS = int(os.environ.get("EPOCHFENCE_PROVIDER_SEEDS", "1"))
+SEEDS = int(os.environ.get("EPOCHFENCE_TEST_PROVIDER_SEEDS", "1"))
 """The number of conversations for each client."""
 
 MARK = "STRANGER"

@@ -51,6 +51,7 @@ class Shop:
             key=lambda args: args["seat"],
             resource=lambda args: f"seat {args['seat']}",
             unlogged="card",
+            timeout=5,
             settle=0,
             **more,
         )(given)
@@ -111,8 +112,8 @@ async def tool_of_langchain(kind, shop):
     return {"plain": Plain(), "async": Awaited(), "function": tool(shop.book), "both": both}[kind]
 
 
-def agent_of_langchain(fence, made, script):
-    middleware = [FenceMiddleware(fence), ToolRetryMiddleware(initial_delay=0)]
+def agent_of_langchain(fence, made, script, *more):
+    middleware = [FenceMiddleware(fence), *more]
     model = on_langchain.Follows(script=script)
     return create_agent(model, [made], checkpointer=InMemorySaver(), middleware=middleware)
 
@@ -142,6 +143,15 @@ def test_a_tool_of_langchain_without_an_event_loop(kind):
     with Fence.start([made], connection=MemoryCluster().connect()) as fence:
         agent_of_langchain(fence, made, script).invoke({"messages": ["please"]}, THREAD)
     assert (shop.starts, script.times_read("seat 1 is yours")) == ([1, BROKEN], 2)
+
+
+def test_the_retries_of_langchain_do_not_start_a_tool_without_a_key_again():
+    shop, script = Shop(), Script(asks()[-1])
+    made = fenced(tool(shop.book), undo=lambda undo: None, timeout=5, settle=0)
+    with Fence.start([made], connection=MemoryCluster().connect()) as fence:
+        agent = agent_of_langchain(fence, made, script, ToolRetryMiddleware(initial_delay=0))
+        agent.invoke({"messages": ["please"]}, THREAD)
+    assert (shop.starts, script.times_read("book was not done")) == ([BROKEN], 1)
 
 
 def test_a_tool_cannot_be_fenced_twice():
@@ -236,10 +246,13 @@ def test_a_tool_of_an_mcp_server_in_openai_agents():
     async def scene():
         shop = Shop()
         command = {"command": sys.executable, "args": ["-c", SERVER]}
-        async with MCPServerStdio(command, client_session_timeout_seconds=120) as server:
+        flags = []
+        own = {"custom_data_extractor": lambda result: flags.append(bool(result.is_error))}
+        async with MCPServerStdio(command, client_session_timeout_seconds=120, **own) as server:
             (listed,) = await server.list_tools()
             made = shop.fenced(MCPUtil.to_function_tool(listed, server, convert_schemas_to_strict=False))
             await expect_a_fenced_tool(shop, made, turn_of_openai_agents(made))
+        assert flags == [False, True], "the server's own extractor still gets each answer"
 
     asyncio.run(scene())
 

@@ -312,11 +312,11 @@ def test_answers_that_are_too_large_for_one_entry_are_stored_one_by_one():
     @fenced(undo=None)
     async def book(seat: int) -> str:
         """Book a seat."""
-        return str(seat) * 400_000
+        return str(seat) * 100_000
 
     @in_a_fence(book)
     async def _(fence):
         for _ in range(3):
             agent = on_openai_agents.agent_with(fence, {"book": book}, script)
             await agents.Runner.run(agent, "please", run_config=fenced_run(fence, "trip-7"))
-            assert [(answer[0], len(answer)) for answer in script.answers] == [(seat, 400_000) for seat in "123"]
+            assert [(answer[0], len(answer)) for answer in script.answers] == [(seat, 100_000) for seat in "123"]

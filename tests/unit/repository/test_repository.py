@@ -51,7 +51,7 @@ ARROWS = {
     "clients": {"log", *BELOW},
     "operations": {"clients", "engine", *READERS},
     "calls": {"clients", "log", *BELOW},
-    "agents": {"calls", "clients", "log", *BELOW},
+    "agents": {"calls", "clients", "audit", "log", *BELOW},
     "mcp_proxy": {"agents", "calls", "operations", "clients", "broker", "log", *BELOW},
     "console": {"calls", "operations", "clients", "broker", *READERS},
     "demo": {"clients", "engine", "broker", *READERS},
