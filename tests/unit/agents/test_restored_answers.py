@@ -233,8 +233,12 @@ def test_a_note_stays_at_its_place_in_a_history_that_a_browser_keeps():
         body = json.dumps({"id": "trip-7", "trigger": "submit-message", "messages": shown}).encode()
         agent = on_pydantic_ai.agent_with(fence, {"book": book}, script)
         results = []
+
+        async def keep(result):  # a plain function would run in a thread that virtual time does not see
+            results.append(result)
+
         adapter = VercelAIAdapter(agent, VercelAIAdapter.build_run_input(body), sdk_version=6)
-        assert "error" not in [event.type async for event in adapter.run_stream(on_complete=results.append)]
+        assert "error" not in [event.type async for event in adapter.run_stream(on_complete=keep)]
         replies = [one for one in VercelAIAdapter.dump_messages(results[0].new_messages()) if one.role == "assistant"]
         shown += [reply.model_dump(mode="json", by_alias=True, exclude_none=True) for reply in replies]
 
