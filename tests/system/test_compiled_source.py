@@ -1,4 +1,4 @@
-"""What hatch_build.py does to the source before it is compiled: the same program, on the same lines."""
+"""The wheel runs the code that is in the repository: hatch_build.py gives the compiler each file as it is."""
 
 import ast
 import os
@@ -8,29 +8,49 @@ from pathlib import Path
 
 import pytest
 
-from hatch_build import HOT, ROOT, prepared
+import hatch_build
+from epochfence.wire.data_files import earlier_schema_names, schema_names
+from epochfence.wire.own_codecs import appending_source, decoder_source
+from hatch_build import HOT, ROOT
 
 PACKAGE = ROOT / "processor" / "epochfence"
+CODECS = "wire/written/"
 MODULES = sorted(path for pattern in HOT for path in PACKAGE.glob(pattern))
 
 
-def functions(source: str) -> dict[str, int]:
-    """The line of each function, by its name and class."""
-    found = {}
-    for node in ast.parse(source).body:
-        members = node.body if isinstance(node, ast.ClassDef) else [node]
-        for member in members:
-            if isinstance(member, ast.FunctionDef):
-                found[f"{getattr(node, 'name', '')}.{member.name}"] = member.lineno
-    return found
+def sources_in(package: Path) -> dict[str, bytes]:
+    return {str(path.relative_to(package)): path.read_bytes() for path in package.rglob("*.py")}
 
 
-@pytest.mark.parametrize("path", MODULES, ids=lambda path: str(path.relative_to(PACKAGE)))
-def test_every_function_stays_on_its_line(path: Path) -> None:
-    source = path.read_text("utf-8")
-    before, after = functions(source), functions(prepared(source))
-    assert before.items() <= after.items()
-    assert {name.rpartition(".")[2] for name in after.keys() - before.keys()} <= {"__init__", "__reduce__"}
+@pytest.fixture(scope="module")
+def compiler_input(tmp_path_factory: pytest.TempPathFactory) -> dict[str, bytes]:
+    """The package at the moment when the compiler would start. The ring `compiled` tests the compiler's output."""
+    scratch = tmp_path_factory.mktemp("build")
+    sources: dict[str, bytes] = {}
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(sys, "path", sys.path.copy())
+        patch.setattr(hatch_build, "_run", lambda *_: sources.update(sources_in(scratch / "epochfence")))
+        hatch_build.compile_into(scratch)
+    return sources
+
+
+def test_the_compiler_reads_each_file_as_it_is_in_the_repository(compiler_input: dict[str, bytes]) -> None:
+    changed = [name for name, source in sources_in(PACKAGE).items() if compiler_input[name] != source]
+    assert changed == ["__init__.py"], "only this file is replaced, and the wheel takes it from the repository"
+
+
+def test_the_build_adds_only_the_codecs_that_an_interpreted_package_runs(compiler_input: dict[str, bytes]) -> None:
+    schemas = (*schema_names(), *earlier_schema_names())
+    codecs = [maker(schema) for schema in schemas for maker in (decoder_source, appending_source)]
+    added = compiler_input.keys() - sources_in(PACKAGE).keys()
+    assert added == {f"{CODECS}{name}.py" for name in ("__init__", *(codec.name for codec in codecs))}
+    for codec in codecs:
+        assert compiler_input[f"{CODECS}{codec.name}.py"].decode().endswith(codec.text())
+
+
+def test_each_hot_pattern_names_a_file() -> None:
+    """A file that is moved would otherwise stay interpreted, and only a benchmark would show it."""
+    assert [pattern for pattern in HOT if not any(PACKAGE.glob(pattern))] == [f"{CODECS}*.py"]
 
 
 @pytest.mark.parametrize("path", MODULES, ids=lambda path: str(path.relative_to(PACKAGE)))
@@ -38,28 +58,6 @@ def test_no_compiled_error_derives_from_an_interpreted_class(path: Path) -> None
     """mypyc puts the `__dict__` of such an error where its base has the weak references. The collector then crashes."""
     classes = [node for node in ast.walk(ast.parse(path.read_text("utf-8"))) if isinstance(node, ast.ClassDef)]
     assert [node.name for node in classes if any(ast.unparse(base).endswith("Error") for base in node.bases)] == []
-
-
-SEAT = '''"""A module."""
-
-from dataclasses import dataclass
-
-LIMIT = 3
-
-
-@dataclass(slots=True)
-class Seat:
-    """One of them."""
-
-    row: int
-
-'''
-
-
-def test_a_constructor_is_written_out_and_a_constant_is_final() -> None:
-    lines = prepared(SEAT).split("\n")
-    assert "    def __init__(self, row: int) -> None: self.row = row" in lines
-    assert "LIMIT: Final = 3" in lines
 
 
 BUILD = """
