@@ -48,11 +48,15 @@ def _processors(path: bytes) -> Iterator[int]:
 
 
 def end_processors(path: Path) -> None:
-    """Tell the processors of a test's own log to leave, and wait until they have."""
-    for process in processors_of(path):
+    """Tell the processors of a test's own log to leave, and wait until they have.
+
+    A client that is still connected starts another processor at once, which is not waited for.
+    """
+    told = set(processors_of(path))
+    for process in told:
         with suppress(ProcessLookupError):
             os.kill(process, signal.SIGTERM)
-    until(lambda: not processors_of(path), "the end of the processor")
+    until(lambda: told.isdisjoint(processors_of(path)), "the end of the processor")
 
 
 def run(scene: "Callable[[], object]") -> None:

@@ -19,6 +19,7 @@ def sql(statement, *values):
 
 def add(key, item):
     sql("INSERT INTO rows VALUES (?, ?)", key, item)
+    sql("INSERT INTO landed VALUES (?)", item)
 
 def remove(undo):
     sql("DELETE FROM rows WHERE key = ?", undo.key)
@@ -98,6 +99,7 @@ class Fleet(ExitStack):
         self._folder, self._variables, self._started = folder, variables, 0
         (folder / "agent.py").write_text(AGENT)
         self._read("CREATE TABLE rows (key TEXT, item TEXT)")
+        self._read("CREATE TABLE landed (item TEXT)")
 
     def _read(self, statement):
         with closing(sqlite3.connect(self._folder / "shop.db", timeout=60)) as shop:
@@ -114,11 +116,15 @@ class Fleet(ExitStack):
     def items(self):
         return sorted(item for (item,) in self._read("SELECT item FROM rows"))
 
+    def has_landed(self, item):
+        """Whether the shop has ever had the item. A slow test may not look before its undo."""
+        return (item,) in self._read("SELECT item FROM landed")
+
 
 def check_late_effect_is_removed(fleet, new):
     """A replica of 0.2.0 runs beside `new`, and closes its call before the request lands."""
     assert new.ask("in_step('late', lost, 'ghost')").startswith("NotDone")
-    until(lambda: "ghost" in fleet.items(), "the late effect")
+    until(lambda: fleet.has_landed("ghost"), "the late effect")
     until(lambda: "ghost" not in fleet.items(), "its undo")
     assert "another replica has closed a call" in new.logged()
 
