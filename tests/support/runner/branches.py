@@ -15,7 +15,13 @@ from tests.support.runner.mutation import TESTS
 from tests.support.runner.rings import ONE_PLUGIN
 
 ROOT = Path(__file__).resolve().parents[3]
-_ALL = (*TESTS, "tests/unit/protocol/test_seal.py", "tests/unit/engine/test_watchdog.py")
+_ALL = (
+    *TESTS,
+    "tests/unit/protocol/conventions",
+    "tests/unit/protocol/test_seal.py",
+    "tests/unit/protocol/test_values.py",
+    "tests/unit/engine/test_watchdog.py",
+)
 
 
 def main(tests: list[str]) -> int:

@@ -35,6 +35,7 @@ CONFIGURATION = f"""
 [tool.mutmut]
 source_paths = ["src"]
 only_mutate = ["src/epochfence/protocol/*"]
+do_not_mutate = ["src/epochfence/protocol/conventions/*"]
 also_copy = ["schemas", "docs"]
 pytest_add_cli_args_test_selection = {list(TESTS)}
 pytest_add_cli_args = ["-p", "no:cacheprovider"]

@@ -12,7 +12,15 @@ from epochfence.engine.stored_table import StoredTable, keep
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.events import Input
 from epochfence.protocol.invariants import InvariantError, check_ledger_step
-from epochfence.protocol.ledgers import MAX_KEEP_MS, fold_ledger, is_about_ledger, ledger_answer, request
+from epochfence.protocol.ledgers import (
+    MAX_KEEP_MS,
+    MAX_NAME_BYTES,
+    fold_ledger,
+    is_about_ledger,
+    ledger_answer,
+    request,
+    shortened_name,
+)
 from epochfence.protocol.partition import Partition
 from epochfence.protocol.vocabulary import Reason, Verdict
 from epochfence.wire.codec import NoLookup, OutputDecoder, encode_record
@@ -272,3 +280,11 @@ def test_a_ledger_with_deleted_requests_is_not_folded_until_it_begins_anew():
     archive.say(append(), append())
     proof = prove(archive)
     assert (proof.findings, proof.refolded) == ([], 2)
+
+
+def test_each_name_gets_a_ledger_of_its_own_that_fits_into_a_call_id():
+    fits = "n" * MAX_NAME_BYTES
+    names = [fits, fits + "a", fits + "b", shortened_name(fits + "a"), "é" * MAX_NAME_BYTES, "a\0b", "a\0c"]
+    shortened = [shortened_name(name) for name in names]
+    assert (shortened[0], len(set(shortened))) == (fits, len(names))
+    assert all(len(name.encode()) <= MAX_NAME_BYTES and "\0" not in name for name in shortened)

@@ -137,11 +137,12 @@ def fold(entries: Iterable[HoldsEntry], outer: str | None) -> Holds:
         match entry:
             case Repetition() if not holds.is_withheld:
                 _repeat(holds, entry, outer)
+            case Release(is_last=False):
+                holds.holders.discard(entry.holder)
             case Release():
                 holds.holders.discard(entry.holder)
-                if entry.is_last:
-                    holds.last_release = entry
-                    holds.is_withheld = True
+                holds.last_release = entry
+                holds.is_withheld = True
             case Override():
                 holds.is_overridden = True
                 holds.is_withheld = True

@@ -95,6 +95,11 @@ def test_the_entries_of_the_earlier_version_are_holds_and_a_mark_that_releases_n
     assert (folded.is_withheld, folded.has_ended) == (True, False)
 
 
+def test_a_holder_outside_of_any_conversation_holds_and_nobody_is_told():
+    folded = holds.fold([Repetition(None, ADA)], None)
+    assert (folded.holders, folded.conversations) == ({OPENER, ADA}, set())
+
+
 @pytest.mark.parametrize("fields", [{}, {"release": 7}, {"outer": None}])
 def test_an_entry_of_another_program_is_skipped(fields):
     assert LEDGER.parse(fields) is None

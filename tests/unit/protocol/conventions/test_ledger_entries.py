@@ -1,0 +1,156 @@
+"""The stored form of each ledger's name and entries. A released form never changes."""
+
+import json
+from hashlib import sha256
+
+import pytest
+
+from epochfence.protocol.conventions import holds, ledgers, tries
+from epochfence.protocol.conventions.holds import EarlierMark, Holder, Override, Release, Repetition
+from epochfence.protocol.conventions.ledgers import (
+    Addition,
+    CallAwaited,
+    CallRef,
+    CallRequested,
+    CallTakenBack,
+    CallTold,
+    CallWaits,
+    Claim,
+    EqualCall,
+    Heartbeat,
+    InnerCall,
+    NewestRun,
+    NoFields,
+    Position,
+    Reach,
+    RollbackBegun,
+    Start,
+    UndoTurn,
+    as_label,
+)
+from epochfence.protocol.conventions.tries import Ending, Tries
+
+CALL, OTHER = CallRef("c", 7), CallRef("d", 9)
+CONVERSATION, RESOURCE, HOLDS = ledgers.conversation("trip"), ledgers.resource("seat"), holds.ledger(CALL)
+ADDED, INNER, START = ledgers.added("shop/", "trip"), ledgers.inner("c@7"), ledgers.start(CALL)
+UNDOS, TRIES, REACH, KEY = ledgers.undos(CALL), tries.tries(CALL), ledgers.reach("rollback/1"), ledgers.key("key/k")
+EQUAL, HEARTBEATS = ledgers.equal("book", b"\x01\xff"), ledgers.heartbeats(CALL)
+WITHHELD, UNDO_OPENED = holds.withheld(CALL), ledgers.undo_opened(CALL)
+
+NAMES = {
+    "conversation/trip": CONVERSATION,
+    "added/shop/trip": ADDED,
+    "inner/c@7": INNER,
+    "resource/seat": RESOURCE,
+    "start/c@7": START,
+    "shared/c@7": HOLDS,
+    "withheld/c@7": WITHHELD,
+    "undos/c@7": UNDOS,
+    "tries/c@7": TRIES,
+    "reach/rollback/1": REACH,
+    "undo-opened/c@7": UNDO_OPENED,
+    "key/key/k": KEY,
+    "equal/01ff/book": EQUAL,
+    "heartbeats/c@7": HEARTBEATS,
+}
+
+STORED = [
+    (CONVERSATION, CallRequested("c", "t", ""), '{"call": "c", "tool": "t", "agent": ""}'),
+    (
+        CONVERSATION,
+        CallRequested("c", "t", "a/", outer="o", step="s", first_run="f", note={"id": "x"}, target="ab"),
+        '{"call":"c", "tool":"t", "agent":"a/", "outer":"o", "step":"s", "first":"f", "id":"x", "target":"ab"}',
+    ),
+    (CONVERSATION, CallTakenBack("c", "t", ""), '{"taken_back": "c", "tool": "t", "agent": ""}'),
+    (CONVERSATION, CallWaits("t", ""), '{"waits": "t", "agent": ""}'),
+    (CONVERSATION, RollbackBegun("r", ""), '{"rollback": "r", "agent": ""}'),
+    (
+        CONVERSATION,
+        CallAwaited("c", "t", "", "o", {"id": "x"}),
+        '{"awaited": "c", "tool": "t", "agent": "", "outer": "o", "id": "x"}',
+    ),
+    (CONVERSATION, CallTold("c", "", None), '{"told": "c", "agent": ""}'),
+    (CONVERSATION, CallTold("c", "", {}), '{"told": "c", "agent": "", "request": {}}'),
+    (ADDED, Addition("ab", [{"role": "user"}]), '{"after": "ab", "items": [{"role": "user"}]}'),
+    (INNER, InnerCall("d", "t", "c"), '{"call": "d", "tool": "t", "outer": "c"}'),
+    (INNER, InnerCall("d", "t", "c", ledgers.NOTHING_TO_UNDO), '{"call": "d", "tool": "t", "outer": "c", "note": 0}'),
+    (RESOURCE, Claim(CALL, Position(None)), '{"call": ["c", 7], "below": null}'),
+    (
+        RESOURCE,
+        Claim(CALL, Position(OTHER, (OTHER,)), undoes=OTHER, free_after_ms=5),
+        '{"call": ["c", 7], "below": ["d", 9], "under": [["d", 9]], "undoes": ["d", 9], "free_after_ms": 5}',
+    ),
+    (START, Start({"seat": Position(OTHER)}), '{"claims": {"seat": {"below": ["d", 9]}}}'),
+    (START, Start({}, '"é"'.encode()), '{"claims": {}, "before": "\\"é\\""}'),
+    (HOLDS, Repetition("trip", None), '{"conversation": "trip", "outer": null}'),
+    (HOLDS, Repetition(None, Holder("d", "d@9")), '{"conversation": null, "outer": "d", "lineage": "d@9"}'),
+    (
+        HOLDS,
+        Release(holds.OPENER, "g", is_last=False),
+        '{"conversation": null, "outer": null, "release": ["", null], "group": "g"}',
+    ),
+    (
+        HOLDS,
+        Release(Holder("d", "d@9"), "g", is_last=True),
+        '{"conversation": null, "outer": null, "release": ["d", "d@9"], "group": "g", "withheld": true}',
+    ),
+    (HOLDS, Override(), '{"conversation": null, "outer": null, "override": true, "withheld": true}'),
+    (HOLDS, EarlierMark(), '{"withheld": true}'),
+    (WITHHELD, NoFields(), "{}"),
+    (UNDOS, UndoTurn("k", 1), '{"key": "k", "done": 1, "doubt_until_ms": 0}'),
+    (
+        UNDOS,
+        UndoTurn("k", 1, 2, 3, "no", 4),
+        '{"key": "k", "done": 1, "doubt_until_ms": 2, "runs_until_ms": 3, "refused": "no", "refused_epoch": 4}',
+    ),
+    (TRIES, Tries(), '{"begun": 1, "runs_until_ms": 0, "lands_until_ms": 0, "ending": null, "answer_seq": null}'),
+    (
+        TRIES,
+        Tries(2, 3, 4, Ending.KEPT, 5),
+        '{"begun": 2, "runs_until_ms": 3, "lands_until_ms": 4, "ending": "kept", "answer_seq": 5}',
+    ),
+    (REACH, Reach({"c": 12}), '{"notes": {"c": 12}}'),
+    (KEY, NewestRun(3), '{"run": 3}'),
+    (EQUAL, EqualCall("c"), '{"call": "c"}'),
+    (HEARTBEATS, Heartbeat(), "{}"),
+]
+
+
+def test_the_names_are_the_stored_ones():
+    assert [ledger.name for ledger in NAMES.values()] == list(NAMES)
+
+
+def test_the_ledgers_that_an_undo_reads_are_kept_for_open_work():
+    kept = {name for name, ledger in NAMES.items() if ledger.serves_open_work}
+    assert kept == {"inner/c@7", "resource/seat", "start/c@7", "shared/c@7"}
+
+
+@pytest.mark.parametrize(("ledger", "entry", "stored"), STORED, ids=[type(row[1]).__name__ for row in STORED])
+def test_an_entry_is_written_in_its_stored_form_and_read_from_it(ledger, entry, stored):
+    assert json.loads(json.dumps(entry.to_fields())) == json.loads(stored)
+    assert ledger.parse(json.loads(stored)) == entry
+
+
+@pytest.mark.parametrize(
+    ("ledger", "fields"),
+    [
+        (CONVERSATION, {"agent": "", "unheard_of": 1}),
+        (RESOURCE, {"call": 7, "below": None}),
+        (START, {"claims": []}),
+        (KEY, {"run": "many"}),
+        (TRIES, {**Tries().to_fields(), "ending": "unheard of"}),
+    ],
+)
+def test_an_entry_that_has_none_of_the_types_is_skipped(ledger, fields):
+    assert ledger.parse(fields) is None
+
+
+def test_a_later_run_has_the_first_id_of_the_first_run():
+    assert CallRequested("c", "t", "").first_id == CallRequested("d", "t", "", first_run="c").first_id == "c"
+
+
+def test_a_long_name_is_cut_between_characters_and_stays_distinct():
+    name = "é" * 129
+    assert as_label(name[:128]) == name[:128]
+    assert as_label(name) == f"{'é' * 95}#{sha256(name.encode()).hexdigest()}"
+    assert ledgers.conversation(as_label(name)).name == ledgers.conversation(name).name
