@@ -106,7 +106,9 @@ def install_command(extra_name: str) -> str:
         requirements = []
     marker = f"extra == '{extra_name}'"
     wanted = [f"'{package.strip()}'" for package, _, when in requirements if marker in when.replace('"', "'")]
-    return f"pip install {' '.join(wanted)}" if wanted else f"pip install '.[{extra_name}]' in a checkout of epochfence"
+    if wanted:
+        return f"pip install {' '.join(wanted)}"
+    return f"pip install '.[{extra_name}]' in a checkout of epochfence"
 
 
 def require_posix() -> None:

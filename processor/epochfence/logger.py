@@ -43,7 +43,10 @@ def _is_configured() -> bool:
 def _write_to_logging(method: str, event: str, values: dict[str, Any]) -> None:
     """Give a line in the format logfmt to the standard library."""
     logger = logging.getLogger("epochfence")
-    level = logging.ERROR if method == "exception" else logging.getLevelNamesMapping()[method.upper()]
+    if method == "exception":
+        level = logging.ERROR
+    else:
+        level = logging.getLevelNamesMapping()[method.upper()]
     if logger.isEnabledFor(level):
         fields = {"event": event} | values | ({"exception": traceback.format_exc()} if method == "exception" else {})
         logger.log(level, " ".join(starmap(_field, fields.items())), stacklevel=3)
@@ -52,7 +55,9 @@ def _write_to_logging(method: str, event: str, values: dict[str, Any]) -> None:
 def _field(key: str, value: object) -> str:
     if value is True:
         return key
-    text = "" if value is None else "false" if value is False else str(value)
+    text = ""
+    if value is not None:
+        text = "false" if value is False else str(value)
     if any(special in text for special in ' ="'):
         text = '"' + text.replace("\\", "\\\\").replace('"', '\\"') + '"'
     return f"{key}={text}".replace("\n", "\\n")
@@ -66,7 +71,8 @@ class Log:
             raise AttributeError(name)
 
         def write_line(event: str, **values: Any) -> Any:
-            event, values = printable(event), {key: _printable(value) for key, value in values.items()}
+            event = printable(event)
+            values = {key: _printable(value) for key, value in values.items()}
             if _is_configured():
                 return getattr(_structlog().get_logger(), name)(event, **values)
             return _write_to_logging(name, event, values)
@@ -76,7 +82,9 @@ class Log:
 
 def _printable(value: Any) -> Any:
     """Make text safe for a terminal. Renderers print the repr() of other values."""
-    return printable(str(value)) if isinstance(value, str | BaseException) else value
+    if isinstance(value, str | BaseException):
+        return printable(str(value))
+    return value
 
 
 class PrintableLines(logging.Filter):
@@ -84,7 +92,8 @@ class PrintableLines(logging.Filter):
 
     def filter(self, record: logging.LogRecord) -> bool:
         """Let the record pass with invisible characters escaped."""
-        record.msg, record.args = printable(record.getMessage().rstrip("\n")), None
+        record.msg = printable(record.getMessage().rstrip("\n"))
+        record.args = None
         return True
 
 

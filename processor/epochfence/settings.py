@@ -130,18 +130,24 @@ class Settings(BaseSettings):
     @field_validator("store_directory", "schema_registry_url", "token_provider", *_PLACES, mode="before")
     @classmethod
     def _empty_is_unset(cls, value: Any) -> Any:
-        return None if value == "" else value
+        if value == "":
+            return None
+        return value
 
     @field_validator("skip_topic_settings", mode="before")
     @classmethod
     def _with_commas(cls, value: Any) -> list[str]:
         """A variable may have the names with commas. The `str` in the field's type lets it arrive here."""
-        return list(map(str, value)) if isinstance(value, list | tuple) else re.findall(r"[^\s,\"']+", str(value))
+        if isinstance(value, list | tuple):
+            return list(map(str, value))
+        return re.findall(r"[^\s,\"']+", str(value))
 
     @field_validator("store_directory")
     @classmethod
     def _in_the_home_directory(cls, value: Path | None) -> Path | None:
-        return None if value is None else at_home(value)
+        if value is None:
+            return None
+        return at_home(value)
 
     @field_validator("kafka", mode="before")
     @classmethod
@@ -183,9 +189,10 @@ def _in_file() -> dict[str, Any]:
         return {}
     try:
         return tomllib.loads(read_file(path))
-    except (tomllib.TOMLDecodeError, RecursionError) as error:
-        why = "it is nested too deep" if isinstance(error, RecursionError) else error
-        raise UsageError(f"cannot read {path}: {why}") from None
+    except RecursionError:
+        raise UsageError(f"cannot read {path}: it is nested too deep") from None
+    except tomllib.TOMLDecodeError as error:
+        raise UsageError(f"cannot read {path}: {error}") from None
 
 
 def _settings_file() -> Path:
@@ -231,7 +238,8 @@ def _warn_if_no_setting(variable: str) -> None:
 
 
 def _what_is_wrong(error: ValidationError, given: dict[str, Any]) -> str:
-    said, misfits = [], []
+    said = []
+    misfits = []
     for each in error.errors():
         name = ".".join(map(str, each["loc"]))
         if each["type"] == "extra_forbidden":

@@ -95,7 +95,9 @@ class ClusterArchive:
     def archive_folder(self) -> Path | None:
         """The place of its archived records, if it has lost decisions. See export_archive.py."""
         is_cut = any(self.partition(number).bounds(self.facts.decisions_topic).earliest for number in self.partitions)
-        return noted_folder(self._admin, self._reader, self.facts) if is_cut else None
+        if not is_cut:
+            return None
+        return noted_folder(self._admin, self._reader, self.facts)
 
 
 class FileArchive:
@@ -154,7 +156,10 @@ def read_records_at(history: History, topic: str, offsets: Iterable[int]) -> Ite
     if not wanted:
         return
     earliest, end = history.bounds(topic)
-    near = 1 if isinstance(history, SearchableHistory) else _NEAR
+    if isinstance(history, SearchableHistory):
+        near = 1
+    else:
+        near = _NEAR
     runs: list[list[int]] = []
     for offset in sorted(offset for offset in wanted if earliest <= offset < end):
         if not runs or offset - runs[-1][1] > near:
@@ -231,12 +236,16 @@ class LastGap:
         try:
             if not value.startswith(self._frame):
                 decision = self._decoder.decision(value)
-                return decision.seq if decision.call_id.encode() == record.key else None
+                if decision.call_id.encode() != record.key:
+                    return None
+                return decision.seq
             seq, i = read_long(value, FRAME_BYTES)
             length, i = read_length(value, i)
         except (DecodeError, IndexError):
             return None
-        return seq if value[i : i + length] == record.key else None
+        if value[i : i + length] != record.key:
+            return None
+        return seq
 
 
 # ---- decisions and inputs, one at a time ------------------------------------------------------------------------
@@ -355,13 +364,19 @@ def lacking(archive: Archive, partitions: Iterable[int], within: TimeRange = ALL
 
     Raises UsageError for a partition that does not exist, ClusterError if the cluster does not answer.
     """
-    topic, numbers = archive.facts.decisions_topic, sorted(partitions)
+    topic = archive.facts.decisions_topic
+    numbers = sorted(partitions)
     log_starts = {number: archive.partition(number).bounds(topic).earliest for number in numbers}
     extents = {number: archive.partitions[number] for number in numbers}
-    absent = absent_partitions(archive) if numbers == sorted(archive.partitions) else ""
+    absent = ""
+    if numbers == sorted(archive.partitions):
+        absent = absent_partitions(archive)
     begun = _in_words(n for n in numbers if extents[n].begins_after is not None or log_starts[n] > 0)
     ended = _in_words(n for n in numbers if not extents[n].has_table)
-    words = [f"partitions {absent} are missing"] if absent else []
+    if absent:
+        words = [f"partitions {absent} are missing"]
+    else:
+        words = []
     if begun and within.since_ms is None:
         words.append(f"the first decisions of partitions {begun} are missing")
     if ended and within.until_ms is None:

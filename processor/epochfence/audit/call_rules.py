@@ -107,7 +107,8 @@ class CallRules:
             late = self._answer(call, decision, event, report)
         self._commit(call, decision, report)
         call.release = _release(decision, offset, timestamp_ms) or call.release
-        call.call_seq, call.live_epoch = decision.call_seq, decision.live_epoch
+        call.call_seq = decision.call_seq
+        call.live_epoch = decision.live_epoch
         return "late_answers" if late else None
 
     def _take_up(self, decision: Decision, offset: int, timestamp_ms: int) -> None:
@@ -135,7 +136,8 @@ class CallRules:
             report(FindingKind.CALL_SEQ_GAP, f"call_seq {decision.call_seq} follows {call.call_seq}")
         if begins and decision.call_seq != 1:
             # The beginning is missing and was reported. Continue with the state in this decision.
-            call.live_epoch, call.committed_epoch = decision.live_epoch, decision.committed_epoch
+            call.live_epoch = decision.live_epoch
+            call.committed_epoch = decision.committed_epoch
             if decision.verdict is Verdict.COMMIT:
                 call.committed_epoch = None
         return call
@@ -155,8 +157,12 @@ class CallRules:
 
     def _released(self, call: _Call, event: Result | Compensation, decision: Decision, report: Report) -> None:
         """Check that the answer is later than the decision that released it. This needs brokers with equal clocks."""
-        action = Action.CALL if isinstance(event, Result) else Action.COMPENSATE
-        release, answered_ms = call.release, decision.input.timestamp_ms
+        if isinstance(event, Result):
+            action = Action.CALL
+        else:
+            action = Action.COMPENSATE
+        release = call.release
+        answered_ms = decision.input.timestamp_ms
         if release is None and call.release_unknown:
             return
         if release is None or (release.action, release.epoch) != (action, event.epoch):
@@ -184,4 +190,6 @@ class CallRules:
 
 def _release(decision: Decision, offset: int, timestamp_ms: int) -> _Release | None:
     sent = decision.dispatch
-    return None if sent is None else _Release(sent.action, sent.epoch, offset, timestamp_ms)
+    if sent is None:
+        return None
+    return _Release(sent.action, sent.epoch, offset, timestamp_ms)

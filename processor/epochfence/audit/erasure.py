@@ -36,7 +36,9 @@ def is_marked(decision: Decision) -> bool:
 def _erased_id(event_id: str) -> str:
     """A remark keeps its WHY, because the outcome of a call depends on it."""
     why = remark_of(event_id).why
-    return f"{event_id[: len(why) + 33]} {ERASED}" if why else ERASED
+    if why:
+        return f"{event_id[: len(why) + 33]} {ERASED}"
+    return ERASED
 
 
 def erased_event(event: Event) -> Event:
@@ -52,9 +54,12 @@ def erased_event(event: Event) -> Event:
 
 def erased_decision(decision: Decision) -> Decision:
     """The decision without its bodies."""
-    at, sent = replace(decision.input, event_id=_erased_id(decision.input.event_id)), decision.dispatch
+    at = replace(decision.input, event_id=_erased_id(decision.input.event_id))
+    sent = decision.dispatch
     if is_about_ledger(decision):
-        numbers = None if decision.payload is None else decision.payload.partition(b"\n")[0] + b"\n"
+        numbers = None
+        if decision.payload is not None:
+            numbers = decision.payload.partition(b"\n")[0] + b"\n"
         return replace(decision, input=at, call_id=_NO_NAME, payload=numbers)
     return replace(decision, input=at, payload=None, dispatch=sent and replace(sent, arguments=None, evidence=None))
 
@@ -84,15 +89,19 @@ class WithoutBodies:
 
     def __init__(self, whole: Archive, before_ms: int) -> None:
         self._whole = whole
-        self.prefix, self.facts, self.lookup = whole.prefix, whole.facts, whole.lookup
+        self.prefix = whole.prefix
+        self.facts = whole.facts
+        self.lookup = whole.lookup
         self.partitions = whole.partitions
         self._ends = {number: self._ends_of(number, before_ms) for number in whole.partitions}
         self.erases_all = all(ends.are_all for ends in self._ends.values())
         self.erases_any = any(ends.offsets for ends in self._ends.values())
 
     def _ends_of(self, number: int, before_ms: int) -> _Ends:
-        history, topic = self._whole.partition(number), self.facts.decisions_topic
-        (begin, end), offsets = history.bounds(topic), dict[str, int]()
+        history = self._whole.partition(number)
+        topic = self.facts.decisions_topic
+        (begin, end) = history.bounds(topic)
+        offsets = dict[str, int]()
         for run in decision_reader(self._whole, number).runs(Bounds(begin, offset_at(history, topic, before_ms))):
             last = run.decisions[-1]
             if run.counts and last.timestamp_ms < before_ms and last.decision and last.decision.checkpoint:
@@ -107,7 +116,8 @@ class WithoutBodies:
 
 class _ErasedHistory:
     def __init__(self, archive: Archive, number: int, ends: Mapping[str, int]) -> None:
-        self._whole, self._ends = archive.partition(number), ends
+        self._whole = archive.partition(number)
+        self._ends = ends
         self._decoders = dict(zip(archive.facts.input_topics, event_decoders(archive.lookup), strict=True))
         self._outputs = OutputDecoder(archive.lookup)
 

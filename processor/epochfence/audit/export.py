@@ -65,13 +65,17 @@ def export(
             f"there is no partition {asked.partition}: there are {', '.join(map(str, archive.partitions))}"
         )
     TimeRange(asked.since_ms, asked.until_ms).checked()
-    numbers = list(archive.partitions) if asked.partition is None else [asked.partition]
+    if asked.partition is None:
+        numbers = list(archive.partitions)
+    else:
+        numbers = [asked.partition]
     lookup = _NotingLookup(archive.lookup)
     try:
         _make_empty(directory)
         files = _Files(directory, lookup, progress)
         partitions = [_PartitionExport(archive, number, asked, files).run() for number in numbers]
-        history, topic = archive.partition(0), topic_name(archive.prefix, SCHEMAS)
+        history = archive.partition(0)
+        topic = topic_name(archive.prefix, SCHEMAS)
         files.write(SCHEMAS, 0, history.bounds(topic), history.read(topic, *history.bounds(topic)))
         manifest = Manifest(
             program_version=__version__,
@@ -121,14 +125,17 @@ class _Files:
     """The files of the export."""
 
     def __init__(self, directory: Path, lookup: SchemaLookup, progress: Progress) -> None:
-        self._directory, self._lookup, self._progress = directory, lookup, progress
+        self._directory = directory
+        self._lookup = lookup
+        self._progress = progress
         self.written: list[ExportedFile] = []
 
     def write(self, topic: str, partition: int, bounds: Bounds, records: Iterable[LogRecord]) -> None:
         """Write one file. `topic` has no prefix. The last record may come after `bounds`."""
         path = self._directory / file_path(topic, partition)
         path.parent.mkdir(exist_ok=True)
-        encoder, next_offset = RecordEncoder(topic, self._lookup), bounds.high_watermark
+        encoder = RecordEncoder(topic, self._lookup)
+        next_offset = bounds.high_watermark
         with path.open("xb") as file:
             container = ContainerWriter(file, record_schema(topic))
             for count, record in enumerate(records):
@@ -155,8 +162,12 @@ class _Files:
 
 class _PartitionExport:
     def __init__(self, archive: Archive, number: int, asked: Asked, files: _Files) -> None:
-        self._archive, self._number, self._asked, self._files = archive, number, asked, files
-        self._history, self._facts = archive.partition(number), archive.facts
+        self._archive = archive
+        self._number = number
+        self._asked = asked
+        self._files = files
+        self._history = archive.partition(number)
+        self._facts = archive.facts
         self._begins_after: Checkpoint | None = None
         self._last: Checkpoint | None = None
         """The checkpoint of the last decision."""
@@ -182,7 +193,8 @@ class _PartitionExport:
         bounds = self._range()
         self._files.write(DECISIONS, self._number, bounds, self._decisions(bounds))
         if self._table_seq is not None and self._last is not None:
-            read_to, last_seq = table.high_watermark, self._last.seq
+            read_to = table.high_watermark
+            last_seq = self._last.seq
             if has_lost_its_end(self._history, self._facts.table_topic, read_to, self._table_seq, last_seq):
                 self._table_seq = last_seq  # a reader of the files reports the missing records
         for number, (topic, name) in enumerate(zip(self._facts.input_topics, INPUT_TOPICS, strict=True)):
@@ -194,19 +206,23 @@ class _PartitionExport:
         """The records of the epoch table. Also stores its checkpoint."""
         stands: bytes | None = None
         for record in self._history.read(self._facts.table_topic, *bounds):
-            stands = record.value if record.key == CHECKPOINT_KEY else stands
+            if record.key == CHECKPOINT_KEY:
+                stands = record.value
             yield record
         with suppress(DecodeError):
             self._table_seq = OutputDecoder(self._archive.lookup).checkpoint(stands).seq
 
     def _range(self) -> Bounds:
         """The wanted decisions, from the beginning of a transaction on."""
-        asked, topic = self._asked, self._facts.decisions_topic
+        asked = self._asked
+        topic = self._facts.decisions_topic
         earliest, end = self._history.bounds(topic)
         start, stop = bounds_in(self._history, topic, TimeRange(asked.since_ms, asked.until_ms))
         start = min(end, max(start, asked.from_offset or 0))
-        stop = end if asked.until_ms is None else stop
-        stop = stop if asked.to_offset is None else min(stop, asked.to_offset)
+        if asked.until_ms is None:
+            stop = end
+        if asked.to_offset is not None:
+            stop = min(stop, asked.to_offset)
         before = self._last_checkpoint(earliest, start)
         if before is None:
             self._begins_after = self._last = self._archive.partitions[self._number].begins_after
@@ -256,8 +272,14 @@ class _PartitionExport:
     def _input_bounds(self, number: int, topic: str, to_the_end: bool) -> Bounds:
         """The offsets of an input that the decisions answer. `to_the_end` includes records without a decision."""
         earliest, end = self._history.bounds(topic)
-        first = earliest if self._begins_after is None else max(earliest, self._begins_after.inputs[number].next_offset)
+        if self._begins_after is None:
+            first = earliest
+        else:
+            first = max(earliest, self._begins_after.inputs[number].next_offset)
         first = min(first, end)
         if not to_the_end:
-            end = first if self._last is None else max(first, min(end, self._last.inputs[number].next_offset))
+            if self._last is None:
+                end = first
+            else:
+                end = max(first, min(end, self._last.inputs[number].next_offset))
         return Bounds(first, end)

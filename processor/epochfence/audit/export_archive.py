@@ -74,7 +74,9 @@ class _PartitionFiles:
     """The History of one partition."""
 
     def __init__(self, prefix: str, number: int, files: Mapping[tuple[str, int], "_File"]) -> None:
-        self._prefix, self._number, self._files = prefix, number, files
+        self._prefix = prefix
+        self._number = number
+        self._files = files
 
     def _file(self, topic: str) -> "_File | None":
         return self._files.get((topic.removeprefix(self._prefix), self._number))
@@ -82,12 +84,16 @@ class _PartitionFiles:
     def bounds(self, topic: str) -> Bounds:
         """See History. A topic that was not exported is empty."""
         file = self._file(topic)
-        return _NOTHING if file is None else file.bounds
+        if file is None:
+            return _NOTHING
+        return file.bounds
 
     def read(self, topic: str, start: int, end: int) -> Iterator[LogRecord]:
         """See History. Raises LogError if the file differs from the manifest."""
         file = self._file(topic)
-        return iter(()) if file is None else file.read(start, end)
+        if file is None:
+            return iter(())
+        return file.read(start, end)
 
 
 class _File:
@@ -116,8 +122,14 @@ class _File:
         except ValueError as error:
             raise LogError(f"{self._path}: {error}") from None
         known = bisect_right(self._blocks, (start, sys.maxsize)) - 1
-        offset, position = self._blocks[known] if known >= 0 else (-1, container.first_block)
-        first_block, previous, count = known <= 0, offset - 1, 0
+        if known >= 0:
+            offset, position = self._blocks[known]
+        else:
+            offset = -1
+            position = container.first_block
+        first_block = known <= 0
+        previous = offset - 1
+        count = 0
         try:
             for block in container.blocks(position):
                 new = True
@@ -167,7 +179,8 @@ class _ExportedSchemas:
     """Finds other writers' schemas in the files. See wire.codec.SchemaLookup."""
 
     def __init__(self, file: _File, registered: Mapping[int, str]) -> None:
-        self._file, self._registered = file, registered
+        self._file = file
+        self._registered = registered
         self._known: dict[str, str] | None = None
 
     def by_fingerprint(self, fingerprint: bytes) -> str | None:
@@ -193,7 +206,9 @@ class _ExportedSchemas:
 
 def segment_name(number: int, erased_before_ms: int | None = None, *, is_all_erased: bool = False) -> str:
     """The name of a segment's folder."""
-    ending = "" if erased_before_ms is None else f"-erased-before-{erased_before_ms:013}"
+    ending = ""
+    if erased_before_ms is not None:
+        ending = f"-erased-before-{erased_before_ms:013}"
     return f"{number:0{_DIGITS}}{WITHOUT_BODIES if is_all_erased else ending}"
 
 
@@ -223,8 +238,11 @@ class ArchiveFolder:
         self._folder = folder
         self._opened = lru_cache(maxsize=None)(DirectoryArchive)
         paths = segments_in(folder)
-        first, last = self._opened(paths[0]), self._opened(paths[-1])
-        self.prefix, self.facts, self.lookup = last.prefix, last.facts, last.lookup
+        first = self._opened(paths[0])
+        last = self._opened(paths[-1])
+        self.prefix = last.prefix
+        self.facts = last.facts
+        self.lookup = last.lookup
         self.partitions: Mapping[int, Extent] = {
             number: extent._replace(begins_after=first.partitions[number].begins_after)
             for number, extent in last.partitions.items()
@@ -248,14 +266,17 @@ class _Segments:
     """The History of one partition in the segments."""
 
     def __init__(self, folder: ArchiveFolder, number: int) -> None:
-        self._folder, self._number = folder, number
+        self._folder = folder
+        self._number = number
 
     def earliest(self, topic: str) -> int:
         """A retention may have deleted events before they were archived. Then the topic begins after the last gap."""
         earliest, end = self._folder.first.partition(self._number).bounds(topic)
         for _, segment in self._folder.segments() if topic in self._folder.facts.input_topics else ():
             first, after = segment.partition(self._number).bounds(topic)
-            earliest, end = first if first > end else earliest, after
+            if first > end:
+                earliest = first
+            end = after
         return earliest
 
     def bounds(self, topic: str) -> Bounds:
@@ -292,15 +313,19 @@ class LogWithArchive:
     """A log with its archived records before its own. See archive.Archive."""
 
     def __init__(self, log: Archive, folder: ArchiveFolder) -> None:
-        self._log, self._folder = log, folder
-        self.prefix, self.facts, self.lookup = log.prefix, log.facts, log.lookup
+        self._log = log
+        self._folder = folder
+        self.prefix = log.prefix
+        self.facts = log.facts
+        self.lookup = log.lookup
         self.partitions: Mapping[int, Extent] = {
             number: Extent(extent.begins_after) for number, extent in folder.partitions.items()
         }
 
     def partition(self, number: int) -> History:
         """See Archive."""
-        old, own = _Segments(self._folder, number), self._log.partition(number)
+        old = _Segments(self._folder, number)
+        own = self._log.partition(number)
         if isinstance(own, FileHistory):
             return _JoinedFile(old, own, self._log)
         assert isinstance(own, KafkaHistory)
@@ -311,7 +336,8 @@ class _Joined(Generic[Own]):
     """See History and TimedHistory."""
 
     def __init__(self, old: _Segments, own: Own, facts: TopicFacts) -> None:
-        self._old, self._facts = old, facts
+        self._old = old
+        self._facts = facts
         self._own: Own = own
 
     def _with_old(self, topic: str, own: Bounds) -> Bounds:
@@ -319,7 +345,9 @@ class _Joined(Generic[Own]):
             return own
         old = self._old.bounds(topic)
         is_after_retention = topic != self._facts.decisions_topic and old.high_watermark < own.earliest
-        return own if is_after_retention else own._replace(earliest=min(own.earliest, old.earliest))
+        if is_after_retention:
+            return own
+        return own._replace(earliest=min(own.earliest, old.earliest))
 
     def bounds(self, topic: str) -> Bounds:
         return self._with_old(topic, self._own.bounds(topic))
@@ -338,12 +366,15 @@ class _Joined(Generic[Own]):
         return self._both(topic, start, end, lambda at: self._own.read(topic, at, end))
 
     def offset_at(self, topic: str, timestamp_ms: int) -> int:
-        own, found = self._own.bounds(topic), self._own.offset_at(topic, timestamp_ms)
+        own = self._own.bounds(topic)
+        found = self._own.offset_at(topic, timestamp_ms)
         earliest = self._with_old(topic, own).earliest
         if earliest == own.earliest or found > own.earliest:
             return found
         old = self._old.offset_at(topic, timestamp_ms)
-        return max(earliest, old) if old < own.earliest else found
+        if old < own.earliest:
+            return max(earliest, old)
+        return found
 
 
 class _JoinedCluster(_Joined[KafkaHistory]):
@@ -387,7 +418,9 @@ class _JoinedFile(_Joined[FileHistory]):
 
 def with_its_archive(archive: Archive) -> Archive:
     """A log with its archived records. If their folder is gone, it warns and returns the log alone."""
-    path = archive.archive_folder if isinstance(archive, FileArchive | ClusterArchive) else None
+    path = None
+    if isinstance(archive, FileArchive | ClusterArchive):
+        path = archive.archive_folder
     if path is None:
         return archive
     if not segments_in(path):
@@ -406,7 +439,8 @@ def open_cluster(settings: Settings | None = None) -> Archive:
     data folder, if there is one; a local broker must be named. Raises UsageError if there is none or a topic is
     missing, ClusterError if the cluster does not answer.
     """
-    settings = load_settings() if settings is None else settings
+    if settings is None:
+        settings = load_settings()
     address = settings.log or settings.bootstrap_servers
     if address is None:
         path = default_path()
@@ -423,4 +457,6 @@ def open_export(directory: Path | str) -> Archive:
     """
     directory = Path(directory)
     is_archive = not (directory / NAME).exists() and segments_in(directory)
-    return ArchiveFolder(directory) if is_archive else DirectoryArchive(directory)
+    if is_archive:
+        return ArchiveFolder(directory)
+    return DirectoryArchive(directory)

@@ -90,7 +90,8 @@ class ContainerWriter:
         packed = compressor.compress(b"".join(self._block)) + compressor.flush()
         self._write(write_long(len(self._block)) + _bytes(packed) + self._sync)
         self._records += len(self._block)
-        self._block, self._block_bytes = [], 0
+        self._block = []
+        self._block_bytes = 0
 
     def _write(self, data: bytes) -> None:
         self._file.write(data)
@@ -126,7 +127,8 @@ class ContainerReader:
         self.schema: Any = schema
 
     def _header(self, data: bytes) -> dict[bytes, bytes]:
-        metadata, i = {}, len(_MAGIC)
+        metadata = {}
+        i = len(_MAGIC)
         if data[:i] != _MAGIC:
             raise ValueError("no magic")
         while True:
@@ -153,7 +155,9 @@ class ContainerReader:
                 except (DecodeError, IndexError):
                     raise self._wrong(f"its block at byte {position} cannot be read") from None
                 file.seek(position + i)
-                packed = file.read(length) if 0 <= length <= _MAX_BLOCK_BYTES else b""
+                packed = b""
+                if 0 <= length <= _MAX_BLOCK_BYTES:
+                    packed = file.read(length)
                 if count < 0 or len(packed) != length or file.read(_SYNC_BYTES) != self._sync:
                     raise self._wrong(f"its block at byte {position} is cut off, or is followed by other bytes")
                 yield Block(position, count, self._unpacked(packed, position))
@@ -189,7 +193,8 @@ VALUE_SCHEMAS: dict[str, tuple[str, ...]] = {
 }
 """Topic (without prefix) -> the schemas of its values. The values of `schemas` are JSON text and stay raw."""
 
-_NULL, _ONE = write_long(0), write_long(1)
+_NULL = write_long(0)
+_ONE = write_long(1)
 
 
 def record_schema(topic: str) -> dict[str, Any]:
@@ -261,7 +266,9 @@ class RecordEncoder:
 
 
 def _nullable(data: bytes | None) -> bytes:
-    return _NULL if data is None else _ONE + write_long(len(data)) + data
+    if data is None:
+        return _NULL
+    return _ONE + write_long(len(data)) + data
 
 
 class RecordDecoder:
@@ -280,7 +287,8 @@ class RecordDecoder:
 
     def records(self, block: Block) -> Iterator[LogRecord]:
         """The records of a block. Raises DecodeError if its bytes do not fit the schema."""
-        data, i = block.data, 0
+        data = block.data
+        i = 0
         try:
             for _ in range(block.records):
                 offset, i = read_long(data, i)
@@ -289,7 +297,8 @@ class RecordDecoder:
                 raw, i = _read_nullable(data, i)
                 length, i = read_long(data, i)
                 branch, i = read_long(data, i)
-                header, end = self._headers[branch], i + length
+                header = self._headers[branch]
+                end = i + length
                 if length < 0 or branch < 0 or end > len(data):
                     raise DecodeError(f"the value at byte {i} goes beyond the end, or is of no branch")
                 if raw is None and header:

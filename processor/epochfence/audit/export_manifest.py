@@ -131,7 +131,8 @@ class Manifest(_Strict):
 
     def extent(self, partition: ExportedPartition) -> Extent:
         """The beginning and the end of a partition."""
-        begins, ends = partition.begins_after, partition.ends_at
+        begins = partition.begins_after
+        ends = partition.ends_at
         return Extent(
             None if begins is None else self._checkpoint(begins),
             None if ends is None else ChainHead(partition.number, ends.seq, ends.decisions, ends.inputs),
@@ -140,7 +141,8 @@ class Manifest(_Strict):
         )
 
     def _checkpoint(self, standing: StatedCheckpoint) -> Checkpoint:
-        facts, head = self.facts(), standing.head
+        facts = self.facts()
+        head = standing.head
         return Checkpoint(
             seq=head.seq,
             inputs=tuple(map(InputPosition, facts.input_topics, facts.input_topic_ids, standing.next_offsets)),

@@ -33,7 +33,8 @@ class Difference(NamedTuple):
 def first_difference(names: Sequence[str], logged: object, computed: object) -> Difference:
     """The first field in which two values differ. In a dispatch, an input or a chain it is the inner field."""
     name = next(name for name in names if getattr(logged, name) != getattr(computed, name))
-    ours, theirs = getattr(logged, name), getattr(computed, name)
+    ours = getattr(logged, name)
+    theirs = getattr(computed, name)
     for kind, inner_names in _INNER_FIELDS.items():
         if isinstance(ours, kind) and isinstance(theirs, kind):
             inner = first_difference(inner_names, ours, theirs)
@@ -43,7 +44,8 @@ def first_difference(names: Sequence[str], logged: object, computed: object) -> 
 
 def difference(name: str, logged: object, computed: object) -> Difference:
     """The difference in one field."""
-    ours, theirs = shown(name, logged), shown(name, computed)
+    ours = shown(name, logged)
+    theirs = shown(name, computed)
     return Difference(name, ours, f"other {theirs}" if ours == theirs else theirs)
 
 
@@ -53,11 +55,15 @@ def shown(name: str, value: Any) -> str:
         return "null"
     if isinstance(value, bytes):
         hashed = "digest" in name or "chain" in name or name == "first_ok_execution"
-        return value.hex() if hashed else f"{len(value)} bytes"
+        if hashed:
+            return value.hex()
+        return f"{len(value)} bytes"
     if isinstance(value, Dispatch):
         return f"{value.action} of epoch {value.epoch}"
     text = str(value)
-    return text if len(text) <= _LONGEST else f"{text[:_LONGEST]}…"
+    if len(text) <= _LONGEST:
+        return text
+    return f"{text[:_LONGEST]}…"
 
 
 # ---- findings ---------------------------------------------------------------------------------------------------
@@ -135,8 +141,12 @@ class Finding(NamedTuple):
     def __str__(self) -> str:
         at = "" if self.offset is None else f"@{self.offset}"
         seq = "" if self.seq is None else f"seq {self.seq}"
-        call = "" if self.call_id is None else f"call {self.call_id!r}"
-        about = f" ({', '.join(filter(None, (call, seq)))})" if seq or call else ""
+        call = ""
+        if self.call_id is not None:
+            call = f"call {self.call_id!r}"
+        about = ""
+        if seq or call:
+            about = f" ({', '.join(filter(None, (call, seq)))})"
         return f"{self.kind} {self.topic}[{self.partition}]{at}{about}: {self.detail}"
 
 
@@ -333,7 +343,9 @@ class Proof:
         """The verdict on a claim. `part` means true as far as it could be verified."""
         if not self.bears_out(claim):
             return "NO"
-        return "part" if claim.broken_by & self.partly else "yes"
+        if claim.broken_by & self.partly:
+            return "part"
+        return "yes"
 
     def to_json(self) -> dict[str, Any]:
         """The proof as JSON data."""
@@ -366,7 +378,9 @@ class Notes:
     """Adds findings about one partition to a proof."""
 
     def __init__(self, proof: Proof, facts: TopicFacts, number: int) -> None:
-        self._proof, self._facts, self._number = proof, facts, number
+        self._proof = proof
+        self._facts = facts
+        self._number = number
 
     def decision(
         self,
@@ -380,12 +394,19 @@ class Notes:
     ) -> None:
         """Report a fault in a record of `decisions`, or in the whole topic."""
         topic = self._facts.decisions_topic
-        call_id, seq = (None, None) if decision is None else (decision.call_id, decision.seq)
+        if decision is None:
+            call_id = None
+            seq = None
+        else:
+            call_id = decision.call_id
+            seq = decision.seq
         self._proof.add(Finding(kind, topic, self._number, offset, call_id, detail, seq, field, logged, computed))
 
     def table(self, call_id: str | None, detail: str, field: str | None, logged: object, computed: object) -> None:
         """Report a fault in the epoch table."""
-        said = (None, None, None) if field is None else difference(field, logged, computed)
+        values: tuple[str | None, str | None, str | None] = (None, None, None)
+        if field is not None:
+            values = difference(field, logged, computed)
         self._proof.add(
-            Finding(FindingKind.TABLE, self._facts.table_topic, self._number, None, call_id, detail, None, *said)
+            Finding(FindingKind.TABLE, self._facts.table_topic, self._number, None, call_id, detail, None, *values)
         )

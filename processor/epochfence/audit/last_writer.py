@@ -133,7 +133,9 @@ class _PartitionRun:
     """One partition."""
 
     def __init__(self, number: int, found: LastWriterWins, call_id: str | None) -> None:
-        self._number, self._found, self._call_id = number, found, call_id
+        self._number = number
+        self._found = found
+        self._call_id = call_id
         self._naive = LastWriter()
         self._ghosts: dict[str, LastWriterCall] = {}
         self._committed: dict[str, tuple[int, NaiveState]] = {}
@@ -146,7 +148,8 @@ class _PartitionRun:
         self._end()
 
     def _one(self, decided: Decided) -> None:
-        decision, call_id = decided.decision, decided.decision.call_id
+        decision = decided.decision
+        call_id = decided.decision.call_id
         if decision.is_question or is_about_ledger(decision):
             return
         self._found.decisions += 1
@@ -162,7 +165,8 @@ class _PartitionRun:
             self._committed.pop(call_id, None)  # a new incarnation without a commit
 
     def _ghost(self, decided: Decided) -> None:
-        decision, at = decided.decision, decided.decision.input
+        decision = decided.decision
+        at = decided.decision.input
         if decision.verdict is Verdict.REJECT:
             self._found.rejected += 1
         else:

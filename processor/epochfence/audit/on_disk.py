@@ -68,14 +68,18 @@ class DiskDict(MutableMapping[Key, Value]):
 
 def new_dict(on_disk: bool) -> MutableMapping[Any, Any]:
     """An empty mapping."""
-    return DiskDict[str, Any]() if on_disk else {}
+    if on_disk:
+        return DiskDict[str, Any]()
+    return {}
 
 
 class FoldedCalls(Mapping[str, CallRecord]):
     """All calls and ledgers of a partition. With `on_disk` this is its store for closed ones: see ClosedCalls."""
 
     def __init__(self, partition: Partition, on_disk: bool) -> None:
-        self._partition, self._db, self._decoder = partition, None, OutputDecoder(NoLookup())
+        self._partition = partition
+        self._db = None
+        self._decoder = OutputDecoder(NoLookup())
         if on_disk:
             self._db = _temporary(
                 "CREATE TABLE closed (key BLOB PRIMARY KEY, closed_at_ms INTEGER, value BLOB)",
@@ -84,12 +88,16 @@ class FoldedCalls(Mapping[str, CallRecord]):
             partition.keep_closed_in(self)
 
     def _rows(self, statement: str, *values: object) -> Iterator[Any]:
-        return iter(()) if self._db is None else self._db.execute(statement, values)
+        if self._db is None:
+            return iter(())
+        return self._db.execute(statement, values)
 
     def recall(self, call_id: str) -> CallRecord | None:
         """See ClosedCalls."""
         found = list(self._rows("SELECT value FROM closed WHERE key = ?", call_id.encode()))
-        return self._decoder.record(found[0][0]) if found else None
+        if not found:
+            return None
+        return self._decoder.record(found[0][0])
 
     def due(self, before_ms: int) -> list[tuple[int, str]]:
         """See ClosedCalls."""

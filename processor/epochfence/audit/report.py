@@ -33,7 +33,10 @@ from epochfence.wire.schemas import INPUT_TOPICS
 
 Counts = Counter[tuple[Verdict, Reason]]
 
-_SECOND, _MINUTE, _HOUR, _DAY = 1_000, 60_000, 3_600_000, 86_400_000
+_SECOND = 1_000
+_MINUTE = 60_000
+_HOUR = 3_600_000
+_DAY = 86_400_000
 WIDTHS_MS = (
     *(1, 5, 10, 50, 100, 500, _SECOND, 5 * _SECOND, 10 * _SECOND, 30 * _SECOND),
     *(_MINUTE, 5 * _MINUTE, 10 * _MINUTE, 30 * _MINUTE, _HOUR, 3 * _HOUR, 6 * _HOUR, 12 * _HOUR),
@@ -77,8 +80,10 @@ class Buckets:
 
     def _widen(self) -> None:
         width_ms = next((width for width in WIDTHS_MS if width > self.width_ms), 2 * self.width_ms)
-        factor, before = width_ms // self.width_ms, self._counts
-        self.width_ms, self._counts = width_ms, {}
+        factor = width_ms // self.width_ms
+        before = self._counts
+        self.width_ms = width_ms
+        self._counts = {}
         self._first, self._last = self._first // factor, self._last // factor
         for number, counts in before.items():
             self._counts.setdefault(number // factor, Counter()).update(counts)
@@ -104,7 +109,10 @@ class Distribution:
         """Count a time."""
         self._counts[_rounded(duration_ms)] += 1
         self.count += 1
-        self.max_ms = duration_ms if self.max_ms is None else max(self.max_ms, duration_ms)
+        if self.max_ms is None:
+            self.max_ms = duration_ms
+        else:
+            self.max_ms = max(self.max_ms, duration_ms)
 
     def percentile(self, percent: int) -> int | None:
         """The percentile by nearest rank, or None without times."""
@@ -427,7 +435,9 @@ def _counts(counts: Counts) -> dict[str, int]:
 
 def verdict_and_reason(verdict: Verdict, reason: Reason) -> str:
     """Verdict and reason as a text."""
-    return str(verdict) if reason is Reason.NONE else f"{verdict} {reason}"
+    if reason is Reason.NONE:
+        return str(verdict)
+    return f"{verdict} {reason}"
 
 
 def _named(counts: Counter[Any]) -> dict[str, int]:
@@ -468,7 +478,8 @@ def make_report(
             for decided in read_decisions(archive, tally.number, within):
                 tally.add(decided)
                 overview.take(decided.decision)
-        report.outcomes, report.groups = overview.by_tool(), overview.groups()
+        report.outcomes = overview.by_tool()
+        report.groups = overview.groups()
         report.outcomes_over_time = overview.over_time(report.over_time.width_ms)
     ends_ms = [end_ms for end_ms in (within.until_ms, now_ms) if end_ms is not None]
     report.as_of_ms = min(ends_ms) if ends_ms else report.last_ms or 0
@@ -482,7 +493,8 @@ def make_report(
 
 
 def _not_final(archive: Archive, tallies: Iterable["_Tally"]) -> list[NotFinal]:
-    calls, sources = Counter[str | None](), dict[str | None, set[str]]()
+    calls = Counter[str | None]()
+    sources = dict[str | None, set[str]]()
     for tally in tallies:
         said_at = _sources(archive, tally.number, [at for _, at in tally.not_final if at is not None])
         for tool, at in tally.not_final:
@@ -495,8 +507,11 @@ def _sources(archive: Archive, number: int, offsets: Sequence[int]) -> dict[int 
     """The `source` of the Compensations at these offsets, as far as they exist and are near to each other."""
     if not offsets:
         return {}
-    history, at = archive.partition(number), INPUT_TOPICS.index("compensations")
-    topic, decode, wanted = archive.facts.input_topics[at], event_decoders(archive.lookup)[at], set(offsets)
+    history = archive.partition(number)
+    at = INPUT_TOPICS.index("compensations")
+    topic = archive.facts.input_topics[at]
+    decode = event_decoders(archive.lookup)[at]
+    wanted = set(offsets)
     start = max(min(wanted), max(wanted) - SOURCES_WITHIN, history.bounds(topic).earliest)
     records = [record for record in history.read(topic, start, max(wanted) + 1) if record.offset in wanted]
     events = ((record.offset, decode(record.key, record.value)) for record in records)
@@ -536,7 +551,8 @@ class _CallInRange:
     """The offset of the committed Compensation."""
 
     def take(self, decided: Decided) -> None:
-        decision, view = decided.decision, self.view
+        decision = decided.decision
+        view = self.view
         is_first_in_range = view.status is None
         view.take(decision)
         if decision.dispatch is not None:
@@ -557,7 +573,9 @@ class _CallInRange:
 
 
 def _since(is_waiting: bool, earlier: _Since | None, now: _Since) -> _Since | None:
-    return (earlier or now) if is_waiting else None
+    if not is_waiting:
+        return None
+    return earlier or now
 
 
 _Key = tuple[str, int | None]
@@ -581,15 +599,28 @@ class _Tally:
 
     def add(self, decided: Decided) -> None:
         """Add the next decision. Questions and ledgers are left out."""
-        report, decision, timestamp_ms = self._report, decided.decision, decided.timestamp_ms
+        report = self._report
+        decision = decided.decision
+        timestamp_ms = decided.timestamp_ms
         if decision.is_question or is_about_ledger(decision):
             return
-        report.first_ms = timestamp_ms if report.first_ms is None else min(report.first_ms, timestamp_ms)
-        report.last_ms = timestamp_ms if report.last_ms is None else max(report.last_ms, timestamp_ms)
+        if report.first_ms is None:
+            report.first_ms = timestamp_ms
+        else:
+            report.first_ms = min(report.first_ms, timestamp_ms)
+        if report.last_ms is None:
+            report.last_ms = timestamp_ms
+        else:
+            report.last_ms = max(report.last_ms, timestamp_ms)
         report.decided[decision.verdict, decision.reason] += 1
         report.over_time.add(timestamp_ms, decision.verdict, decision.reason)
-        followed = self._follow(decided) if decision.call_seq else None
-        call = CallName(self.number, decision.call_id) if followed is None else self._name(followed.view)
+        followed = None
+        if decision.call_seq:
+            followed = self._follow(decided)
+        if followed is None:
+            call = CallName(self.number, decision.call_id)
+        else:
+            call = self._name(followed.view)
         if decision.orphaned_effect:
             _note(self._orphans, call, decided)
         if decision.reason is Reason.DOUBLE_COMPENSATION:
@@ -666,7 +697,8 @@ class _Tally:
 
     def _list_waiting(self, call: _CallInRange, since: _Since | None, calls: list[WaitingCall]) -> None:
         if since is not None:
-            view, for_ms = call.view, self._report.as_of_ms - since.timestamp_ms
+            view = call.view
+            for_ms = self._report.as_of_ms - since.timestamp_ms
             name = self._name(view)
             calls.append(WaitingCall(name, view.status, view.live_epoch, since.timestamp_ms, for_ms, since.before))
 
@@ -675,14 +707,19 @@ class _Tally:
         if decision.outcome is not None:
             late.by_outcome[decision.outcome] += 1
         fenced_ms = None if followed is None or decision.epoch is None else followed.raised_ms.get(decision.epoch + 1)
-        lateness_ms = None if fenced_ms is None else decision.input.timestamp_ms - fenced_ms
+        lateness_ms = None
+        if fenced_ms is not None:
+            lateness_ms = decision.input.timestamp_ms - fenced_ms
         if lateness_ms is None:
             late.unmeasured += 1
         else:
             late.lateness.add(lateness_ms)
         before = self._late.get(call[1:3])
         if before is not None and before.latest_ms is not None:
-            lateness_ms = before.latest_ms if lateness_ms is None else max(before.latest_ms, lateness_ms)
+            if lateness_ms is None:
+                lateness_ms = before.latest_ms
+            else:
+                lateness_ms = max(before.latest_ms, lateness_ms)
         self._late[call[1:3]] = Late(call, 1 if before is None else before.times + 1, decision.seq, lateness_ms)
 
 

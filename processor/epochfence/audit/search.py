@@ -31,7 +31,8 @@ _FEW = 1_000
 """The stories of this many calls are read faster than the states of all calls."""
 _BETWEEN_WORDS = r"""[\s"=:,{}\\]+"""
 """A name and its value are written in many ways: `order 4711`, `order=4711`, `"order":4711`."""
-_MOST_TOOLS, _NAMED_TOOLS = 10_000, 8
+_MOST_TOOLS = 10_000
+_NAMED_TOOLS = 8
 
 
 class Found(NamedTuple):
@@ -61,7 +62,11 @@ def find(
     not know, and the errors of `read_decisions`.
     """
     with Overview() as overview:
-        marked, whole = overview.mark(_marks(archive, _Text(text), within)) if text else (0, 0)
+        if text:
+            marked, whole = overview.mark(_marks(archive, _Text(text), within))
+        else:
+            marked = 0
+            whole = 0
         whole_word = whole > 0 and not anywhere
         count = whole if whole_word else marked
         if text and (count <= _FEW or wanted == Wanted()):
@@ -154,7 +159,9 @@ def _texts(event: Event) -> list[bytes]:
 
 def tools_in(archive: Archive) -> set[str]:
     """The tools of all ToolCalls in the log. Raises ClusterError if the cluster does not answer."""
-    topic, decode, tools = archive.facts.input_topics[0], event_decoders(archive.lookup)[0], set[str]()
+    topic = archive.facts.input_topics[0]
+    decode = event_decoders(archive.lookup)[0]
+    tools = set[str]()
     for number in archive.partitions:
         history = archive.partition(number)
         for record in history.read(topic, *history.bounds(topic)):
@@ -172,5 +179,11 @@ def require_known_tool(name: str, tools: Collection[str]) -> None:
     alike = get_close_matches(short, {function_name(tool).lower() for tool in tools}, n=3)
     near = [tool for tool in sorted(tools) if function_name(tool).lower() in alike or short in tool.lower()]
     named = ", ".join(printable(tool) for tool in (near or sorted(tools))[:_NAMED_TOOLS])
-    hint = f"Did you mean {named}?" if near else f"It has {named}" if tools else "It has no calls yet"
+    if near:
+        hint = f"Did you mean {named}?"
+    else:
+        if tools:
+            hint = f"It has {named}"
+        else:
+            hint = "It has no calls yet"
     raise UsageError(f"the log has no call of a tool {name!r:.100}. {hint}")

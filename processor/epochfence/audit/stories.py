@@ -51,7 +51,8 @@ def _with_outer_states(archive: Archive, stories: list[Story]) -> list[Story]:
         new = {call_id for _, outer in inner for call_id in (outer, undo_id(outer))} - asked
         asked |= new
         known += _read(archive, new, since_ms)
-        newest, further = {story.call_id: story for story in with_undos(known)}, []
+        newest = {story.call_id: story for story in with_undos(known)}
+        further = []
         for story, outer in ((story, newest[outer]) for story, outer in inner if outer in newest):
             if outer.state in (State.BEING_UNDONE, State.NEEDS_A_PERSON):
                 story.outer_state = outer.state
@@ -109,8 +110,10 @@ def _read(archive: Archive, call_ids: Collection[str], since_ms: int | None) -> 
 
 
 def _decisions(archive: Archive, number: int, keys: set[bytes], since_ms: int | None) -> Iterator[Decision]:
-    history, topic = archive.partition(number), archive.facts.decisions_topic
-    bounds, decoder = bounds_in(history, topic, TimeRange(since_ms)), OutputDecoder(archive.lookup)
+    history = archive.partition(number)
+    topic = archive.facts.decisions_topic
+    bounds = bounds_in(history, topic, TimeRange(since_ms))
+    decoder = OutputDecoder(archive.lookup)
     if isinstance(history, SearchableHistory):
         records = history.with_keys(topic, *bounds, keys)
     else:
@@ -161,8 +164,10 @@ def read_conversation(archive: Archive, conversation: str, within: TimeRange) ->
     forms = [conversation]
     for _ in range(_MOST_QUOTINGS):
         forms.append(quote(forms[-1], safe=":@+=,-._"))
-    parts, topic = {form.encode() for form in forms}, archive.facts.input_topics[0]
-    decode, opened_ms = event_decoders(archive.lookup)[0], dict[str, int]()
+    parts = {form.encode() for form in forms}
+    topic = archive.facts.input_topics[0]
+    decode = event_decoders(archive.lookup)[0]
+    opened_ms = dict[str, int]()
     for number in archive.partitions:
         history = archive.partition(number)
         bounds = bounds_in(history, topic, within)

@@ -45,7 +45,8 @@ class Table:
         self._decoder = OutputDecoder(archive.lookup)
         self.there = archive.partitions[number].has_table
         self._lowest_seq = archive.partitions[number].table_seq
-        self._history, self._topic = archive.partition(number), archive.facts.table_topic
+        self._history = archive.partition(number)
+        self._topic = archive.facts.table_topic
         bounds = self._history.bounds(self._topic)
         self._read_to = bounds.high_watermark
         self._newest: MutableMapping[bytes, bytes] = new_dict(on_disk)
@@ -70,7 +71,9 @@ class Table:
     @property
     def at_seq(self) -> int | None:
         """The seq of the last decision in the table."""
-        return None if self._checkpoint is None else self._checkpoint.seq
+        if self._checkpoint is None:
+            return None
+        return self._checkpoint.seq
 
     def is_behind(self, last_seq: int) -> bool:
         """Whether the table is further behind `last_seq` than allowed."""

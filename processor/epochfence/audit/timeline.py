@@ -62,20 +62,26 @@ class Moment:
     @property
     def speaker(self) -> Speaker:
         """The sender of the event."""
-        by_cause = _CAUSES.get(self.decision.cause) if self.decision.cause is not None else None
+        by_cause = None
+        if self.decision.cause is not None:
+            by_cause = _CAUSES.get(self.decision.cause)
         return by_cause or _SPEAKERS.get(self.decision.event, Speaker.UNKNOWN)
 
     @property
     def source(self) -> str | None:
         """The name that the sender gave itself. Any sender can use any name."""
-        return None if self.event is None else self.event.source
+        if self.event is None:
+            return None
+        return self.event.source
 
     @property
     def token(self) -> str:
         """The fence token in the event: (incarnation, epoch), with `?` for a missing part."""
         if isinstance(self.event, ToolCall) or self.decision.event in (EventType.TOOL_CALL, EventType.NONE):
             return "none"
-        incarnation = None if self.event is None else self.event.incarnation
+        incarnation = None
+        if self.event is not None:
+            incarnation = self.event.incarnation
         return f"({_or_unsaid(incarnation)}, {_or_unsaid(self.decision.epoch)})"
 
     @property
@@ -135,12 +141,17 @@ class Timeline:
 
         call_seq has no gaps from 1 in each incarnation. It is 0 if the call has no record.
         """
-        words = [self._beginning] if self._beginning is not None and self.begins_with_log else []
+        if self._beginning is not None and self.begins_with_log:
+            words = [self._beginning]
+        else:
+            words = []
         own = [decision for decision in self.decided if decision.call_seq]
         for before, decision in pairwise(own):
             is_next = decision.call_seq == before.call_seq + 1 and decision.incarnation == before.incarnation
             if decision.seq <= before.seq or (not is_next and decision.call_seq != 1):
-                of = "" if decision.incarnation == before.incarnation else f" of {_life(before)}"
+                of = ""
+                if decision.incarnation != before.incarnation:
+                    of = f" of {_life(before)}"
                 words.append(
                     f"call_seq {decision.call_seq} of {_life(decision)} follows call_seq {before.call_seq}{of}"
                 )
@@ -158,7 +169,10 @@ class Timeline:
     @property
     def lacks(self) -> str | None:
         """The parts of the call that the archive lacks, in words; or None."""
-        words = [] if self._beginning is None or self.begins_with_log else [self._beginning]
+        if self._beginning is None or self.begins_with_log:
+            words = []
+        else:
+            words = [self._beginning]
         if self.broken is not None:
             words.append(self.broken)
         if self.ends_early and self.within.until_ms is None:
@@ -218,12 +232,21 @@ def read_timelines(
     for record, decision in found:
         at = decision.input
         answered = inputs.get((at.topic, at.offset))
-        event = None if answered is None else decoders[at.topic](answered.key, answered.value)
-        lost = None if event is not None else "it does not decode" if answered is not None else "it was deleted"
+        event = None
+        if answered is not None:
+            event = decoders[at.topic](answered.key, answered.value)
+        lost = None
+        if event is None:
+            if answered is not None:
+                lost = "it does not decode"
+            else:
+                lost = "it was deleted"
         moment = Moment(decision, record.offset, record.timestamp_ms, event, lost)
         moments.setdefault(keys[record.key or b""], []).append(moment)
-    extent, log_start = archive.partitions[number], history.bounds(archive.facts.decisions_topic).earliest
-    early, whole = not extent.has_table, extent.begins_after is None and log_start == 0
+    extent = archive.partitions[number]
+    log_start = history.bounds(archive.facts.decisions_topic).earliest
+    early = not extent.has_table
+    whole = extent.begins_after is None and log_start == 0
     timelines = {
         call_id: Timeline(
             call_id,
@@ -239,12 +262,16 @@ def read_timelines(
         for call_id, of in moments.items()
         if not all(moment.decision.is_question for moment in of)
     }
-    return timelines if within.until_ms is not None else _with_undos(archive, timelines)
+    if within.until_ms is not None:
+        return timelines
+    return _with_undos(archive, timelines)
 
 
 def _newest_story(moments: Iterable[Moment]) -> Story | None:
     stories = stories_in((moment.decision, moment.event) for moment in moments)
-    return stories[-1] if stories and stories[-1].has_state else None
+    if stories and stories[-1].has_state:
+        return stories[-1]
+    return None
 
 
 def _with_undos(archive: Archive, timelines: dict[str, Timeline]) -> dict[str, Timeline]:
@@ -261,7 +288,8 @@ def _with_undos(archive: Archive, timelines: dict[str, Timeline]) -> dict[str, T
 def reads_all(archive: Archive, call_id: str, within: TimeRange) -> bool:
     """Whether the range contains every decision about the call."""
     number = partition_of(call_id.encode(), archive.facts.partition_count)
-    extent, bounds = archive.partitions[number], archive.partition(number).bounds(archive.facts.decisions_topic)
+    extent = archive.partitions[number]
+    bounds = archive.partition(number).bounds(archive.facts.decisions_topic)
     return within == ALL_TIME and extent.begins_after is None and extent.has_table and bounds.earliest == 0
 
 
@@ -269,7 +297,8 @@ def _decisions(
     archive: Archive, number: int, keys: Container[bytes | None], within: TimeRange
 ) -> tuple[list[tuple[LogRecord, Decision]], Gap | None]:
     """The decisions with these keys, and the last gap in the range."""
-    history, topic = archive.partition(number), archive.facts.decisions_topic
+    history = archive.partition(number)
+    topic = archive.facts.decisions_topic
     bounds = bounds_in(history, topic, within.checked())
     decoder = OutputDecoder(archive.lookup)
     last_gap = LastGap(archive, number, bounds)
@@ -294,8 +323,12 @@ def _inputs(archive: Archive, history: History, decisions: Iterable[Decision]) -
 
 
 def _life(decision: Decision) -> str:
-    return "no incarnation" if decision.incarnation is None else f"incarnation {decision.incarnation}"
+    if decision.incarnation is None:
+        return "no incarnation"
+    return f"incarnation {decision.incarnation}"
 
 
 def _or_unsaid(value: int | None) -> str:
-    return "?" if value is None else str(value)
+    if value is None:
+        return "?"
+    return str(value)

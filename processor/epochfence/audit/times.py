@@ -27,9 +27,13 @@ def parse_time_ms(text: str, now: datetime | None = None) -> int:
     stripped = text.strip()
     if stripped.isascii() and stripped.isdecimal():
         return _milliseconds(stripped)
-    now = datetime.now(UTC) if now is None else now
+    if now is None:
+        now = datetime.now(UTC)
     is_ago = _DURATION.fullmatch(stripped) is not None
-    when = now if is_ago else _by_the_clock(stripped, now) or _iso(stripped)
+    if is_ago:
+        when = now
+    else:
+        when = _by_the_clock(stripped, now) or _iso(stripped)
     timestamp_ms = (when - _EPOCH) // timedelta(milliseconds=1) - (parse_duration_ms(stripped) if is_ago else 0)
     if timestamp_ms < 0:
         raise UsageError(f"{text!r} is before 1970")
@@ -63,7 +67,8 @@ def _by_the_clock(text: str, now: datetime) -> datetime | None:
     for days_ago in range(2):
         day = here.date() - timedelta(days=days_ago)
         when = datetime.combine(day, shown)
-        when = when.astimezone() if shown.tzinfo is None else when
+        if shown.tzinfo is None:
+            when = when.astimezone()
         if when <= now:
             return when
     return None
@@ -116,7 +121,8 @@ class TimeRange(NamedTuple):
     def checked(self) -> "TimeRange":
         """The range itself. Raises UsageError if it ends before it begins."""
         if self.since_ms is not None and self.until_ms is not None and self.until_ms <= self.since_ms:
-            ends, begins = when(self.until_ms), when(self.since_ms)
+            ends = when(self.until_ms)
+            begins = when(self.since_ms)
             raise UsageError(f"the range is empty: it begins at {begins}, and ends at {ends}")
         return self
 
@@ -127,7 +133,8 @@ ALL_TIME = TimeRange()
 def bounds_in(history: History, topic: str, within: TimeRange) -> Bounds:
     """The offsets of a topic's records in a range. Raises ClusterError if the cluster does not answer."""
     earliest, end = history.bounds(topic)
-    start, stop = earliest, end
+    start = earliest
+    stop = end
     if within.since_ms is not None:
         start = min(end, max(earliest, offset_at(history, topic, within.since_ms)))
     if within.until_ms is not None:
@@ -135,13 +142,16 @@ def bounds_in(history: History, topic: str, within: TimeRange) -> Bounds:
         # Do not wait for an open transaction after the range: it may be the incident that the audit is about.
         rest = Bounds(stop, history.stable_end(topic) if isinstance(history, LiveHistory) else end)
         for offset in _offsets_of_times(history, topic, rest, range(within.since_ms or 0, within.until_ms)):
-            start, stop = offset if start == stop else start, offset + 1
+            if start == stop:
+                start = offset
+            stop = offset + 1
     return Bounds(start, stop)
 
 
 def _offsets_of_times(history: History, topic: str, rest: Bounds, times_ms: range) -> Iterator[int]:
     """The records in `rest` that have these times. They exist only if the broker's time has fallen."""
-    passed_ms, before_ms = 0, times_ms.stop
+    passed_ms = 0
+    before_ms = times_ms.stop
     for record in history.read(topic, *rest):
         passed_ms += min(_LONGEST_STEP_MS, max(0, record.timestamp_ms - before_ms))
         before_ms = record.timestamp_ms

@@ -32,14 +32,16 @@ class UndoCalls:
     """Collects the undo calls of one partition into `found`."""
 
     def __init__(self, partition: int, found: list[UndoCall]) -> None:
-        self._partition, self._found = partition, found
+        self._partition = partition
+        self._found = found
         self._open: dict[str, UndoCall] = {}
 
     def take(self, decision: Decision, event: Event | None, offset: int) -> None:
         """Take the next decision, with its event and its offset."""
         if not decision.call_seq or not is_undo(decision.call_id):
             return
-        call_id, at_ms = decision.call_id, decision.input.timestamp_ms
+        call_id = decision.call_id
+        at_ms = decision.input.timestamp_ms
         if decision.verdict is Verdict.OPEN and type(event) is ToolCall:
             order = order_of(event.labels)
             if order is not None:

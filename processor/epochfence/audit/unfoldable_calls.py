@@ -73,7 +73,8 @@ class Unverifiable:
         self._new.append(call_id)
         call = self._calls[call_id] = _Call()
         if record is not None:
-            call.settled_epoch, call.closed_at_ms = record.settled_epoch, record.closed_at_ms
+            call.settled_epoch = record.settled_epoch
+            call.closed_at_ms = record.closed_at_ms
             call.lost_arguments = lost_arguments(record)
             if record.closed_at_ms is not None:
                 self._closed.append((record.closed_at_ms, call_id))
@@ -88,7 +89,9 @@ class Unverifiable:
 
     def begins_anew(self, decision: Decision) -> None:
         """Drop a call if the log shows that the processor has forgotten it."""
-        call = self._calls.get(decision.call_id) if self.seen or self.opened_before else None
+        call = None
+        if self.seen or self.opened_before:
+            call = self._calls.get(decision.call_id)
         if call is None or not call.may_be_forgotten:
             return
         if decision.call_seq == 1 or decision.reason is Reason.UNKNOWN_CALL:
@@ -117,11 +120,13 @@ class Unverifiable:
 
     def end_transaction(self, stream_time_ms: int, retention_ms: int) -> tuple[list[str], list[str]]:
         """(new calls of this kind, calls that the processor forgets now)."""
-        new, self._new = self._new, []
+        new = self._new
+        self._new = []
         for call_id in new:
             call = self._calls.get(call_id)
             if call is not None and call.closes:
-                call.closed_at_ms, call.closes = stream_time_ms, False
+                call.closed_at_ms = stream_time_ms
+                call.closes = False
                 self._closed.append((stream_time_ms, call_id))
         forgotten = []
         while self._closed and self._closed[0][0] + retention_ms < stream_time_ms:
@@ -148,8 +153,11 @@ class UnfoldableLedgers:
 
         A ledger with an incarnation below `first_incarnation` began before. `is_lost`: the request is missing.
         """
-        key, answer = key_in_table(decision.call_id), ledger_answer(decision)
-        incarnation = None if answer is None else answer.ledger.incarnation
+        key = key_in_table(decision.call_id)
+        answer = ledger_answer(decision)
+        incarnation = None
+        if answer is not None:
+            incarnation = answer.ledger.incarnation
         if incarnation is not None and (is_lost or incarnation < first_incarnation):
             self._incarnations[key] = incarnation
         elif answer is not None and incarnation != self._incarnations.get(key):

@@ -119,15 +119,21 @@ class Answers:
     """Finds the inputs of one partition's decisions and reports their faults."""
 
     def __init__(self, number: int, facts: TopicFacts, walk: Walk, notes: Notes, proof: Proof) -> None:
-        self._number, self._topics = number, facts.input_topics
-        self._walk, self._report, self._proof = walk, notes.decision, proof
+        self._number = number
+        self._topics = facts.input_topics
+        self._walk = walk
+        self._report = notes.decision
+        self._proof = proof
         self.deleted = 0
         """Decisions whose input was deleted."""
 
     def find(self, logged: LoggedDecision, decision: Decision) -> tuple[InputRecord | None, bool]:
         """The input of the next decision, and whether the event is lost."""
-        at, number = decision.input, self._walk.number_of(decision.input)
-        expected = 0 if number is None else self._walk.inputs.next_offsets[number]
+        at = decision.input
+        number = self._walk.number_of(decision.input)
+        expected = 0
+        if number is not None:
+            expected = self._walk.inputs.next_offsets[number]
         place, said, skipped = self._walk.answer(decision)
         self.undecided(skipped)
         if place is InputSearch.NO_INPUT:
@@ -180,7 +186,8 @@ class Checkpoints:
     """Checks the checkpoints of one partition. `last` is the decision that carries the checkpoint."""
 
     def __init__(self, facts: TopicFacts, notes: Notes) -> None:
-        self._facts, self._report = facts, notes.decision
+        self._facts = facts
+        self._report = notes.decision
         self._made_anew: set[str] = set()
         """Topics that were already reported as created again. Every checkpoint would repeat that."""
 
@@ -252,7 +259,8 @@ class Repairs:
 
     def _end_one(self, logged: LoggedDecision, said: Decision, stated: list[int]) -> None:
         at = said.input
-        number, inputs = self._walk.number_of(at), self._walk.inputs
+        number = self._walk.number_of(at)
+        inputs = self._walk.inputs
         if number is None or stated[number] <= at.offset:
             what = (
                 f"it skips records of {at.topic}[{at.partition}] from offset {at.offset} on, and there are none to skip"
@@ -362,7 +370,10 @@ def _without_checkpoint(end: End, table: Table, topic: str, proof: Proof, notes:
     if not table.readable:
         return  # already reported
     if end.seq:
-        why = "has no checkpoint" if table.there else "was not exported, since the range ends before the log"
+        if table.there:
+            why = "has no checkpoint"
+        else:
+            why = "was not exported, since the range ends before the log"
         proof.unverified.append(f"{topic}[{end.number}] {why}: it was not compared")
         proof.partly.add(FindingKind.TABLE)
     elif table.records:
@@ -447,7 +458,8 @@ def _check_undos(proof: Proof, topic: str) -> None:
     def report(kind: FindingKind, undo: UndoCall, detail: str) -> None:
         proof.add(Finding(kind, topic, undo.partition, undo.offset, undo.call_id, detail, undo.seq))
 
-    undos, proof.undos = proof.undos, []
+    undos = proof.undos
+    proof.undos = []
     for undo, earlier in second_undos(undos):
         report(FindingKind.UNDONE_TWICE, undo, f"the same success was taken back at seq {earlier.seq}")
     for undo, later in early_undos(undos):
@@ -479,7 +491,8 @@ class _PartitionProof:
         at_rest: bool,
         on_disk: bool,
     ) -> None:
-        self._at_rest, self._on_disk = at_rest, on_disk
+        self._at_rest = at_rest
+        self._on_disk = on_disk
         self._archive = archive
         self._facts = archive.facts
         self._number = number
@@ -526,7 +539,8 @@ class _PartitionProof:
         # follows.
         self._table = Table(self._archive, self._number, self._notes.table, self._on_disk)
         bounds = self._archive.partition(self._number).bounds(topic)
-        history, topics = self._archive.partition(self._number), self._facts.input_topics
+        history = self._archive.partition(self._number)
+        topics = self._facts.input_topics
         self._inputs = Inputs(history, topics, [history.bounds(one) for one in topics])
         walk = Walk(self._number, self._facts, self._inputs, self._decoders, doubts_undecodable=True)
         self._answers = Answers(self._number, self._facts, walk, self._notes, self._proof)
@@ -536,14 +550,18 @@ class _PartitionProof:
         beginning = extent.begins_after is None and bounds.earliest > 0  # then the first decisions may be missing
         if extent.begins_after is not None:
             self._begin_after(extent.begins_after)
-        count, tail, cut_off = 0, 0, None
+        count = 0
+        tail = 0
+        cut_off = None
         reader = decision_reader(self._archive, self._number)
         for run in reader.runs(bounds, self._head(extent), self._inputs.extend):
-            first, last = run.decisions[0], run.decisions[-1]
+            first = run.decisions[0]
+            last = run.decisions[-1]
             if (count + len(run.decisions)) // _PROGRESS_EVERY > count // _PROGRESS_EVERY:
                 progress(self._number, last.offset - bounds.earliest, size)
             count += len(run.decisions)
-            tail, cut_off = 0 if run.counts else tail + len(run.decisions), run.cut_off
+            tail = 0 if run.counts else tail + len(run.decisions)
+            cut_off = run.cut_off
             if last.decision is None:
                 self._report(FindingKind.NOT_A_DECISION, last.offset, None, last.wrong or "")
             elif not run.counts:
@@ -562,17 +580,21 @@ class _PartitionProof:
         for number, decided_to in enumerate(self._decided_to):
             self._answers.undecided(self._inputs.skip(number, None if self._at_rest else decided_to))
             lag = self._inputs.skip(number, None)
-            self._proof.undecided += 0 if lag is None else lag.records
+            if lag is not None:
+                self._proof.undecided += lag.records
         self._proof.counts["inputs"] += self._inputs.taken
         self._end(extent, bool(tail), bounds.earliest)
         progress(self._number, size, size)
 
     def _head(self, extent: Extent) -> Head | None:
         before = extent.begins_after
-        return None if before is None else Head(before.seq, before.chain.decisions)
+        if before is None:
+            return None
+        return Head(before.seq, before.chain.decisions)
 
     def _void(self, decisions: list[LoggedDecision]) -> None:
-        first, last = decisions[0], decisions[-1]
+        first = decisions[0]
+        last = decisions[-1]
         assert first.decision is not None
         assert last.decision is not None
         checkpoint = last.decision.checkpoint
@@ -640,10 +662,12 @@ class _PartitionProof:
         elif in_force != self._partition.parameters and not self._only_forgets(transaction, in_force):
             stated = ParametersStated(self._number, checkpoint.seq, in_force.retention_ms, in_force.max_body_bytes)
             self._proof.note_parameters(stated)
-        first, last = transaction[0].decision, transaction[-1].decision
+        first = transaction[0].decision
+        last = transaction[-1].decision
         assert first is not None
         assert last is not None
-        clock_ms, deleted_before = last.decided_at_ms, self._answers.deleted
+        clock_ms = last.decided_at_ms
+        deleted_before = self._answers.deleted
         self._is_erased = self._has_lost_bodies(transaction, checkpoint)
         if self._is_erased:
             self._begin_erased(len(transaction), checkpoint)
@@ -670,7 +694,9 @@ class _PartitionProof:
         self._decided_to = self._stated_offsets(checkpoint)
         self._proof.counts["transactions"] += 1
         if self._partition.seq == self._table.at_seq:
-            same = checkpoint if self._proof.findings_by_kind[FindingKind.CHECKPOINT] == told_before else None
+            same = None
+            if self._proof.findings_by_kind[FindingKind.CHECKPOINT] == told_before:
+                same = checkpoint
             self._proof.table_calls += self._table.compare(same, self._calls, self._untrusted, self._table_after)
 
     def _only_forgets(self, transaction: list[LoggedDecision], stated: Parameters) -> bool:
@@ -779,7 +805,8 @@ class _PartitionProof:
     def _bare(self, logged: LoggedDecision, decision: Decision) -> bytes:
         """The bytes that the chain covers. This also removes the fields for information from the decision."""
         chained = self._outputs.chained(logged.value, decision)
-        decision.decided_at_ms, decision.checkpoint = 0, None
+        decision.decided_at_ms = 0
+        decision.checkpoint = None
         return chained
 
     def _answered(self, logged: LoggedDecision, decision: Decision) -> Event | None:

@@ -34,7 +34,10 @@ class NewDecisions:
         topic = self._archive.facts.decisions_topic
         for number, position in self.positions.items():
             history = self._archive.partition(number)
-            end = history.stable_end(topic) if isinstance(history, LiveHistory) else history.bounds(topic)[1]
+            if isinstance(history, LiveHistory):
+                end = history.stable_end(topic)
+            else:
+                end = history.bounds(topic)[1]
             if position < end:
                 for decided in read_decisions_in(self._archive, number, Bounds(position, end)):
                     yield decided.decision
@@ -63,15 +66,19 @@ class Waiting:
 
     def _read_table(self, number: int) -> int:
         """Note the table's calls. Returns the offset from which decisions may be newer than the table."""
-        archive, written_ms = self._archive, 0
+        archive = self._archive
+        written_ms = 0
         for record, call in unfinished_calls(archive, number):
             if record.key == CHECKPOINT_KEY:
-                written_ms = 0 if record.value is None else record.timestamp_ms
+                written_ms = 0
+                if record.value is not None:
+                    written_ms = record.timestamp_ms
             elif call is not None and state_of_record(call) is State.NEEDS_A_PERSON:
                 self._changed[call.call_id] = call.opened_at_ms
             else:
                 self._changed.pop((record.key or b"").decode(errors="replace"), None)
-        history, topic = archive.partition(number), archive.facts.decisions_topic
+        history = archive.partition(number)
+        topic = archive.facts.decisions_topic
         return max(history.bounds(topic).earliest, offset_at(history, topic, max(0, written_ms - _TABLE_BEHIND_MS)))
 
     def refresh(self, on_ok: Callable[[str], None] = lambda call_id: None) -> None:
@@ -117,12 +124,15 @@ class Waiting:
 def unfinished_calls(archive: Archive, number: int) -> Iterator[tuple[LogRecord, CallRecord | None]]:
     """The records of a partition's table, each with its call if it has one. Closed calls without a late effect may be
     left out. A later record replaces an earlier one with its key. Raises LogError if a record cannot be read."""
-    history, topic, decoder = archive.partition(number), archive.facts.table_topic, OutputDecoder(archive.lookup)
+    history = archive.partition(number)
+    topic = archive.facts.table_topic
+    decoder = OutputDecoder(archive.lookup)
     if not archive.partitions[number].has_table:
         return
-    records = (
-        history.unfinished() if isinstance(history, SearchableHistory) else history.read(topic, *history.bounds(topic))
-    )
+    if isinstance(history, SearchableHistory):
+        records = history.unfinished()
+    else:
+        records = history.read(topic, *history.bounds(topic))
     for record in (record for record in records if not is_ledger_row(record.key or b"")):
         try:
             yield record, None if record.value is None or record.key == CHECKPOINT_KEY else decoder.record(record.value)

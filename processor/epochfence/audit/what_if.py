@@ -104,7 +104,9 @@ class Change:
 
     def of_parameters(self, parameters: Parameters) -> Parameters:
         """The parameters with the change."""
-        return parameters if self.retention_ms is None else parameters._replace(retention_ms=self.retention_ms)
+        if self.retention_ms is None:
+            return parameters
+        return parameters._replace(retention_ms=self.retention_ms)
 
     def of_call(self, event: ToolCall, offset: int, record: CallRecord | None) -> ToolCall:
         """The ToolCall with the change. `record` is the record of its call, or None.
@@ -119,11 +121,16 @@ class Change:
             event = replace(event, policy=self.policy, idempotency_key=key)
         if self.orphans is not None:
             event = replace(event, orphans=self.orphans)
-        return event if self.max_epochs is None else replace(event, max_epochs=self.max_epochs)
+        if self.max_epochs is None:
+            return event
+        return replace(event, max_epochs=self.max_epochs)
 
     def words(self) -> str:
         """The change in words."""
-        which = "every call" if self.call_id is None else "the call"
+        if self.call_id is None:
+            which = "every call"
+        else:
+            which = "the call"
         if self.policy is not None:
             return f"the policy of {which} is {self.policy}"
         if self.orphans is not None:
@@ -147,7 +154,8 @@ def parse_position(text: str, archive: Archive) -> Position:
         raise UsageError(f"{text!r} is no TOPIC:PARTITION:OFFSET, as in results:0:17")
     partition, offset = (int(number[:20]) for number in numbers)
     topics = archive.facts.input_topics
-    topic = topic if topic in topics else archive.prefix + topic
+    if topic not in topics:
+        topic = archive.prefix + topic
     if topic not in topics:
         raise UsageError(f"{text!r} names no input topic: they are {', '.join(topics)}")
     if partition not in archive.partitions:
@@ -334,8 +342,10 @@ class _Transaction(NamedTuple):
 def _transactions(archive: Archive, number: int) -> Iterator[_Transaction]:
     decisions: list[Decision] = []
     for read in read_decisions(archive, number):
-        decision, checkpoint = read.decision, read.decision.checkpoint
-        decision.decided_at_ms, decision.checkpoint = 0, None
+        decision = read.decision
+        checkpoint = read.decision.checkpoint
+        decision.decided_at_ms = 0
+        decision.checkpoint = None
         decisions.append(decision)
         if checkpoint is not None:
             yield _Transaction(decisions, checkpoint)
@@ -354,8 +364,11 @@ class _Comparison:
     """Folds one partition twice and compares the results."""
 
     def __init__(self, archive: Archive, number: int, change: Change, found: WhatIf) -> None:
-        self._number, self._change, self._found = number, change, found
-        self._archive, self._facts = archive, archive.facts
+        self._number = number
+        self._change = change
+        self._found = found
+        self._archive = archive
+        self._facts = archive.facts
         self._logged = Partition(Parameters())
         self._computed = Partition(Parameters())
         self._differing: dict[str, CallDifference] = {}
@@ -373,16 +386,19 @@ class _Comparison:
     def run(self) -> None:
         transactions = _transactions(self._archive, self._number)
         first = next(transactions, None)
-        history, topics = self._archive.partition(self._number), self._facts.input_topics
+        history = self._archive.partition(self._number)
+        topics = self._facts.input_topics
         inputs = Inputs(history, topics, [history.bounds(topic) for topic in topics])
         self._walk = Walk(self._number, self._facts, inputs, event_decoders(self._archive.lookup))
         begins_after = self._archive.partitions[self._number].begins_after
         if begins_after is None and first is not None and first.decisions[0].seq > 1:
             # Not all of its inputs and parameters are known.
-            begins_after, first = first.checkpoint, next(transactions, None)
+            begins_after = first.checkpoint
+            first = next(transactions, None)
         if begins_after is not None:
             self._began_late = True
-            self._logged, self._computed = _begun_after(begins_after), _begun_after(begins_after)
+            self._logged = _begun_after(begins_after)
+            self._computed = _begun_after(begins_after)
             self._computed.parameters = self._change.of_parameters(self._computed.parameters)
             inputs.begin_at([position.next_offset for position in begins_after.inputs])
         for transaction in () if first is None else chain((first,), transactions):
@@ -403,7 +419,8 @@ class _Comparison:
         in_force = Parameters(checkpoint.retention_ms, checkpoint.max_body_bytes)
         changed = self._change.of_parameters(in_force)
         if self._logged.seq == 0:  # the first transaction states its own parameters
-            self._logged.parameters, self._computed.parameters = in_force, changed
+            self._logged.parameters = in_force
+            self._computed.parameters = changed
         for decision in transaction.decisions:
             self._one(decision)
         for partition, parameters in ((self._logged, in_force), (self._computed, changed)):
@@ -430,11 +447,14 @@ class _Comparison:
             return None
         if answered is None or answered.event is not None or decision.reason is Reason.UNDECODABLE:
             return answered
-        return None if unknown_schema(answered.record.value, self._archive.lookup) is not None else answered
+        if unknown_schema(answered.record.value, self._archive.lookup) is not None:
+            return None
+        return answered
 
     def _one(self, decision: Decision) -> None:
         answered = self._answer(decision)
-        change, at = self._change, decision.input
+        change = self._change
+        at = decision.input
         if not self._is_folded(decision, answered):
             self._unseen.discard(Position(at.topic, at.partition, at.offset))
             return
@@ -455,7 +475,8 @@ class _Comparison:
             self._compare(decision, self._decide(answered, decision))
 
     def _is_folded(self, decision: Decision, answered: InputRecord | None) -> bool:
-        call_id, change = decision.call_id, self._change
+        call_id = decision.call_id
+        change = self._change
         if is_about_ledger(decision) or change.call_id not in (None, call_id):
             return False
         if answered is None and not decision.call_seq:
@@ -488,14 +509,18 @@ class _Comparison:
 
     def _decide(self, answered: InputRecord, logged: Decision | None) -> Decision:
         """Fold the event with the change. `logged` is the decision in the log, if it has come."""
-        event, record = answered.event, answered.record
+        event = answered.event
+        record = answered.record
         event_id = "" if event is None else event.event_id
         topic = self._facts.input_topics[answered.number]
         at = Input(topic, self._number, record.offset, record.timestamp_ms, event_id)
         if isinstance(event, ToolCall):
             event = self._change.of_call(event, record.offset, self._computed.calls.get(event.call_id))
         asked = event, record.key, answered.call_id, answered.in_its_partition, at
-        decision = self._computed.decide(*asked) if logged is None else self._computed.decide_again(logged, *asked)
+        if logged is None:
+            decision = self._computed.decide(*asked)
+        else:
+            decision = self._computed.decide_again(logged, *asked)
         _count(self._found.computed, decision)
         return decision
 
@@ -512,7 +537,10 @@ class _Comparison:
             self._early = self._decide(early, None)
 
     def _compare(self, logged: Decision, computed: Decision | None) -> None:
-        ours, theirs = _judgement(logged), None if computed is None else _judgement(computed)
+        ours = _judgement(logged)
+        theirs = None
+        if computed is not None:
+            theirs = _judgement(computed)
         call = self._differing.get(logged.call_id)
         if ours != theirs:
             if call is None:

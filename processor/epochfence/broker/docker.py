@@ -113,4 +113,6 @@ def _docker(*arguments: str, timeout_s: float = _ASK_TIMEOUT_S) -> "subprocess.C
 
 def _last_line(text: str) -> str:
     lines = text.strip().splitlines()
-    return lines[-1] if lines else "no reason given"
+    if lines:
+        return lines[-1]
+    return "no reason given"

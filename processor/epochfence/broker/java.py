@@ -30,7 +30,9 @@ def pom() -> bytes:
 def find_java() -> str:
     """The path of a Java that is new enough. Raises UsageError if there is none."""
     home = os.environ.get("JAVA_HOME")
-    java = shutil.which(str(Path(home) / "bin" / "java")) if home else None
+    java = None
+    if home:
+        java = shutil.which(str(Path(home) / "bin" / "java"))
     java = java or shutil.which("java")
     if java is None:
         raise UsageError(f"the local broker needs Java {OLDEST_JAVA} or newer and there is none: {GET_JAVA}")
@@ -93,7 +95,9 @@ def resolve_jars(jars: Path, of_pom: bytes | None = None) -> None:
 
 def _first_error(output: str) -> str:
     lines = [line.removeprefix("[ERROR]").strip() for line in output.splitlines() if "[ERROR]" in line]
-    return lines[0] if lines else "no reason given"
+    if lines:
+        return lines[0]
+    return "no reason given"
 
 
 def _marker(jars: Path) -> Path:

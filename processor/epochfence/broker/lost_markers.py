@@ -24,7 +24,8 @@ from epochfence.log.kafka.requests import list_offsets
 
 _COORDINATORS_LOG = "__transaction_state"
 _TIMEOUT_S = 10.0
-_COMMITTED, _ABORTED = 4, 5
+_COMMITTED = 4
+_ABORTED = 5
 """The coordinator notes these statuses when it believes that all markers are written."""
 
 Place = tuple[str, int]
@@ -107,7 +108,9 @@ def _notes(admin: AdminClient, config: dict[str, Any], producer_ids: set[int]) -
             if first is None:
                 raise ClusterError(f"the broker does not give out {_COORDINATORS_LOG}")
             for message in [first, *reader.consume(10_000, 0)]:
-                error, value, number = message.error(), message.value(), message.partition() or 0
+                error = message.error()
+                value = message.value()
+                number = message.partition() or 0
                 if error is not None and error.code() != KafkaError._PARTITION_EOF:
                     raise ClusterError(f"{_COORDINATORS_LOG} cannot be read: {error}")
                 if error is not None or (message.offset() or 0) + 1 >= ends[number]:
@@ -127,10 +130,14 @@ def note_of(value: bytes) -> Note:
 
     def varint() -> int:
         (byte,) = read(1)
-        return byte if byte < 128 else byte & 127 | varint() << 7
+        if byte < 128:
+            return byte
+        return byte & 127 | varint() << 7
 
     def length(form: str) -> int:
-        return varint() - 1 if version else numbers(form)[0]
+        if version:
+            return varint() - 1
+        return numbers(form)[0]
 
     version, producer_id, epoch, _timeout_ms, status = numbers("hqhib")
     places: set[Place] = set()

@@ -50,7 +50,9 @@ def time_range(since: str | None, until: str | None) -> TimeRange:
 
 def _time_ms(option: str, text: str | None) -> int | None:
     try:
-        return None if text is None else parse_time_ms(text)
+        if text is None:
+            return None
+        return parse_time_ms(text)
     except UsageError as error:
         raise UsageError(f"{option}: {error}") from None
 

@@ -78,11 +78,14 @@ def _summary(directory: Path, manifest: Manifest) -> Iterator[str]:
         f"{size:,} bytes in {directory}"
     )
     for partition in manifest.partitions:
-        begins, ends = partition.begins_after, partition.ends_at
+        begins = partition.begins_after
+        ends = partition.ends_at
         if ends is None:
             yield f"partition {partition.number}: no whole transaction"
             continue
-        after = "" if begins is None else f"after seq {begins.head.seq} "
+        after = ""
+        if begins is not None:
+            after = f"after seq {begins.head.seq} "
         yield f"chain of partition {partition.number} {after}to seq {ends.seq}"
         yield f"  decisions {ends.decisions}"
         yield f"  inputs    {ends.inputs}"

@@ -68,7 +68,9 @@ def report(
         raise UsageError("--timelines needs --html")
     within = time_range(since, until)
     archive = _archive.open_archive(bootstrap_servers, prefix, from_dir)
-    now_ms = None if from_dir is not None else wall_clock_ms()
+    now_ms = None
+    if from_dir is None:
+        now_ms = wall_clock_ms()
     made = make_report(archive, _chosen(archive, partition), within, now_ms=now_ms)
     lines = Lines()
     log = log_options(bootstrap_servers, prefix)
@@ -78,7 +80,10 @@ def report(
     elif as_json:
         lines.json(json.dumps(made.to_json(), ensure_ascii=False).encode() + b"\n")
     else:
-        source = log if from_dir is None else f"--from {shell_word(str(from_dir))}"
+        if from_dir is None:
+            source = log
+        else:
+            source = f"--from {shell_word(str(from_dir))}"
         for part in report_parts(made, source, log, calls=calls):
             if isinstance(part, Table):
                 lines.table(part)

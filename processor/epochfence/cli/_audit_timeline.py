@@ -58,8 +58,12 @@ def timeline(
     archive = _archive.open_archive(bootstrap_servers, prefix, from_dir)
     found = read_timeline(archive, call_id, within)
     if found is None:
-        where = " in this range" if within != ALL_TIME else " in the part of the log that is here"
-        where = "" if reads_all(archive, call_id, within) else where
+        if within != ALL_TIME:
+            where = " in this range"
+        else:
+            where = " in the part of the log that is here"
+        if reads_all(archive, call_id, within):
+            where = ""
         raise EpochfenceError(
             f"there is no decision about call {call_id!r}{where}. `epochfence audit find` searches by a part of the id"
         )

@@ -56,7 +56,10 @@ def verify(
     if partition is not None and partition not in archive.partitions:
         there = ", ".join(map(str, archive.partitions))
         raise UsageError(f"there is no partition {partition} to verify: there are {there}")
-    numbers = list(archive.partitions) if partition is None else [partition]
+    if partition is None:
+        numbers = list(archive.partitions)
+    else:
+        numbers = [partition]
     with _progress(len(numbers)) as progress:
         if workers > 1 and len(numbers) > 1:
             again = partial(_archive.open_archive, bootstrap_servers, prefix, from_dir)
@@ -92,12 +95,17 @@ def report(proof: Proof, as_json: bool) -> None:
             f"the log does not contradict itself, but {', and '.join(faults)}. First place: {proof.findings[0]}"
         )
     if not proof.complete:
-        found = "nothing is wrong" if proof.counts["decisions"] else _NOTHING
+        if proof.counts["decisions"]:
+            found = "nothing is wrong"
+        else:
+            found = _NOTHING
         raise EpochfenceError(f"{found}, but a part could not be verified: {'; '.join(proof.unverified)}")
 
 
 def _first(finding: Finding) -> str:
-    values = "" if finding.field is None else f". {finding.field}: logged {finding.logged}, computed {finding.computed}"
+    values = ""
+    if finding.field is not None:
+        values = f". {finding.field}: logged {finding.logged}, computed {finding.computed}"
     return f"the log contradicts itself. First place: {finding}{values}"
 
 

@@ -95,7 +95,9 @@ def what_if_verb(
         found = last_writer_wins(archive, call_id=call)
     else:
         positions = tuple(parse_position(text, archive) for text in without or ())
-        moved = None if move is None else parse_move(move, archive)
+        moved = None
+        if move is not None:
+            moved = parse_move(move, archive)
         found = what_if(archive, Change(*symbols, max_epochs, retention_ms, positions, moved, call))
     if call is not None and not found.decisions:
         raise EpochfenceError(f"there is no decision about call {call!r} that can be made again")
@@ -134,7 +136,9 @@ _ID_CELLS = 40
 def what_if_parts(found: WhatIf) -> Iterator[Table | str]:
     """The totals, the differences of each call, and the limits of the comparison."""
     yield from _wrapped(f"{found.prefix}*: what if {found.change.words()}?")
-    left_out = f"; {found.not_folded:,} calls could not be decided again" if found.not_folded else ""
+    left_out = ""
+    if found.not_folded:
+        left_out = f"; {found.not_folded:,} calls could not be decided again"
     yield from _wrapped(
         f"{found.differing_decisions:,} of {found.decisions:,} decisions differ, in {len(found.differing):,} of "
         f"{found.calls:,} calls; {sum(call.ends_otherwise for call in found.differing):,} calls have another "
@@ -174,7 +178,8 @@ def _totals(found: WhatIf) -> Table:
     for name in ("LOGGED", "WHAT IF", "CHANGE"):
         table.add_column(name, justify="right")
     for name in sorted({*found.logged, *found.computed}):
-        logged, computed = found.logged[name], found.computed[name]
+        logged = found.logged[name]
+        computed = found.computed[name]
         table.add_row(name, f"{logged:,}", f"{computed:,}", f"{computed - logged:+,}" if computed != logged else "")
     return table
 
@@ -193,7 +198,9 @@ def _call(call: CallDifference) -> Iterator[str]:
 
 def _differing(one: Differing) -> Iterator[str]:
     said = " ".join(str(word) for word in (one.event, one.said) if word is not None)
-    epoch = "" if one.epoch is None else f" of epoch {one.epoch}"
+    epoch = ""
+    if one.epoch is not None:
+        epoch = f" of epoch {one.epoch}"
     yield f"  seq {one.seq}  {said}{epoch}  ({cropped(str(one.position), _ID_CELLS)})"
     yield from _labelled("logged", _judgement(one.logged))
     yield from _labelled("what if", "not decided" if one.computed is None else _judgement(one.computed))

@@ -76,7 +76,9 @@ class Lines:
 
     def row(self, cells: Iterable[Cell]) -> None:
         """Print a row with a space between its columns. On a narrow terminal it takes several lines."""
-        room = self._console.width if self._console.is_terminal else None
+        room = None
+        if self._console.is_terminal:
+            room = self._console.width
         cells = list(cells)
         line = laid_out(cells, room, self._id_cells)
         # The widths decide, not the texts, so that all rows with ids of one length look alike.
@@ -132,9 +134,13 @@ def laid_out(cells: Iterable[Cell], room: int | None, id_cells: int = _UUID_CELL
 
 def stacked(cells: Iterable[Cell], room: int) -> Iterator[Text]:
     """A row in several lines: first up to the id, then as many columns in a line as fit."""
-    cells, lines = list(cells), [Text()]
+    cells = list(cells)
+    lines = [Text()]
     # The columns up to the id contain no blanks, so one blank separates them.
-    between = " " if any(cell.yields for cell in cells) else "  "
+    if any(cell.yields for cell in cells):
+        between = " "
+    else:
+        between = "  "
     for cell in cells:
         if not cell.text.strip():
             continue
@@ -154,7 +160,8 @@ def stacked(cells: Iterable[Cell], room: int) -> Iterator[Text]:
 def broken(line: Text, width: int) -> Iterable[Text]:
     """Break a line between words. The new lines have the same indentation. A word that is too long stays whole."""
     indent = len(line.plain) - len(line.plain.lstrip(" "))
-    begins, ends = indent, []
+    begins = indent
+    ends = []
     for word in re.finditer(r"\S+", line.plain):
         if word.start() > begins and indent + cell_len(line.plain[begins : word.end()]) > width:
             begins = word.start()
@@ -172,20 +179,26 @@ def to_copy(line: str) -> Text:
 
 def room() -> int:
     """The width for text in cells: 100, or less on a narrow terminal."""
-    return min(LINE_CELLS, get_terminal_size((LINE_CELLS, 0)).columns) if sys.stdout.isatty() else LINE_CELLS
+    if sys.stdout.isatty():
+        return min(LINE_CELLS, get_terminal_size((LINE_CELLS, 0)).columns)
+    return LINE_CELLS
 
 
 def cropped(text: str, width: int) -> str:
     """A sender's text, printable and cropped to a width. `…` marks an omission."""
     shown = printable(text)
-    return shown if cell_len(shown) <= width else set_cell_size(shown, width - 1) + "…"
+    if cell_len(shown) <= width:
+        return shown
+    return set_cell_size(shown, width - 1) + "…"
 
 
 def size(body: bytes | None) -> str:
     """The size of a body. Its content is only printed in JSON."""
     if body is None:
         return "none"
-    return f"{len(body)} B" if len(body) < 10_000 else f"{len(body) / 1000:,.0f} kB"
+    if len(body) < 10_000:
+        return f"{len(body)} B"
+    return f"{len(body) / 1000:,.0f} kB"
 
 
 def moment(timestamp_ms: int) -> str:
@@ -201,4 +214,6 @@ def _filled(cell: Cell) -> str:
     missing = cell.width - cell_len(cell.text)
     if missing <= 0:
         return cell.text
-    return " " * missing + cell.text if cell.right else cell.text + " " * missing
+    if cell.right:
+        return " " * missing + cell.text
+    return cell.text + " " * missing

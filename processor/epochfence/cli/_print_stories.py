@@ -13,7 +13,8 @@ from epochfence.stories.commands import next_steps
 from epochfence.text.printable import printable
 
 _NAME_CELLS = 13
-_LISTED_CELLS, _WHOLE_CELLS = 200, 2_000
+_LISTED_CELLS = 200
+_WHOLE_CELLS = 2_000
 
 
 def print_stories(stories: Iterable[Story], log_options: str, *, as_json: bool, conversation: bool = True) -> None:
@@ -35,7 +36,10 @@ def fact_lines(story: Story, *, conversation: bool = True, whole: bool = False) 
     """The conversation, labels, arguments and answer. `whole`: longer bodies, the tool and the key too."""
     cells = _WHOLE_CELLS if whole else _LISTED_CELLS
     for name, value, kind in story_fields(story, whole=whole, conversation=conversation):
-        text = cropped(as_text(value)[: cells + 1], cells) if kind is FieldKind.BODY else value
+        if kind is FieldKind.BODY:
+            text = cropped(as_text(value)[: cells + 1], cells)
+        else:
+            text = value
         if text:
             yield _fact(name, text)
 

@@ -27,7 +27,12 @@ from epochfence.text.printable import printable
 from epochfence.wire.jsonl import to_json
 
 STATUSES = tuple(status for status in Status if status is not Status.UNRECOGNIZED)
-_PARTITION, _SEQ, _CALL, _STANDS, _COMMITTED, _ALARM = 3, 6, 24, 15, 18, 9
+_PARTITION = 3
+_SEQ = 6
+_CALL = 24
+_STANDS = 15
+_COMMITTED = 18
+_ALARM = 9
 
 _MEASURED = 100
 """The first calls, whose ids give their column its width."""
@@ -153,7 +158,9 @@ def _field(name: str, shown: str, style: str = "") -> list[Cell]:
 def _style(name: str, record: CallRecord) -> str:
     if name == "status":
         return STATUS_STYLES.get(record.status, "")
-    return UNSETTLED_STYLE if name == "unsettled" and record.unsettled else ""
+    if name == "unsettled" and record.unsettled:
+        return UNSETTLED_STYLE
+    return ""
 
 
 def _shown(name: str, value: Any, raw: Any) -> str:
@@ -167,4 +174,6 @@ def _shown(name: str, value: Any, raw: Any) -> str:
         return f"{value} ({moment(value)})"
     if name == "remembered_orphans":
         return ", ".join(f"{orphan['outcome']} {orphan['execution_digest']}" for orphan in value) or "none"
-    return printable(str(value)) if value != "" else "(empty)"
+    if value != "":
+        return printable(str(value))
+    return "(empty)"

@@ -29,8 +29,13 @@ def timeline_lines(timeline: Timeline) -> Iterator[Text]:
         yield Text(f"  {'outcome':<13}").append(story.headline, STATE_STYLES[story.state])
         yield from (*fact_lines(story, whole=True), *step_lines(story), Text(""))
     last = timeline.standing
-    stands = "no record" if last is None else f"{last.status} in epoch {last.live_epoch}"
-    unsettled = ", unsettled" if last is not None and last.unsettled else ""
+    if last is None:
+        stands = "no record"
+    else:
+        stands = f"{last.status} in epoch {last.live_epoch}"
+    unsettled = ""
+    if last is not None and last.unsettled:
+        unsettled = ", unsettled"
     call = f"call {printable(timeline.call_id)}"  # never cropped, because people copy it
     known = f"partition {timeline.partition}: {len(timeline.moments)} decisions, {stands}{unsettled}"
     fits = cell_len(call) + 2 + cell_len(known) <= room()
@@ -42,11 +47,16 @@ def timeline_lines(timeline: Timeline) -> Iterator[Text]:
 
 
 def _moment(row: MomentRow) -> Iterator[Text]:
-    event, decision = row.moment, row.moment.decision
+    event = row.moment
+    decision = row.moment.decision
     yield Text("")
     yield Text(f"seq {decision.seq}  {moment(decision.input.timestamp_ms)}  {row.passed_ms:+,} ms", "bold")
-    source = f", calls itself {cropped(event.source, _FOREIGN)}" if event.source else ""
-    lost = "" if event.lost is None else f"; its record is not shown: {event.lost}"
+    source = ""
+    if event.source:
+        source = f", calls itself {cropped(event.source, _FOREIGN)}"
+    lost = ""
+    if event.lost is not None:
+        lost = f"; its record is not shown: {event.lost}"
     yield from _field("said", f"{event.said} by the {event.speaker}{source}, token {event.token}{lost}")
     if event.remark:
         yield from _field("remark", event.remark)
@@ -62,7 +72,10 @@ def _moment(row: MomentRow) -> Iterator[Text]:
         yield from _field("released", released(shown))
     if decision.status is not None:
         alarm = ", unsettled" if decision.unsettled else ""
-        style = UNSETTLED_STYLE if decision.unsettled else STATUS_STYLES.get(Status(decision.status), "")
+        if decision.unsettled:
+            style = UNSETTLED_STYLE
+        else:
+            style = STATUS_STYLES.get(Status(decision.status), "")
         yield from _field("then", f"{decision.status}, epoch {decision.live_epoch} live{alarm}", style)
 
 

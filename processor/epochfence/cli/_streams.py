@@ -130,7 +130,9 @@ def finished() -> EpochfenceError | None:
     except EpochfenceError as error:
         return error
     descriptor = _output()
-    return descriptor.failure if descriptor is not None and descriptor.loss is not Loss.IS_IGNORED else None
+    if descriptor is not None and descriptor.loss is not Loss.IS_IGNORED:
+        return descriptor.failure
+    return None
 
 
 def end_if_reader_left() -> None:
@@ -145,13 +147,17 @@ def end_if_reader_left() -> None:
 
 def _output() -> _Descriptor | None:
     raw = getattr(getattr(sys.stdout, "buffer", None), "raw", None)
-    return raw if isinstance(raw, _Descriptor) else None
+    if not isinstance(raw, _Descriptor):
+        return None
+    return raw
 
 
 def input_lines(busy: Callable[[], bool] = lambda: False) -> Iterator[bytes | None]:
     """The lines of standard input, each as soon as it is there. Raises the errors of `LineInput`."""
     try:
-        descriptor = sys.stdin.fileno() if sys.stdin is not None else 0
+        descriptor = 0
+        if sys.stdin is not None:
+            descriptor = sys.stdin.fileno()
     except (AttributeError, OSError):  # a program has replaced it by an object that is not a file
         return lines_of(sys.stdin.buffer)
     return iter(LineInput(descriptor, busy))

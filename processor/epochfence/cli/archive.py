@@ -65,7 +65,8 @@ def archive(
     - 1: old calls stay in the log. The output says why.
     - 4: the log or the archive is damaged. Nothing unverified was deleted.
     """
-    older_than_ms, now_ms = parse_duration_ms(older_than), wall_clock_ms()
+    older_than_ms = parse_duration_ms(older_than)
+    now_ms = wall_clock_ms()
     settings = load_settings(bootstrap_servers=bootstrap_servers, topic_prefix=prefix)
     address = find_log(settings)
     configure_logs()
@@ -82,10 +83,16 @@ def archive(
             file = FileArchiver(path, settings.topic_prefix, directory, older_than_ms, trust_clock=trust_clock)
             stack.enter_context(closing(file))
             order = orders_to_processor(path, settings, file.parameters())
-            done = file.run(order, now_ms, progress, without_bodies=without_bodies) if apply else file.plan(now_ms)
+            if apply:
+                done = file.run(order, now_ms, progress, without_bodies=without_bodies)
+            else:
+                done = file.plan(now_ms)
         else:
             cluster = ClusterArchiver(settings, address, directory, older_than_ms)
-            done = cluster.run(now_ms, progress, without_bodies=without_bodies) if apply else cluster.plan(now_ms)
+            if apply:
+                done = cluster.run(now_ms, progress, without_bodies=without_bodies)
+            else:
+                done = cluster.plan(now_ms)
         for each in journals:
             each.erase_bodies(done.before_ms)
     lines = [*_summary(done, directory, is_applied=apply, without_bodies=without_bodies)]
@@ -99,7 +106,10 @@ def _summary(done: Archived, directory: Path, *, is_applied: bool, without_bodie
     what = f"{done.decisions:,} decisions and their events from before {when(max(0, done.before_ms))} in {directory}"
     yield f"archived {what}" if is_applied else f"--apply would archive {what}. The log forgets their calls and keys"
     if without_bodies:
-        erased = "erased" if is_applied else "it would erase for ever"
+        if is_applied:
+            erased = "erased"
+        else:
+            erased = "it would erase for ever"
         yield f"{erased} the arguments, answers, labels and error texts of all archived calls from before that time"
     if done.size_bytes is not None:
         yield f"the log had {done.size_bytes[0]:,} bytes, and has {done.size_bytes[1]:,}"

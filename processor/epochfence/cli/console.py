@@ -54,7 +54,8 @@ def console(
     if address is None or int(address[3]) > 65_535:
         raise UsageError(f"--listen {listen!r:.80} is no address: write it as 127.0.0.1:9470")
     host = address[1] or address[2] or "127.0.0.1"
-    access, window_ms = Access(host, os.environ.get(TOKEN_VARIABLE)), parse_duration_ms(last)
+    access = Access(host, os.environ.get(TOKEN_VARIABLE))
+    window_ms = parse_duration_ms(last)
     open_archive = partial(open_cluster, bootstrap_servers, prefix)
     with _listener(host, int(address[3])) as listener, Live(open_archive, window_ms) as live:
         pages = Pages(live, log_options_for_any_folder(bootstrap_servers, prefix))

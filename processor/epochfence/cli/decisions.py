@@ -31,7 +31,13 @@ VERDICT_STYLES = {
     Verdict.SETTLE: "green",
     Verdict.ESCALATE: "bold red",
 }
-_PARTITION, _SEQ, _CALL, _EVENT, _VERDICT, _STATUS, _RELEASES = 3, 6, 12, 14, 26, 15, 18
+_PARTITION = 3
+_SEQ = 6
+_CALL = 12
+_EVENT = 14
+_VERDICT = 26
+_STATUS = 15
+_RELEASES = 18
 _TIME = 23
 
 
@@ -86,7 +92,9 @@ def decisions(
         raise UsageError("--from-now needs --follow")
     if after is not None and (since is not None or not from_beginning):
         raise UsageError("--after, --since and --from-now each say where to begin: give one of them")
-    position = Position(after) if follow or after is not None else None
+    position = None
+    if follow or after is not None:
+        position = Position(after)
     settings = load_settings(bootstrap_servers=bootstrap_servers, topic_prefix=prefix)
     bootstrap = find_log(settings)
     configure_logs()
@@ -191,7 +199,8 @@ def _print(lines: Lines, committed: CommittedDecision) -> None:
 def decision_cells(committed: CommittedDecision) -> list[Cell]:
     """The columns of a decision's line."""
     decision = committed.decision
-    style, state = VERDICT_STYLES.get(decision.verdict, ""), state_after(decision)
+    style = VERDICT_STYLES.get(decision.verdict, "")
+    state = state_after(decision)
     return [
         Cell(str(committed.partition), _PARTITION, right=True),
         Cell(f"{decision.seq}", _SEQ, right=True),
@@ -224,7 +233,9 @@ def _event(decision: Decision) -> str:
 
 
 def _verdict(decision: Decision) -> str:
-    return str(decision.verdict) if decision.reason is Reason.NONE else f"{decision.verdict} {decision.reason}"
+    if decision.reason is Reason.NONE:
+        return str(decision.verdict)
+    return f"{decision.verdict} {decision.reason}"
 
 
 def _status(decision: Decision) -> tuple[str, int, str]:
@@ -238,4 +249,6 @@ def _releases(decision: Decision) -> str:
     dispatch = decision.dispatch
     if dispatch is not None:
         return f"{dispatch.action}#{dispatch.attempt} {size(dispatch.arguments)}"
-    return f"payload {size(decision.payload)}" if decision.payload is not None else ""
+    if decision.payload is None:
+        return ""
+    return f"payload {size(decision.payload)}"

@@ -141,7 +141,10 @@ def _two_calls(settings: Settings, steps: int | None, states: int, as_one_json: 
     if as_one_json:
         typer.echo(json.dumps({**asdict(found), "seconds": round(found.seconds, 3)}))
     else:
-        end = "every state within the bounds" if found.complete else "cut off by a bound"
+        if found.complete:
+            end = "every state within the bounds"
+        else:
+            end = "cut off by a bound"
         typer.echo(
             "\n".join(
                 (
@@ -161,7 +164,10 @@ def _seal(most: int, as_one_json: bool) -> NoReturn:
     if as_one_json:
         typer.echo(json.dumps(found._asdict()))
     else:
-        end = "every order" if found.complete else "cut off by a bound"
+        if found.complete:
+            end = "every order"
+        else:
+            end = "cut off by a bound"
         typer.echo(f"EXPLORE seal, orders={found.orders} races={found.races}: {end}")
         failed = [f"PROPERTY FAIL: {why} ({count} times)" for why, count in found.broken.items()]
         typer.echo("\n".join(failed) or "PROPERTY OK: readers act on exactly one decision for each input")

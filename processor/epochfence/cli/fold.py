@@ -59,7 +59,9 @@ def fold(
     """
     options = {"retention_ms": retention_ms, "max_body_bytes": max_body_bytes, "rules_version": rules_version}
     lines = LineFold(parameters_in_force(options))
-    count, undecodable, first = 0, 0, ""
+    count = 0
+    undecodable = 0
+    first = ""
     try:
         for line in input_lines(_shown):
             if line is None:
@@ -68,7 +70,10 @@ def fold(
             print_json(write_decision(decision, decided=False))
             is_event = decision.reason is not Reason.UNDECODABLE
             if lines.wrong is not None:
-                what = f"is rejected as {decision.reason}" if is_event else "is no event"
+                if is_event:
+                    what = f"is rejected as {decision.reason}"
+                else:
+                    what = "is no event"
                 named = f"line {count + 1} (offset {count}) {what}: {lines.wrong}"
                 print(printable(named), file=sys.stderr)
             if not is_event:

@@ -38,7 +38,9 @@ def import_export(
     """
     settings = load_settings(bootstrap_servers=bootstrap_servers, topic_prefix=prefix)
     address = find_log(settings)
-    cluster = None if is_file(address) else ClusterImport(settings, address)
+    cluster = None
+    if not is_file(address):
+        cluster = ClusterImport(settings, address)
     if cluster is None:
         refuse_used_file(path_of(address))
     with progress_shown() as progress:

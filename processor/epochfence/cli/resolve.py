@@ -118,7 +118,9 @@ def resolve(
 def _resolution(*, done: bool, keep: bool) -> Resolution:
     if keep:
         return Resolution.KEEP
-    return Resolution.DONE if done else Resolution.UNDO_AGAIN
+    if done:
+        return Resolution.DONE
+    return Resolution.UNDO_AGAIN
 
 
 async def _resolve_one(

@@ -73,8 +73,10 @@ def run(
         refuse_unfit_topics(settings, bootstrap)
         slots = [f"{settings.slot}-{number}" for number in range(workers)]
         options = ["--slot", settings.slot, "--bootstrap-servers", bootstrap, "--prefix", settings.topic_prefix]
-        options += [] if metrics_address is None else ["--metrics-address", metrics_address]
-        options += ["--several"] if workers > 1 else []
+        if metrics_address is not None:
+            options += ["--metrics-address", metrics_address]
+        if workers > 1:
+            options += ["--several"]
         code = supervise(slots, lambda name: worker_command([*options, "--worker", name.rpartition("-")[2]]), stopping)
         sys.exit(code)
     spare_the_collector()

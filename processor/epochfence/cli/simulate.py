@@ -80,7 +80,9 @@ def simulate(
             raise UsageError("--policies always uses the newest rules: leave out --rules-version")
         typer.echo(TEMPLATE, nl=False) if template else _print_policies(seed, calls, as_one_json)
         return
-    left_out = None if control is None else control_named(control)
+    left_out = None
+    if control is not None:
+        left_out = control_named(control)
     traces = _traces(inject, trace_file, everything, allow_undecodable)
     # A user's trace is decided with the user's settings. The built-in traces have known results, so they ignore the
     # settings.
@@ -113,7 +115,9 @@ def _print_policies(seed: int, calls: int, as_one_json: bool) -> None:
         typer.echo(json.dumps(data))
         return
     lines = [*table(measured), *LEGEND]
-    width = get_terminal_size().columns if sys.stdout.isatty() else None
+    width = None
+    if sys.stdout.isatty():
+        width = get_terminal_size().columns
     typer.echo("\n".join(lines if width is None or width >= max(map(len, lines)) else narrow(measured, width)))
 
 
@@ -128,12 +132,17 @@ def _traces(
         return (named(inject),)
     if trace_file is not None:
         return (_read(trace_file, allow_undecodable),)
-    return ALL if everything else EIGHT
+    if everything:
+        return ALL
+    return EIGHT
 
 
 def _name_what_is_no_event(run: TraceResult) -> None:
     if len(run.not_events) == len(run.trace.lines):
-        why = f": line 1: {run.not_events[0][1]}" if run.not_events else ": it is empty"
+        if run.not_events:
+            why = f": line 1: {run.not_events[0][1]}"
+        else:
+            why = ": it is empty"
         raise UsageError(f"no line of {run.trace.name} is an event{why}")
     for number, why in run.not_events:
         said = f"{run.trace.name}: line {number + 1} is no event ({why}): decided UNDECODABLE"

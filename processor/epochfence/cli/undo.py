@@ -91,7 +91,8 @@ async def _undo(settings: Settings, chosen: Chosen, wait_s: float | None, as_jso
 
     `log` has the options for a printed command.
     """
-    out, is_asked_for = Lines(), False
+    out = Lines()
+    is_asked_for = False
     async with connect(settings) as connection:
         asked = PersonsUndo(CallLog(connection, f"operator {user_name()}", _ANSWER_TIMEOUT_MS))
         if chosen.conversation is None:
@@ -118,7 +119,9 @@ async def _undo(settings: Settings, chosen: Chosen, wait_s: float | None, as_jso
         )
     elif TO_UNDO in states:
         notify(f"no call was changed. With --apply the command asks to undo {states.count(TO_UNDO):,} of these calls")
-    return CANNOT not in states if wait_s is None else set(states) <= {UNDONE}
+    if wait_s is None:
+        return CANNOT not in states
+    return set(states) <= {UNDONE}
 
 
 def _next_step(stuck: Line, log: str) -> str:
@@ -135,8 +138,11 @@ def _print(out: Lines, line: Line, as_json: bool) -> Line:
     if as_json:
         out.json(json.dumps(line._asdict() | {"arguments": arguments}).encode() + b"\n")
         return line
-    shown = json.dumps(arguments, ensure_ascii=False) if arguments else ""
-    shown = shown if len(shown) <= _SHOWN_CHARACTERS else shown[:_SHOWN_CHARACTERS] + "…"
+    shown = ""
+    if arguments:
+        shown = json.dumps(arguments, ensure_ascii=False)
+    if len(shown) > _SHOWN_CHARACTERS:
+        shown = shown[:_SHOWN_CHARACTERS] + "…"
     call = " ".join(filter(None, (line.call_id, line.tool, shown)))
     out.text(printable(f"{line.state}: {call}{line.reason and f' ({line.reason})'}"))
     return line

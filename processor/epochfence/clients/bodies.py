@@ -58,7 +58,9 @@ def as_bytes(body: Body) -> bytes:
 
 def as_payload(body: Body) -> bytes | None:
     """Like `as_bytes`, but None stays None. No payload and an empty payload differ in the log."""
-    return None if body is None else as_bytes(body)
+    if body is None:
+        return None
+    return as_bytes(body)
 
 
 def _canonical(value: Any) -> str:

@@ -97,7 +97,9 @@ class RunningTools:
         except asyncio.CancelledError:
             # The planner is closed. This answer is the only sign that the tool may have had an effect.
             log.warning("a tool was cancelled, so its outcome is unknown", tool=run.tool, call_id=run.call_id)
-            outcome, payload, why = Outcome.UNKNOWN, None, "stopped: its planner was closed"
+            outcome = Outcome.UNKNOWN
+            payload = None
+            why = "stopped: its planner was closed"
         answer = result_of(permit, outcome, payload, self._source, self._connection.now_ms(), why)
         try:
             await again_and_again(lambda: self._connection.append(answer))
@@ -116,7 +118,8 @@ class RunningTools:
 
         A plain function in a thread cannot be cancelled, so this waits for it.
         """
-        loop, caller = asyncio.get_running_loop(), asyncio.current_task()
+        loop = asyncio.get_running_loop()
+        caller = asyncio.current_task()
         until_s = loop.time() + grace_ms / 1000
         while (others := self._tasks - {caller}) and loop.time() < until_s:  # an opening call may start one
             await asyncio.wait(others, timeout=until_s - loop.time())
@@ -145,17 +148,22 @@ class CallRun:
         """Open the call. Start the tool if this planner has the right to start it (see `call_state.holder`) or if it is
         idempotent. Without `function`, only `has_started` becomes true, and the caller must start the tool at once."""
         self._to_run = None if function is None else (function, call)
-        ours, answer = {call.event_id}, None
+        ours = {call.event_id}
+        answer = None
         try:
             answer = await self._history.ask(call, self._answer_timeout_ms)
             while isinstance(answer, Permit):
-                whose = call.event_id if idempotent else await self._right_holder(answer)
+                whose: str | None = call.event_id
+                if not idempotent:
+                    whose = await self._right_holder(answer)
                 if isinstance(function, OfLoop) and function.is_gone:
                     answer = Unknown(call.call_id, "the event loop of the tool was closed before the tool began")
                     return answer
                 if whose is not None:
                     is_ours = whose in ours or ABANDONED.take(whose)
-                    return await self._start_unless_fenced(answer) if is_ours else answer
+                    if is_ours:
+                        return await self._start_unless_fenced(answer)
+                    return answer
                 asked = question(call.call_id, self._source, self._connection.now_ms(), asking_id())
                 ours.add(asked.event_id)
                 answer = await self._history.ask(asked, self._answer_timeout_ms)
@@ -213,7 +221,11 @@ class CallRun:
         3. With REPLAY, a decision may release a new CALL epoch. The planner whose event raised the epoch runs the tool.
            So only one planner runs it.
         """
-        until_s, asked = permit.deadline_s if deadline_s is None else deadline_s(), False
+        if deadline_s is None:
+            until_s = permit.deadline_s
+        else:
+            until_s = deadline_s()
+        asked = False
         patience_s = self._answer_timeout_ms / 1000
         try:
             while True:
@@ -224,12 +236,15 @@ class CallRun:
                     until_s = deadline_s()
                 elif found is None:
                     await self._ask_for_fence(permit)
-                    until_s, asked = asyncio.get_running_loop().time() + patience_s, True
+                    until_s = asyncio.get_running_loop().time() + patience_s
+                    asked = True
                 elif _moves(found.decision, permit):
                     answer = await self._history.standing(found)
                     if not isinstance(answer, Permit):
                         return answer
-                    permit, until_s, asked = answer, answer.deadline_s, False
+                    permit = answer
+                    until_s = answer.deadline_s
+                    asked = False
                     self._run_replay(found.decision, permit)
                 elif self._is_too_large(found.decision, permit):
                     await _within(patience_s, self._tools.answer_too_large(permit))

@@ -80,7 +80,9 @@ class CallHistory:
     """
 
     def __init__(self, connection: Connection, call_id: str, *, with_reason: bool = True) -> None:
-        self._connection, self._call_id, self._with_reason = connection, call_id, with_reason
+        self._connection = connection
+        self._call_id = call_id
+        self._with_reason = with_reason
         self._watch = connection.watch(call_id)
         self._look_back_s = _LOOK_BACK_S
         self._newest: CommittedDecision | None = None
@@ -152,21 +154,26 @@ class CallHistory:
             return await self._permit(found, ours)
         if decision.status is Status.COMMITTED:
             return await self._committed(found)
-        kind = Compensating if decision.status is Status.COMPENSATING else Escalated
-        return kind(decision.call_id, _incarnation(decision), decision.live_epoch, await self._why_given_up())
+        reason = await self._why_given_up()
+        if decision.status is Status.COMPENSATING:
+            return Compensating(decision.call_id, _incarnation(decision), decision.live_epoch, reason)
+        return Escalated(decision.call_id, _incarnation(decision), decision.live_epoch, reason)
 
     async def _permit(self, found: CommittedDecision, ours: bool) -> Permit:
         """The permit of the live epoch. Its deadline counts from now, because only the planner that opened the epoch
         knows its begin."""
-        decision, dispatch = found.decision, found.decision.dispatch
+        decision = found.decision
+        dispatch = found.decision.dispatch
         incarnation = _incarnation(decision)
         if dispatch is None:
             dispatch = next((first.decision.dispatch for first in await self._first_decisions(_has_dispatch)), None)
         if dispatch is not None:
-            key, timeout_ms = dispatch.idempotency_key, dispatch.timeout_ms
+            key = dispatch.idempotency_key
+            timeout_ms = dispatch.timeout_ms
         else:
             call = await self._connection.tool_call(found.partition, incarnation)
-            key, timeout_ms = call.idempotency_key or f"{call.call_id}@{incarnation}", call.timeout_ms
+            key = call.idempotency_key or f"{call.call_id}@{incarnation}"
+            timeout_ms = call.timeout_ms
         deadline_s = asyncio.get_running_loop().time() + timeout_ms / 1000
         opened_here = ours and found.decision.dispatch is not None
         return Permit(
@@ -175,7 +182,9 @@ class CallHistory:
 
     async def _committed(self, found: CommittedDecision) -> Answer:
         decision = found.decision
-        call_id, incarnation, epoch = decision.call_id, _incarnation(decision), decision.committed_epoch
+        call_id = decision.call_id
+        incarnation = _incarnation(decision)
+        epoch = decision.committed_epoch
         assert epoch is not None, "a committed call has a committed epoch"
         closed = await self._closed_view(found)
         if closed is not None and closed.state is State.KEPT and closed.kept_answer_seq is not None:
@@ -249,7 +258,10 @@ class CallHistory:
     async def _why_given_up(self) -> str:
         """The reason of the first decision that released a compensation. An answer that was too large takes
         precedence."""
-        first = await self._first_decisions(_gives_up) if self._with_reason else self._gapless()
+        if self._with_reason:
+            first = await self._first_decisions(_gives_up)
+        else:
+            first = self._gapless()
         return CallView.of(self._call_id, (found.decision for found in first)).given_up_why or "unknown"
 
     # ---- what came before -------------------------------------------------------------------------------------------
@@ -318,7 +330,8 @@ def _about_no_call(decision: Decision, event: Event | None = None) -> Exception:
         return NoSuchCallError(f"there is no call {decision.call_id!r}: it was never opened, or it is forgotten")
     if event is not None and decision.reason is Reason.MALFORMED:
         wrong = fault(event, decision.input.timestamp_ms, Parameters())
-        what_to_do += "" if wrong is None else f": {wrong.why}"
+        if wrong is not None:
+            what_to_do += f": {wrong.why}"
     return CallRefusedError(decision.call_id, decision.reason, what_to_do)
 
 

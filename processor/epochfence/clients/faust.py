@@ -106,7 +106,10 @@ class _FencedTopic(faust.Topic):
 
     def __init__(self, app: Any, *, settings: Settings, name: str = "", acts: bool = False, **kwargs: Any) -> None:
         _refuse_other_drivers(app)
-        self.settings, self._name, self._acts, self._is_there = settings, name, acts, False
+        self.settings = settings
+        self._name = name
+        self._acts = acts
+        self._is_there = False
         # Faust calls `declare` for internal topics before it subscribes. Here `declare` only checks that the topic
         # exists.
         kwargs |= {"topics": [topic_name(settings.topic_prefix, name)], "internal": True, "pattern": None}
@@ -294,7 +297,8 @@ class _CommittedConsumer(driver.Consumer):
 
     async def on_partitions_assigned(self, assigned: Any, generation_id: int = 0) -> None:
         """Read each partition from its last acknowledged record, as Faust does."""
-        self._seals, self._sought = {}, set()
+        self._seals = {}
+        self._sought = set()
         await super().on_partitions_assigned(assigned, generation_id)
 
     async def seek(self, partition: Any, offset: int) -> None:
@@ -331,7 +335,8 @@ class _CommittedConsumer(driver.Consumer):
         topic = transport.decision_topics.get(place.topic)
         if topic is None or not records:
             return records
-        first, read_to = records[0].offset, self._read_to.get(place, -1)
+        first = records[0].offset
+        read_to = self._read_to.get(place, -1)
         reached = {(where, offset) for where, offset in self._sought if where == place and offset <= first}
         self._sought -= reached
         if first <= read_to or any(offset > read_to for _, offset in reached):
@@ -354,7 +359,8 @@ def _read_committed(app: faust.App) -> None:
     """Make the app read only committed records from all its topics, whatever its `processing_guarantee` is."""
     transport: Any = app.transport
     if transport.Consumer is not _CommittedConsumer:
-        transport.Consumer, transport.decision_topics = _CommittedConsumer, {}
+        transport.Consumer = _CommittedConsumer
+        transport.decision_topics = {}
 
 
 def _refuse_other_drivers(app: faust.App) -> None:

@@ -182,7 +182,9 @@ class FenceGuard:
             .execute(select(columns.incarnation, columns.epoch).where(columns.call_id == key_of(call_id)))
             .one_or_none()
         )
-        return None if row is None else FenceToken(*row)
+        if row is None:
+            return None
+        return FenceToken(*row)
 
     def forget(self, connection: Connection | Session, older_than_ms: int) -> int:
         """Delete the tokens of calls that were last seen more than `older_than_ms` ago. Returns their number.
@@ -203,7 +205,9 @@ def _core(connection: Connection | Session) -> Connection:
     given: Any = connection
     if isinstance(given, AsyncConnection | AsyncSession):
         raise UsageError("this is a connection of asyncio: await check_async, or connection.run_sync(guard.highest, …)")
-    return connection if isinstance(connection, Connection) else connection.connection()
+    if isinstance(connection, Connection):
+        return connection
+    return connection.connection()
 
 
 def _checked_in(connection: Connection) -> _CheckedToken | None:

@@ -119,7 +119,10 @@ def warn_of_outcome(what: str, tool: str, call_id: str, error: BaseException) ->
     kind = type(error).__name__
     frame, line = list(traceback.walk_tb(error.__traceback__))[-1]
     place = f"{Path(frame.f_code.co_filename).name}:{line} in {frame.f_code.co_name}"
-    details = {"why": str(error)} if isinstance(error, MisplacedError) else {}
+    if isinstance(error, MisplacedError):
+        details = {"why": str(error)}
+    else:
+        details = {}
     message = f"{what} raised, so its outcome is unknown"
     log.warning(message, tool=tool, call_id=call_id, error=kind, at=place, **details)
     return f"{ERROR}{kind}"
@@ -237,7 +240,9 @@ def _run_plain_function(
         if too_late():
             raise NoEffect("no thread was free before the deadline")
         answer = function(argument)
-        return answer if inspect.isawaitable(answer) else FunctionEnd(as_payload(answer), None)
+        if inspect.isawaitable(answer):
+            return answer
+        return FunctionEnd(as_payload(answer), None)
     except BaseException as error:  # noqa: BLE001 - SystemExit and StopIteration must reach the caller too
         return FunctionEnd(None, error)
 

@@ -213,9 +213,10 @@ def _answer_in(committed: CommittedDecision, body_bytes: int) -> LedgerAnswer:
             "upgrade the processor, and remove its setting rules_version. On a file, an older program has started the "
             "processor: when no older program is left, end the processor too. `epochfence doctor` shows its process"
         )
-    if answer is None or answer.said is Said.MALFORMED:
-        why = decision.reason if answer is None else answer.said
-        raise UsageError(f"the processor has rejected a request to {decision.call_id!r} as {why}")
+    if answer is None:
+        raise UsageError(f"the processor has rejected a request to {decision.call_id!r} as {decision.reason}")
+    if answer.said is Said.MALFORMED:
+        raise UsageError(f"the processor has rejected a request to {decision.call_id!r} as {answer.said}")
     if answer.said is Said.OVERSIZED:
         raise TooLargeError(f"it has {body_bytes:,} bytes, and max_body_bytes is {answer.max_body_bytes:,}")
     if answer.said is Said.EXPIRED:

@@ -39,7 +39,9 @@ class OpenDispatch:
     @property
     def held_bytes(self) -> int:
         """The size of the bodies in memory."""
-        return 0 if self.dispatch is None else _body_bytes(self.dispatch)
+        if self.dispatch is None:
+            return 0
+        return _body_bytes(self.dispatch)
 
 
 class OpenDispatches:
@@ -126,7 +128,9 @@ class OpenDispatches:
     def under_token(self, call_id: str, token: FenceToken) -> OpenDispatch | None:
         """The dispatch with this token, or None if it is not open."""
         opened = self._of_call.get(call_id)
-        return opened if opened is not None and opened.token == token else None
+        if opened is not None and opened.token == token:
+            return opened
+        return None
 
     def take_bodies(self, opened: OpenDispatch) -> Dispatch | None:
         """Return the dispatch with its bodies, and remove the bodies from memory. None if they were not there."""

@@ -287,7 +287,9 @@ class _Silence:
 
 def _waits_since_ms(record: CallRecord) -> int:
     """The time at which the call was closed. For an open call, the begin of its live epoch."""
-    return record.live_since_ms if record.closed_at_ms is None else record.closed_at_ms
+    if record.closed_at_ms is None:
+        return record.live_since_ms
+    return record.closed_at_ms
 
 
 def _may_have_reported_effect(decision: Decision) -> bool:
@@ -304,7 +306,10 @@ def _nothing_to_resolve(decision: Decision) -> NothingToResolveError:
     elif decision.committed_by is CommittedBy.COMPENSATION:
         outcome = "undone or kept"  # only an earlier decision says which
     else:
-        outcome = "its tool succeeded" if decision.committed_outcome is Outcome.SUCCESS else "failed"
+        if decision.committed_outcome is Outcome.SUCCESS:
+            outcome = "its tool succeeded"
+        else:
+            outcome = "failed"
     return NothingToResolveError(
         f"call {decision.call_id!r} has nothing to resolve: it is {decision.status} ({outcome}) and does not need a "
         "person. `epochfence audit timeline` shows its story"

@@ -153,4 +153,6 @@ _STATES = {
 
 def state_of(outcome: Committed | Failed | Compensated | Compensating | Cancelled | Escalated) -> State:
     """An outcome in people's words."""
-    return State.BEING_UNDONE if getattr(outcome, "unsettled", False) else _STATES[type(outcome)]
+    if getattr(outcome, "unsettled", False):
+        return State.BEING_UNDONE
+    return _STATES[type(outcome)]

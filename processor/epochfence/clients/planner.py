@@ -387,7 +387,8 @@ class Planner:
     ) -> ToolCall:
         """The event that opens a call. Raises UsageError for a value of a wrong type or out of range."""
         terms = terms or self._terms
-        call_id = mint() if call_id is None else call_id
+        if call_id is None:
+            call_id = mint()
         must_be(str, call_id=call_id, tool=tool, runner=runner, idempotency_key=idempotency_key)
         must_be(Terms, terms=terms)
         if labels:

@@ -21,7 +21,9 @@ _IDS = re.compile(r"([0-9a-f]{32}) ([0-9a-f]{16})-([0-9a-f]{2})")
 def _trace() -> Any:
     """The module `opentelemetry.trace`, or None. Another thread may be in the middle of its import."""
     module = sys.modules.get("opentelemetry.trace")
-    return module if hasattr(module, "get_tracer") else None
+    if not hasattr(module, "get_tracer"):
+        return None
+    return module
 
 
 @contextmanager

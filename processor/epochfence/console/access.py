@@ -41,7 +41,8 @@ class Access:
 
     def refusal(self, headers: Mapping[str, str]) -> tuple[HTTPStatus, str] | None:
         """Why a request is refused, or None. The names of the headers are in lower case."""
-        host, origin = headers.get("host", ""), headers.get("origin")
+        host = headers.get("host", "")
+        origin = headers.get("origin")
         if self._token is None and not is_loopback(_name_in(host)):
             return HTTPStatus.FORBIDDEN, f"Open the console as localhost. Under another name it needs {TOKEN_VARIABLE}."
         is_elsewhere = headers.get("sec-fetch-site") in ("cross-site", "same-site")
@@ -55,7 +56,9 @@ class Access:
 
 def _name_in(host: str) -> str:
     try:
-        return "" if "@" in host else urlsplit(f"//{host}").hostname or ""
+        if "@" in host:
+            return ""
+        return urlsplit(f"//{host}").hostname or ""
     except ValueError:
         return ""
 
@@ -63,6 +66,8 @@ def _name_in(host: str) -> str:
 def _token_in(headers: Mapping[str, str]) -> bytes:
     scheme, _, given = headers.get("authorization", "").partition(" ")
     try:
-        return base64.b64decode(given).partition(b":")[2] if scheme.lower() == "basic" else given.encode("latin-1")
+        if scheme.lower() == "basic":
+            return base64.b64decode(given).partition(b":")[2]
+        return given.encode("latin-1")
     except ValueError:
         return b""

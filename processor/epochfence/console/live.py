@@ -56,7 +56,8 @@ class Live:
         self._counts: Counts | None = None
         self._errors: dict[str, Exception] = {}
         self._read_at_s = time.monotonic()
-        self._has_looked, self._over = threading.Event(), threading.Event()
+        self._has_looked = threading.Event()
+        self._over = threading.Event()
         self._threads = [
             threading.Thread(target=self._again_and_again, args=(work,), daemon=True)
             for work in (self._follow_waiting, self._follow_counts)
@@ -101,17 +102,20 @@ class Live:
         waiting = Waiting(self._open_archive())
         while True:
             waiting.refresh()
-            self._waiting, self._read_at_s = waiting.stories, time.monotonic()
+            self._waiting = waiting.stories
+            self._read_at_s = time.monotonic()
             self._errors.pop("_follow_waiting", None)
             self._has_looked.set()
             if self._over.wait(_LOOK_EVERY_S):
                 return
 
     def _follow_counts(self) -> None:
-        archive, since_ms = self._open_archive(), max(0, wall_clock_ms() - self.window_ms)
+        archive = self._open_archive()
+        since_ms = max(0, wall_clock_ms() - self.window_ms)
         topic = archive.facts.decisions_topic
         new = NewDecisions(archive, {n: offset_at(archive.partition(n), topic, since_ms) for n in archive.partitions})
-        counted_at_s, pause_s = float("-inf"), 0.0
+        counted_at_s = float("-inf")
+        pause_s = 0.0
         with Overview() as overview:
             while not self._over.wait(pause_s):
                 has_changed = time.monotonic() - counted_at_s > _FORGET_EVERY_S
@@ -123,7 +127,8 @@ class Live:
                 began_s = time.monotonic()
                 if has_changed:
                     overview.forget(wall_clock_ms() - self.window_ms)
-                    self._counts, counted_at_s = _counts_of(overview), began_s
+                    self._counts = _counts_of(overview)
+                    counted_at_s = began_s
                 self._errors.pop("_follow_counts", None)
                 pause_s = max(_LOOK_EVERY_S, _COST_FACTOR * (time.monotonic() - began_s))
 

@@ -35,7 +35,8 @@ class Pages:
     """The pages of one log. `log_options` go into their commands."""
 
     def __init__(self, live: Live, log_options: str) -> None:
-        self._live, self._log_options = live, log_options
+        self._live = live
+        self._log_options = log_options
 
     def first(self, query: Query) -> str:
         """What needs a person, then the counts."""
@@ -65,7 +66,10 @@ class Pages:
         tool = query.get("tool", "").strip() or None
         state = state_named(outcome) if outcome else None
         wanted = Wanted(tool, state, bool(query.get("unanswered")), bool(query.get("finished")))
-        within = TimeRange(parse_time_ms(since)) if since else ALL_TIME
+        if since:
+            within = TimeRange(parse_time_ms(since))
+        else:
+            within = ALL_TIME
         if not text and wanted == Wanted() and not since:
             raise UsageError("give a text, or choose calls by tool, outcome or time")
         found = find(archive, text, wanted, within, anywhere=bool(query.get("anywhere")))
@@ -125,4 +129,6 @@ def _groups(waiting: Sequence[Story]) -> list[Group]:
 
 def _whole_minute(time_ms: int) -> int:
     """So that the page stays the same while nothing happens. Times before 2001 are written as 0."""
-    return time_ms - time_ms % 60_000 if time_ms >= 10**12 else 0
+    if time_ms >= 10**12:
+        return time_ms - time_ms % 60_000
+    return 0

@@ -35,7 +35,9 @@ class Console:
     """The web application, in `app`. Each reading thread opens an archive of its own."""
 
     def __init__(self, pages: Pages, open_archive: Callable[[], Archive], access: Access) -> None:
-        self._pages, self._open_archive, self._access = pages, open_archive, access
+        self._pages = pages
+        self._open_archive = open_archive
+        self._access = access
         self._of_memory = {"/": pages.first, "/waiting": pages.waiting}
         self._of_log = {"/find": pages.find, "/conversation": pages.conversation, "/call": pages.call}
         self._readers = ThreadPoolExecutor(_READERS, "epochfence-console")
@@ -46,9 +48,13 @@ class Console:
     async def _answer(self, request: Request) -> Response:
         refusal = self._access.refusal(request.headers)
         if refusal is not None:
-            asks = _ASKS_FOR_TOKEN if refusal[0] is HTTPStatus.UNAUTHORIZED else {}
+            if refusal[0] is HTTPStatus.UNAUTHORIZED:
+                asks = _ASKS_FOR_TOKEN
+            else:
+                asks = {}
             return PlainTextResponse(f"{refusal[1]}\n", refusal[0], _HEADERS | asks)
-        path, query = f"/{request.path_params['path']}", dict(request.query_params)
+        path = f"/{request.path_params['path']}"
+        query = dict(request.query_params)
         try:
             return HTMLResponse(await self._page(path, query), headers=_HEADERS)
         except EpochfenceError as error:
@@ -93,4 +99,6 @@ class Console:
 def _status_of(error: EpochfenceError) -> HTTPStatus:
     if isinstance(error, NotFoundError):
         return HTTPStatus.NOT_FOUND
-    return HTTPStatus.BAD_REQUEST if isinstance(error, UsageError) else HTTPStatus.SERVICE_UNAVAILABLE
+    if isinstance(error, UsageError):
+        return HTTPStatus.BAD_REQUEST
+    return HTTPStatus.SERVICE_UNAVAILABLE

@@ -78,7 +78,9 @@ class _Tool:
         self._scene = scene
 
     async def reserve(self, run: ToolRun) -> str:
-        call, world, journal = CALLS[run.call_id], self._scene.world, self._scene.journal
+        call = CALLS[run.call_id]
+        world = self._scene.world
+        journal = self._scene.journal
         what = f"takes {call.seat}{'; its answer is held up' if call.tool_is_slow else ''}"
         journal.tell(run.call_id, "tool", what, act=lambda: world.hold_seat(run.call_id, run.idempotency_key))
         if call.tool_is_slow:
@@ -95,7 +97,8 @@ class _Undoer:
         self._scene = scene
 
     async def free(self, run: CompensationRun) -> None:
-        world, key = self._scene.world, run.call_idempotency_key
+        world = self._scene.world
+        key = run.call_idempotency_key
         what = f"frees {CALLS[run.call_id].seat}"
         self._scene.journal.tell(run.call_id, "compensator", what, act=lambda: world.free_seat(run.call_id, key))
 
@@ -182,5 +185,8 @@ def _in_words(event: Event) -> tuple[str, str]:
     if isinstance(event, Compensation):
         return "compensator", f"answers {event.outcome} for epoch {event.epoch}"
     assert isinstance(event, Result)
-    said = "the late answer arrives:" if call.tool_is_slow else "answers"
+    if call.tool_is_slow:
+        said = "the late answer arrives:"
+    else:
+        said = "answers"
     return "tool", f"{said} {event.outcome} for epoch {event.epoch}"

@@ -116,7 +116,9 @@ class Participant:
 
     def _take(self, message: Message, topic: str) -> None:
         if message.error() is not None:
-            fault = None if is_end_of_partition(message) else fetch_fault(message)
+            fault = None
+            if not is_end_of_partition(message):
+                fault = fetch_fault(message)
             if fault is not None:
                 raise fault
             return
@@ -186,7 +188,8 @@ class NaiveTool(Participant):
         self._under_way: list[tuple[float, Result]] = []
 
     def handle(self, value: ToolCall, place: RecordPlace) -> None:
-        call, world = CALLS[value.call_id], self.scene.world
+        call = CALLS[value.call_id]
+        world = self.scene.world
         event_id = _new_id()
         answer = Result(
             event_id=event_id,
@@ -220,7 +223,8 @@ class NaiveCompensator(Participant):
 
     def handle(self, value: Timeout, place: RecordPlace) -> None:
         assert value.incarnation is not None, "the naive planner tells it"
-        world, call_id = self.scene.world, value.call_id
+        world = self.scene.world
+        call_id = value.call_id
         key = f"{call_id}@{value.incarnation}"
         answer = Compensation(
             event_id=_new_id(),
@@ -245,7 +249,10 @@ class LastWriter(Participant):
     topics = ("results", "compensations")
 
     def handle(self, value: Any, place: RecordPlace) -> None:
-        record = Record.HELD if isinstance(value, Result) else Record.RELEASED
+        if isinstance(value, Result):
+            record = Record.HELD
+        else:
+            record = Record.RELEASED
         write(self.scene.journal, self.scene.world, value.call_id, record)
 
 

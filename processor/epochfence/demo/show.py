@@ -94,7 +94,8 @@ def show(settings: Settings, *, keep: bool, as_json: bool) -> int:
 
 
 def _run(settings: Settings, cluster: ProvidedCluster, keep: bool, teller: Teller) -> Evidence:
-    bootstrap, prefix = cluster.bootstrap_servers, own_prefix(settings)
+    bootstrap = cluster.bootstrap_servers
+    prefix = own_prefix(settings)
     naive = settings.model_copy(update={"topic_prefix": f"{prefix}naive."})
     fenced = settings.model_copy(update={"topic_prefix": prefix})
     teller.say("epochfence: call 7 reserves a seat. The tool's answer is slower than the planner's deadline.", "bold")

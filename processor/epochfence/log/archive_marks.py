@@ -52,7 +52,10 @@ def question(number: int, partition_count: int, now_ms: int, cut: Checkpoint | N
     """
     call_ids = (f"{_CALL_ID}{one}" for one in count())
     call_id = next(one for one in call_ids if partition_of(one.encode(), partition_count) == number)
-    event_id = f"archive:{now_ms}" if cut is None else _CUT + encode_checkpoint(cut).hex()
+    if cut is None:
+        event_id = f"archive:{now_ms}"
+    else:
+        event_id = _CUT + encode_checkpoint(cut).hex()
     return question_event(event_id, call_id, "archive", now_ms)
 
 
@@ -68,7 +71,9 @@ def stated_cuts(
     topic = facts.input_topics[TIMEOUTS]
     name = facts.decisions_topic
     for _, _, key, value in history.read(topic, *history.bounds(topic)):
-        event = decode(key, value) if (key or b"").startswith(_CALL_ID.encode()) else None
+        event = None
+        if (key or b"").startswith(_CALL_ID.encode()):
+            event = decode(key, value)
         if event is not None and event.event_id.startswith(_CUT):
             with suppress(DecodeError, ValueError):
                 cut = outputs.checkpoint(bytes.fromhex(event.event_id.removeprefix(_CUT)))

@@ -89,4 +89,6 @@ def options_of(settings: Settings, address: str) -> str:
     """The options by which a command finds this log."""
     place = f"{'--log' if is_file(address) else '--bootstrap-servers'} {shell_word(address)}"
     is_default = settings.topic_prefix == type(settings).model_fields["topic_prefix"].default
-    return place if is_default else f"{place} --prefix {shell_word(settings.topic_prefix)}"
+    if is_default:
+        return place
+    return f"{place} --prefix {shell_word(settings.topic_prefix)}"

@@ -66,7 +66,9 @@ class BrokerState:
 def default_directory() -> Path:
     """`$EPOCHFENCE_BROKER_DIR`, otherwise `epochfence/broker` in the XDG data home."""
     configured = os.environ.get(DIRECTORY_VARIABLE)
-    return Path(configured) if configured else data_folder() / "broker"
+    if configured:
+        return Path(configured)
+    return data_folder() / "broker"
 
 
 class BrokerDirectory:
@@ -84,7 +86,9 @@ class BrokerDirectory:
         return self.running(state, state.pid)
 
     def running(self, state: BrokerState, pid: int) -> RunningBroker:
-        clients = None if state.internal_port is None else self.path / CLIENTS
+        clients = None
+        if state.internal_port is not None:
+            clients = self.path / CLIENTS
         return RunningBroker(f"127.0.0.1:{state.port}", pid, self.path, clients)
 
     def admin(self) -> "AdminClient":

@@ -68,7 +68,9 @@ class RecentRecords:
         if not 0 <= back < len(records):
             return None
         committed = self._decode(records[-1 - back])
-        return committed if committed.decision.seq == seq else None
+        if committed.decision.seq != seq:
+            return None
+        return committed
 
     def before(
         self, later: CommittedDecision, enough: Callable[[CommittedDecision], bool]

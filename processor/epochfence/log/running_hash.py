@@ -33,7 +33,8 @@ class _Hash:
 
     def _take_parts(self) -> None:
         self._hash.update(b"".join(self._parts))
-        self._parts, self._bytes = [], 0
+        self._parts = []
+        self._bytes = 0
 
 
 class RunningChain:
@@ -41,7 +42,8 @@ class RunningChain:
 
     def __init__(self, head: Chain = START) -> None:
         self.head = head
-        self._decisions, self._inputs = _Hash(head.decisions), _Hash(head.inputs)
+        self._decisions = _Hash(head.decisions)
+        self._inputs = _Hash(head.inputs)
 
     def add_decision(self, body: bytes) -> None:
         """Add the Avro bytes of a decision, with decided_at_ms as zero and checkpoint as null."""

@@ -76,7 +76,9 @@ class SealedRecords:
         if sealed:
             self._void.discard(number)
         if seal.unsealed:
-            held = 0 if len(seal.unsealed) == 1 else self._held_bytes.get(number, 0)
+            held = 0
+            if len(seal.unsealed) != 1:
+                held = self._held_bytes.get(number, 0)
             self._held_bytes[number] = held + len(record.value or b"")
         else:
             self._held_bytes.pop(number, None)
@@ -125,7 +127,9 @@ class SealedRecords:
     def unsealed(self, number: int) -> list[CommittedRecord]:
         """The decisions of a partition that wait for their checkpoint."""
         seal = self._seals.get(number)
-        return [] if seal is None else seal.unsealed
+        if seal is None:
+            return []
+        return seal.unsealed
 
     def to_pause(self, partitions: Iterable[int]) -> set[int]:
         """The partitions to fetch no further for now, so that the held records stay within the limit."""

@@ -85,7 +85,10 @@ class TopicSpec(_Strict):
 
     def topic_config(self, replication: int) -> dict[str, str]:
         """The settings of this topic for Kafka, if each partition has `replication` copies."""
-        copies = self.min_insync_replicas.laptop if replication == 1 else self.min_insync_replicas.cluster
+        if replication == 1:
+            copies = self.min_insync_replicas.laptop
+        else:
+            copies = self.min_insync_replicas.cluster
         return {name: _kafka_text(value) for name, value in {**self.config, "min.insync.replicas": copies}.items()}
 
 
@@ -113,4 +116,6 @@ def topic_name(prefix: str, name: str) -> str:
 
 
 def _kafka_text(value: str | int | float | bool) -> str:
-    return str(value).lower() if isinstance(value, bool) else str(value)
+    if isinstance(value, bool):
+        return str(value).lower()
+    return str(value)

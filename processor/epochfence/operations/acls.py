@@ -71,7 +71,8 @@ def principals_of(roles: Sequence[Role], named: Sequence[str]) -> dict[Role, lis
             if role not in found:
                 raise UsageError(f"{text!r} names a role that --role leaves out")
         elif len(roles) == 1:
-            role, principal = roles[0], text
+            role = roles[0]
+            principal = text
         else:
             raise UsageError(f"{text!r} needs a role: write ROLE=PRINCIPAL. Roles: {', '.join(ROLES)}")
         if not principal.strip():
@@ -101,7 +102,8 @@ def _by_resource(grants: Iterable[Grant]) -> dict[Right, list[str]]:
 def as_commands(grants: Sequence[Grant], bootstrap_servers: str, command_config: str | None = None) -> Iterator[str]:
     """The lines of a shell script with kafka-acls. Resources with the same operations share a command."""
     program = ["kafka-acls", "--bootstrap-server", bootstrap_servers]
-    program += ["--command-config", command_config] if command_config else []
+    if command_config:
+        program += ["--command-config", command_config]
     for (role, principal), own in groupby(grants, lambda grant: (grant.role, grant.principal)):
         operations = _by_resource(own)
         yield f"# {role}: {ROLES[role]}"
@@ -111,7 +113,8 @@ def as_commands(grants: Sequence[Grant], bootstrap_servers: str, command_config:
         for (kind, prefixed, wanted_), names in alike.items():
             words = [*program, "--add", "--allow-principal", principal]
             words += [word for operation in wanted_ for word in ("--operation", _camel(operation))]
-            words += ["--resource-pattern-type", "prefixed"] if prefixed else []
+            if prefixed:
+                words += ["--resource-pattern-type", "prefixed"]
             words += [word for name in names for word in (_KINDS[kind][1], name)]
             yield shlex.join(words)
 
@@ -188,6 +191,10 @@ def _rights_on_cluster(admin: AdminClient) -> set[AclBinding]:
 
 def _binding(grant: Grant) -> AclBinding:
     right = grant.right
-    pattern = ResourcePatternType.PREFIXED if right.prefixed else ResourcePatternType.LITERAL
-    operation, kind = AclOperation[right.operation], _KINDS[right.kind][0]
+    if right.prefixed:
+        pattern = ResourcePatternType.PREFIXED
+    else:
+        pattern = ResourcePatternType.LITERAL
+    operation = AclOperation[right.operation]
+    kind = _KINDS[right.kind][0]
     return AclBinding(kind, right.name, pattern, grant.principal, "*", operation, AclPermissionType.ALLOW)

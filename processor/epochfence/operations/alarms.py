@@ -20,7 +20,8 @@ from epochfence.protocol.conventions.relations import undo_id
 from epochfence.stories import Story
 from epochfence.system.files import replace_file
 
-_RETRY_FIRST_S, _RETRY_MAX_S = 1.0, 60.0
+_RETRY_FIRST_S = 1.0
+_RETRY_MAX_S = 60.0
 _FAILURES_IN_A_ROW = 3
 """After this many a receiver counts as away, and the other calls wait for its next turn."""
 
@@ -103,7 +104,10 @@ class Alarms:
         self._file = state_file
         self._notify = notify
         self._gives_all_clear = all_clear
-        self._saved = _Memory(set(), set()) if state_file is None else _read(state_file)
+        if state_file is None:
+            self._saved = _Memory(set(), set())
+        else:
+            self._saved = _read(state_file)
         self._queues = [_Queue(receiver, self._saved) for receiver in receivers]
         self._ended: dict[_Alarm, Story] = {}
         self._seen_open: set[_Alarm] = set()
@@ -179,7 +183,10 @@ class Alarms:
                 taken += 1
                 queue.pause_s = 0.0
                 queue.note_taken(alarm, due[alarm])
-        queue.pause_s = min(max(2 * queue.pause_s, _RETRY_FIRST_S), _RETRY_MAX_S) if why else 0.0
+        if why:
+            queue.pause_s = min(max(2 * queue.pause_s, _RETRY_FIRST_S), _RETRY_MAX_S)
+        else:
+            queue.pause_s = 0.0
         queue.next_at_s = time.monotonic() + queue.pause_s
         if why:
             self._notify(f"{why}. Calls that it has not taken yet: {len(due) - taken:,}")

@@ -55,7 +55,9 @@ def examine_cluster(admin: AdminClient, settings: Settings, bootstrap: str, exam
 
 def _copies(topic: TopicMetadata, prefix: str) -> Iterator[Finding]:
     name = topic.topic or ""
-    spec = load_topic_specs().get(name.removeprefix(prefix)) if name.startswith(prefix) else None
+    spec = None
+    if name.startswith(prefix):
+        spec = load_topic_specs().get(name.removeprefix(prefix))
     for number, partition in sorted(topic.partitions.items()):
         about = f"{name}[{number}]"
         away = sorted(set(partition.replicas) - set(partition.isrs))
@@ -74,7 +76,9 @@ def _copies(topic: TopicMetadata, prefix: str) -> Iterator[Finding]:
 
 
 def _least(of_a_cluster: int, partition: PartitionMetadata) -> int:
-    return of_a_cluster if len(partition.replicas) > 1 else 1
+    if len(partition.replicas) > 1:
+        return of_a_cluster
+    return 1
 
 
 def _named(brokers: list[int]) -> str:
@@ -88,7 +92,9 @@ def _internal_topics(metadata: ClusterMetadata) -> Iterator[Finding]:
         return
     for name in _INTERNAL:
         topic = metadata.topics.get(name)
-        copies = min((len(p.replicas) for p in topic.partitions.values()), default=0) if topic else 0
+        copies = 0
+        if topic:
+            copies = min((len(p.replicas) for p in topic.partitions.values()), default=0)
         if 0 < copies < _SAFE_COPIES:
             sentence = (
                 f"it has {copies} copies on {len(metadata.brokers)} brokers, and every commit needs it: give it "
@@ -98,8 +104,14 @@ def _internal_topics(metadata: ClusterMetadata) -> Iterator[Finding]:
 
 
 def _difference(difference: Difference, prefix: str) -> Finding:
-    harmless = Severity.NOTE if difference.what in TUNING else Severity.WARNING
-    severity = Severity.CRITICAL if difference.stops_processor(prefix) else harmless
+    if difference.what in TUNING:
+        harmless = Severity.NOTE
+    else:
+        harmless = Severity.WARNING
+    if difference.stops_processor(prefix):
+        severity = Severity.CRITICAL
+    else:
+        severity = harmless
     sentence = f"{difference.what} is {difference.actual}, should be {difference.expected}: {difference.remedy}"
     return Finding(severity, FindingKind.TOPIC, difference.topic, sentence)
 
@@ -107,7 +119,10 @@ def _difference(difference: Difference, prefix: str) -> Finding:
 def _missing_schemas(missing: Sequence[Difference]) -> Iterator[Finding]:
     """One finding for all, because topics that another team has made lack every schema."""
     if missing:
-        first, more = missing[0], f", as are {len(missing) - 1} more" if len(missing) > 1 else ""
+        first = missing[0]
+        more = ""
+        if len(missing) > 1:
+            more = f", as are {len(missing) - 1} more"
         yield Finding(
             Severity.WARNING, FindingKind.TOPIC, first.topic, f"{first.what} is missing{more}: {first.remedy}"
         )

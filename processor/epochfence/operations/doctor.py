@@ -87,14 +87,19 @@ def examine(settings: Settings, bootstrap: str, *, whole_file: bool = False) -> 
 def _examine_in_time(
     admin: AdminClient, settings: Settings, bootstrap: str, partition_count: int, examination: Examination
 ) -> None:
-    group, prefix = f"{settings.topic_prefix}processor", settings.topic_prefix
-    inputs, places = input_places(partition_count, prefix), call_places(partition_count, prefix)
+    group = f"{settings.topic_prefix}processor"
+    prefix = settings.topic_prefix
+    inputs = input_places(partition_count, prefix)
+    places = call_places(partition_count, prefix)
     apart_s = APART_S + settings.commit_interval_ms / 1000
     before = offsets_of(admin, group, inputs)
     open_before, why_not = open_transactions(settings, bootstrap, places)
     time.sleep(apart_s)  # to see whether anything moves meanwhile
     after = offsets_of(admin, group, inputs)
-    open_after, why_not = open_transactions(settings, bootstrap, places) if why_not is None else ([], why_not)
+    if why_not is None:
+        open_after, why_not = open_transactions(settings, bootstrap, places)
+    else:
+        open_after = []
     described = describe_group(admin, group)
     examination.facts["group"] = {
         "name": group,
@@ -156,7 +161,9 @@ def _why_silent(url: str) -> str | None:
         with urllib.request.urlopen(f"{scheme}://{rest.rpartition('@')[2]}", timeout=_HTTP_TIMEOUT_S):
             return None
     except urllib.error.HTTPError as error:
-        return None if error.code < 500 else f"HTTP {error.code}"
+        if error.code < 500:
+            return None
+        return f"HTTP {error.code}"
     except (OSError, ValueError) as error:
         return _reason(error)
 

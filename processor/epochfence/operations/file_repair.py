@@ -24,7 +24,8 @@ class FileRepairer:
     """See Repairer. Raises UsageError if there is no log at `path`, LogError if it cannot be opened."""
 
     def __init__(self, settings: Settings, path: Path) -> None:
-        self._path, self._prefix = path, settings.topic_prefix
+        self._path = path
+        self._prefix = settings.topic_prefix
         lookup = FileSchemaLookup(path)
         # As on a cluster, a repair does not change a partition's rules.
         configured = Parameters(settings.retention_ms, settings.max_body_bytes, rules_version=1)
@@ -74,7 +75,8 @@ class _Sink:
     """See Sink. It collects the writes of a step."""
 
     def __init__(self, log: LogFile, decoder: OutputDecoder) -> None:
-        self._log, self._decoder = log, decoder
+        self._log = log
+        self._decoder = decoder
         self._decisions: list[tuple[bytes, bytes]] = []
         self._table: dict[bytes, bytes | None] = {}
 
@@ -89,10 +91,12 @@ class _Sink:
 
     def write(self, number: int) -> None:
         """Write everything into the open transaction."""
-        now_ms, end = wall_clock_ms(), self._log.end("decisions", number)
+        now_ms = wall_clock_ms()
+        end = self._log.end("decisions", number)
         rows: Iterable[Row] = [(end + i, now_ms, *pair) for i, pair in enumerate(self._decisions)]
         self._log.append("decisions", number, rows)
         written = [table_row(key, value, self._decoder) for key, value in self._table.items() if value is not None]
         gone = [key for key, value in self._table.items() if value is None]
         self._log.write_table(number, now_ms, written, gone)
-        self._decisions, self._table = [], {}
+        self._decisions = []
+        self._table = {}

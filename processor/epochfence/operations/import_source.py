@@ -36,7 +36,8 @@ class ImportSource:
 
     def __init__(self, directory: Path, prefix: str, progress: Progress) -> None:
         self.manifest = read_manifest(directory)
-        self._archive, self._progress = DirectoryArchive(directory), progress
+        self._archive = DirectoryArchive(directory)
+        self._progress = progress
         self.facts, self.decoder = self._archive.facts, OutputDecoder(self._archive.lookup)
         if self.manifest.prefix != prefix:
             raise UsageError(
@@ -77,7 +78,8 @@ class ImportSource:
         self.retention_ms = max(self.retention_ms, 0 if last is None else last.retention_ms)
         if last is None or not running:
             return []
-        history, at_ms = self._archive.partition(number), last.stream_time_ms
+        history = self._archive.partition(number)
+        at_ms = last.stream_time_ms
         for position in last.inputs:  # an answer without a decision comes first
             for record in history.read(position.topic, max(0, position.next_offset - 1), 1 << 62):
                 at_ms = max(at_ms, record.timestamp_ms)
@@ -103,7 +105,8 @@ class ImportSource:
             for offset, (_, timestamp_ms, key, value) in enumerate(self._sealed(number)):
                 yield LogRecord(offset, timestamp_ms, key, self._decision(value or b"", facts))
             return
-        history, name = self._archive.partition(number), self._archive.prefix + topic
+        history = self._archive.partition(number)
+        name = self._archive.prefix + topic
         for record in history.read(name, *history.bounds(name)):
             if topic == EPOCH_TABLE and record.key == CHECKPOINT_KEY and record.value is not None:
                 yield record._replace(value=encode_checkpoint(_moved(self.decoder.checkpoint(record.value), facts)))

@@ -37,7 +37,9 @@ class ClusterImport:
     """The topics of `settings`. Raises UsageError if they are missing, in use or not empty, and ClusterError."""
 
     def __init__(self, settings: Settings, bootstrap: str) -> None:
-        self._settings, self._bootstrap, self._prefix = settings, bootstrap, settings.topic_prefix
+        self._settings = settings
+        self._bootstrap = bootstrap
+        self._prefix = settings.topic_prefix
         self._admin = open_admin(settings, bootstrap)
         self._facts = topic_facts(self._admin, self._prefix)
         reader = reader_config(settings, bootstrap)
@@ -100,8 +102,10 @@ class ClusterImport:
 
     def _already_there(self, source: ImportSource, topic: str, number: int) -> int:
         """The number of records that an earlier try has written. Raises UsageError for any other record."""
-        history, name = self._histories[number], self._prefix + topic
-        end, count = history.bounds(name).high_watermark, 0
+        history = self._histories[number]
+        name = self._prefix + topic
+        end = history.bounds(name).high_watermark
+        count = 0
         for there, wanted in zip(history.read(name, 0, end), source.records(topic, number, self._facts), strict=False):
             if there != wanted:
                 break
@@ -121,7 +125,8 @@ class ClusterImport:
 
     def _write(self, producer: Producer, topic: str, number: int, records: Iterable[LogRecord]) -> None:
         """Write records, and check that those of `_TIMED` get their offsets and times."""
-        name, failures = self._prefix + topic, list[Exception]()
+        name = self._prefix + topic
+        failures = list[Exception]()
 
         def send(record: LogRecord) -> None:
             def delivered(error: KafkaError | None, message: Message) -> None:

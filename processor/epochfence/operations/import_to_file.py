@@ -18,7 +18,8 @@ from epochfence.operations.import_source import ImportSource
 from epochfence.system.clock import wall_clock_ms
 from epochfence.system.files import sync_to_disk
 
-_BATCH_RECORDS, _BATCH_BYTES = 5_000, 8 << 20
+_BATCH_RECORDS = 5_000
+_BATCH_BYTES = 8 << 20
 _SIDE_FILES = ("-wal", "-shm", "-journal")
 
 
@@ -85,12 +86,14 @@ def _write_partition(source: ImportSource, log: LogFile, number: int) -> None:
 
 
 def _batches(records: Iterable[LogRecord]) -> Iterator[list[LogRecord]]:
-    batch, size = [], 0
+    batch = []
+    size = 0
     for record in records:
         batch.append(record)
         size += len(record.value or b"")
         if len(batch) >= _BATCH_RECORDS or size >= _BATCH_BYTES:
             yield batch
-            batch, size = [], 0
+            batch = []
+            size = 0
     if batch:
         yield batch

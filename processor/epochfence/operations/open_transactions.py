@@ -82,7 +82,10 @@ def security_of(kafka: dict[str, Any]) -> dict[str, Any]:
     translated: dict[str, Any] = {}
     for name, value in kafka.items():
         if name in _KNOWN:
-            translated[_KNOWN[name]] = value.upper() if name == "security.protocol" else value
+            if name == "security.protocol":
+                translated[_KNOWN[name]] = value.upper()
+            else:
+                translated[_KNOWN[name]] = value
         elif name == "ssl.endpoint.identification.algorithm":
             translated["ssl_check_hostname"] = value == "https"
         elif name.startswith(_SECURITY):
@@ -158,7 +161,10 @@ class TransactionWitness:
                 for listed in of_broker
             }
             wanted = {named[producer.producer_id] for _, producer in found if producer.producer_id in named}
-            described = self._admin.describe_transactions(wanted) if wanted else {}
+            if wanted:
+                described = self._admin.describe_transactions(wanted)
+            else:
+                described = {}
             sees_all = self._may_see(f"{uuid.uuid4()}")
         except (self._error, OSError) as error:
             raise CannotAskError(_short(error)) from None
@@ -212,9 +218,14 @@ def _open(
     place: Any, producer: Any, named: dict[int, str], described: dict[str, Any], sees_all: bool
 ) -> OpenTransaction:
     transactional_id = named.get(producer.producer_id)
-    transaction = described.get(transactional_id) if transactional_id is not None else None
+    transaction = None
+    if transactional_id is not None:
+        transaction = described.get(transactional_id)
     is_open = transaction is not None and place in transaction.topic_partitions
-    since_ms = transaction.transaction_start_time_ms if transaction is not None and is_open else producer.last_timestamp
+    if transaction is not None and is_open:
+        since_ms = transaction.transaction_start_time_ms
+    else:
+        since_ms = producer.last_timestamp
     # A coordinator describes only the last transaction of an id. The records may belong to an earlier one.
     is_last = is_open or (transaction is not None and 0 <= transaction.transaction_start_time_ms < since_ms)
     return OpenTransaction(
@@ -232,7 +243,9 @@ def _open(
 
 def _short(error: Exception) -> str:
     said = str(error).splitlines()[0] if str(error) else ""
-    return f"{type(error).__name__}: {said}" if said else type(error).__name__
+    if said:
+        return f"{type(error).__name__}: {said}"
+    return type(error).__name__
 
 
 # ---- findings ------------------------------------------------------------------------------------------------------
@@ -303,8 +316,13 @@ def _way_out(one: OpenTransaction, age_s: float) -> str:
 
 def _description(one: OpenTransaction, age_s: float, offsets: Offsets | None) -> str:
     since = datetime.fromtimestamp(one.since_ms / 1000, UTC).isoformat(timespec="seconds")
-    name = "an unknown transactional id" if one.transactional_id is None else f"transactional id {one.transactional_id}"
-    ends = "" if offsets is None else f", last stable offset {offsets.stable}, high watermark {offsets.high_watermark}"
+    if one.transactional_id is None:
+        name = "an unknown transactional id"
+    else:
+        name = f"transactional id {one.transactional_id}"
+    ends = ""
+    if offsets is not None:
+        ends = f", last stable offset {offsets.stable}, high watermark {offsets.high_watermark}"
     return (
         f"producer {one.producer_id} ({name}) has had a transaction open since {since} ({age_s:.0f} s) from offset "
         f"{one.start_offset}{ends}, and the records behind it wait"

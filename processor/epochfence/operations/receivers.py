@@ -29,12 +29,16 @@ class NotTakenError(EpochfenceError):
 
 def alarm_type(story: Story) -> str:
     """`attention` for an alarm, and `all_clear` for a call that has ended since its alarm."""
-    return "attention" if story.state.is_open else "all_clear"
+    if story.state.is_open:
+        return "attention"
+    return "all_clear"
 
 
 def alarm_text(story: Story) -> str:
     """The alarm or the all-clear in one line."""
-    return str(story) if story.state.is_open else f"All clear. {story}"
+    if story.state.is_open:
+        return str(story)
+    return f"All clear. {story}"
 
 
 def alarm_json(story: Story) -> bytes:

@@ -113,7 +113,9 @@ class RepairPlanner:
 
         `named_seq` as in Recovery.
         """
-        plan, believe_table, accept_gaps = Plan(number), True, False
+        plan = Plan(number)
+        believe_table = True
+        accept_gaps = False
         while plan.recovered is None:
             recovery = Recovery(
                 number,
@@ -174,7 +176,8 @@ class RepairPlanner:
         one transaction.
         """
         assert plan.recovered is not None
-        state, rewrite = plan.recovered.state, plan.recovered.rewrite
+        state = plan.recovered.state
+        rewrite = plan.recovered.rewrite
         before = list(state.next_offsets)
         if plan.rebuilds_table and rewrite is not None:
             for key in self._other_keys(history, rewrite):
@@ -227,7 +230,9 @@ def numbers_of(facts: TopicFacts, partition: int | None) -> Iterable[int]:
     count = facts.partition_count
     if partition is not None and not 0 <= partition < count:
         raise UsageError(f"there is no partition {partition}: they are 0 to {count - 1}")
-    return range(count) if partition is None else [partition]
+    if partition is None:
+        return range(count)
+    return [partition]
 
 
 class Repairer:
@@ -330,7 +335,9 @@ class Repairer:
         sink = ProducerSink(transactions, self._facts)
         try:
             for plan in plans:
-                last = "" if plan.recovered is None else str(plan.recovered.state.head)
+                last = ""
+                if plan.recovered is not None:
+                    last = str(plan.recovered.state.head)
                 steps = self._planner.transactions(plan, self._history(plan.number), wall_clock_ms(), sink)
                 for next_offsets in steps if plan.needed else ():
                     pairs = zip(self._facts.input_topics, next_offsets, strict=True)

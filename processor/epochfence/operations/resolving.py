@@ -30,7 +30,9 @@ class Resolution(Enum):
     @property
     def goal(self) -> State:
         """The state in which the call is closed."""
-        return State.KEPT if self is Resolution.KEEP else State.UNDONE
+        if self is Resolution.KEEP:
+            return State.KEPT
+        return State.UNDONE
 
     def is_recorded_by(self, decision: Decision) -> bool:
         """Whether the last decision of `Resolver.resolve` has done what the person asked for."""

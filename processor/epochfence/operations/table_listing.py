@@ -28,7 +28,9 @@ def outcome_of(record: CallRecord, undos: Undos | None) -> State:
     if not undos or own not in (State.DONE, State.KEPT):
         return own
     of_undo = undos.get(undo_id(record.call_id), State.FAILED)
-    return own if of_undo is State.FAILED else taken_back(of_undo)
+    if of_undo is State.FAILED:
+        return own
+    return taken_back(of_undo)
 
 
 class TableFilter(NamedTuple):

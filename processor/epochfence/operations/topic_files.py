@@ -46,7 +46,8 @@ def wanted_topics(settings: Settings, partitions: int, replication: int, *, outc
 def as_kafka_topics(topics: Sequence[WantedTopic], bootstrap_servers: str, command_config: str | None) -> str:
     """A shell script with one command for each topic."""
     program = ["kafka-topics", "--bootstrap-server", bootstrap_servers]
-    program += ["--command-config", command_config] if command_config else []
+    if command_config:
+        program += ["--command-config", command_config]
     script = ""
     for topic in topics:
         words = [*program, "--create", "--if-not-exists", "--topic", topic.name]

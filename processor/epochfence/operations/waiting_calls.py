@@ -60,7 +60,9 @@ def examine_waiting_calls(settings: Settings, address: str, now_ms: int) -> Iter
             newest: dict[bytes | None, _Call] = {}
             for found, record in unfinished_calls(archive, number):
                 newest.pop(found.key, None)
-                call = None if record is None else _call(number, record, now_ms)
+                call = None
+                if record is not None:
+                    call = _call(number, record, now_ms)
                 if call is not None and (call.waits or call.may_stand):
                     newest[found.key] = call
             calls += newest.values()  # only at the end, because a later record may replace an earlier one
@@ -78,7 +80,8 @@ def examine_waiting_calls(settings: Settings, address: str, now_ms: int) -> Iter
 
 def _call(partition: int, record: CallRecord, now_ms: int) -> _Call:
     is_open = waits_for_compensator(record)
-    is_old, is_flagged = now_ms - record.live_since_ms > WAITING_S * 1000, record.has_flagged_effect
+    is_old = now_ms - record.live_since_ms > WAITING_S * 1000
+    is_flagged = record.has_flagged_effect
     return _Call(
         partition,
         record.call_id,
@@ -98,7 +101,9 @@ def _call(partition: int, record: CallRecord, now_ms: int) -> _Call:
 
 def _standing(settings: Settings, bootstrap: str, calls: list[_Call], topic: str) -> Iterator[Finding]:
     late = [call for call in calls if call.is_late]
-    report = _report(settings, bootstrap, late) if late else None
+    report = None
+    if late:
+        report = _report(settings, bootstrap, late)
     if report is not None:
         # The record does not show whether a flagged effect came before the OK or after it. The log does.
         stands = {(one.call.partition, one.call.call_id) for one in report.may_stand}
@@ -146,7 +151,10 @@ def _report(settings: Settings, bootstrap: str, calls: Iterable[_Call]) -> Repor
 
 def _waiting(waiting: list[_Call], topic: str, now_ms: int) -> Finding:
     oldest = min(waiting, key=lambda call: call.live_since_ms)
-    many = f"{len(waiting)} calls have" if len(waiting) > 1 else "a call has"
+    if len(waiting) > 1:
+        many = f"{len(waiting)} calls have"
+    else:
+        many = "a call has"
     sentence = (
         f"{many} been waiting for a compensator for more than {WAITING_S:.0f} s. The oldest is "
         f"{printable(oldest.call_id)} of the tool {printable(oldest.tool)}, for "

@@ -65,7 +65,8 @@ class NoFence(LineFold):
         before = self._records.get(decision.call_id)
         if before is not None and decision.event is EventType.TIMEOUT and decision.dispatch is not None:
             after = calls[decision.call_id] = _without_the_fence(before, after)
-            decision.live_epoch, decision.status = after.live_epoch, after.status
+            decision.live_epoch = after.live_epoch
+            decision.status = after.status
             decision.dispatch = replace(decision.dispatch, epoch=after.live_epoch)
         self._records[decision.call_id] = after
         return decision
@@ -73,8 +74,10 @@ class NoFence(LineFold):
 
 def _without_the_fence(before: CallRecord, after: CallRecord) -> CallRecord:
     unfenced = copy_record(after)
-    unfenced.live_epoch, unfenced.live_since_ms = before.live_epoch, before.live_since_ms
-    unfenced.kind, unfenced.status = before.kind, before.status
+    unfenced.live_epoch = before.live_epoch
+    unfenced.live_since_ms = before.live_since_ms
+    unfenced.kind = before.kind
+    unfenced.status = before.status
     return unfenced
 
 
@@ -136,4 +139,6 @@ _FOLDS: dict[Control, type[LineFold]] = {
 
 def line_fold(control: Control | None, parameters: Parameters) -> LineFold:
     """The fold over lines, with the fault of the control."""
-    return LineFold(parameters) if control is None else _FOLDS[control](parameters)
+    if control is None:
+        return LineFold(parameters)
+    return _FOLDS[control](parameters)

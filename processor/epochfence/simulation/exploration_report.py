@@ -49,11 +49,18 @@ def expected_rows(settings: Settings) -> frozenset[int]:
 
 def report(explored: Explored) -> list[str]:
     """The lines that `epochfence explore` prints."""
-    settings, found = explored.settings, explored.counterexample
-    end = "every state within the bounds" if explored.complete else "cut off by a bound"
+    settings = explored.settings
+    found = explored.counterexample
+    if explored.complete:
+        end = "every state within the bounds"
+    else:
+        end = "cut off by a bound"
     if found is not None:
         end = "stopped at the counterexample"
-    rate = round(explored.states / explored.seconds) if explored.seconds else explored.states
+    if explored.seconds:
+        rate = round(explored.states / explored.seconds)
+    else:
+        rate = explored.states
     lines = [
         f"EXPLORE policy={settings.policy} orphans={settings.orphans} idempotent={str(settings.idempotent).lower()} "
         f"epochs={settings.epochs} duplicates={settings.duplicates} deliveries={settings.deliveries} "
@@ -64,7 +71,10 @@ def report(explored: Explored) -> list[str]:
     ]
     lines += _rows(explored)
     if found is None:
-        held = ALWAYS[:WITH_HOSTILE] if settings.hostile else ALWAYS
+        if settings.hostile:
+            held = ALWAYS[:WITH_HOSTILE]
+        else:
+            held = ALWAYS
         return lines + [f"PROPERTY OK: {text}" for text in held]
     lines.append(f"PROPERTY FAIL: {found.why}")
     return lines + [f"  {number}. {_line(step)}" for number, step in enumerate(found.steps, 1)]
@@ -74,7 +84,9 @@ def _promises(settings: Settings) -> str:
     if settings.hostile:
         return "kept by all but the hostile sender"
     kept = ",".join(promise for promise in settings.relied_on() if promise is not settings.broken)
-    return kept if settings.broken is None else f"{kept} broken={settings.broken} ({WHAT_IS_PROMISED[settings.broken]})"
+    if settings.broken is None:
+        return kept
+    return f"{kept} broken={settings.broken} ({WHAT_IS_PROMISED[settings.broken]})"
 
 
 def _rows(explored: Explored) -> list[str]:
@@ -99,7 +111,8 @@ def is_good(explored: Explored) -> bool:
 
 def as_json(explored: Explored) -> dict[str, Any]:
     """The result as one JSON object."""
-    settings, found = explored.settings, explored.counterexample
+    settings = explored.settings
+    found = explored.counterexample
     return {
         "settings": {
             "policy": settings.policy,
@@ -178,7 +191,10 @@ def _arrows(step: CounterexampleStep) -> Sequence[str]:
     arrows = [f"{step.actor}->>processor: {_plain(step.what)}", f"Note over processor: {_plain(step.step.said)}"]
     dispatch = step.step.dispatch
     if dispatch is not None:
-        to = "gateway" if dispatch.action == "CALL" else "compensator"
+        if dispatch.action == "CALL":
+            to = "gateway"
+        else:
+            to = "compensator"
         arrows.append(f"processor-->>{to}: {dispatch.action}, epoch {dispatch.epoch}")
     return arrows
 

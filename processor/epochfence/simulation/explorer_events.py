@@ -43,7 +43,9 @@ def answer_event(call: ToolCall, answer: PendingAnswer) -> Event:
     """The event for an answer."""
     name = answer.execution_id
     if answer.from_tool:
-        payload = HELD if answer.outcome is Outcome.SUCCESS else None
+        payload = None
+        if answer.outcome is Outcome.SUCCESS:
+            payload = HELD
         return Result("r", call.call_id, answer.epoch, 0, name, answer.outcome, payload, "gateway", 0)
     return Compensation("c", call.call_id, answer.epoch, 0, name, answer.outcome, None, "compensator", 0)
 

@@ -47,7 +47,8 @@ def explore_two(settings: Settings, max_steps: int | None = None, max_states: in
     watched = _Watched(one)
     frontier = [(one.start, one.start)]
     seen: set[tuple[State, State]] = set(frontier)
-    depth, broken = 0, None
+    depth = 0
+    broken = None
     while frontier and broken is None and depth != max_steps and len(seen) < max_states:
         frontier, broken = _level(frontier, seen, one, watched)
         depth += bool(frontier)
@@ -98,8 +99,11 @@ class _Watched:
         return None
 
     def _one(self, event: Event, mine: CallRecord | None, other: CallRecord | None) -> str | None:
-        alone, together = Partition(Parameters()), Partition(Parameters())
-        neighbour = None if other is None else replace(other, call_id=OTHER_CALL_ID)
+        alone = Partition(Parameters())
+        together = Partition(Parameters())
+        neighbour = None
+        if other is not None:
+            neighbour = replace(other, call_id=OTHER_CALL_ID)
         alone.load([record for record in (mine,) if record is not None])
         together.load([record for record in (mine, neighbour) if record is not None])
         decided: list[Decision] = [decide(alone, event), decide(together, event)]

@@ -83,7 +83,9 @@ def last_writer(events: Sequence[Event | None]) -> list[NaiveWrite]:
 
 
 def _heard(planner: LastWriter, event: Event) -> NaiveWrite:
-    outcome = event.outcome if isinstance(event, Result | Compensation) else None
+    outcome = None
+    if isinstance(event, Result | Compensation):
+        outcome = event.outcome
     return planner.hear(event.call_id, EVENT_TYPES[type(event)], outcome)
 
 
@@ -93,8 +95,12 @@ def _written_by(event: EventType, outcome: Outcome | None) -> NaiveState | None:
     if event is EventType.TIMEOUT:
         return NaiveState.RELEASED
     if event is EventType.RESULT:
-        return _RESULTS.get(outcome) if outcome is not None else None
-    return NaiveState.RELEASED if event is EventType.COMPENSATION and outcome is Outcome.OK else None
+        if outcome is None:
+            return None
+        return _RESULTS.get(outcome)
+    if event is EventType.COMPENSATION and outcome is Outcome.OK:
+        return NaiveState.RELEASED
+    return None
 
 
 def is_broken(writes: Sequence[NaiveWrite]) -> bool:

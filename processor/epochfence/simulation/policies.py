@@ -113,7 +113,8 @@ def _execution(random: Random, shape: Shape) -> Execution:
     effect_ms = _lognormal(random, shape.typical_ms, shape.spread)
     answer_ms = _lognormal(random, shape.answer_ms, shape.spread)
     tail_ms = _pareto(random, shape.tail_from_ms, shape.tail_index)
-    in_the_tail, on_the_way = random.random() < shape.tail_chance, random.random() < 0.5
+    in_the_tail = random.random() < shape.tail_chance
+    on_the_way = random.random() < 0.5
     if in_the_tail and on_the_way:
         answer_ms += tail_ms
     elif in_the_tail:
@@ -250,7 +251,10 @@ class _World:
         name = f"tool-{call.tool_runs}"
         if execution.lost:
             return
-        outcome = Outcome.FAILURE if execution.fails else Outcome.SUCCESS
+        if execution.fails:
+            outcome = Outcome.FAILURE
+        else:
+            outcome = Outcome.SUCCESS
 
         def ran() -> None:
             if not execution.fails:
@@ -282,7 +286,9 @@ class _LastWriterPlanner:
     """Sends at once, compensates at its deadline, and writes the state of every event."""
 
     def __init__(self, clock: _Clock, world: _World, shape: Shape) -> None:
-        self._clock, self._world, self._shape = clock, world, shape
+        self._clock = clock
+        self._world = world
+        self._shape = shape
         self._writer = LastWriter()
 
     def start(self, call: _Call) -> None:
@@ -321,15 +327,20 @@ class _FencedPlanner:
     """Sends events, and acts only on decisions of the fold."""
 
     def __init__(self, clock: _Clock, world: _World, shape: Shape, policy: Policy, asks_at_deadline: bool) -> None:
-        self._clock, self._world, self._shape = clock, world, shape
-        self._policy, self._asks_at_deadline = policy, asks_at_deadline
+        self._clock = clock
+        self._world = world
+        self._shape = shape
+        self._policy = policy
+        self._asks_at_deadline = asks_at_deadline
         self._partition = Partition(Parameters())
         self._offset = 0
 
     def start(self, call: _Call) -> None:
-        now_ms, deadline_ms = self._clock.now_ms, self._shape.deadline_ms
+        now_ms = self._clock.now_ms
+        deadline_ms = self._shape.deadline_ms
         key = f"key of {call.call_id}"
-        policy, orphans = self._policy, Orphans.COMPENSATE
+        policy = self._policy
+        orphans = Orphans.COMPENSATE
         self._say(call, ToolCall("", call.call_id, "t", None, key, deadline_ms, policy, orphans, 8, "g", "p", now_ms))
 
     def _say(self, call: _Call, event: Event) -> None:
@@ -407,7 +418,10 @@ def measure(draws: Sequence[CallDraw], shape: Shape, approach: Approach, tool_ho
     if approach is Approach.LAST_WRITER:
         planner = _LastWriterPlanner(clock, world, shape)
     else:
-        policy = Policy.REPLAY if approach is Approach.REPLAY else Policy.COMPENSATE
+        if approach is Approach.REPLAY:
+            policy = Policy.REPLAY
+        else:
+            policy = Policy.COMPENSATE
         planner = _FencedPlanner(clock, world, shape, policy, approach is not Approach.WAIT)
     calls = [_Call(number, draw, tool_honours_key) for number, draw in enumerate(draws)]
     for call in calls:
@@ -433,7 +447,9 @@ def measure(draws: Sequence[CallDraw], shape: Shape, approach: Approach, tool_ho
 
 def _quantile(sorted_ms: Sequence[int], part: float) -> int | None:
     """The smallest value that is not below this part of all values."""
-    return sorted_ms[math.ceil(part * len(sorted_ms)) - 1] if sorted_ms else None
+    if not sorted_ms:
+        return None
+    return sorted_ms[math.ceil(part * len(sorted_ms)) - 1]
 
 
 # ---- the output of `epochfence simulate --policies` --------------------------------------------------------------
@@ -489,4 +505,6 @@ def named(one: Measured) -> str:
     """The name of the policy, with the behaviour of the tool if that matters."""
     if one.approach is not Approach.REPLAY:
         return one.approach
-    return f"{one.approach}, tool honours its key" if one.tool_honours_key else f"{one.approach}, tool ignores its key"
+    if one.tool_honours_key:
+        return f"{one.approach}, tool honours its key"
+    return f"{one.approach}, tool ignores its key"

@@ -108,7 +108,10 @@ def _numbered(number: int, decision: Decision) -> list[str]:
 def _step(lives: dict[str, _Life], event: Event | None, decision: Decision, max_body_bytes: int) -> list[str]:
     if event is None:
         rejected = decision.reason is Reason.UNDECODABLE
-        wrong = [] if rejected else ["a record that is no event did not get UNDECODABLE"]
+        if rejected:
+            wrong = []
+        else:
+            wrong = ["a record that is no event did not get UNDECODABLE"]
         return _about_no_record(None, None, decision) + wrong
     life = lives.get(event.call_id)
     if decision.call_seq == 0:
@@ -143,7 +146,8 @@ def _begun(event: Event, decision: Decision, max_body_bytes: int) -> tuple[_Life
     life = _Life(decision.incarnation, decision.live_epoch, decision.status or Status.INFLIGHT, 1, max_body_bytes)
     _note_dispatch(life, decision.dispatch)
     if type(event) is ToolCall:
-        life.max_epochs, life.clean_up_wanted = event.max_epochs, event.orphans is Orphans.COMPENSATE
+        life.max_epochs = event.max_epochs
+        life.clean_up_wanted = event.orphans is Orphans.COMPENSATE
         token = (decision.input.offset, 1)
         good = decision.verdict is Verdict.OPEN and life.status is Status.INFLIGHT and not life.released
         opened = good and _token(decision.dispatch) == token == (decision.incarnation, decision.live_epoch)
@@ -156,7 +160,9 @@ def _begun(event: Event, decision: Decision, max_body_bytes: int) -> tuple[_Life
 
 
 def _token(dispatch: Dispatch | None) -> tuple[int, int] | None:
-    return None if dispatch is None else (dispatch.incarnation, dispatch.epoch)
+    if dispatch is None:
+        return None
+    return (dispatch.incarnation, dispatch.epoch)
 
 
 def _of_this_life(life: _Life, event: Event) -> bool:
@@ -179,7 +185,9 @@ Rule = Callable[[_Life, Event, Decision], str | None]
 def _no_gap(life: _Life, event: Event, decision: Decision) -> str | None:
     if decision.call_seq != life.call_seq + 1:
         return f"call_seq went from {life.call_seq} to {decision.call_seq}"
-    return None if decision.incarnation == life.incarnation else "the incarnation changed without a new ToolCall"
+    if decision.incarnation == life.incarnation:
+        return None
+    return "the incarnation changed without a new ToolCall"
 
 
 def _epochs_never_fall(life: _Life, event: Event, decision: Decision) -> str | None:
@@ -191,9 +199,12 @@ def _epochs_never_fall(life: _Life, event: Event, decision: Decision) -> str | N
 
 
 def _fence_before_dispatch(life: _Life, event: Event, decision: Decision) -> str | None:
-    dispatch, raised = decision.dispatch, decision.live_epoch > life.live_epoch
+    dispatch = decision.dispatch
+    raised = decision.live_epoch > life.live_epoch
     if dispatch is None:
-        return "the epoch was raised without a dispatch" if raised else None
+        if not raised:
+            return None
+        return "the epoch was raised without a dispatch"
     if not raised:
         return f"a {dispatch.action} was dispatched without a fence before it: epoch {life.live_epoch} is still live"
     if _token(dispatch) != (decision.incarnation, decision.live_epoch):
@@ -205,7 +216,9 @@ def _fence_before_dispatch(life: _Life, event: Event, decision: Decision) -> str
 
 def _only_the_live_epoch_is_heard(life: _Life, event: Event, decision: Decision) -> str | None:
     if decision.verdict is Verdict.REJECT or type(event) is ToolCall:
-        return None if decision.verdict is Verdict.REJECT else "a second ToolCall was not rejected"
+        if decision.verdict is Verdict.REJECT:
+            return None
+        return "a second ToolCall was not rejected"
     if not _of_this_life(life, event):
         return f"{decision.verdict} for incarnation {event.incarnation}, and the call's is {life.incarnation}"
     if event.epoch != life.live_epoch:
@@ -216,17 +229,25 @@ def _only_the_live_epoch_is_heard(life: _Life, event: Event, decision: Decision)
 def _one_commit(life: _Life, event: Event, decision: Decision) -> str | None:
     stated = _stated_commit(decision)
     if decision.verdict is not Verdict.COMMIT:
-        return None if stated == life.commit else f"the commit changed from {life.commit} to {stated} without a COMMIT"
+        if stated == life.commit:
+            return None
+        return f"the commit changed from {life.commit} to {stated} without a COMMIT"
     if life.commit is not None:
         return f"epoch {decision.committed_epoch} committed, and epoch {life.commit[0]} had committed already"
     if type(event) is Timeout or type(event) is ToolCall:
         return "an event that is not an answer committed"
-    by = CommittedBy.RESULT if type(event) is Result else CommittedBy.COMPENSATION
+    if type(event) is Result:
+        by = CommittedBy.RESULT
+    else:
+        by = CommittedBy.COMPENSATION
     if stated != (life.live_epoch, by, event.outcome, decision.seq) or decision.status is not Status.COMMITTED:
         return f"a COMMIT has {stated}, which is not the answer in the live epoch"
     if event.outcome not in (Outcome.SUCCESS, Outcome.FAILURE, Outcome.OK):
         return f"the outcome {event.outcome} committed"
-    action = Action.CALL if by is CommittedBy.RESULT else Action.COMPENSATE
+    if by is CommittedBy.RESULT:
+        action = Action.CALL
+    else:
+        action = Action.COMPENSATE
     if (action, life.live_epoch) not in life.dispatched:
         return f"a {by} committed in an epoch in which no {action} was dispatched"
     if by is CommittedBy.RESULT and decision.payload != event.payload:
@@ -328,7 +349,9 @@ def _double_compensation_is_named(life: _Life, event: Event, decision: Decision)
     double = _is_double(life, event)
     if (decision.reason is Reason.DOUBLE_COMPENSATION) == double:
         return None
-    return "a double compensation was not reported" if double else "a double compensation did not happen"
+    if double:
+        return "a double compensation was not reported"
+    return "a double compensation did not happen"
 
 
 def _is_double(life: _Life, event: Event) -> bool:
@@ -346,7 +369,9 @@ def _is_ok_under_key(life: _Life, event: Event) -> bool:
 
 def event_execution(event: Event) -> str | None:
     """The execution that an answer names; None for other events."""
-    return event.execution_id if type(event) is Result or type(event) is Compensation else None
+    if type(event) is Result or type(event) is Compensation:
+        return event.execution_id
+    return None
 
 
 RULES: tuple[Rule, ...] = (
@@ -379,7 +404,8 @@ def _learn(life: _Life, event: Event, decision: Decision) -> None:
         life.first_ok_execution = event_execution(event)
     if decision.verdict is Verdict.SETTLE:
         life.settled_epoch = decision.live_epoch
-    life.live_epoch, life.call_seq = decision.live_epoch, decision.call_seq
+    life.live_epoch = decision.live_epoch
+    life.call_seq = decision.call_seq
     life.status = decision.status or life.status
     life.unsettled = decision.unsettled
     life.commit = _stated_commit(decision) or life.commit
@@ -387,7 +413,9 @@ def _learn(life: _Life, event: Event, decision: Decision) -> None:
 
 
 def _stated_commit(decision: Decision) -> Commit | None:
-    epoch, by, outcome = decision.committed_epoch, decision.committed_by, decision.committed_outcome
+    epoch = decision.committed_epoch
+    by = decision.committed_by
+    outcome = decision.committed_outcome
     seq = decision.commit_seq
     if epoch is None or by is None or outcome is None or seq is None:
         return None

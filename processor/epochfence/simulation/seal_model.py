@@ -157,7 +157,8 @@ class Cluster:
         if producer.state == "ongoing":
             self._decide(producer, "abort")
             self._finish(producer)
-        producer.epoch, producer.state = producer.epoch + 1, "empty"
+        producer.epoch = producer.epoch + 1
+        producer.state = "empty"
         return producer.epoch
 
     def _of(self, name: str, epoch: int) -> Producer:
@@ -174,7 +175,8 @@ class Cluster:
 
     def write(self, name: str, epoch: int, partition: str, value: Any) -> None:
         """Produce. A partition without an open transaction first asks the coordinator."""
-        producer, log = self._of(name, epoch), self.logs[partition]
+        producer = self._of(name, epoch)
+        log = self.logs[partition]
         if self.verifies and not any(entry[0] is producer and entry[2] == "open" for entry in log):
             self._finish(producer)
             if producer.state != "ongoing" or partition not in producer.partitions:
@@ -250,7 +252,9 @@ class Slot:
     attempts = 0
 
     def __init__(self, cluster: Cluster, rules: Rules, name: str = "a") -> None:
-        self.cluster, self.rules, self.name = cluster, rules, name
+        self.cluster = cluster
+        self.rules = rules
+        self.name = name
         self.states: dict[str, State] = {}
         self.generation = cluster.generation
         self.epoch = cluster.take_over(name)
@@ -278,7 +282,10 @@ class Slot:
     def _refuse_a_loss(self, last: Checkpoint, next_input: int, named_seq: int) -> None:
         if not self.rules.refuse_a_loss:
             return
-        is_lost = named_seq > last.seq if self.rules.offsets_name_a_checkpoint else next_input > last.next_input
+        if self.rules.offsets_name_a_checkpoint:
+            is_lost = named_seq > last.seq
+        else:
+            is_lost = next_input > last.next_input
         if is_lost:
             raise RefusedError("decisions were lost")
 
@@ -301,7 +308,10 @@ class Slot:
         self.next: dict[str, State] = {}
         for number, count in zip(PARTITIONS, counts, strict=True):
             last, calls, lacks = self.states[number]
-            calls, chain, changed, decisions = dict(calls), last.chain, set(lacks), []
+            calls = dict(calls)
+            chain = last.chain
+            changed = set(lacks)
+            decisions = []
             for step in range(count):
                 decision = Decision(last.seq + step + 1, last.next_input + step, Slot.attempts)
                 fold(calls, decision)
@@ -311,9 +321,13 @@ class Slot:
             if decisions:
                 reached = Checkpoint(last.seq + count, last.next_input + count, chain, last.chain)
                 decisions[-1] = decisions[-1]._replace(checkpoint=reached)
-                writes["decisions" + number], last = decisions, reached
+                writes["decisions" + number] = decisions
+                last = reached
             if number in tables and changed:
-                first = [("checkpoint", None)] if self.rules.take_checkpoint_away else []
+                if self.rules.take_checkpoint_away:
+                    first = [("checkpoint", None)]
+                else:
+                    first = []
                 rows = [(call, calls[call]) for call in sorted(changed)]
                 writes["table" + number] = [*first, *rows, ("checkpoint", last)]
                 changed = set()
@@ -332,8 +346,14 @@ class Slot:
         else:
             for partition in sorted(writes, key=lambda name: name[::-1], reverse=order == "down"):
                 records += [("add", [partition]), *(("write", (partition, value)) for value in writes[partition])]
-        first = commit_offsets if offsets in ("first", "both") else []
-        last = commit_offsets if offsets in ("last", "both") else []
+        if offsets in ("first", "both"):
+            first = commit_offsets
+        else:
+            first = []
+        if offsets in ("last", "both"):
+            last = commit_offsets
+        else:
+            last = []
         return [*first, *records, *last, ("end", "commit")]
 
     def do(self, step: str, what: Any) -> None:
@@ -364,7 +384,9 @@ class Readers:
     """Look at the log whenever something becomes visible. Raise WrongError."""
 
     def __init__(self, cluster: Cluster, rules: Rules) -> None:
-        self.cluster, self.rules, self.markers = cluster, rules, -1
+        self.cluster = cluster
+        self.rules = rules
+        self.markers = -1
         self.acted_on: dict[str, list[Decision]] = {number: [] for number in PARTITIONS}
         self.positions: dict[str, set[tuple[int, int]]] = {number: set() for number in PARTITIONS}
         """(records read, decisions acted on) when a reader stopped."""
@@ -389,7 +411,8 @@ class Readers:
         for read, acted_on in positions:
             if sealed(self.rules, log[read:]) != counts[acted_on:]:
                 raise WrongError("a reader that goes on from its position misses or repeats something")
-        take, acted_on = self.rules.reader(START), 0
+        take = self.rules.reader(START)
+        acted_on = 0
         for read, decision in enumerate(log, 1):
             run = take(decision)
             acted_on += len(run)
@@ -399,17 +422,22 @@ class Readers:
     def _look_up(self, log: list[Decision], counts: list[Decision]) -> None:
         """A search by halves may come upon any copy of a decision."""
         for begin, found in enumerate(log):
-            wanted = counts[found.seq - 1] if found.seq <= len(counts) else None
+            wanted = None
+            if found.seq <= len(counts):
+                wanted = counts[found.seq - 1]
             if self._from(log[begin:], found.seq) != wanted:
                 raise WrongError("a look-up finds a decision that does not count")
 
     def _from(self, log: list[Decision], seq: int) -> Decision | None:
         newest = log[0]
         for decision in log if self.rules.look_on else ():
-            newest = decision if decision.seq == seq else newest
+            if decision.seq == seq:
+                newest = decision
             if decision.checkpoint is not None and decision.seq >= seq:
                 return newest
-        return None if self.rules.look_on else newest
+        if self.rules.look_on:
+            return None
+        return newest
 
     def compare(self, slot: Slot) -> None:
         """If no transaction is open, the slot's memory must agree with the readers."""

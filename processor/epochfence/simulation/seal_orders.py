@@ -61,7 +61,8 @@ class Story:
     """Transactions of one slot, one of which meets the late request. Raises WrongError or RefusedError."""
 
     def __init__(self, order: Order, rules: Rules = ALL, *, verifies: bool = True) -> None:
-        self.order, self.rules = order, rules
+        self.order = order
+        self.rules = rules
         self.cluster = Cluster(verifies=verifies)
         self.readers = Readers(self.cluster, rules)
         self.start()
@@ -115,7 +116,8 @@ class Story:
         return self.readers.compare(slot)
 
     def _late(self, step: int, epoch: int, how: str) -> None:
-        after, every = step - self.order.at, self.order.marker_every
+        after = step - self.order.at
+        every = self.order.marker_every
         if after == 0:
             try:
                 self.cluster.end(self.slot.name, epoch, how, at_once=every == 0)
@@ -131,7 +133,8 @@ class Race:
     arrives. All of it at random moments. Raises WrongError or RefusedError."""
 
     def __init__(self, seed: int, rules: Rules = ALL) -> None:
-        self.chance, self.rules = Random(seed), rules
+        self.chance = Random(seed)
+        self.rules = rules
         self.cluster = Cluster()
         self.readers = Readers(self.cluster, rules)
         self.told: list[str] = []
@@ -142,7 +145,8 @@ class Race:
         a = Slot(self.cluster, self.rules)
         for step in self._steps(a, (1, 1), "01"):
             a.do(*step)
-        epoch, left = a.epoch, self._steps(a)
+        epoch = a.epoch
+        left = self._steps(a)
         moves, late = (self.chance.randrange(len(left) + 1) for _ in range(2))
         b: Slot | None = None
         steps: list[tuple[str, Any]] = []
@@ -154,7 +158,8 @@ class Race:
             if turn == moves:
                 self._tell("moves", "to b")
                 self.cluster.generation += 1
-                b, steps = Slot(self.cluster, self.rules, "b"), []
+                b = Slot(self.cluster, self.rules, "b")
+                steps = []
             if left and (b is None or self.chance.random() < 0.4):
                 left = self._go_on(a, left)
             elif b is not None:
@@ -168,7 +173,10 @@ class Race:
         chance = self.chance
         counts = counts or (chance.randrange(1, 4), chance.randrange(3))
         writes = slot.transaction(counts, chance.choice(("", "", "0", "01")) if tables is None else tables)
-        offsets = "both" if self.rules.offsets_first_and_last else chance.choice(("first", "last"))
+        if self.rules.offsets_first_and_last:
+            offsets = "both"
+        else:
+            offsets = chance.choice(("first", "last"))
         return slot.steps(writes, chance.choice(("up", "down", "together")), offsets)
 
     def _go_on(self, slot: Slot, steps: list[Any]) -> list[Any]:
@@ -213,6 +221,7 @@ class ExploredSeal(NamedTuple):
 def explore_seal(most: int) -> ExploredSeal:
     """Try the orders and the races, but not more than `most` of each."""
     every = list(every_order())
-    orders, races = every[:: math.ceil(len(every) / most)], range(min(most, _RACES))
+    orders = every[:: math.ceil(len(every) / most)]
+    races = range(min(most, _RACES))
     broken = Counter(failures(map(Story, orders))) + Counter(failures(map(Race, races)))
     return ExploredSeal(len(orders), len(races), len(orders) == len(every), broken)

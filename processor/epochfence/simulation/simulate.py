@@ -95,7 +95,9 @@ def snapshot(decision: Decision) -> str:
     if decision.reason is not Reason.NONE:
         words.append(decision.reason)
     if decision.status is not None:
-        incarnation = "" if decision.incarnation is None else f"@{decision.incarnation}"
+        incarnation = ""
+        if decision.incarnation is not None:
+            incarnation = f"@{decision.incarnation}"
         words += [f"{decision.call_id}{incarnation}", f"live={decision.live_epoch}", decision.status]
     if decision.committed_epoch is not None:
         words.append(f"committed={decision.committed_epoch}")

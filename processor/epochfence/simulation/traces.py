@@ -346,7 +346,8 @@ def from_file(name: str, lines: Iterable[bytes], *, allow_undecodable: bool = Fa
 
 def from_chunks(name: str, chunks: Iterable[bytes], *, allow_undecodable: bool = False) -> Trace:
     """The same from the bytes of a file, in pieces of any length. The whole trace is held in memory."""
-    lines, size = [], 0
+    lines = []
+    size = 0
     try:
         for line in lines_of(chunks):
             assert line is not None, "the chunks have none"
@@ -359,10 +360,15 @@ def from_chunks(name: str, chunks: Iterable[bytes], *, allow_undecodable: bool =
     except TextError as error:
         raise UsageError(f"{name}: line {len(lines) + 1} is {error}") from None
     trace = Trace(name, "From a file.", tuple(lines))
-    wrong = [] if allow_undecodable else list(_no_events(trace.lines))
+    if allow_undecodable:
+        wrong = []
+    else:
+        wrong = list(_no_events(trace.lines))
     if wrong:
         number, why = wrong[0]
-        more = f" In total, {len(wrong)} lines are not events." if len(wrong) > 1 else ""
+        more = ""
+        if len(wrong) > 1:
+            more = f" In total, {len(wrong)} lines are not events."
         how = "To run the trace with such lines, add --allow-undecodable (in Python: allow_undecodable=True)"
         raise UsageError(f"{name}: line {number} is no event: {why}.{more} {how}")
     return trace

@@ -73,7 +73,10 @@ class Settings:
         REPORT is for final compensators; with it an execution may end without an answer. COMPENSATE is for all others.
         """
         final = self.orphans is Orphans.REPORT
-        left_out = {Promise.ANSWERED, Promise.ANSWERED_LAST} if final else {Promise.FINAL}
+        if final:
+            left_out = {Promise.ANSWERED, Promise.ANSWERED_LAST}
+        else:
+            left_out = {Promise.FINAL}
         left_out.add(Promise.STARTED_ONCE if self.runs_again else Promise.KEY_HONOURED)
         if final or not self.runs_again:
             # Each token has one execution, so its id cannot be wrong. With a final OK a late one only leads to a
@@ -237,7 +240,10 @@ def _is_refused(outside: Outside, call: Executions, settings: Settings) -> bool:
 
 def _effect_lands(outside: Outside, epoch: int, settings: Settings) -> Outside:
     one_effect = settings.keeps(Promise.KEY_HONOURED)
-    effects = max(outside.effects, min(outside.effects + 1, 1)) if one_effect else outside.effects + 1
+    if one_effect:
+        effects = max(outside.effects, min(outside.effects + 1, 1))
+    else:
+        effects = outside.effects + 1
     return _seen(outside._replace(effects=effects), epoch, settings)
 
 
@@ -260,7 +266,10 @@ def _ended(
     """An execution changes to the state `run`, and gets an answer if there are outcomes."""
     runs = (*call.runs[:number], run, *call.runs[number + 1 :])
     shared_id = settings is not None and settings.broken is Promise.EXECUTION_ID
-    name = "x" if shared_id else f"x{call.epoch}.{number + 1}"
+    if shared_id:
+        name = "x"
+    else:
+        name = f"x{call.epoch}.{number + 1}"
     answers = tuple(PendingAnswer(True, call.epoch, name, outcome) for outcome in outcomes)
     after = _with_call(outside, call._replace(runs=runs))
     said = ", ".join(outcomes)
@@ -277,7 +286,8 @@ def _with_call(outside: Outside, call: Executions) -> Outside:
 
 
 def _compensator(outside: Outside, asked: Asked, settings: Settings) -> Iterator[Move]:
-    epoch, key = asked.epoch, asked.key
+    epoch = asked.epoch
+    key = asked.key
     compensations = tuple(
         asked._replace(delivered=asked.delivered + 1) if other.epoch == epoch else other
         for other in outside.compensations
@@ -285,7 +295,10 @@ def _compensator(outside: Outside, asked: Asked, settings: Settings) -> Iterator
     before = outside._replace(compensations=compensations)
     name = f"c{key}"
     if key in outside.keys_done:
-        skipped = f"{name}.{epoch}" if settings.broken is Promise.IDEMPOTENT_SKIP else name
+        if settings.broken is Promise.IDEMPOTENT_SKIP:
+            skipped = f"{name}.{epoch}"
+        else:
+            skipped = name
         yield _compensated(f"skips key {key} in epoch {epoch}, it is done: OK", before, epoch, Outcome.OK, skipped)
         return
     undone = _undo(before, epoch, settings)
@@ -300,7 +313,9 @@ def _compensator(outside: Outside, asked: Asked, settings: Settings) -> Iterator
 
 
 def _undo(outside: Outside, epoch: int, settings: Settings) -> Outside:
-    effects = max(outside.effects - 1, -1) if settings.broken is Promise.NO_BLIND_INVERSE else 0
+    effects = 0
+    if settings.broken is Promise.NO_BLIND_INVERSE:
+        effects = max(outside.effects - 1, -1)
     return _seen(outside._replace(effects=effects), epoch, settings)
 
 

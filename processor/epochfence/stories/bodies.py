@@ -29,7 +29,9 @@ def value_of(body: bytes | None) -> Any:
 
 def as_text(value: Any, indent: int | None = None) -> str:
     """A value of `value_of` for a person."""
-    return value if isinstance(value, str) else json.dumps(value, ensure_ascii=False, indent=indent)
+    if isinstance(value, str):
+        return value
+    return json.dumps(value, ensure_ascii=False, indent=indent)
 
 
 def arguments_of(story: CallView) -> Any:

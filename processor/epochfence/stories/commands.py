@@ -36,13 +36,18 @@ def first_command(story: CallView) -> str | None:
 
 def command(verb: str, word: str, *options: str) -> str:
     """A command line with a sender's text as one word, which is safe to paste into a shell."""
-    rest = [*options, "--", shell_word(word)] if word.startswith("-") else [shell_word(word), *options]
+    if word.startswith("-"):
+        rest = [*options, "--", shell_word(word)]
+    else:
+        rest = [shell_word(word), *options]
     return " ".join(filter(None, ("epochfence", verb, *rest)))
 
 
 def tool_option(tool: str) -> str:
     """The option that chooses a tool. The name may begin with a hyphen."""
-    return shell_word(f"--tool={tool}") if tool.startswith("-") else f"--tool {shell_word(tool)}"
+    if tool.startswith("-"):
+        return shell_word(f"--tool={tool}")
+    return f"--tool {shell_word(tool)}"
 
 
 def shell_word(text: str) -> str:

@@ -20,7 +20,8 @@ from epochfence.text.printable import printable
 
 _NAMES_A_THING = re.compile(r"(.*_)?(id|order|invoice|booking|ticket|issue|path)|.*[a-z]Id")
 """The names of arguments that say which thing a call is about."""
-_NAME_CHARACTERS, _SUBJECT_CHARACTERS = 200, 60
+_NAME_CHARACTERS = 200
+_SUBJECT_CHARACTERS = 60
 _OWN_PARTS = re.compile(r"\b(?=\w*[0-9])\w{4,}(?:-\w+)*")
 _CALL_IN_BRACKETS = re.compile(r" \(\S*/\S*\)(?= was not undone)")
 _LATE = {Outcome.SUCCESS: "succeeded", Outcome.FAILURE: "failed without an effect"}
@@ -57,7 +58,9 @@ def duration(ms: int) -> str:
     ):
         if ms >= from_ms:
             return f"{ms / unit_ms:.0f} {unit}"
-    return f"{max(ms, 0)} ms" if ms < 950 else f"{round(ms / 1000, 1):g} s"
+    if ms < 950:
+        return f"{max(ms, 0)} ms"
+    return f"{round(ms / 1000, 1):g} s"
 
 
 def function_name(tool: str) -> str:
@@ -98,7 +101,9 @@ def cause_of(story: CallView) -> str:
 
 def notice_of(story: CallView) -> str:
     """One line for an alarm. It names no argument."""
-    where = "" if story.conversation is None else f" in conversation {printable(story.conversation)}"
+    where = ""
+    if story.conversation is not None:
+        where = f" in conversation {printable(story.conversation)}"
     steps = "".join(f" {step.when}: `{step.command}`." for step in next_steps(story))
     return f"{story.state.capitalize()}: call {printable(story.call_id)}{where}. {cause_of(story)}{steps}"
 
@@ -123,7 +128,10 @@ def reason_of(story: CallView) -> str:
 def _how_finished(story: CallView) -> str:
     if story.finished_by is None:
         return ""
-    verb = "finished" if story.state is State.DONE else "kept"
+    if story.state is State.DONE:
+        verb = "finished"
+    else:
+        verb = "kept"
     return f"{verb} by the fence, with {_FINISHED[story.finished_by]}"
 
 
@@ -145,9 +153,13 @@ def _trouble_with_undo(story: CallView) -> str:
     if story.refusal and story.state.is_open:
         return f"the undo was refused: {_CALL_IN_BRACKETS.sub('', story.refusal)}"
     if story.undo_failures and story.state.is_open:
-        return f"the undo fails: {story.undo_error}" if story.undo_error else "the undo fails"
+        if story.undo_error:
+            return f"the undo fails: {story.undo_error}"
+        return "the undo fails"
     if story.state is State.NEEDS_A_PERSON:
-        return "an effect came after the undo" if story.is_reported else "no undo has succeeded"
+        if story.is_reported:
+            return "an effect came after the undo"
+        return "no undo has succeeded"
     if story.state is State.UNDONE and not story.is_answered and story.opened_at_ms is not None:
         return _silence(story)
     return ""
@@ -178,11 +190,15 @@ def _events(story: CallView) -> str:
 
 def _ended(text: str, detail: str | None = None) -> str:
     whole = f"{text}: {detail}" if detail else text
-    return whole if whole.endswith((".", "!", "?", "…")) else f"{whole}."
+    if whole.endswith((".", "!", "?", "…")):
+        return whole
+    return f"{whole}."
 
 
 def _after(story: CallView, at_ms: int | None) -> str:
-    return "" if at_ms is None or story.opened_at_ms is None else f" after {duration(at_ms - story.opened_at_ms)}"
+    if at_ms is None or story.opened_at_ms is None:
+        return ""
+    return f" after {duration(at_ms - story.opened_at_ms)}"
 
 
 def _of_tool(story: CallView) -> str:
@@ -219,13 +235,19 @@ def _given_up(story: CallView) -> str:
         return f"timed out{after}"
     if story.given_up_by == "watchdog":
         return f"was ended by the watchdog{after}"
-    return f"was cancelled{after}" if story.given_up_by == "cancelled" else f"was given up{after}"
+    if story.given_up_by == "cancelled":
+        return f"was cancelled{after}"
+    return f"was given up{after}"
 
 
 def _late_answer(story: CallView) -> str:
     if story.answered_at_ms is None:
-        return "" if story.opened_at_ms is None or not story.has_tool else " and has not answered"
-    later = "" if story.given_up_at_ms is None else f"{duration(story.answered_at_ms - story.given_up_at_ms)} "
+        if story.opened_at_ms is None or not story.has_tool:
+            return ""
+        return " and has not answered"
+    later = ""
+    if story.given_up_at_ms is not None:
+        later = f"{duration(story.answered_at_ms - story.given_up_at_ms)} "
     return f" and {_LATE.get(story.tool_outcome or Outcome.UNKNOWN, 'ended with an error')} {later}later"
 
 
@@ -234,15 +256,22 @@ def _of_undo(story: CallView) -> str:
         return ""
     if not story.has_undo:
         is_in_question = story.state in (State.NEEDS_A_PERSON, State.KEPT) or story.resolved_by is not None
-        return "The tool has no undo." if is_in_question else ""
+        if not is_in_question:
+            return ""
+        return "The tool has no undo."
     if story.is_reported and story.given_up_by is not None:
         return f"The {'success' if story.tool_outcome is Outcome.SUCCESS else 'error'} came after the undo."
     if not story.undo_failures:
         is_silent = story.state is State.NEEDS_A_PERSON and story.given_up_by is not None
-        return "No undo has succeeded since." if is_silent else ""
+        if not is_silent:
+            return ""
+        return "No undo has succeeded since."
     if story.refusal is not None:
         return _ended("The undo was refused", story.refusal)
-    times = "once" if story.undo_failures == 1 else f"{story.undo_failures:,} times"
+    if story.undo_failures == 1:
+        times = "once"
+    else:
+        times = f"{story.undo_failures:,} times"
     return _ended(f"The undo {'has failed' if story.state.is_open else 'failed'} {times}", story.undo_error)
 
 
@@ -285,16 +314,22 @@ def _of_world(story: CallView) -> str:
         return "No effect was found."
     if story.state is State.UNDONE:
         is_sure = story.is_answered or story.opened_at_ms is None
-        return "It is undone." if is_sure else f"It is undone, but {_silence(story)}."
+        if is_sure:
+            return "It is undone."
+        return f"It is undone, but {_silence(story)}."
     if story.state is State.BEING_UNDONE:
-        return "It is being undone." if story.has_undo else "An effect may stand, and the tool has no undo."
+        if story.has_undo:
+            return "It is being undone."
+        return "An effect may stand, and the tool has no undo."
     if story.state is not State.NEEDS_A_PERSON:
         return ""
     has_succeeded = story.tool_outcome is Outcome.SUCCESS or is_undo(story.call_id)
     if not has_succeeded or story.is_reported:
         return "An effect may stand."
     # An undo may have done its work before it failed, or without an answer.
-    return "The effect stands, as far as the log knows." if story.has_undo else "The effect stands."
+    if story.has_undo:
+        return "The effect stands, as far as the log knows."
+    return "The effect stands."
 
 
 def _silence(story: CallView) -> str:
@@ -306,7 +341,9 @@ def _of_others(story: CallView) -> str:
     if story.is_success and story.outer_state is not None:
         return _OF_OUTER[story.outer_state]
     is_stuck = story.state.is_open and story.undo_failures and story.refusal is None and story.has_undo
-    return "Earlier calls that are taken back with it wait for this undo." if is_stuck and story.holds_up_others else ""
+    if is_stuck and story.holds_up_others:
+        return "Earlier calls that are taken back with it wait for this undo."
+    return ""
 
 
 def counted(states: Mapping[State, int]) -> str:
@@ -314,8 +351,12 @@ def counted(states: Mapping[State, int]) -> str:
     total = sum(states.values())
     calls = "1 call" if total == 1 else f"{total:,} calls"
     parts = [f"{states[state]:,} {_plural(state, states[state])}" for state in State if states.get(state)]
-    return f"{calls}: {', '.join(parts)}" if parts else calls
+    if parts:
+        return f"{calls}: {', '.join(parts)}"
+    return calls
 
 
 def _plural(state: State, count: int) -> str:
-    return "need a person" if state is State.NEEDS_A_PERSON and count != 1 else state
+    if state is State.NEEDS_A_PERSON and count != 1:
+        return "need a person"
+    return state

@@ -17,7 +17,9 @@ def timeout_at(when_s: float | None) -> AbstractAsyncContextManager[asyncio.Time
     """Raises TimeoutError if the block still runs at this time of the event loop's clock. None is no limit."""
     limit = asyncio.timeout_at(when_s)  # noqa: TID251
     task = asyncio.current_task()
-    return _in_cancelled_task(limit, task) if task is not None and task.cancelling() else limit
+    if task is not None and task.cancelling():
+        return _in_cancelled_task(limit, task)
+    return limit
 
 
 @asynccontextmanager

@@ -159,7 +159,11 @@ class ThreadPool(ThreadPoolExecutor):
         with self._lock:
             self._is_shut_down = True
             self._jobs.put(None)
-            waited_for, self._started = (self._started, 0) if wait else (0, self._started)
+            if wait:
+                waited_for = self._started
+                self._started = 0
+            else:
+                waited_for = 0
         for _ in range(waited_for):
             self._ended.acquire()
 

@@ -48,7 +48,8 @@ class Script:
 
     def reply(self, answers: Sequence[str], texts: Sequence[str]) -> Ask | str:
         """The model's reply to a request that has these answers of tools, and these texts of the user or a program."""
-        self.answers, self.texts = list(answers), list(texts)
+        self.answers = list(answers)
+        self.texts = list(texts)
         return next(self._left, "done")
 
     def times_read(self, words: str) -> int:
@@ -147,7 +148,10 @@ class _Stage:
         return script
 
 
-_SLOW, _BROKEN, _SOLD_OUT, _STOPS_THE_LOG = 91, 92, 93, 94
+_SLOW = 91
+_BROKEN = 92
+_SOLD_OUT = 93
+_STOPS_THE_LOG = 94
 _DO_NOT_REPEAT = "Do not call it again"
 _TAKEN_BACK = "taken back"
 
@@ -261,7 +265,8 @@ async def _another_tool_makes_two_equal_calls(stage: _Stage) -> None:
 
 
 async def _expect_the_run_to_end(stage: _Stage, fence: Fence, ask: Ask, **tools: Any) -> None:
-    script, ended = Script(ask, stage.ask(seat=1)), False
+    script = Script(ask, stage.ask(seat=1))
+    ended = False
     try:
         await stage.driver.turn(fence, {"book": stage.book, **tools}, script)
     except Exception:  # noqa: BLE001 - each framework has its own class

@@ -251,7 +251,8 @@ class MemoryConnection(LogReader):
         positions = {number: start.get(number, 0) for number in range(self.partition_count)}
         while True:
             self._decided.clear()
-            decisions, moved = [], {}
+            decisions = []
+            moved = {}
             for number, position in positions.items():
                 found = self._cluster.decisions_from(number, position)
                 if found:

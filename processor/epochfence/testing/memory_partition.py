@@ -35,7 +35,9 @@ class MemoryPartition:
 
     def append(self, topic: str, event: Event, now_ms: int) -> int:
         """Write an event; `now_ms` is the broker's timestamp. Returns its offset."""
-        key, value, offset = event.call_id.encode(), encode_event(event), self.log.ends[topic]
+        key = event.call_id.encode()
+        value = encode_event(event)
+        offset = self.log.ends[topic]
         self.log.append(topic, offset, now_ms, key, value)
         self._task.merge.offer(self._facts.input_topics.index(topic), now_ms, offset, key, value)
         return offset
@@ -72,7 +74,9 @@ class MemoryPartition:
     @property
     def next_due_s(self) -> float | None:
         """When the watchdog may have the next timeout, on the loop's clock."""
-        return None if self._watchdog is None else self._watchdog.next_due_s
+        if self._watchdog is None:
+            return None
+        return self._watchdog.next_due_s
 
     def watchdog_timeouts(self, now_s: float, now_ms: int) -> list[Timeout]:
         """The watchdog's timeouts that are due now."""

@@ -153,8 +153,9 @@ class Trace:
 
         Raises UsageError if no control has this name.
         """
-        left_out = control_named(control) if isinstance(control, str) else control
-        return Checked(simulate(Lines(self.name, "From a test.", self.lines), left_out, parameters))
+        if isinstance(control, str):
+            control = control_named(control)
+        return Checked(simulate(Lines(self.name, "From a test.", self.lines), control, parameters))
 
     @property
     def fenced(self) -> Checked:
@@ -197,7 +198,8 @@ class Trace:
         return self._said(kind, call_id, more)
 
     def _said(self, kind: str, call_id: str | None, more: dict[str, Any]) -> "Trace":
-        call_id = self._newest_call_id() if call_id is None else call_id
+        if call_id is None:
+            call_id = self._newest_call_id()
         must_be(str, call_id=call_id)
         # No field has a list as its value. The code below refuses values that JSON does not have, by their names.
         said = {"type": kind, "call_id": call_id, **more}
@@ -218,4 +220,6 @@ class Trace:
 
 
 def _body(body: str | bytes | None) -> Any:
-    return to_json(body) if isinstance(body, bytes) else body
+    if isinstance(body, bytes):
+        return to_json(body)
+    return body

@@ -43,8 +43,11 @@ def receiver(moment: Moment) -> Speaker:
 
 
 def _moment(row: MomentRow) -> Iterator[str]:
-    moment, decision = row.moment, row.moment.decision
-    source = "" if moment.source is None else f" by {mermaid(shortened(moment.source, _NAME_CHARACTERS))}"
+    moment = row.moment
+    decision = row.moment.decision
+    source = ""
+    if moment.source is not None:
+        source = f" by {mermaid(shortened(moment.source, _NAME_CHARACTERS))}"
     arrow = "-x" if row.is_rejected else "->>"
     yield f"    {moment.speaker}{arrow}{_PROCESSOR}: {mermaid(row.event)}{source}"
     yield f"    Note over {_PROCESSOR}: seq {decision.seq} {row.verdict}<br/>{mermaid(row.sentence)}"

@@ -22,7 +22,8 @@ if TYPE_CHECKING:
     from jinja2 import Environment
 
 _MOST_ROWS = 50
-_ONE_LINE_CHARACTERS, _BODY_CHARACTERS = 120, 20_000
+_ONE_LINE_CHARACTERS = 120
+_BODY_CHARACTERS = 20_000
 
 
 def make_page(
@@ -93,7 +94,10 @@ def _lines(value: Any) -> list[str]:
     if _ONE_LINE_CHARACTERS < len(text) <= _BODY_CHARACTERS:
         with suppress(RecursionError):
             text = bodies.as_text(value, indent=2)
-    rest = ["… `epochfence audit timeline --json` has the rest"] if len(text) > _BODY_CHARACTERS else []
+    if len(text) > _BODY_CHARACTERS:
+        rest = ["… `epochfence audit timeline --json` has the rest"]
+    else:
+        rest = []
     return [*text[:_BODY_CHARACTERS].split("\n"), *rest]
 
 

@@ -78,7 +78,8 @@ def _chart(
     about: str, names: Sequence[str], styles: Sequence[str], parts: Mapping[int, Sequence[int]]
 ) -> Iterator[Chart]:
     """The chart, unless it is empty. `parts`: the first ms of each bar -> a count for each name."""
-    highest, starts_ms = max(map(sum, parts.values()), default=0), list(parts)
+    highest = max(map(sum, parts.values()), default=0)
+    starts_ms = list(parts)
     if highest:
         totals = map(sum, zip(*parts.values(), strict=True))
         keys = [_Key(*key) for key in zip(styles, names, totals, strict=True) if key[2]]

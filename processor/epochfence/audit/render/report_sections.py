@@ -56,7 +56,9 @@ def report_advice(report: Report, log_options: str = "") -> list[Advice]:
 
 def range_words(report: Report) -> str:
     """The range of the report in two sentences, and its missing parts."""
-    lacks = f" In part: {'; '.join(report.lacks)}." if report.lacks else ""
+    lacks = ""
+    if report.lacks:
+        lacks = f" In part: {'; '.join(report.lacks)}."
     asked = asked_for(report.asked)
     if report.first_ms is None or report.last_ms is None:
         return f"Nothing was decided in this range{asked}.{lacks}"
@@ -70,13 +72,21 @@ def range_words(report: Report) -> str:
 
 def asked_for(within: TimeRange) -> str:
     """The requested range as an addition to a sentence. Empty for all time."""
-    return "" if within == TimeRange() else f" (asked for: {from_to(within)})"
+    if within == TimeRange():
+        return ""
+    return f" (asked for: {from_to(within)})"
 
 
 def from_to(within: TimeRange) -> str:
     """A range as `SINCE to UNTIL`."""
-    since = "the beginning" if within.since_ms is None else when(within.since_ms)
-    until = "the end" if within.until_ms is None else when(within.until_ms)
+    if within.since_ms is None:
+        since = "the beginning"
+    else:
+        since = when(within.since_ms)
+    if within.until_ms is None:
+        until = "the end"
+    else:
+        until = when(within.until_ms)
     return f"{since} to {until}"
 
 
@@ -112,7 +122,8 @@ def _alarm(name: str, number: int, meaning: str) -> Figure:
 
 
 def _with_spread(what: str, spread: Distribution, longest: str = "at most") -> str:
-    p50, p99 = spread.percentile(50), spread.percentile(99)
+    p50 = spread.percentile(50)
+    p99 = spread.percentile(99)
     if p50 is None or p99 is None or spread.max_ms is None:
         return what
     return f"{what}: p50 {duration_words(p50)}, p99 {duration_words(p99)}, {longest} {duration_words(spread.max_ms)}"
@@ -176,7 +187,8 @@ def _about_late_results(report: Report) -> str:
 
 
 def _waiting(call: WaitingCall) -> list[str]:
-    since, duration = when(call.since_ms), duration_words(call.for_ms)
+    since = when(call.since_ms)
+    duration = duration_words(call.for_ms)
     if call.since_before:
         return [str(call.status), str(call.live_epoch), f"before {since}", f"over {duration}"]
     return [str(call.status), str(call.live_epoch), since, duration]
@@ -187,7 +199,10 @@ def _noted(call: Noted) -> list[str]:
 
 
 def _late(call: Late) -> list[str]:
-    latest = "not measured" if call.latest_ms is None else duration_words(call.latest_ms)
+    if call.latest_ms is None:
+        latest = "not measured"
+    else:
+        latest = duration_words(call.latest_ms)
     return [f"{call.times:,}", str(call.seq), latest]
 
 

@@ -56,12 +56,20 @@ def _flat(prefix: str, value: Any) -> Iterator[tuple[str, str]]:
 # ---- the picture ------------------------------------------------------------------------------------------------
 
 
-_LEFT, _RIGHT, _HEAD, _ROW, _SENT, _FOOT = 150, 20, 54, 74, 34, 16
-_LANE, _MIN_WIDTH = 205, 760
+_LEFT = 150
+_RIGHT = 20
+_HEAD = 54
+_ROW = 74
+_SENT = 34
+_FOOT = 16
+_LANE = 205
+_MIN_WIDTH = 760
 _GAP = 10
-_BOX_HALF, _BOX_HEIGHT = 108, 22
+_BOX_HALF = 108
+_BOX_HEIGHT = 22
 _BOX_STYLES = {Verdict.REJECT: "box-rejected", Verdict.COMMIT: "box-committed"}
-_SOURCE_CHARACTERS, _TOOL_CHARACTERS = 30, 18
+_SOURCE_CHARACTERS = 30
+_TOOL_CHARACTERS = 18
 
 
 class _Lane(NamedTuple):
@@ -116,8 +124,12 @@ def _rows(timeline: Timeline, places: dict[str, int]) -> Iterator[_DrawnRow]:
     top = _HEAD
     middle = places["processor"]
     for words in moment_rows(timeline):
-        moment, y = words.moment, top + 26
-        text = moment.said if moment.token == "none" else f"{moment.said} {moment.token}"
+        moment = words.moment
+        y = top + 26
+        if moment.token == "none":
+            text = moment.said
+        else:
+            text = f"{moment.said} {moment.token}"
         style = "rejected" if words.is_rejected else "said"
         arrow = _arrow(style, places[moment.speaker], middle, y, text, crossed=words.is_rejected)
         box_style = _BOX_STYLES.get(moment.decision.verdict, "box")
@@ -163,12 +175,16 @@ def _bands(rows: Sequence[_DrawnRow]) -> Iterator[_Band]:
     current: _Band | None = None
     lives = {row.words.moment.decision.incarnation for row in rows} - {None}
     for row in rows:
-        decision, middle = row.words.moment.decision, row.top + _ROW // 2
+        decision = row.words.moment.decision
+        middle = row.top + _ROW // 2
         if decision.status is None:
-            name, style = "", "none"
+            name = ""
+            style = "none"
         else:
             style = _kind(row.words.moment, current)
-            life = f", incarnation {decision.incarnation}" if len(lives) > 1 else ""
+            life = ""
+            if len(lives) > 1:
+                life = f", incarnation {decision.incarnation}"
             name = f"epoch {decision.live_epoch}{life}"
         if current is None:
             current = _Band(name, style, row.top, row.top)
@@ -184,7 +200,11 @@ def _kind(moment: Moment, before: _Band | None) -> str:
     """The style for the kind of the live epoch."""
     decision = moment.decision
     if decision.dispatch is not None:
-        return "call" if decision.dispatch.action is Action.CALL else "compensation"
+        if decision.dispatch.action is Action.CALL:
+            return "call"
+        return "compensation"
     if decision.status is Status.CANCELLED:
         return "none"
-    return "none" if before is None else before.style
+    if before is None:
+        return "none"
+    return before.style

@@ -24,7 +24,9 @@ def plain(text: str) -> str:
 def shortened(text: str, characters: int) -> str:
     """At most this many characters, with `…` for a removed part."""
     shown = plain(text)
-    return shown if len(shown) <= characters else shown[: characters - 1] + "…"
+    if len(shown) <= characters:
+        return shown
+    return shown[: characters - 1] + "…"
 
 
 def html(text: str) -> str:
@@ -147,8 +149,13 @@ def sentence(decision: Decision) -> str:
 
 def released(dispatch: Dispatch) -> str:
     """The dispatch of a decision. The tool's name and the key come from the planner."""
-    arguments = "no arguments" if dispatch.arguments is None else f"{len(dispatch.arguments)} B of arguments"
-    runner = "" if dispatch.runner is None else f", to be run by {dispatch.runner}"
+    if dispatch.arguments is None:
+        arguments = "no arguments"
+    else:
+        arguments = f"{len(dispatch.arguments)} B of arguments"
+    runner = ""
+    if dispatch.runner is not None:
+        runner = f", to be run by {dispatch.runner}"
     return (
         f"{dispatch.action} {dispatch.tool} with token ({dispatch.incarnation}, {dispatch.epoch}), attempt "
         f"{dispatch.attempt}, key {dispatch.idempotency_key}, {arguments}{runner}"
@@ -178,7 +185,8 @@ def advice(
     """The commands for the calls of the tools with most calls. `without_undo`: tools that no compensator can undo."""
     steps = []
     for tool in sorted(filter(None, by_tool), key=lambda tool: (-by_tool[tool], tool))[:_NAMED]:
-        chosen, log = tool_option(tool), f" {log_options}".rstrip()
+        chosen = tool_option(tool)
+        log = f" {log_options}".rstrip()
         lists = f"epochfence audit find --outcome needs-a-person {chosen}{log}"
         if tool in without_undo:
             when = f"{_name(tool, '')} has no undo. To list its calls, and close each with --done or --keep"
@@ -206,7 +214,10 @@ def alarm(
 
 def only_flagged(count: int) -> str:
     """How a person can undo the effects of calls that cannot be compensated again."""
-    those = "One of them was" if count == 1 else f"{count:,} of them were"
+    if count == 1:
+        those = "One of them was"
+    else:
+        those = f"{count:,} of them were"
     return (
         f"{those} decided under rules 1, so no command can compensate them again: find the idempotency key in the "
         "call's timeline, and undo the effect by hand if it still exists"
@@ -217,7 +228,9 @@ def was_not_final(tool: str | None, calls: int, sources: Sequence[str]) -> str:
     """A warning about successes after a final OK. The log cannot show whether only the message was late."""
     of_tool = _name(tool, "an unknown tool")
     named = ", ".join(shortened(source, _NAME_CHARACTERS) for source in sources[:_NAMED])
-    more = f" and {len(sources) - _NAMED} more" if len(sources) > _NAMED else ""
+    more = ""
+    if len(sources) > _NAMED:
+        more = f" and {len(sources) - _NAMED} more"
     return (
         f"{calls:,} call{'' if calls == 1 else 's'} of {of_tool} had a success after the OK of the compensator "
         f"{named or '(unknown)'}{more}, although orphans=REPORT says that this OK is final. If the resource does not "
@@ -226,11 +239,15 @@ def was_not_final(tool: str | None, calls: int, sources: Sequence[str]) -> str:
 
 
 def _name(said: str | None, unknown: str) -> str:
-    return unknown if said is None else shortened(said, _NAME_CHARACTERS)
+    if said is None:
+        return unknown
+    return shortened(said, _NAME_CHARACTERS)
 
 
 def _none(value: object) -> str:
-    return "none" if value is None else str(value)
+    if value is None:
+        return "none"
+    return str(value)
 
 
 def how_to_undo(by_tool: Mapping[str | None, int]) -> str:

@@ -177,8 +177,10 @@ class FileJournal:
                 self._file.copy_log_back()
         except (sqlite3.Error, OSError) as error:
             is_blocked = getattr(error, "sqlite_errorcode", 0) & 0xFF in (sqlite3.SQLITE_FULL, sqlite3.SQLITE_BUSY)
-            kind = JournalBlockedError if is_blocked else JournalError
-            raise kind(f"the journal {self._path} cannot be written: {error}") from error
+            message = f"the journal {self._path} cannot be written: {error}"
+            if is_blocked:
+                raise JournalBlockedError(message) from error
+            raise JournalError(message) from error
 
 
 class _File:
@@ -253,7 +255,10 @@ class _File:
         """Raise JournalError if the file that this process has used is gone, or if this process must not use it any
         more."""
         if not self.is_in_place():
-            how = "replaced" if Path(self._path).exists() else "deleted or moved"
+            if Path(self._path).exists():
+                how = "replaced"
+            else:
+                how = "deleted or moved"
             raise JournalError(f"the journal {self._path} was {how} while it was in use: put it back")
         if inode_of(self._path) in abandoned:
             raise JournalError(

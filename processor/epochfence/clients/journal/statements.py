@@ -382,7 +382,9 @@ class SqlDoneJournal:
             "SELECT execution_id, payload FROM epochfence_journal_done WHERE topic_id = :topic_id AND key = :key",
             {"topic_id": self._topic_id, "key": key.encode()},
         ).fetchall()
-        return Done(key, rows[0][0], _bytes(rows[0][1])) if rows else None
+        if not rows:
+            return None
+        return Done(key, rows[0][0], _bytes(rows[0][1]))
 
 
 class Numbers:
@@ -416,12 +418,16 @@ def _key(start: Start) -> tuple[str, FenceToken]:
 def _entry(row: Sequence[Any]) -> Entry:
     call_id, incarnation, epoch, execution_id, owner, event_id, outcome, payload = row
     start = Start(bytes(call_id).decode(), FenceToken(incarnation, epoch), execution_id)
-    answer = None if outcome is None else RecordedAnswer(event_id, Outcome(outcome), _bytes(payload))
+    answer = None
+    if outcome is not None:
+        answer = RecordedAnswer(event_id, Outcome(outcome), _bytes(payload))
     return Entry(start, owner, answer)
 
 
 def _bytes(value: Any) -> bytes | None:
-    return None if value is None else bytes(value)
+    if value is None:
+        return None
+    return bytes(value)
 
 
 def _name(what: str, name: str) -> str:

@@ -85,7 +85,10 @@ def list_decisions(
     key = None if call_id is None else key_of(call_id)
     with open_topic(settings, bootstrap, DECISIONS, stop=stop, notify=notify) as log:
         numbers = _partitions(log, key, partition)
-        spans = log.from_now(numbers) if from_now else log.all_of(numbers)
+        if from_now:
+            spans = log.from_now(numbers)
+        else:
+            spans = log.all_of(numbers)
         for number, (first, end) in spans.items():
             spans[number] = Span(min(max(first, (start or {}).get(number, 0)), end), end)
         position = position or Position()
@@ -103,7 +106,9 @@ def _partitions(log: CommittedTopic, key: bytes | None, partition: int | None) -
     if partition is not None and partition >= log.partition_count:
         raise UsageError(f"{log.topic} has no partition {partition}: they are 0 to {log.partition_count - 1}")
     if key is None:
-        return list(range(log.partition_count)) if partition is None else [partition]
+        if partition is None:
+            return list(range(log.partition_count))
+        return [partition]
     of_call = partition_of(key, log.partition_count)
     if partition not in (None, of_call):
         raise UsageError(f"the call is in partition {of_call} of {log.topic}, not in {partition}")

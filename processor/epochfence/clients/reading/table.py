@@ -80,12 +80,17 @@ class TablePartition:
             return
         self._values.pop(key, None)  # so that the new record is the last
         if value is not None:
-            self._values[key] = value if wanted is None else self._to_keep(key, value, wanted)
+            if wanted is None:
+                self._values[key] = value
+            else:
+                self._values[key] = self._to_keep(key, value, wanted)
 
     def _to_keep(self, key: bytes, value: bytes, wanted: Callable[[CallRecord], bool]) -> bytes | Standing:
         """The bytes of a wanted record. Of any other record only its standing."""
         record = self._record(key, value)
-        return value if wanted(record) else standing_of(record)
+        if wanted(record):
+            return value
+        return standing_of(record)
 
     def _record(self, key: bytes, value: bytes) -> CallRecord:
         return self._decode(key, value, self.decoder.record)

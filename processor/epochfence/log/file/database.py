@@ -237,7 +237,9 @@ class LogFile:
     def noted(self, name: str) -> str | None:
         """A fact that `note` has stored."""
         found = self._query_rows("SELECT value FROM about WHERE name = ?", name)
-        return str(found[0][0]) if found else None
+        if not found:
+            return None
+        return str(found[0][0])
 
     def _query_value(self, statement: str, *values: object) -> Any:
         with sqlite_use:
@@ -388,7 +390,9 @@ class LogFile:
         """The closing time of the row at this place in the order of closing, or None if fewer rows have one."""
         rows = f'SELECT closed_at_ms FROM "epoch-table-{number}" WHERE closed_at_ms IS NOT NULL'
         found = self._query_rows(f"{rows} ORDER BY 1 LIMIT 1 OFFSET ?", place)
-        return int(found[0][0]) if found else None
+        if not found:
+            return None
+        return int(found[0][0])
 
     def kept_decisions(self, number: int, start: int) -> list[Row]:
         """The kept decisions about the calls in `epoch-table`, from the offset `start` on, all from the same moment."""
@@ -455,7 +459,10 @@ class LogFile:
                 try:
                     loan = Loan.of_bytes(more[0])
                     event = self._records.value_at(INPUT_TOPICS[_CALLS], number, loan.offset)
-                    value = b"" if event is None else loan.restored(value, event)
+                    if event is None:
+                        value = b""
+                    else:
+                        value = loan.restored(value, event)
                 except struct.error:
                     value = b""
         return offset, timestamp_ms, key, value
@@ -495,7 +502,9 @@ class LogFile:
     def damage(self) -> str:
         """The damage that SQLite finds in the file, or an empty text."""
         found = [str(row[0]) for row in self._query_rows("PRAGMA quick_check(3)")]
-        return "" if found == ["ok"] else "; ".join(found)
+        if found == ["ok"]:
+            return ""
+        return "; ".join(found)
 
 
 @contextmanager
@@ -508,7 +517,10 @@ def errors_named(path: Path) -> Iterator[None]:
     except sqlite3.OperationalError as error:
         raise _operational(path, error) from None
     except sqlite3.DatabaseError as error:
-        what = "is no log" if "not a database" in str(error) else f"is damaged ({error})"
+        if "not a database" in str(error):
+            what = "is no log"
+        else:
+            what = f"is damaged ({error})"
         kind: type[EpochfenceError] = UsageError if "not a database" in str(error) else LogError
         raise kind(f"{path} {what}: name another file, or restore this one from a copy") from None
 
@@ -585,7 +597,9 @@ def _open(path: Path, writable: bool) -> sqlite3.Connection:
 def _unchanging(path: Path) -> str:
     """In a read-only folder SQLite must be told that no process writes to the file."""
     log = path.with_name(f"{path.name}-wal")
-    return "" if log.exists() and log.stat().st_size else "&immutable=1"
+    if log.exists() and log.stat().st_size:
+        return ""
+    return "&immutable=1"
 
 
 def _make_private(path: Path) -> None:

@@ -79,7 +79,9 @@ def file_system_of(folder: Path, mounts: Path = _MOUNTS) -> str:
             _, _, number, _, where, *_ = before.split()
             if number == wanted:
                 kind = after.split()[0]
-                return "" if (kind, where) == ("9p", "/") else kind
+                if (kind, where) == ("9p", "/"):
+                    return ""
+                return kind
     except (OSError, ValueError, IndexError):
         pass
     return ""

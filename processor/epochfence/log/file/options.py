@@ -22,9 +22,14 @@ class ProcessorOptions(NamedTuple):
     @classmethod
     def of(cls, settings: "Settings") -> "ProcessorOptions":
         """The options from a program's settings. A file has its table on the disk, so its default memory is long."""
-        retention_ms = settings.retention_ms if "retention_ms" in settings.model_fields_set else UNTIL_ARCHIVED_MS
+        if "retention_ms" in settings.model_fields_set:
+            retention_ms = settings.retention_ms
+        else:
+            retention_ms = UNTIL_ARCHIVED_MS
         parameters = Parameters(retention_ms, settings.max_body_bytes, settings.rules_version)
-        address = settings.metrics_address if "metrics_address" in settings.model_fields_set else ""
+        address = ""
+        if "metrics_address" in settings.model_fields_set:
+            address = settings.metrics_address
         return cls(
             settings.topic_prefix, parameters, settings.watchdog_grace_ms if settings.watchdog else None, address
         )

@@ -103,7 +103,9 @@ def packed(rows: Iterable[Row], loans: dict[int, Loan]) -> bytes:
 
 
 def _length(data: bytes | None) -> int:
-    return -1 if data is None else len(data)
+    if data is None:
+        return -1
+    return len(data)
 
 
 def inflated(data: bytes) -> bytes:
@@ -127,7 +129,10 @@ def unpacked(
         loan_at = at
         start = at + _LOAN.size if has_loan else at
         middle = start + key_bytes if key_bytes > 0 else start
-        at = middle + value_bytes if value_bytes > 0 else middle
+        if value_bytes > 0:
+            at = middle + value_bytes
+        else:
+            at = middle
         if only is not None and offset != only:
             if offset > only:
                 return

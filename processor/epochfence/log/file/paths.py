@@ -39,7 +39,9 @@ def path_of(address: str) -> Path:
     Symbolic links are followed, because two names of one file must give the same lock. Raises UsageError if the file
     cannot hold a log.
     """
-    named = address.removeprefix(SCHEME).removeprefix("//") if is_file(address) else ""
+    named = ""
+    if is_file(address):
+        named = address.removeprefix(SCHEME).removeprefix("//")
     if not named or "\0" in named:
         raise UsageError(f"{address!r} names no file: write {SCHEME}agent.epochfence")
     path = at_home(Path(named))

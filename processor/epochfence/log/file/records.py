@@ -107,13 +107,17 @@ class Records:
         """The first offset that is not archived."""
         with self.one_moment():
             noted = self._db.execute("SELECT value FROM about WHERE name = ?", (_begin_note(topic, number),)).fetchall()
-            return int(noted[0][0]) if noted else 0
+            if not noted:
+                return 0
+            return int(noted[0][0])
 
     def _packed_to(self, topic: str, number: int) -> int:
         if not self._is_packed(topic):
             return 0
         end = self._db.execute(f'SELECT max("end") FROM "{topic}-{number}-packs"').fetchone()[0]
-        return self.begin(topic, number) if end is None else int(end)
+        if end is None:
+            return self.begin(topic, number)
+        return int(end)
 
     def rows(
         self,
@@ -139,7 +143,10 @@ class Records:
                 else:
                     pack, may_have = self._skip_from(topic, number, pack, end, wanted)
                     only = start if end == start + 1 else None
-                    rows = self._in_pack(topic, number, pack, wanted.keys, only) if may_have else []
+                    if may_have:
+                        rows = self._in_pack(topic, number, pack, wanted.keys, only)
+                    else:
+                        rows = []
                     in_range = rows[bisect_left(rows, start, key=_OFFSET) : bisect_left(rows, end, key=_OFFSET)]
                     start = pack.end
             if keys is None and parts is None:
@@ -172,14 +179,19 @@ class Records:
     def since(self, topic: str, number: int, timestamp_ms: int) -> int:
         """The offset of the first record at this time or later; otherwise the end."""
         with self.one_moment():
-            column = "time_ms" if self._has_packs and topic != "schemas" else "timestamp_ms"
+            if self._has_packs and topic != "schemas":
+                column = "time_ms"
+            else:
+                column = "timestamp_ms"
             loose = f'SELECT "offset" FROM "{topic}-{number}" WHERE "offset" >= ? AND {column} >= ? ORDER BY 1 LIMIT 1'
             offsets = [offset for (offset,) in self._db.execute(loose, (self.begin(topic, number), timestamp_ms))]
             if self._is_packed(topic):
                 first = f'SELECT start, "end" FROM "{topic}-{number}-packs" WHERE newest_ms >= ? ORDER BY 2 LIMIT 1'
                 for start, end in self._db.execute(first, (timestamp_ms,)).fetchall():
                     offsets += (row[0] for row in self.rows(topic, number, start, end) if row[1] >= timestamp_ms)
-            return min(offsets) if offsets else self.end(topic, number)
+            if offsets:
+                return int(min(offsets))
+            return self.end(topic, number)
 
     def _loose(self, topic: str, number: int, start: int, end: int, wanted: "_Wanted") -> tuple[list[Row], int]:
         """Some loose records, and the offset to go on with."""
@@ -242,7 +254,11 @@ class Records:
                 if self._glanced.count(self._glanced[-1]) > _GLANCES:
                     only = None
             is_part = keys is not None or only is not None
-            lender = partial(self.event_of, number) if is_part else self._lender(number)
+            lender: Callable[[Loan], bytes]
+            if is_part:
+                lender = partial(self.event_of, number)
+            else:
+                lender = self._lender(number)
             try:
                 rows = list(packs.unpacked(self._plain(topic, number, pack), lender, keys, only))
             except (struct.error, IndexError):
@@ -262,7 +278,10 @@ class Records:
             if loan.input not in values:
                 topic = INPUT_TOPICS[loan.input]
                 pack = self._pack_after(topic, number, loan.offset)
-                rows = [] if pack is None else self._in_pack(topic, number, pack)
+                if pack is None:
+                    rows = []
+                else:
+                    rows = self._in_pack(topic, number, pack)
                 values[loan.input] = {row[0]: row[3] for row in rows}
             return values[loan.input].get(loan.offset) or self.event_of(number, loan)
 

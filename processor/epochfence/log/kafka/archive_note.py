@@ -20,4 +20,6 @@ def noted_folder(admin: AdminClient, reader_config: Mapping[str, Any], facts: To
     """The folder that `epochfence archive` has written last, on the machine where it ran. Raises ClusterError."""
     topic = facts.decisions_topic.removesuffix(DECISIONS) + SCHEMAS
     folder = read_schemas(admin, reader_config, topic).get(note_key(facts))
-    return Path(folder) if folder else None
+    if not folder:
+        return None
+    return Path(folder)

@@ -47,7 +47,9 @@ class CommittedReading:
         return ask(f"read {self._topic}", self._fetch, f"READ on the topic {self._topic}")
 
     def _fetch(self) -> Fetched:
-        return Fetched([], {}, set()) if self._closing.is_set() else self._reader.fetch()
+        if self._closing.is_set():
+            return Fetched([], {}, set())
+        return self._reader.fetch()
 
     def pause(self, numbers: set[int]) -> None:
         """Fetch nothing of these partitions from now on, and all others again."""

@@ -81,4 +81,6 @@ def _internal_topics(number: int, shown: BrokerSettings, topics: Container[str])
 
 def _number(values: Mapping[str, str], name: str) -> int | None:
     text = values.get(name, "")
-    return int(text) if text.isdecimal() else None
+    if not text.isdecimal():
+        return None
+    return int(text)

@@ -161,7 +161,9 @@ class Listener(NamedTuple):
     def protocol(self) -> str:
         """The value of security.protocol."""
         transport = "SSL" if self.tls else "PLAINTEXT"
-        return transport if self.mechanisms is None else f"SASL_{transport}"
+        if self.mechanisms is None:
+            return transport
+        return f"SASL_{transport}"
 
 
 def _refuse_other_protocol(config: Mapping[str, Any]) -> None:
@@ -172,7 +174,9 @@ def _refuse_other_protocol(config: Mapping[str, Any]) -> None:
         if found is None:
             continue
         if found.protocol != said:
-            mechanisms = f" with sasl.mechanism {' or '.join(found.mechanisms)}" if found.mechanisms else ""
+            mechanisms = ""
+            if found.mechanisms:
+                mechanisms = f" with sasl.mechanism {' or '.join(found.mechanisms)}"
             raise AccessError(
                 f"{host}:{port} speaks {found.protocol}{mechanisms}, and security.protocol under [kafka] is {said}"
             )
@@ -187,7 +191,9 @@ def ask_listener(host: str, port: int) -> Listener | None:
     for tls in (False, True):
         try:
             with socket.create_connection((host, port), _LISTENER_TIMEOUT_S) as plain:
-                connection = anybody.wrap_socket(plain, server_hostname=host) if tls else plain
+                connection = plain
+                if tls:
+                    connection = anybody.wrap_socket(plain, server_hostname=host)
                 connection.sendall(_HANDSHAKE)
                 return Listener(tls, _mechanisms(_exactly(connection, 4), connection))
         except (OSError, ValueError, struct.error):

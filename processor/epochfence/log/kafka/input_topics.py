@@ -52,7 +52,8 @@ class InputTopics:
     """
 
     def __init__(self, settings: Settings, bootstrap: str, admin: AdminClient | None = None) -> None:
-        admin = open_admin(settings, bootstrap) if admin is None else admin
+        if admin is None:
+            admin = open_admin(settings, bootstrap)
         self._topics = {name: topic_name(settings.topic_prefix, name) for name in INPUT_TOPICS}
         wanted = list(self._topics.values())
         self._admin = admin

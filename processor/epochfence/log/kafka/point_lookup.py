@@ -63,7 +63,10 @@ class PointLookup:
         self._facts = facts
         self._lock = threading.Lock()
         self._config = lookup_config(settings, bootstrap)
-        self._admin = open_admin(settings, bootstrap) if admin is None else admin
+        if admin is None:
+            self._admin = open_admin(settings, bootstrap)
+        else:
+            self._admin = admin
         self._readers: dict[str, CommittedReader] = {}
         """One reader for each topic."""
         self._places: defaultdict[int, list[_Place]] = defaultdict(list)
@@ -219,7 +222,10 @@ class PointLookup:
         step = _NEAR
         while low < high:
             # Most calls are young. So go back in growing steps first, and then search by halves.
-            guess = max(low, high - step) if step else (low + high) // 2
+            if step:
+                guess = max(low, high - step)
+            else:
+                guess = (low + high) // 2
             progress = self._first_progress(later.partition, guess, later.offset)
             if progress is None or progress.tool_calls > incarnation:
                 high = guess

@@ -40,7 +40,10 @@ def raise_unless_passing(error: KafkaError, topic: str, partition: int | None, g
         return
     where = f"{topic}[{partition}]"
     of_group = error.code() == KafkaError.GROUP_AUTHORIZATION_FAILED
-    needs = f"READ on the group {group}" if of_group else f"READ on the topic {topic}"
+    if of_group:
+        needs = f"READ on the group {group}"
+    else:
+        needs = f"READ on the topic {topic}"
     raised: EpochfenceError
     if error.code() in GONE:
         raised = LogError(f"{where}: records were deleted while they were read: {error.str()}")
@@ -65,7 +68,8 @@ class CommittedReader:
 
     def __init__(self, config: Mapping[str, Any], topic: str, group: str = "") -> None:
         self.consumer = LastingConsumer(config)
-        self._topic, self._group = topic, group
+        self._topic = topic
+        self._group = group
         self.ends: dict[int, int] = {}
         """The end offset of each partition that reached its end in the last `take`.
 
@@ -107,7 +111,8 @@ class CommittedReader:
 
 def committed_record(message: Message) -> CommittedRecord:
     """The record in a message that is no error event."""
-    number, offset = message.partition(), message.offset()
+    number = message.partition()
+    offset = message.offset()
     assert number is not None
     assert offset is not None
     return CommittedRecord(number, offset, message.timestamp()[1], message.key(), message.value())
@@ -153,8 +158,12 @@ class KafkaHistory:
         # The broker searches only the first file of the partition that has such a time. It finds nothing there if the
         # file's records were deleted, and the file is not removed yet.
         earliest = self._offset(topic, _EARLIEST)
-        first = next(self.read(topic, earliest, self.stable_end(topic)), None) if earliest else None
-        return earliest if first is not None and first.timestamp_ms >= timestamp_ms else latest
+        first = None
+        if earliest:
+            first = next(self.read(topic, earliest, self.stable_end(topic)), None)
+        if first is not None and first.timestamp_ms >= timestamp_ms:
+            return earliest
+        return latest
 
     def stable_end(self, topic: str) -> int:
         """The offset up to which `read` does not wait: Kafka's last stable offset."""

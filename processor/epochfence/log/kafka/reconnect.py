@@ -80,7 +80,9 @@ class Hearing:
             config, partial(_stable_ends, places=positions) if reaches_one else _ask_any_broker
         )
         self._ask_at_s = time.monotonic() + (_UNANSWERED_S if reaches_one else _ASK_EVERY_S)
-        return why if is_lost else None
+        if not is_lost:
+            return None
+        return why
 
     def _suspicion(self, consumer: Consumer, positions: Mapping[Place, int]) -> str | None:
         """A sign that the consumer has lost the cluster, or None: records that were there at the last check have not

@@ -181,7 +181,9 @@ def lost_topic(topic: str, why: str) -> ClusterError | UsageError:
         first_s = now_s  # it was there again
     _absent[topic] = first_s, now_s
     said = f"{topic} is not there any more: {why}. See `epochfence topics check`"
-    return UsageError(said) if now_s - first_s > _ABSENT_MAX_S else ClusterError(said)
+    if now_s - first_s > _ABSENT_MAX_S:
+        return UsageError(said)
+    return ClusterError(said)
 
 
 def topic_is_there(topic: str) -> None:

@@ -63,14 +63,19 @@ def rights_of(role: Role, prefix: str) -> list[Right]:
 def _on_topics(roles: Set[str], prefix: str) -> Iterator[Right]:
     for name, spec in load_topic_specs().items():
         operations = ["READ"] if roles & set(spec.readers) else []
-        operations += ["WRITE"] if roles & set(spec.writers) else []
+        if roles & set(spec.writers):
+            operations += ["WRITE"]
         # Every client describes all topics when it connects.
         operations = operations or ["DESCRIBE"]
         # A planner may lose WRITE on `results` if gateways run all tools, and with it the DESCRIBE that WRITE includes.
-        operations += ["DESCRIBE"] if (roles, name) == ({"planner"}, "results") else []
-        operations += ["DESCRIBE_CONFIGS"] if roles & set(spec.describers) else []
-        operations += ["CREATE", "ALTER_CONFIGS"] if "admin" in roles else []
-        operations += ["DELETE"] if "archiver" in roles and name in (*INPUT_TOPICS, DECISIONS) else []
+        if (roles, name) == ({"planner"}, "results"):
+            operations += ["DESCRIBE"]
+        if roles & set(spec.describers):
+            operations += ["DESCRIBE_CONFIGS"]
+        if "admin" in roles:
+            operations += ["CREATE", "ALTER_CONFIGS"]
+        if "archiver" in roles and name in (*INPUT_TOPICS, DECISIONS):
+            operations += ["DELETE"]
         yield from (Right(TOPIC, topic_name(prefix, name), operation) for operation in operations)
 
 
@@ -112,7 +117,9 @@ def _lacks(allowed: frozenset[str] | None, right: Right) -> bool:
 
 def in_words(role: Role, missing: Sequence[Right]) -> str:
     """The missing rights in words, or an empty text."""
-    return f"the cluster does not give the {role} the right {', '.join(map(str, missing))}" if missing else ""
+    if not missing:
+        return ""
+    return f"the cluster does not give the {role} the right {', '.join(map(str, missing))}"
 
 
 def refuse_without(role: Role, missing: Sequence[Right]) -> None:
@@ -136,7 +143,11 @@ def _allowed(answer: "Future[Any]") -> frozenset[str] | None:
     try:
         operations = answer.result(ANSWER_TIMEOUT_S + 1).authorized_operations
     except KafkaException as error:
-        return frozenset() if error.args[0].code() in NOT_ALLOWED else None
+        if error.args[0].code() not in NOT_ALLOWED:
+            return None
+        return frozenset()
     except TimeoutError:
         return None
-    return frozenset(operation.name for operation in operations) if operations else None
+    if not operations:
+        return None
+    return frozenset(operation.name for operation in operations)

@@ -133,7 +133,9 @@ class _Cluster:
         return min(len(partition.replicas) for partition in self.topics[name].partitions)
 
     def default_replication(self, spec: TopicSpec) -> int:
-        return spec.replication.cluster if len(self.brokers) >= spec.replication.cluster else spec.replication.laptop
+        if len(self.brokers) >= spec.replication.cluster:
+            return spec.replication.cluster
+        return spec.replication.laptop
 
 
 def apply_topics(
@@ -164,7 +166,10 @@ def apply_topics(
     for name, spec in load_topic_specs().items():
         if name not in cluster.topics:
             copies = replication or cluster.default_replication(spec)
-            number = count if name in CALL_TOPICS else spec.partitions
+            if name in CALL_TOPICS:
+                number = count
+            else:
+                number = spec.partitions
             if create_topic(admin, topic_name(prefix, name), spec, number, copies, needs):
                 done.append(f"created {topic_name(prefix, name)}: partitions {number}, replication {copies}")
     wait_for_every_broker(admin, cluster.brokers, {topic_name(prefix, name): {} for name in load_topic_specs()})
@@ -372,7 +377,10 @@ def _replication_differences(cluster: _Cluster, prefix: str, wanted: int | None)
         copies = cluster.replication(name)
         if copies == wanted or (wanted is None and copies >= least and copies != 2):
             continue
-        expected = str(wanted) if wanted else f"{max(least, 3) if copies == 2 else least} or more"
+        if wanted:
+            expected = str(wanted)
+        else:
+            expected = f"{max(least, 3) if copies == 2 else least} or more"
         differences.append(
             Difference(
                 topic_name(prefix, name),
@@ -390,7 +398,10 @@ def _compare_settings(admin: AdminClient, prefix: str, cluster: _Cluster, needs:
     compared = Comparison()
     names = {topic_name(prefix, name): name for name in cluster.topics}
     resources = [ConfigResource(ResourceType.TOPIC, full_name) for full_name in names]
-    described = admin.describe_configs(resources, request_timeout=ANSWER_TIMEOUT_S) if resources else {}
+    if resources:
+        described = admin.describe_configs(resources, request_timeout=ANSWER_TIMEOUT_S)
+    else:
+        described = {}
     for resource, future in described.items():
         topic = resource.name
         shown = {}
@@ -399,14 +410,19 @@ def _compare_settings(admin: AdminClient, prefix: str, cluster: _Cluster, needs:
         spec = load_topic_specs()[names[topic]]
         copies = cluster.replication(names[topic])
         for setting, expected in spec.topic_config(copies).items():
-            value = shown[setting].value if setting in shown else None
+            value = None
+            if setting in shown:
+                value = shown[setting].value
             if value is None:
                 if setting not in needs.skipped:
                     compared.not_known.setdefault(setting, []).append(topic)
             elif needs.is_enough(spec, copies, setting, str(value)):
                 compared.good.setdefault(topic, {})[setting] = str(value)
             else:
-                remedy = "ask the cluster's owner to set it" if setting in needs.skipped else _FIX
+                if setting in needs.skipped:
+                    remedy = "ask the cluster's owner to set it"
+                else:
+                    remedy = _FIX
                 if setting == MESSAGE_LIMIT:
                     expected = str(needs.message_limit(spec.name))
                     remedy = f"{remedy}; or lower max_body_bytes"

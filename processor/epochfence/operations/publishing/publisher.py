@@ -124,7 +124,9 @@ class _Events:
     """An Archive with one consumer for each topic. A new one for each batch would connect several times a second."""
 
     def __init__(self, settings: Settings, bootstrap: str, admin: AdminClient, stop: Callable[[], bool]) -> None:
-        self._admin, self._config, self._stop = admin, reader_config(settings, bootstrap), stop
+        self._admin = admin
+        self._config = reader_config(settings, bootstrap)
+        self._stop = stop
         self._readers: dict[str, CommittedReader] = {}
         self.prefix = settings.topic_prefix
         self.facts = topic_facts(admin, settings.topic_prefix)
@@ -145,7 +147,10 @@ class _Publisher:
     def __init__(
         self, settings: Settings, bootstrap: str, options: Options, stopping: Callable[[], bool], stack: ExitStack
     ) -> None:
-        self._settings, self._bootstrap, self._follow, self._stopping = settings, bootstrap, options.follow, stopping
+        self._settings = settings
+        self._bootstrap = bootstrap
+        self._follow = options.follow
+        self._stopping = stopping
         self.written = 0
         admin = open_admin(settings, bootstrap)
         stack.callback(close_admin, admin)
@@ -176,7 +181,8 @@ class _Publisher:
 
     def run(self) -> None:
         """Read from the stored positions, and write."""
-        topic, decoder = self._archive.facts.decisions_topic, OutputDecoder(self._archive.lookup)
+        topic = self._archive.facts.decisions_topic
+        decoder = OutputDecoder(self._archive.lookup)
         bounds = {number: self._archive.partition(number).bounds(topic) for number in self._archive.partitions}
         stored = self._store.positions()
         positions = {number: stored.get(number, first) for number, (first, _) in bounds.items()}

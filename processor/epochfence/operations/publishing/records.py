@@ -11,7 +11,9 @@ from epochfence.wire.data_files import outcome_schema_text
 
 _TEXT_CHARACTERS = 4_000
 """A sender chooses the name of a tool, and may make it as long as a whole record."""
-_DEPTH, _NAME_CHARACTERS, _INTEGER_BITS = 50, 10_000, 63
+_DEPTH = 50
+_NAME_CHARACTERS = 10_000
+_INTEGER_BITS = 63
 """The limits of other teams' JSON readers. Kafka Connect stops for good at a very long name or number, and it has no
 integer of more than 64 bits. Some parsers refuse more than 64 levels."""
 
@@ -20,7 +22,8 @@ class OutcomeRecords:
     """Makes values of at most `max_bytes`: JSON, or with a `schema_id` Avro in the framing of a schema registry."""
 
     def __init__(self, max_bytes: int, schema_id: int | None = None) -> None:
-        self._max_bytes, self._schema_id = max_bytes, schema_id
+        self._max_bytes = max_bytes
+        self._schema_id = schema_id
         schema = json.loads(outcome_schema_text())
         self._names = [field["name"] for field in schema["fields"]]
         self._schema = fastavro.parse_schema(schema)
@@ -53,7 +56,9 @@ def _is_portable(value: Any, levels: int = _DEPTH) -> bool:
 
 
 def _cut(value: Any) -> Any:
-    return value[:_TEXT_CHARACTERS] if isinstance(value, str) else value
+    if isinstance(value, str):
+        return value[:_TEXT_CHARACTERS]
+    return value
 
 
 def _json(value: Any) -> str:

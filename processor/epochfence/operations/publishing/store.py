@@ -44,7 +44,9 @@ class _Purpose(NamedTuple):
     def parse(cls, text: str) -> "_Purpose | None":
         # Release 0.3.0 added the list of a story's fields. The fields that have come since have defaults.
         parts = text.partition(" [")[0].rsplit(" ", 2)
-        return cls(*parts) if len(parts) == len(cls._fields) else None
+        if len(parts) != len(cls._fields):
+            return None
+        return cls(*parts)
 
 
 class OutcomeStore:
@@ -155,7 +157,9 @@ class OutcomeStore:
 
     def _story(self, call_id: str) -> Story | None:
         row = self._row(call_id)
-        return None if row is None else replace(_STORY.validate_json(row[0]), answer=row[1])
+        if row is None:
+            return None
+        return replace(_STORY.validate_json(row[0]), answer=row[1])
 
     def due(self, most: int) -> dict[str, Story | None]:
         """Calls whose records must be written, the oldest change first, each with the call that undoes it.
@@ -167,10 +171,13 @@ class OutcomeStore:
             return {key.decode(): self._whole(key.decode()) for (key,) in rows}
 
     def _whole(self, call_id: str) -> Story | None:
-        story, undo = self._story(call_id), self._story(undo_id(call_id))
+        story = self._story(call_id)
+        undo = self._story(undo_id(call_id))
         if story is None or not _has_record(story):
             return None
-        return story if undo is None else next(one for one in with_undos([story, undo]) if one.call_id == call_id)
+        if undo is None:
+            return story
+        return next(one for one in with_undos([story, undo]) if one.call_id == call_id)
 
     def published(self, call_ids: Iterable[str]) -> None:
         """The cluster has acknowledged the records of these calls."""
