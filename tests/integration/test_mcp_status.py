@@ -86,7 +86,10 @@ def test_observed_calls_complete_a_guess_that_a_person_can_make_active(tmp_path:
         assert fence.held() == ["1"]
         assert fence.verb("check", "--apply").returncode == 0
         drafted = fence.config.read_text("utf-8")
-        fence.config.write_text(drafted.replace("\n# undo", "\nundo").replace(FINISH, ""), "utf-8")
+        start = drafted.index("[tools.book]")
+        others, from_book = drafted[:start], drafted[start:]
+        activated = from_book.replace("\n# undo", "\nundo", 2).replace(FINISH, "", 1)
+        fence.config.write_text(others + activated, "utf-8")
         with fence.client() as client:
             client.begin("book", seat="2", say_when="said")
             until(lambda: fence.held() == ["1", "2"], "the seat to be taken")
