@@ -30,6 +30,8 @@ def answer_lost(lands=1.0):
 REQUEST_LOST = Fate(None, 5, ConnectionError)
 REFUSED = Fate(None, 0.2, RefusedError)
 HANGS = Fate(None, 1e9)
+KEY_LIFETIME_S = 24 * 3_600
+"""A backend that takes keys forgets each after this time, as Stripe may."""
 
 
 class PostOffice:
@@ -74,7 +76,8 @@ class PostOffice:
         return f"mail {order}"
 
     def _land(self, order, key):
-        if not (self.takes_keys and any(key == other for _, other, _ in self.mails)):
+        known_keys = [other for at, other, _ in self.mails if _now() < at + KEY_LIFETIME_S]
+        if not (self.takes_keys and key in known_keys):
             self.mails.append((_now(), key, order))
             self.made += 1
 

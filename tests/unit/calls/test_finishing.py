@@ -243,6 +243,19 @@ async def test_no_request_is_sent_after_the_wait_unless_the_caller_asks_again(sh
     assert len({key for _, key in office.requests}) == 1
 
 
+@pytest.mark.parametrize(("hours", "requests"), [(22, 2), (25, 1)])
+@scene
+async def test_no_try_relies_on_a_key_that_the_backend_may_have_forgotten(shop, hours, requests):
+    office = PostOffice(answer_lost(), takes_keys=True)
+    await crash_after(shop, 2, office.tool(), step=1)
+    fence, send, alarms = await opened(shop, office)
+    await asyncio.sleep(hours * LONG_S)
+    heard = await shop.ask(fence, send, 7, step=1)
+    assert (len(office.requests), office.counts) == (requests, (1, 1))
+    assert len(alarms) == 1
+    assert heard == MAIL if requests == 2 else "A person has been asked" in str(heard)
+
+
 @scene
 async def test_a_tool_that_hangs_needs_a_person_and_its_answer_still_closes_the_call(shop):
     office = PostOffice(slow(2 * LONG_S))

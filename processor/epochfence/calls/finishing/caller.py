@@ -157,6 +157,7 @@ class Caller:
             has_answer=self._has_answer or self._run.phase is Phase.ANSWERED,
             runs_here=unfinished.is_tool_running(call_id),
             may_try=self._may_try and not is_outer_over and not has_lost_resources,
+            opened_ms=self._opening.occurred_at_ms,
             has_tried=self._newest_try is not None,
             try_at_ms=self._try_at_ms,
             has_started=self._has_started,

@@ -4,7 +4,8 @@ answer is known.
 1. A try that still runs is waited for. Its process shows that by a lease.
 2. An answer ends the doubt: that of any try, or one that `lookup` finds.
 3. Only a waiting caller begins a try, and only if the try cannot double the effect. Either the backend honours the
-   idempotency key, or `lookup` has found nothing after the last moment at which a request could land.
+   idempotency key and still knows it, or `lookup` has found nothing after the last moment at which a request could
+   land.
 4. If nothing can end the doubt, the call is undone or needs a person. The fence never guesses.
 5. The first ending in the ledger is final, except that a call which is not kept can still be taken back.
 
@@ -20,6 +21,8 @@ from epochfence.protocol.conventions.tries import Ending, Tries
 
 LEASE_MARGIN_MS = 2_000
 """Time after the end of a lease in which its renewal may still arrive."""
+KEY_LIFETIME_MS = 23 * 3_600_000
+"""The age of a call up to which the fence relies on its key. Many backends forget a key after 24 hours."""
 
 
 class Means(NamedTuple):
@@ -43,6 +46,8 @@ class Doubt:
     """A try runs in this process, whatever its lease says."""
     may_try: bool = False
     """A caller waits here, so this process has the values and the right to run the tool."""
+    opened_ms: int = 0
+    """The time of the call's ToolCall. No request with its key is older."""
     has_tried: bool = False
     """This caller has begun a try."""
     try_at_ms: int = 0
@@ -124,7 +129,8 @@ def _due_actions(means: Means, doubt: Doubt, *, is_running: bool) -> dict[Action
             due[Action.LOOK] = min(doubt.look_at_ms, lands_until_ms)
     # A caller that takes over starts at once, because the try of the lease has most likely died with its process.
     is_its_turn = not is_running or not (doubt.has_tried or doubt.runs_here)
-    if means.is_idempotent and doubt.may_try and is_its_turn:
+    is_key_known = means.is_idempotent and doubt.now_ms < doubt.opened_ms + KEY_LIFETIME_MS
+    if is_key_known and doubt.may_try and is_its_turn:
         due[Action.RETRY] = doubt.try_at_ms
     if is_running and not doubt.runs_here:
         due[Action.WAIT] = lease_end_ms(doubt.tries)
