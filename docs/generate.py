@@ -22,7 +22,7 @@ from epochfence.log.kafka.rights_by_role import ROLES, TOPIC, rights_of
 from epochfence.log.topics import Role, load_topic_specs
 from epochfence.protocol.fold import ROWS, Row
 from epochfence.protocol.vocabulary import Orphans, Reason, Status, Verdict
-from epochfence.simulation.world import Promise, Settings
+from epochfence.simulation.world import ExplorationSettings, Promise
 
 PAGE = Path(__file__).with_name("protocol.md")
 RIGHTS_PAGE = Path(__file__).with_name("deploy.md")
@@ -65,7 +65,7 @@ def options_for(promise: Promise) -> str:
     """The fewest options of `explore` with which the protocol relies on a promise."""
     for idempotent in (False, True):
         for orphans in Orphans.REPORT, Orphans.COMPENSATE:
-            if promise in Settings(orphans=orphans, idempotent=idempotent).relied_on():
+            if promise in ExplorationSettings(orphans=orphans, idempotent=idempotent).relied_on():
                 needed = [f"`--orphans {orphans}`"] if orphans is Orphans.COMPENSATE else []
                 return " and ".join([*needed, *(["`--idempotent`"] if idempotent else [])])
     raise ValueError(f"no options of explore rely on {promise}")

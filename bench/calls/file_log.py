@@ -20,7 +20,7 @@ from bench.harness.report import Cell, count, steady, table
 from epochfence.clients import Committed, Planner, connect
 from epochfence.clients.handlers import ToolRun
 from epochfence.engine.file.decider import Decider
-from epochfence.log.file.messages import Said
+from epochfence.log.file.messages import EventToAppend
 from epochfence.log.file.starting import processor_at
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.events import Event, Result, ToolCall
@@ -61,8 +61,10 @@ def _call(call_id: str, now_ms: int) -> ToolCall:
     return ToolCall(f"o{call_id}", call_id, "bench", b"x" * 64, "", 60_000, *policies, 8, "gateway", "bench", now_ms)
 
 
-def _said(event: Event) -> Said:
-    return Said(0, INPUT_TOPICS.index(TOPIC_OF_EVENT[type(event)]), event.call_id.encode(), encode_event(event))
+def _said(event: Event) -> EventToAppend:
+    return EventToAppend(
+        0, INPUT_TOPICS.index(TOPIC_OF_EVENT[type(event)]), event.call_id.encode(), encode_event(event)
+    )
 
 
 def sync_ms(folder: Path) -> float:

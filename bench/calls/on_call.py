@@ -23,7 +23,7 @@ from typing import Any
 from bench.harness.report import positive
 from epochfence.clients.round_trip import new_id
 from epochfence.engine.file.decider import Decider
-from epochfence.log.file.messages import Said
+from epochfence.log.file.messages import EventToAppend
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.events import Compensation, Event, Result, Timeout, ToolCall
 from epochfence.protocol.vocabulary import Cause, Orphans, Outcome, Policy
@@ -77,8 +77,10 @@ def _rest(number: int, call: ToolCall, incarnation: int, now_ms: int) -> Iterato
         yield answer(Result, 1, Outcome.SUCCESS, b'{"returned":{"id":"r_%d"}}' % (number + 10**9))
 
 
-def _said(event: Event) -> Said:
-    return Said(0, INPUT_TOPICS.index(TOPIC_OF_EVENT[type(event)]), event.call_id.encode(), encode_event(event))
+def _said(event: Event) -> EventToAppend:
+    return EventToAppend(
+        0, INPUT_TOPICS.index(TOPIC_OF_EVENT[type(event)]), event.call_id.encode(), encode_event(event)
+    )
 
 
 def _start(path: Path, *words: str) -> "subprocess.Popen[bytes]":

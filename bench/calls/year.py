@@ -23,7 +23,7 @@ from bench.harness.report import positive
 from epochfence.clients import Compensator, MemoryJournal, connect
 from epochfence.clients.round_trip import new_id
 from epochfence.engine.file import decider
-from epochfence.log.file.messages import Said
+from epochfence.log.file.messages import EventToAppend
 from epochfence.log.file.starting import processor_at
 from epochfence.protocol.admission import UNTIL_ARCHIVED_MS, Parameters
 from epochfence.protocol.events import Event, Result, Timeout, ToolCall
@@ -63,8 +63,10 @@ def _result(call_id: str, incarnation: int, now_ms: int) -> Result:
     return Result(new_id(), call_id, 1, incarnation, new_id(), Outcome.SUCCESS, os.urandom(64), "bench", now_ms)
 
 
-def _said(event: Event) -> Said:
-    return Said(0, INPUT_TOPICS.index(TOPIC_OF_EVENT[type(event)]), event.call_id.encode(), encode_event(event))
+def _said(event: Event) -> EventToAppend:
+    return EventToAppend(
+        0, INPUT_TOPICS.index(TOPIC_OF_EVENT[type(event)]), event.call_id.encode(), encode_event(event)
+    )
 
 
 async def start_and_undo(path: Path, folder: Path, days: int) -> dict[str, float]:

@@ -1,12 +1,14 @@
 """Keeps the earlier names of modules working, so that programs for earlier releases can import them.
 
 The names on the left are the released ones. Importing one gives a module that looks up its names in the new one.
+A module that has stayed gets its earlier names as second names, so that its source shows only the names of today.
 """
 
 import sys
 from collections.abc import Sequence
 from importlib import import_module
-from importlib.machinery import ModuleSpec
+from importlib.machinery import ModuleSpec, PathFinder
+from operator import attrgetter
 from types import CodeType, ModuleType
 from typing import Any, cast
 
@@ -150,6 +152,9 @@ MOVED = {
     "log.thread_pool": "system.thread_pool",
     "replay.gc_tuning": "system.gc_tuning",
     "stories.facts": "call_view.view",
+    "stories.relations": "protocol.conventions.relations",
+    "stories.remarks": "protocol.conventions.remarks",
+    "stories.states": "call_view.states",
     "mcp_proxy.account_keys": "mcp_proxy.fence.account_keys",
     "mcp_proxy.accounts": "mcp_proxy.fence.accounts",
     "mcp_proxy.bodies": "mcp_proxy.fence.bodies",
@@ -208,6 +213,12 @@ RENAMED = {
     "agents.mcp_proxy.session.Answer": "ServerAnswer",
     "clients.reading.decisions.read_decisions": "list_decisions",
     "stories.facts.Facts": "CallView",
+    "stories.remarks.BY_HAND": "Why.BY_HAND",
+    "stories.remarks.KEEPING": "Why.KEEPING",
+    "stories.remarks.KEPT": "Why.KEPT",
+    "stories.remarks.NOT_UNDONE": "Why.NOT_UNDONE",
+    "stories.remarks.NO_UNDO": "Why.NO_UNDO",
+    "stories.remarks.REFUSED": "Why.REFUSED",
     "agents.mcp_proxy.undo_guessing.Tool": "ListedTool",
     "agents.mcp_proxy.undo_guessing.Undo": "UndoGuess",
     "agents.mcp_proxy.undo_guessing.Place": "AnswerField",
@@ -221,7 +232,46 @@ RENAMED = {
     "mcp_proxy.caretakers.Caretakers": "UndoSessions",
     "mcp_proxy.tasks.Task": "ServerTask",
 }
-"""Names that changed when their module moved."""
+"""Names that have changed, in a module that has moved."""
+
+RENAMED_IN_PLACE = {
+    "audit.archive": {"Gap": "MissingDecision"},
+    "audit.export_files": {"Block": "AvroBlock"},
+    "audit.export_manifest": {"Asked": "RequestedRange", "Head": "ManifestHead"},
+    "audit.findings": {"Claim": "ProofClaim", "Difference": "FieldDifference"},
+    "audit.table_check": {"Table": "TableCheck"},
+    "audit.verify": {"End": "WalkEnd"},
+    "audit.waiting": {"Waiting": "CallsNeedingAPerson"},
+    "audit.what_if": {"End": "LoggedEnd"},
+    "clients.ledgers": {"Entry": "LedgerEntry", "Head": "LedgerHead"},
+    "clients.reading.listing": {"Position": "ReaderPosition"},
+    "clients.reading.view": {"View": "ViewPositions"},
+    "clients.sql_transaction": {"Transactions": "SqlTransactions"},
+    "console.access": {"Access": "AccessRules"},
+    "console.live": {"Live": "LogFollower", "View": "FirstPage"},
+    "demo.naive": {"LastWriter": "NaiveApplication"},
+    "demo.story": {"Call": "DemoCall"},
+    "demo.world": {"Record": "ReservationState"},
+    "log.file.archived": {"Step": "OrderResult"},
+    "log.file.messages": {"Decided": "DecisionRecord", "Said": "EventToAppend"},
+    "log.kafka.topic_setup": {"Comparison": "TopicComparison", "Difference": "TopicDifference"},
+    "operations.findings": {"Finding": "Diagnosis", "FindingKind": "DiagnosisKind"},
+    "operations.processors_group": {"Place": "InputPlace"},
+    "operations.publishing.publisher": {"Options": "PublisherOptions"},
+    "operations.repair": {"Gap": "DeletedInputs"},
+    "simulation.policies": {"CompensationRun": "SimulatedUndo", "Execution": "SimulatedToolRun"},
+    "simulation.seal_model": {
+        "Checkpoint": "ModelCheckpoint",
+        "Cluster": "ModelCluster",
+        "Decision": "ModelDecision",
+        "FencedError": "ProducerFencedError",
+        "State": "CommittedState",
+    },
+    "simulation.seal_orders": {"Order": "ArrivalOrder", "Story": "SlotHistory"},
+    "simulation.traces": {"Trace": "NamedTrace"},
+    "simulation.world": {"Asked": "PendingCompensation", "Move": "ParticipantStep", "Settings": "ExplorationSettings"},
+}
+"""Module of today -> its earlier names, each with its name of today."""
 
 _PACKAGE = "epochfence."
 
@@ -239,7 +289,7 @@ class _Moved(ModuleType):
             raise AttributeError(f"module {self.__name__!r} has no attribute {name!r}")
         if name == "__all__" and not hasattr(home, name):
             return [each for each in dir(self) if not each.startswith("_")]
-        return getattr(home, self._today(name))
+        return attrgetter(self._today(name))(home)
 
     def __setattr__(self, name: str, value: object) -> None:
         if name.startswith("__") or isinstance(value, _Moved) or (home := self._home_of(name)) is None:
@@ -300,6 +350,36 @@ class _Finder:
         return compile(f"import runpy; runpy.run_module({today!r}, None, '__main__', True)", fullname, "exec")
 
 
+class _RenamesFinder:
+    """Lets Python load a module of `RENAMED_IN_PLACE` as usual, and gives the module its earlier names too."""
+
+    def find_spec(
+        self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
+    ) -> ModuleSpec | None:
+        if not fullname.startswith(_PACKAGE) or fullname.removeprefix(_PACKAGE) not in RENAMED_IN_PLACE:
+            return None
+        spec = PathFinder.find_spec(fullname, path, target)
+        if spec is not None:
+            spec.loader = cast(Any, _RenamesLoader(spec.loader))
+        return spec
+
+
+class _RenamesLoader:
+    """Stands in front of a module's own loader, and adds the earlier names when the module has been executed."""
+
+    def __init__(self, loader: Any) -> None:
+        self._loader = loader
+
+    def __getattr__(self, name: str) -> object:
+        return getattr(self._loader, name)
+
+    def exec_module(self, module: ModuleType) -> None:
+        self._loader.exec_module(module)
+        for earlier, today in RENAMED_IN_PLACE[module.__name__.removeprefix(_PACKAGE)].items():
+            vars(module).setdefault(earlier, getattr(module, today))
+
+
 def keep_earlier_names() -> None:
-    """Let Python find earlier modules. The package calls this at its import."""
+    """Let Python find earlier modules and names. The package calls this at its import."""
+    sys.meta_path.insert(0, _RenamesFinder())
     sys.meta_path.append(_Finder())

@@ -13,7 +13,7 @@ from epochfence.clients.connections.opening import connect
 from epochfence.clients.reading.decision_filter import DecisionFilter
 from epochfence.clients.reading.decision_reader import Decisions
 from epochfence.clients.reading.listing import list_decisions
-from epochfence.clients.reading.view import View
+from epochfence.clients.reading.view import ViewPositions
 from epochfence.errors import LogError
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.settings import Settings, load_settings
@@ -152,7 +152,7 @@ def test_a_rebalance_in_the_middle_of_a_batch_does_not_apply_it_twice(decided, e
     """The reader's thread asks for the positions, just after another process has applied the same decisions."""
     decided.send(40)
     batch = [found for found in list_decisions(decided.settings, decided.corner.bootstrap) if found.partition == 0]
-    ours, theirs = (View(engine, "orders", "decisions", "id", insert, DecisionFilter()) for _ in range(2))
+    ours, theirs = (ViewPositions(engine, "orders", "decisions", "id", insert, DecisionFilter()) for _ in range(2))
     ours.create()
     ours.positions([0])
     theirs.positions([0])

@@ -13,7 +13,7 @@ from confluent_kafka.admin import AdminClient
 from epochfence.log.kafka.topic_needs import TopicNeeds
 from epochfence.log.kafka.topic_setup import create_topic
 from epochfence.log.topics import load_topic_specs
-from epochfence.operations.findings import Finding, FindingKind
+from epochfence.operations.findings import Diagnosis, DiagnosisKind
 from epochfence.operations.waiting_calls import examine_waiting_calls
 from epochfence.settings import load_settings
 from epochfence.system.clock import wall_clock_ms
@@ -144,7 +144,7 @@ def test_calls_that_wait_for_a_compensator_that_nobody_runs(corner: Corner) -> N
     corner.send(builders.compensation(2, call_id="is-answered", incarnation=opened["is-answered"]))
     corner.wait_decided(8, processor)
 
-    def looked(after_ms: int) -> list[Finding]:
+    def looked(after_ms: int) -> list[Diagnosis]:
         settings = load_settings(topic_prefix=corner.prefix)
         now_ms = wall_clock_ms() + after_ms
         return list(examine_waiting_calls(settings, corner.bootstrap, now_ms))
@@ -153,7 +153,7 @@ def test_calls_that_wait_for_a_compensator_that_nobody_runs(corner: Corner) -> N
     until(lambda: [finding.sentence[:8] for finding in looked(61_000)] == ["2 calls "], "two wait")
     assert looked(0) == []
     (finding,) = looked(61_000)
-    assert (finding.kind, finding.about) == (FindingKind.WAITING_CALLS, f"{corner.prefix}epoch-table")
+    assert (finding.kind, finding.about) == (DiagnosisKind.WAITING_CALLS, f"{corner.prefix}epoch-table")
     assert finding.sentence.startswith("2 calls have been waiting for a compensator for more than 60 s. The oldest is ")
     assert processor.stop() == 0
 
@@ -182,7 +182,7 @@ def test_an_effect_flagged_under_rules_1_is_reported_if_its_success_came_after_t
     assert processor.stop() == 0  # now the table is whole
     settings, now_ms = load_settings(topic_prefix=corner.prefix), wall_clock_ms()
     found = list(examine_waiting_calls(settings, corner.bootstrap, now_ms))
-    assert [finding.kind for finding in found] == [FindingKind.MAY_STAND, FindingKind.NOT_FINAL]
+    assert [finding.kind for finding in found] == [DiagnosisKind.MAY_STAND, DiagnosisKind.NOT_FINAL]
     assert found[0].sentence.startswith("1 call of reserve has an effect that may still stand. One of them was decided")
     assert "resolve" not in found[0].sentence
     assert "after the OK of the compensator said of late" in found[1].sentence

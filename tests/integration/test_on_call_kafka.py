@@ -8,7 +8,7 @@ from epochfence.audit import open_cluster
 from epochfence.audit.search import find
 from epochfence.audit.stories import read_conversation
 from epochfence.audit.times import ALL_TIME
-from epochfence.audit.waiting import Waiting
+from epochfence.audit.waiting import CallsNeedingAPerson
 from epochfence.clients import connect
 from tests.support.logs import staged_incident as shop
 from tests.support.servers.corner import until
@@ -29,7 +29,7 @@ def test_an_order_is_found_and_the_waiting_calls_follow_the_log(fenced):
     archive = open_cluster(fenced.settings)
     assert {story.call_id for story in find(archive, "4711").stories} == {shop.RESERVE, shop.CHARGE, shop.KEYED}
     assert len(read_conversation(archive, shop.CONVERSATION, ALL_TIME)) == 5
-    waiting = Waiting(archive)
+    waiting = CallsNeedingAPerson(archive)
     until(lambda: waiting_ids() == shop.NEEDING_A_PERSON, "the calls of the start")
     asyncio.run(over_kafka(shop.give_up_a_charge, "new"))
     until(lambda: "new" in waiting_ids(), "the new call")

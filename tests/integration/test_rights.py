@@ -48,7 +48,7 @@ from epochfence.errors import AccessError
 from epochfence.log.kafka.rights_by_role import ROLES, Right, rights_of
 from epochfence.log.topics import Role
 from epochfence.operations.archive_cluster import ClusterArchiver
-from epochfence.operations.publishing.publisher import Options, publish
+from epochfence.operations.publishing.publisher import PublisherOptions, publish
 from epochfence.protocol.events import Compensation, Result
 from epochfence.protocol.vocabulary import Outcome
 from epochfence.settings import Settings
@@ -381,7 +381,9 @@ async def open_a_fence(connection: Any) -> None:
 
 def begin_to_publish(settings: Settings) -> None:
     with TemporaryDirectory() as folder:
-        publish(settings, find_cluster(settings), Options(state_folder=Path(folder), follow=False), lambda: False)
+        publish(
+            settings, find_cluster(settings), PublisherOptions(state_folder=Path(folder), follow=False), lambda: False
+        )
 
 
 def begin_to_decide(settings: Settings) -> None:

@@ -20,7 +20,7 @@ from epochfence.log.kafka.schemas import read_schemas
 from epochfence.log.kafka.topic_setup import (
     CALL_TOPICS,
     SCHEMAS,
-    Difference,
+    TopicDifference,
     apply_topics,
     check_topics,
     load_topic_specs,
@@ -46,7 +46,7 @@ class Topics:
     def apply(self, **options: object) -> list[str]:
         return apply_topics(self.admin, self.sender, self.prefix, reader_config=self.reader, **options)
 
-    def check(self, **options: object) -> list[Difference]:
+    def check(self, **options: object) -> list[TopicDifference]:
         return check_topics(self.admin, self.reader, self.prefix, **options)
 
     def make(self, name: str, partitions: int = 4, **config: str) -> None:
@@ -77,7 +77,7 @@ def cli(topics: Topics) -> Callable[..., Any]:
     return lambda *arguments: CliRunner().invoke(app, ["topics", *arguments, *where])
 
 
-def whats(differences: list[Difference]) -> set[tuple[str, str]]:
+def whats(differences: list[TopicDifference]) -> set[tuple[str, str]]:
     return {(difference.topic, difference.what) for difference in differences}
 
 

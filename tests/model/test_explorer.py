@@ -26,7 +26,7 @@ from epochfence.simulation.independence import explore_two
 from epochfence.simulation.jsonl_fold import LineFold
 from epochfence.simulation.simulate import simulate
 from epochfence.simulation.traces import from_file
-from epochfence.simulation.world import Promise, Settings
+from epochfence.simulation.world import ExplorationSettings, Promise
 from tests.support.processes.verbs import run_verb
 
 COMPENSATE, REPLAY = Policy.COMPENSATE, Policy.REPLAY
@@ -34,31 +34,31 @@ REPORT, CLEAN_UP = Orphans.REPORT, Orphans.COMPENSATE
 
 
 @cache
-def explored_whole(settings: Settings) -> Explored:
+def explored_whole(settings: ExplorationSettings) -> Explored:
     """An exploration to its end, once for all tests. They may not change it."""
     return Explorer(settings).run()
 
 
 # (settings, states, depth). One call, every interleaving, nothing cut off.
 PINNED = [
-    (Settings(COMPENSATE, REPORT, deliveries=1), 37_534, 15),
-    (Settings(COMPENSATE, CLEAN_UP, deliveries=1), 47_947, 15),
-    (Settings(REPLAY, REPORT, deliveries=1, duplicates=0), 40_518, 17),
-    (Settings(REPLAY, CLEAN_UP, deliveries=1, duplicates=0), 35_436, 16),
-    (Settings(COMPENSATE, REPORT, epochs=2, idempotent=True, duplicates=0), 153_839, 18),
-    (Settings(COMPENSATE, REPORT, epochs=2, hostile=1, deliveries=1, duplicates=0), 11_545, 13),
-    (Settings(COMPENSATE, CLEAN_UP, epochs=2, hostile=1, deliveries=1, duplicates=0), 10_877, 12),
+    (ExplorationSettings(COMPENSATE, REPORT, deliveries=1), 37_534, 15),
+    (ExplorationSettings(COMPENSATE, CLEAN_UP, deliveries=1), 47_947, 15),
+    (ExplorationSettings(REPLAY, REPORT, deliveries=1, duplicates=0), 40_518, 17),
+    (ExplorationSettings(REPLAY, CLEAN_UP, deliveries=1, duplicates=0), 35_436, 16),
+    (ExplorationSettings(COMPENSATE, REPORT, epochs=2, idempotent=True, duplicates=0), 153_839, 18),
+    (ExplorationSettings(COMPENSATE, REPORT, epochs=2, hostile=1, deliveries=1, duplicates=0), 11_545, 13),
+    (ExplorationSettings(COMPENSATE, CLEAN_UP, epochs=2, hostile=1, deliveries=1, duplicates=0), 10_877, 12),
 ]
 """Without a million of them: `make explore` does that."""
 
 
-def named(settings: Settings) -> str:
+def named(settings: ExplorationSettings) -> str:
     words = [settings.policy, settings.orphans, f"{settings.epochs}-epochs"]
     return "-".join(words + ["idempotent"] * settings.idempotent + ["hostile"] * (settings.hostile > 0))
 
 
 @pytest.mark.parametrize(("settings", "states", "depth"), PINNED, ids=[named(pinned[0]) for pinned in PINNED])
-def test_every_property_holds_in_every_state(settings: Settings, states: int, depth: int) -> None:
+def test_every_property_holds_in_every_state(settings: ExplorationSettings, states: int, depth: int) -> None:
     explored = explored_whole(settings)
     assert explored.counterexample is None
     assert explored.complete
@@ -81,14 +81,16 @@ def test_an_exploration_that_reaches_too_little_is_not_good() -> None:
 
 
 NEEDED = [
-    Settings(policy, orphans, deliveries=2 if promise is Promise.STARTED_ONCE else 1, duplicates=0, broken=promise)
+    ExplorationSettings(
+        policy, orphans, deliveries=2 if promise is Promise.STARTED_ONCE else 1, duplicates=0, broken=promise
+    )
     for policy, orphans in product((COMPENSATE, REPLAY), (REPORT, CLEAN_UP))
-    for promise in Settings(policy, orphans).relied_on()
+    for promise in ExplorationSettings(policy, orphans).relied_on()
 ]
 
 
 @pytest.mark.parametrize("settings", NEEDED, ids=lambda s: f"{s.policy}-{s.orphans}-{s.broken}")
-def test_each_promise_is_needed(settings: Settings) -> None:
+def test_each_promise_is_needed(settings: ExplorationSettings) -> None:
     found = explored_whole(settings).counterexample
     assert found is not None
     if settings.broken is Promise.IDEMPOTENT_SKIP:
@@ -103,7 +105,7 @@ def test_every_promise_is_broken_somewhere() -> None:
 
 def test_the_first_counterexample_is_a_shortest_one() -> None:
     """Report what is final, and is not: the classic. Eight steps, and seven find nothing."""
-    settings = Settings(broken=Promise.FINAL)
+    settings = ExplorationSettings(broken=Promise.FINAL)
     found = explored_whole(settings).counterexample
     assert found is not None
     assert [step.what for step in found.steps] == [
@@ -120,7 +122,7 @@ def test_the_first_counterexample_is_a_shortest_one() -> None:
 
 
 @pytest.mark.parametrize("settings", NEEDED, ids=lambda s: f"{s.policy}-{s.orphans}-{s.broken}")
-def test_a_counterexample_is_a_trace_that_decides_alike(settings: Settings) -> None:
+def test_a_counterexample_is_a_trace_that_decides_alike(settings: ExplorationSettings) -> None:
     """The trace file alone, read as `fold` reads it, leads to the decisions of the counterexample."""
     found = explored_whole(settings).counterexample
     assert found is not None
@@ -136,7 +138,7 @@ def test_a_counterexample_is_a_trace_that_decides_alike(settings: Settings) -> N
 
 
 @pytest.mark.parametrize("settings", NEEDED, ids=lambda s: f"{s.policy}-{s.orphans}-{s.broken}")
-def test_simulate_runs_every_counterexample(settings: Settings) -> None:
+def test_simulate_runs_every_counterexample(settings: ExplorationSettings) -> None:
     """The log of it keeps every property: the world is what contradicts it. A double compensation is named in it."""
     found = explored_whole(settings).counterexample
     assert found is not None
@@ -160,12 +162,12 @@ def test_bounds_cut_off_and_say_so() -> None:
 
 
 def test_hostile_events_reach_the_rows_that_the_honest_do_not() -> None:
-    honest = Explorer(Settings(epochs=2, deliveries=1)).run()
+    honest = Explorer(ExplorationSettings(epochs=2, deliveries=1)).run()
     assert explored_whole(PINNED[5][0]).rows - honest.rows == NEED_HOSTILE
 
 
 def test_two_calls_do_not_touch_each_other() -> None:
-    found = explore_two(Settings(epochs=2, deliveries=1, duplicates=0), max_steps=9)
+    found = explore_two(ExplorationSettings(epochs=2, deliveries=1, duplicates=0), max_steps=9)
     assert found.broken is None
     assert (found.states, found.expected, found.depth) == (13_616, 13_616, 9)
 

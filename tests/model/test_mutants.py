@@ -16,8 +16,8 @@ from epochfence.protocol.vocabulary import Orphans
 from epochfence.simulation.exploration_report import trace_lines
 from epochfence.simulation.explorer import Explorer
 from epochfence.simulation.simulate import simulate
-from epochfence.simulation.traces import Trace, from_file
-from epochfence.simulation.world import Settings
+from epochfence.simulation.traces import NamedTrace, from_file
+from epochfence.simulation.world import ExplorationSettings
 from tests.support.chaos.mutants import BROKEN
 from tests.support.mutants.catalogue import ALL, ENGINE, FOLD
 from tests.support.mutants.detectors import DETECTORS, noticed
@@ -37,7 +37,7 @@ def test_a_mutant_is_caught(mutant: Mutant) -> None:
     assert "cannot be found again" not in told  # the explorer's own bug is no counterexample
 
 
-def what_is_wrong(trace: Trace) -> str | None:
+def what_is_wrong(trace: NamedTrace) -> str | None:
     """The first property that a trace breaks, or the fold's own invariant, which stops a partition before that."""
     try:
         failures = simulate(trace).failures
@@ -49,7 +49,7 @@ def what_is_wrong(trace: Trace) -> str | None:
 @pytest.mark.parametrize("name", ["a stale epoch is heard", "no fence on a timeout", "a duplicate commits again"])
 def test_a_counterexample_in_the_log_is_a_trace_that_goes_red(name: str) -> None:
     with in_place(next(mutant for mutant in FOLD if mutant.name == name)):
-        found = Explorer(Settings(orphans=Orphans.COMPENSATE, deliveries=1)).run().counterexample
+        found = Explorer(ExplorationSettings(orphans=Orphans.COMPENSATE, deliveries=1)).run().counterexample
         assert found is not None
         trace = from_file("counterexample", trace_lines(found))
         red = what_is_wrong(trace)

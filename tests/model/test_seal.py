@@ -22,15 +22,15 @@ from epochfence.simulation.seal_model import (
     ALL,
     PARTITIONS,
     START,
-    Cluster,
-    Decision,
+    ModelCluster,
+    ModelDecision,
     Readers,
     RefusedError,
     Rules,
     Slot,
     WrongError,
 )
-from epochfence.simulation.seal_orders import Order, Race, Story, every_order, failures
+from epochfence.simulation.seal_orders import ArrivalOrder, Race, SlotHistory, every_order, failures
 from tests.support.independent.seal import Head, Seal
 
 PART = 29
@@ -38,19 +38,19 @@ PART = 29
 RACES = range(400)
 
 
-def orders() -> list[Order]:
+def orders() -> list[ArrivalOrder]:
     return list(every_order())[::PART]
 
 
-def stories(rules: Rules = ALL, **given: Any) -> Iterator[Story]:
-    return (Story(order, rules, **given) for order in orders())
+def stories(rules: Rules = ALL, **given: Any) -> Iterator[SlotHistory]:
+    return (SlotHistory(order, rules, **given) for order in orders())
 
 
 def races(rules: Rules = ALL) -> Iterator[Race]:
     return (Race(seed, rules) for seed in RACES)
 
 
-def take(seal: Seal[Decision], decision: Decision) -> list[Decision]:
+def take(seal: Seal[ModelDecision], decision: ModelDecision) -> list[ModelDecision]:
     checkpoint = decision.checkpoint
     if checkpoint is None:
         return seal.take(decision, decision.seq)
@@ -97,7 +97,7 @@ def test_a_program_calls_the_verbs_function_as_in_0_1_0(capsys: pytest.CaptureFi
 
 def test_nothing_is_lost_or_doubled_wherever_the_request_arrives() -> None:
     for order in orders():
-        Story(order).run()
+        SlotHistory(order).run()
 
 
 def test_a_slot_that_stood_still_decides_nothing_of_what_it_has_lost() -> None:
@@ -131,7 +131,7 @@ def test_the_offsets_are_needed_first_and_last() -> None:
 def test_a_checkpoint_that_names_the_one_before_protects_readers_from_a_slot_that_breaks_a_rule() -> None:
     """It goes on from what it had in memory; here only the readers judge."""
 
-    def judged_by_readers(rules: Rules) -> Iterator[Story]:
+    def judged_by_readers(rules: Rules) -> Iterator[SlotHistory]:
         for story in stories(rules):
             story.readers.compare = lambda slot, readers=story.readers: readers.look()  # type: ignore[method-assign]
             yield story
@@ -149,7 +149,7 @@ def test_a_cluster_that_takes_writes_without_asking_may_leave_a_transaction_open
 # ---- decisions that are really lost ------------------------------------------------------------------------------
 
 
-def lose(cluster: Cluster, number: str, transactions: int) -> None:
+def lose(cluster: ModelCluster, number: str, transactions: int) -> None:
     """The last ones of a partition, as an unclean election or a person takes them away."""
     log = cluster.logs["decisions" + number]
     for _ in range(transactions):
@@ -158,8 +158,8 @@ def lose(cluster: Cluster, number: str, transactions: int) -> None:
             log.pop()
 
 
-def decided(rules: Rules, *transactions: tuple[tuple[int, int], str]) -> Cluster:
-    cluster = Cluster()
+def decided(rules: Rules, *transactions: tuple[tuple[int, int], str]) -> ModelCluster:
+    cluster = ModelCluster()
     slot = Slot(cluster, rules)
     for counts, tables in transactions:
         for step in slot.steps(slot.transaction(counts, tables), "up", "first"):
@@ -199,10 +199,12 @@ def test_the_loss_of_the_very_newest_transaction_is_told_once_the_table_was_writ
 # ---- the product reads as the model does -------------------------------------------------------------------------
 
 
-def as_the_product_reads(log: list[Decision]) -> tuple[list[Decision], list[Decision], list[Decision]]:
+def as_the_product_reads(
+    log: list[ModelDecision],
+) -> tuple[list[ModelDecision], list[ModelDecision], list[ModelDecision]]:
     """(what counts, what is void, what is not sealed yet)"""
-    seal: ProductSeal[Decision] = ProductSeal(ProductHead(0, START.chain))  # type: ignore[arg-type]
-    sealed: list[Decision] = []
+    seal: ProductSeal[ModelDecision] = ProductSeal(ProductHead(0, START.chain))  # type: ignore[arg-type]
+    sealed: list[ModelDecision] = []
     for decision in log:
         checkpoint: Any = decision.checkpoint
         if checkpoint is not None:
@@ -212,8 +214,10 @@ def as_the_product_reads(log: list[Decision]) -> tuple[list[Decision], list[Deci
     return sealed, seal.take_void(), seal.unsealed
 
 
-def as_the_model_reads(log: list[Decision]) -> tuple[list[Decision], list[Decision], list[Decision]]:
-    seal: Seal[Decision] = Seal(Head(0, START.chain))
+def as_the_model_reads(
+    log: list[ModelDecision],
+) -> tuple[list[ModelDecision], list[ModelDecision], list[ModelDecision]]:
+    seal: Seal[ModelDecision] = Seal(Head(0, START.chain))
     sealed = [one for decision in log for one in take(seal, decision)]
     return sealed, seal.void, seal.run
 
@@ -221,7 +225,7 @@ def as_the_model_reads(log: list[Decision]) -> tuple[list[Decision], list[Decisi
 def test_the_product_counts_the_same_decisions() -> None:
     """Also in logs that only slots without the rules leave behind, and where decisions are lost."""
     chance, void, unsealed = Random(1), 0, 0
-    everything: list[Story | Race] = [*stories(without("read_again")), *races(without("offsets_first_and_last"))]
+    everything: list[SlotHistory | Race] = [*stories(without("read_again")), *races(without("offsets_first_and_last"))]
     for story in everything:
         list(failures([story]))
         for number in PARTITIONS:

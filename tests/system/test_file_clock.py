@@ -14,7 +14,7 @@ from epochfence.engine.file import decider as decider_module
 from epochfence.engine.file import partition as partition_module
 from epochfence.engine.file.decider import Decider
 from epochfence.log.file.database import PARTITIONS
-from epochfence.log.file.messages import Said
+from epochfence.log.file.messages import EventToAppend
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Event
@@ -62,7 +62,7 @@ class Machine:
 
     def decide(self, event: Event) -> Decision:
         self._events += 1
-        said = Said(self._events, INPUT_TOPICS.index(TOPIC_OF_EVENT[type(event)]), *encoded(event, PREFIX))
+        said = EventToAppend(self._events, INPUT_TOPICS.index(TOPIC_OF_EVENT[type(event)]), *encoded(event, PREFIX))
         (decided,) = self.decider.decide([said]).decided
         return self._decoder.decision(decided.value)
 

@@ -24,7 +24,7 @@ from epochfence.clients.handlers import ToolRun
 from epochfence.engine.file.decider import Decider
 from epochfence.log.file import messages
 from epochfence.log.file.database import LogFile
-from epochfence.log.file.messages import Decided, Messages, Taken
+from epochfence.log.file.messages import DecisionRecord, Messages, Taken
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.events import Event
 from tests.support.chaos.preloaded import compiled
@@ -191,7 +191,7 @@ def refuse_loss(path: Path, said: list[bytes], where: str) -> None:
     arrived = Messages()
     with LogFile(path) as log:
         for message in arrived.of(b"".join(said)):
-            if isinstance(message, Decided):
+            if isinstance(message, DecisionRecord):
                 rows = list(log.rows("decisions", message.partition, message.offset, message.offset + 1))
                 assert rows == [message[1:]], where
             elif isinstance(message, Taken):

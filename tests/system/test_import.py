@@ -6,7 +6,7 @@ import pytest
 
 from epochfence.audit.archive import FileArchive
 from epochfence.audit.export import export
-from epochfence.audit.export_manifest import Asked
+from epochfence.audit.export_manifest import RequestedRange
 from epochfence.clients import Compensator, MemoryJournal, Planner, connect
 from epochfence.clients.ledgers import Ledgers
 from epochfence.errors import LogError, UsageError
@@ -93,7 +93,9 @@ def test_a_stopped_import_leaves_no_log_and_can_be_repeated(backup, tmp_path):
     assert proof_of(tmp_path / "new").counts["calls"] == 33
 
 
-@pytest.mark.parametrize("asked", [Asked(partition=1), Asked(until_ms=1 << 50), Asked(since_ms=1 << 50)])
+@pytest.mark.parametrize(
+    "asked", [RequestedRange(partition=1), RequestedRange(until_ms=1 << 50), RequestedRange(since_ms=1 << 50)]
+)
 def test_a_part_of_a_log_is_refused(backup, tmp_path, asked):
     export(FileArchive(backup[0] / "log"), tmp_path / "part", asked)
     with pytest.raises(UsageError, match="is not a whole log"):

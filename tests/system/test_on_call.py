@@ -18,7 +18,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from epochfence.clients import connect
 from epochfence.clients.call_ids import for_step
-from epochfence.console.access import TOKEN_VARIABLE, Access
+from epochfence.console.access import TOKEN_VARIABLE, AccessRules
 from epochfence.errors import UsageError
 from tests.support.logs import staged_incident as shop
 from tests.support.logs.file_log import address, end_processors, run, until
@@ -353,7 +353,7 @@ def test_the_console_only_reads(console):
 )
 def test_another_address_demands_a_long_token(host, token):
     with pytest.raises(UsageError, match=TOKEN_VARIABLE):
-        Access(host, token)
+        AccessRules(host, token)
 
 
 def test_with_a_token_each_request_needs_it_and_the_first_page_follows_the_log(folder):

@@ -9,10 +9,10 @@ import pytest
 from epochfence.simulation.policies import (
     Approach,
     CallDraw,
-    CompensationRun,
-    Execution,
     Measured,
     Shape,
+    SimulatedToolRun,
+    SimulatedUndo,
     measure,
     named,
     side_by_side,
@@ -29,8 +29,8 @@ PINNED = [
     (0, 0, 0, 1000, 0, 0, 7, 491, 6035, 48543),
 ]
 FIRST = (
-    Execution(effect_after_ms=545, answer_after_ms=44, fails=False, lost=False, duplicated=False),
-    Execution(effect_after_ms=485, answer_after_ms=27, fails=False, lost=False, duplicated=False),
+    SimulatedToolRun(effect_after_ms=545, answer_after_ms=44, fails=False, lost=False, duplicated=False),
+    SimulatedToolRun(effect_after_ms=485, answer_after_ms=27, fails=False, lost=False, duplicated=False),
 )
 
 
@@ -74,15 +74,15 @@ def test_the_described_trade_off_agrees_with_the_measurement(measured: dict[str,
 
 
 def one_call(
-    *executions: Execution, compensations: tuple[CompensationRun, ...] = (CompensationRun(100, False),)
+    *executions: SimulatedToolRun, compensations: tuple[SimulatedUndo, ...] = (SimulatedUndo(100, False),)
 ) -> CallDraw:
     return CallDraw(0, executions, compensations)
 
 
-QUICK = Execution(400, 20, False, False, False)
-LATE_ANSWER = Execution(400, 5_000, False, False, False)
-LATE_EFFECT = Execution(5_000, 20, False, False, False)
-LOST = Execution(400, 20, False, True, False)
+QUICK = SimulatedToolRun(400, 20, False, False, False)
+LATE_ANSWER = SimulatedToolRun(400, 5_000, False, False, False)
+LATE_EFFECT = SimulatedToolRun(5_000, 20, False, False, False)
+LOST = SimulatedToolRun(400, 20, False, True, False)
 
 
 def of(draw: CallDraw, approach: Approach, honours_key: bool = True) -> Measured:
@@ -124,7 +124,7 @@ def test_the_policy_wait_never_ends_after_a_lost_request() -> None:
 
 
 def test_a_compensation_that_fails_is_asked_again() -> None:
-    fails_first = (CompensationRun(100, True), CompensationRun(100, False))
+    fails_first = (SimulatedUndo(100, True), SimulatedUndo(100, False))
     done = of(one_call(LOST, compensations=fails_first), Approach.COMPENSATE)
     assert (done.compensations, done.extra_compensations, done.without_outcome) == (2, 1, 0)
     assert of(one_call(LOST, compensations=fails_first), Approach.LAST_WRITER).compensations == 2

@@ -13,7 +13,7 @@ from unittest import mock
 import pytest
 
 import epochfence
-from epochfence.earlier_names import ELSEWHERE, MOVED, RENAMED
+from epochfence.earlier_names import ELSEWHERE, MOVED, RENAMED, RENAMED_IN_PLACE
 
 RELEASES = Path(__file__).parents[1] / "support" / "releases"
 
@@ -111,6 +111,15 @@ def test_an_earlier_module_runs_with_python_m(monkeypatch, capsys) -> None:
 
 
 @pytest.mark.parametrize("earlier", RENAMED)
-def test_a_renamed_class_or_function_has_its_earlier_name_too(earlier: str) -> None:
+def test_a_renamed_value_has_its_earlier_name_too(earlier: str) -> None:
     module, _, name = earlier.rpartition(".")
-    assert getattr(import_module(f"epochfence.{module}"), name).__name__ == RENAMED[earlier]
+    today = import_module(f"epochfence.{ELSEWHERE.get(earlier, MOVED[module])}")
+    assert getattr(import_module(f"epochfence.{module}"), name) is attrgetter(RENAMED[earlier])(today)
+
+
+@pytest.mark.parametrize("name", RENAMED_IN_PLACE)
+def test_a_module_that_has_stayed_has_its_earlier_names_too(name: str) -> None:
+    module = import_module(f"epochfence.{name}")
+    for earlier, today in RENAMED_IN_PLACE[name].items():
+        assert getattr(module, earlier) is getattr(module, today)
+    assert inspect.getsource(module)

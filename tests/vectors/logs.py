@@ -7,7 +7,7 @@ from epochfence.protocol.admission import Parameters
 from epochfence.protocol.events import MAX_CALL_ID_BYTES, Event, Timeout, ToolCall
 from epochfence.protocol.ledgers import request
 from epochfence.protocol.vocabulary import RULES_VERSION, Cause, Orphans, Outcome, Policy
-from epochfence.simulation.traces import ALL, EIGHT, Trace, named
+from epochfence.simulation.traces import ALL, EIGHT, NamedTrace, named
 from epochfence.wire.codec import encode_event, frame
 from epochfence.wire.jsonl import LineError, read_event
 from epochfence.wire.routing import partition_of
@@ -41,7 +41,7 @@ def _compensation(epoch: int | None, outcome: Outcome = Outcome.OK, **more: obje
     return _dated(builders.compensation(epoch, outcome, **more))
 
 
-def of_trace(trace: Trace, rules_version: int = RULES_VERSION) -> Recorder | None:
+def of_trace(trace: NamedTrace, rules_version: int = RULES_VERSION) -> Recorder | None:
     """A trace as records of topics; None where one of its lines is no event, for then it has no bytes."""
     name = trace.name if rules_version == RULES_VERSION else f"{trace.name}.rules_{rules_version}"
     recorder = Recorder(name, trace.sentence, Parameters(rules_version=rules_version))

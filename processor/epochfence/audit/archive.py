@@ -194,7 +194,7 @@ def known_ends(archive: Archive, number: int, bounds: Bounds) -> Ends:
     return Ends(first, last)
 
 
-class Gap(NamedTuple):
+class MissingDecision(NamedTuple):
     """A decision that is missing or cannot be read. It is at `offset` or before it."""
 
     offset: int
@@ -209,26 +209,28 @@ class LastGap:
         self._expected = self._ends.first
         self._decoder = OutputDecoder(archive.lookup)
         self._frame = frame("decision")
-        self.found: Gap | None = None
+        self.found: MissingDecision | None = None
 
     def see(self, record: LogRecord) -> None:
         """Take the next record."""
         seq = self._seq(record)
         if seq is None:
-            self.found = Gap(record.offset, f"the record at offset {record.offset} is no decision")
+            self.found = MissingDecision(record.offset, f"the record at offset {record.offset} is no decision")
             self._expected = None
         elif self._expected is not None and seq != self._expected:
-            self.found = Gap(record.offset, f"offset {record.offset} has seq {seq}, where {self._expected} should be")
+            self.found = MissingDecision(
+                record.offset, f"offset {record.offset} has seq {seq}, where {self._expected} should be"
+            )
         if seq is not None:
             self._expected = seq + 1
 
     def end(self, cut_off: int | None) -> None:
         """Finish after the last record. `cut_off` is a missing seq after which nothing counts."""
         if cut_off is not None:
-            self.found = Gap(2**63, f"seq {cut_off} is missing, and nothing after it counts")
+            self.found = MissingDecision(2**63, f"seq {cut_off} is missing, and nothing after it counts")
         elif self._ends.last is not None and self._expected is not None and self._expected != self._ends.last + 1:
             words = f"the log ends with seq {self._expected - 1}, and ended with {self._ends.last} when it was exported"
-            self.found = Gap(2**63, words)
+            self.found = MissingDecision(2**63, words)
 
     def _seq(self, record: LogRecord) -> int | None:
         """The seq of a record. None if it is no decision, or its key is not its call_id."""

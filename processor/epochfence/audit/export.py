@@ -13,10 +13,10 @@ from epochfence import __version__
 from epochfence.audit.archive import Archive, decision_reader, read_to_checkpoint
 from epochfence.audit.export_files import ContainerWriter, RecordEncoder, record_schema
 from epochfence.audit.export_manifest import (
-    Asked,
     ExportedFile,
     ExportedPartition,
     Manifest,
+    RequestedRange,
     can_be_noted,
     file_path,
     head_of,
@@ -47,7 +47,7 @@ _PROGRESS_EVERY = 2_000
 def export(
     archive: Archive,
     directory: Path,
-    asked: Asked | None = None,
+    asked: RequestedRange | None = None,
     progress: Progress = lambda partition, topic, records: None,
 ) -> Manifest:
     """Write the topics, or a part of them, into a new or empty directory.
@@ -59,7 +59,7 @@ def export(
     the cluster does not answer; LogError if records are deleted during the export or the checkpoint before the range is
     damaged.
     """
-    asked = asked or Asked()
+    asked = asked or RequestedRange()
     if asked.partition is not None and asked.partition not in archive.partitions:
         raise UsageError(
             f"there is no partition {asked.partition}: there are {', '.join(map(str, archive.partitions))}"
@@ -161,7 +161,7 @@ class _Files:
 
 
 class _PartitionExport:
-    def __init__(self, archive: Archive, number: int, asked: Asked, files: _Files) -> None:
+    def __init__(self, archive: Archive, number: int, asked: RequestedRange, files: _Files) -> None:
         self._archive = archive
         self._number = number
         self._asked = asked

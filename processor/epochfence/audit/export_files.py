@@ -103,7 +103,7 @@ def _bytes(data: bytes) -> bytes:
     return write_long(len(data)) + data
 
 
-class Block(NamedTuple):
+class AvroBlock(NamedTuple):
     """A block of data. It begins at `position` in the file."""
 
     position: int
@@ -144,7 +144,7 @@ class ContainerReader:
             raise ValueError("no sync marker")
         return metadata
 
-    def blocks(self, position: int) -> Iterator[Block]:
+    def blocks(self, position: int) -> Iterator[AvroBlock]:
         """The blocks from `position` on."""
         with self._path.open("rb", buffering=_READ_AHEAD) as file:
             file.seek(position)
@@ -160,7 +160,7 @@ class ContainerReader:
                     packed = file.read(length)
                 if count < 0 or len(packed) != length or file.read(_SYNC_BYTES) != self._sync:
                     raise self._wrong(f"its block at byte {position} is cut off, or is followed by other bytes")
-                yield Block(position, count, self._unpacked(packed, position))
+                yield AvroBlock(position, count, self._unpacked(packed, position))
                 position = file.tell()
 
     def _unpacked(self, packed: bytes, position: int) -> bytes:
@@ -285,7 +285,7 @@ class RecordDecoder:
         if names != ["offset", "timestamp_ms", "key", "raw", "value_bytes", "value"]:
             raise ValueError("its schema is not that of an export")
 
-    def records(self, block: Block) -> Iterator[LogRecord]:
+    def records(self, block: AvroBlock) -> Iterator[LogRecord]:
         """The records of a block. Raises DecodeError if its bytes do not fit the schema."""
         data = block.data
         i = 0

@@ -33,7 +33,7 @@ class _Strict(BaseModel):
     model_config = ConfigDict(frozen=True, extra="forbid", strict=True)
 
 
-class Asked(_Strict):
+class RequestedRange(_Strict):
     """The requested range in the broker's time of the decisions. None is open."""
 
     partition: int | None = None
@@ -62,7 +62,7 @@ class ExportedFile(_Strict):
         return file_path(self.topic, self.partition)
 
 
-class Head(_Strict):
+class ManifestHead(_Strict):
     """The chain at a decision, in hex. Keep it also in another place."""
 
     seq: int = Field(ge=0)
@@ -73,7 +73,7 @@ class Head(_Strict):
 class StatedCheckpoint(_Strict):
     """A checkpoint (docs/protocol.md, *Checkpoint*). Offsets are of the inputs, in their order."""
 
-    head: Head
+    head: ManifestHead
     next_offsets: list[int] = Field(min_length=len(INPUT_TOPICS), max_length=len(INPUT_TOPICS))
     stream_time_ms: int
     retention_ms: int
@@ -90,7 +90,7 @@ class ExportedPartition(_Strict):
     number: int = Field(ge=0)
     begins_after: StatedCheckpoint | None
     """The checkpoint before the first decision. None if that is the first one that exists."""
-    ends_at: Head | None
+    ends_at: ManifestHead | None
     """None without a complete transaction."""
     table_seq: int | None = None
     """The lowest valid seq of the epoch table. None if there is no table, or it has no checkpoint.
@@ -112,7 +112,7 @@ class Manifest(_Strict):
     partition_count: int = Field(ge=1, le=_MAX_PARTITIONS)
     topic_ids: dict[str, str]
     """The ids of the input topics and of `decisions`."""
-    asked: Asked
+    asked: RequestedRange
     registry_schemas: dict[_RegistryId, str]
     """Id in the schema registry -> Avro schema, for all values in the range that need one."""
     partitions: list[ExportedPartition]
@@ -170,10 +170,10 @@ def can_be_noted(checkpoint: Checkpoint, facts: TopicFacts) -> bool:
     )
 
 
-def head_of(checkpoint: Checkpoint) -> Head:
+def head_of(checkpoint: Checkpoint) -> ManifestHead:
     """The chain at a checkpoint."""
     chain = checkpoint.chain
-    return Head(seq=checkpoint.seq, decisions=chain.decisions.hex(), inputs=chain.inputs.hex())
+    return ManifestHead(seq=checkpoint.seq, decisions=chain.decisions.hex(), inputs=chain.inputs.hex())
 
 
 def standing_of(checkpoint: Checkpoint) -> StatedCheckpoint:

@@ -22,7 +22,7 @@ _INNER_FIELDS: dict[type, tuple[str, ...]] = {
 }
 
 
-class Difference(NamedTuple):
+class FieldDifference(NamedTuple):
     """A field that differs, with both values as text."""
 
     field: str
@@ -30,7 +30,7 @@ class Difference(NamedTuple):
     computed: str
 
 
-def first_difference(names: Sequence[str], logged: object, computed: object) -> Difference:
+def first_difference(names: Sequence[str], logged: object, computed: object) -> FieldDifference:
     """The first field in which two values differ. In a dispatch, an input or a chain it is the inner field."""
     name = next(name for name in names if getattr(logged, name) != getattr(computed, name))
     ours = getattr(logged, name)
@@ -42,11 +42,11 @@ def first_difference(names: Sequence[str], logged: object, computed: object) -> 
     return difference(name, ours, theirs)
 
 
-def difference(name: str, logged: object, computed: object) -> Difference:
+def difference(name: str, logged: object, computed: object) -> FieldDifference:
     """The difference in one field."""
     ours = shown(name, logged)
     theirs = shown(name, computed)
-    return Difference(name, ours, f"other {theirs}" if ours == theirs else theirs)
+    return FieldDifference(name, ours, f"other {theirs}" if ours == theirs else theirs)
 
 
 def shown(name: str, value: Any) -> str:
@@ -150,7 +150,7 @@ class Finding(NamedTuple):
         return f"{self.kind} {self.topic}[{self.partition}]{at}{about}: {self.detail}"
 
 
-class Claim(NamedTuple):
+class ProofClaim(NamedTuple):
     """A claim about the log. It is true if no finding has one of these kinds."""
 
     text: str
@@ -159,27 +159,31 @@ class Claim(NamedTuple):
 
 _K = FindingKind
 CLAIMS = (
-    Claim(
+    ProofClaim(
         "each input record has exactly one decision",
         frozenset({_K.UNDECIDED_INPUT, _K.DOUBLE_DECISION, _K.MISSING_INPUT, _K.NOT_A_DECISION}),
     ),
-    Claim(
+    ProofClaim(
         "seq has no gap, nor has call_seq within a call",
         frozenset({_K.SEQ_GAP, _K.CALL_SEQ_GAP, _K.TORN_TRANSACTION}),
     ),
-    Claim(
+    ProofClaim(
         "the chain over decisions and inputs holds, recomputed from their bytes",
         frozenset({_K.DECISIONS_CHAIN, _K.INPUTS_CHAIN, _K.HEAD, _K.CHECKPOINT}),
     ),
-    Claim("the fold, run again over the inputs, repeats every decision", frozenset({_K.REFOLD})),
-    Claim("no call has two commits", frozenset({_K.SECOND_COMMIT})),
-    Claim("every answer from an epoch that was not live is rejected, with a reason", frozenset({_K.STALE_ACCEPTED})),
-    Claim(
+    ProofClaim("the fold, run again over the inputs, repeats every decision", frozenset({_K.REFOLD})),
+    ProofClaim("no call has two commits", frozenset({_K.SECOND_COMMIT})),
+    ProofClaim(
+        "every answer from an epoch that was not live is rejected, with a reason", frozenset({_K.STALE_ACCEPTED})
+    ),
+    ProofClaim(
         "every accepted answer was released by a decision committed before it",
         frozenset({_K.UNRELEASED_ACCEPTED, _K.ANSWERED_EARLY}),
     ),
-    Claim("the epoch table is what the fold makes of the decisions", frozenset({_K.TABLE})),
-    Claim("succeeded calls are taken back newest first, and none twice", frozenset({_K.UNDONE_EARLY, _K.UNDONE_TWICE})),
+    ProofClaim("the epoch table is what the fold makes of the decisions", frozenset({_K.TABLE})),
+    ProofClaim(
+        "succeeded calls are taken back newest first, and none twice", frozenset({_K.UNDONE_EARLY, _K.UNDONE_TWICE})
+    ),
 )
 """Every kind of finding makes one of them false."""
 
@@ -335,11 +339,11 @@ class Proof:
         self.partly |= other.partly
         self.undos += other.undos
 
-    def bears_out(self, claim: Claim) -> bool:
+    def bears_out(self, claim: ProofClaim) -> bool:
         """Whether the claim is true for this log."""
         return not claim.broken_by & self.findings_by_kind.keys()
 
-    def verdict_on(self, claim: Claim) -> Literal["yes", "part", "NO"]:
+    def verdict_on(self, claim: ProofClaim) -> Literal["yes", "part", "NO"]:
         """The verdict on a claim. `part` means true as far as it could be verified."""
         if not self.bears_out(claim):
             return "NO"

@@ -37,7 +37,7 @@ def has_lost_its_end(history: History, topic: str, read_to: int, at_seq: int, la
     return not any(record.key == CHECKPOINT_KEY for record in records)
 
 
-class Table:
+class TableCheck:
     """Partition `number` of the table. `at_seq` is the seq of its checkpoint, or None."""
 
     def __init__(self, archive: Archive, number: int, report: Report, on_disk: bool = False) -> None:

@@ -10,7 +10,7 @@ from enum import StrEnum
 from itertools import pairwise
 from typing import Any
 
-from epochfence.audit.archive import Archive, Gap, LastGap, believed, read_records_at, read_sealed
+from epochfence.audit.archive import Archive, LastGap, MissingDecision, believed, read_records_at, read_sealed
 from epochfence.audit.erasure import is_marked
 from epochfence.audit.render.words import released, sentence
 from epochfence.audit.stories import CLOCKS_DIFFER_MS, read_stories, stories_in
@@ -295,7 +295,7 @@ def reads_all(archive: Archive, call_id: str, within: TimeRange) -> bool:
 
 def _decisions(
     archive: Archive, number: int, keys: Container[bytes | None], within: TimeRange
-) -> tuple[list[tuple[LogRecord, Decision]], Gap | None]:
+) -> tuple[list[tuple[LogRecord, Decision]], MissingDecision | None]:
     """The decisions with these keys, and the last gap in the range."""
     history = archive.partition(number)
     topic = archive.facts.decisions_topic

@@ -53,7 +53,7 @@ from epochfence.audit.findings import (
     first_difference,
 )
 from epochfence.audit.on_disk import FoldedCalls
-from epochfence.audit.table_check import Table
+from epochfence.audit.table_check import TableCheck
 from epochfence.audit.undo_order import UndoCall, UndoCalls, early_undos, second_undos
 from epochfence.audit.unfoldable_calls import UnfoldableLedgers, Unverifiable
 from epochfence.errors import EpochfenceError, UsageError
@@ -308,7 +308,7 @@ def begin_proof(archive: Archive) -> Proof:
 _SCHEMAS_NAMED: Final = 3
 
 
-class End(NamedTuple):
+class WalkEnd(NamedTuple):
     """The end of the walk over a partition."""
 
     number: int
@@ -329,7 +329,7 @@ class End(NamedTuple):
         return ChainHead(self.number, self.seq, self.chain.decisions.hex(), self.chain.inputs.hex())
 
 
-def compare_end(end: End, extent: Extent, report: Callable[..., None]) -> None:
+def compare_end(end: WalkEnd, extent: Extent, report: Callable[..., None]) -> None:
     """Check that the log ends at the place that its export has noted."""
     noted = extent.ends_at
     if noted is None or noted == end.head:
@@ -341,7 +341,7 @@ def compare_end(end: End, extent: Extent, report: Callable[..., None]) -> None:
             return
 
 
-def end_of_table(end: End, table: Table, topic: str, proof: Proof, notes: Notes) -> None:
+def end_of_table(end: WalkEnd, table: TableCheck, topic: str, proof: Proof, notes: Notes) -> None:
     """Check that the epoch table was compared and is complete, or report why not."""
     at_seq = table.at_seq
     if at_seq is None:
@@ -366,7 +366,7 @@ def end_of_table(end: End, table: Table, topic: str, proof: Proof, notes: Notes)
         proof.partly.add(FindingKind.TABLE)
 
 
-def _without_checkpoint(end: End, table: Table, topic: str, proof: Proof, notes: Notes) -> None:
+def _without_checkpoint(end: WalkEnd, table: TableCheck, topic: str, proof: Proof, notes: Notes) -> None:
     if not table.readable:
         return  # already reported
     if end.seq:
@@ -381,7 +381,7 @@ def _without_checkpoint(end: End, table: Table, topic: str, proof: Proof, notes:
 
 
 def tell_unverified(
-    proof: Proof, end: End, topic: str, calls: Unverifiable, deleted_inputs: int, unknown_schemas: Counter[str]
+    proof: Proof, end: WalkEnd, topic: str, calls: Unverifiable, deleted_inputs: int, unknown_schemas: Counter[str]
 ) -> None:
     """Report what could not be verified, and why."""
     if end.begun_after:
@@ -537,7 +537,7 @@ class _PartitionProof:
         topic = self._facts.decisions_topic
         # Read the table first, then the end of the decisions, then that of the inputs. So each is complete in what
         # follows.
-        self._table = Table(self._archive, self._number, self._notes.table, self._on_disk)
+        self._table = TableCheck(self._archive, self._number, self._notes.table, self._on_disk)
         bounds = self._archive.partition(self._number).bounds(topic)
         history = self._archive.partition(self._number)
         topics = self._facts.input_topics
@@ -635,7 +635,7 @@ class _PartitionProof:
 
     def _end(self, extent: Extent, torn: bool, log_start: int) -> None:
         sound = self._proof.contradictions == self._contradictions_before
-        end = End(self._number, self._partition.seq, self._chain.head, self._begun_after, torn, sound, log_start)
+        end = WalkEnd(self._number, self._partition.seq, self._chain.head, self._begun_after, torn, sound, log_start)
         if end.seq:
             self._proof.heads.append(end.head)
         compare_end(end, extent, self._report)

@@ -45,7 +45,7 @@ class NewDecisions:
                 self.positions[number] = end
 
 
-class Waiting:
+class CallsNeedingAPerson:
     """The calls that need a person, as `refresh` last saw them. For the thread of its archive.
 
     Raises ClusterError if the cluster does not answer, and LogError if a record cannot be read.

@@ -196,7 +196,7 @@ class Judgement(NamedTuple):
     dispatched_epoch: int | None
 
 
-class End(NamedTuple):
+class LoggedEnd(NamedTuple):
     """The state of a call after its last decision in the log."""
 
     status: Status
@@ -231,8 +231,8 @@ class CallDifference:
     """The number of different decisions."""
     differing: list[Differing] = field(default_factory=list)
     """The first TOLD_OF_A_CALL of them."""
-    logged_end: End | None = None
-    computed_end: End | None = None
+    logged_end: LoggedEnd | None = None
+    computed_end: LoggedEnd | None = None
     """None if the call has no record."""
 
     @property
@@ -583,10 +583,10 @@ def _judgement(decision: Decision) -> Judgement:
     )
 
 
-def _end(record: CallRecord | None) -> End | None:
+def _end(record: CallRecord | None) -> LoggedEnd | None:
     if record is None:
         return None
-    return End(
+    return LoggedEnd(
         record.status,
         record.live_epoch,
         record.committed_epoch,

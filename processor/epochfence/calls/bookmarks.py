@@ -5,7 +5,7 @@ import zlib
 from dataclasses import dataclass, field
 from typing import Self
 
-from epochfence.clients.ledgers import Head
+from epochfence.clients.ledgers import LedgerHead
 
 _NUMBERS = re.compile("[0-9]{1,18}(/p?[0-9]{1,18})*")
 
@@ -21,7 +21,7 @@ class Bookmark:
     """Entries up to `seen` whose calls were told before their ends. They are told again at their ends."""
 
     @classmethod
-    def of(cls, text: str | None, head: Head) -> Self:
+    def of(cls, text: str | None, head: LedgerHead) -> Self:
         """Read a bookmark for the ledger with this head. A text that is not for this ledger has seen nothing."""
         ledger, _, numbers = str(text).partition("/")
         if ledger != _ledger_of(head) or not _NUMBERS.fullmatch(numbers):
@@ -33,12 +33,12 @@ class Bookmark:
             listed.append(min(int(number.removeprefix("p")), head.count))
         return bookmark
 
-    def text(self, head: Head) -> str:
+    def text(self, head: LedgerHead) -> str:
         """The text that is stored."""
         parts = [_ledger_of(head), self.seen, *self.untold, *(f"p{number}" for number in self.without_end)]
         return "/".join(map(str, parts))
 
 
-def _ledger_of(head: Head) -> str:
+def _ledger_of(head: LedgerHead) -> str:
     """A ledger that was forgotten counts from 0 again, and a history may be copied to another conversation."""
     return f"{zlib.crc32(head.name.encode()):08x}-{head.incarnation}"

@@ -14,7 +14,7 @@ from typing import Any, Generic, NamedTuple
 from epochfence.clients.call_run import next_until
 from epochfence.clients.call_state import CallHistory
 from epochfence.clients.connections.interface import Connection
-from epochfence.clients.ledgers import Head, Ledgers, LedgersUnavailableError
+from epochfence.clients.ledgers import LedgerHead, Ledgers, LedgersUnavailableError
 from epochfence.clients.outcomes import (
     Cancelled,
     Committed,
@@ -34,10 +34,10 @@ from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import KEEP_WHILE_OPEN_MS, CallRef, EntryType, Ledger, UndoTurn
 from epochfence.protocol.conventions.ledgers import KEEP_WHILE_UNDONE_MS as KEEP_WHILE_UNDONE_MS
 from epochfence.protocol.conventions.ledgers import as_label as as_label
+from epochfence.protocol.conventions.relations import ROLLBACK as ROLLBACK
+from epochfence.protocol.conventions.relations import TRANSACTION as TRANSACTION
+from epochfence.protocol.conventions.relations import undo_id
 from epochfence.protocol.events import ToolCall
-from epochfence.stories.relations import ROLLBACK as ROLLBACK
-from epochfence.stories.relations import TRANSACTION as TRANSACTION
-from epochfence.stories.relations import undo_id
 from epochfence.system.asyncio_compat import timeout
 from epochfence.wire.routing import partition_of
 
@@ -254,18 +254,18 @@ class CallLog:
 
     async def append(
         self, name: str, fields: Mapping[str, Any], *, expect: int | None = None, keep_ms: int = 0
-    ) -> Head | None:
+    ) -> LedgerHead | None:
         """See `Ledgers.append`."""
         if not self.has_ledgers:
             return None
         body = _as_json(fields).encode()
         return await self._answered(self._ledgers.append(name, body, expect=expect, keep_ms=keep_ms))
 
-    async def head(self, name: str, *, keep_ms: int = 0) -> Head | None:
+    async def head(self, name: str, *, keep_ms: int = 0) -> LedgerHead | None:
         """See `Ledgers.head`."""
         return await self._answered(self._ledgers.head(name, keep_ms=keep_ms)) if self.has_ledgers else None
 
-    async def close(self, name: str, *, keep_ms: int = 0) -> Head | None:
+    async def close(self, name: str, *, keep_ms: int = 0) -> LedgerHead | None:
         """See `Ledgers.close`."""
         return await self._answered(self._ledgers.close(name, keep_ms=keep_ms)) if self.has_ledgers else None
 
@@ -274,37 +274,37 @@ class CallLog:
         head = await self.head(name)
         return head is not None and head.closed
 
-    async def require_head(self, name: str, option: str) -> Head:
+    async def require_head(self, name: str, option: str) -> LedgerHead:
         """The head of a ledger that `option` cannot do without. Raises LedgersUnavailableError with this name."""
         try:
             return self._noted(await self._ledgers.head(name))
         except LedgersUnavailableError as error:
             raise LedgersUnavailableError(f"{option} cannot be used: {error}") from None
 
-    async def _answered(self, request: Awaitable[Head]) -> Head | None:
+    async def _answered(self, request: Awaitable[LedgerHead]) -> LedgerHead | None:
         with suppress(LedgersUnavailableError):
             return self._noted(await request)
         self._no_ledgers_until_s = asyncio.get_running_loop().time() + _ASK_FOR_LEDGERS_AGAIN_S
         return None
 
-    def _noted(self, head: Head) -> Head:
+    def _noted(self, head: LedgerHead) -> LedgerHead:
         self._no_ledgers_until_s = -math.inf
         self._ahead_ms = head.now_ms - self.connection.now_ms()
         self.retention_ms = head.retention_ms
         return head
 
-    async def newest_first(self, head: Head | None) -> AsyncIterator[Said]:
+    async def newest_first(self, head: LedgerHead | None) -> AsyncIterator[Said]:
         """The entries of a ledger, from the newest to the oldest."""
         if head is not None:
             async for entry in self._ledgers.newest_first(head):
                 yield Said(entry.number, entry.at_ms, read(entry.body))
 
-    async def newest(self, head: Head | None) -> Said | None:
+    async def newest(self, head: LedgerHead | None) -> Said | None:
         """The newest entry of a ledger."""
         found = [] if head is None else await self.entries(head, head.count - 1)
         return found[0] if found else None
 
-    async def entries(self, head: Head | None, after: int = 0) -> list[Said]:
+    async def entries(self, head: LedgerHead | None, after: int = 0) -> list[Said]:
         """The entries of a ledger after the number `after`, oldest first."""
         found = [] if head is None else await self._ledgers.entries(head, after)
         return [Said(entry.number, entry.at_ms, read(entry.body)) for entry in found]
@@ -319,21 +319,21 @@ class TypedLedger(Generic[EntryType]):
         self._calls = calls
         self._ledger = ledger
 
-    async def append(self, entry: EntryType, *, expect: int | None = None, keep_ms: int = 0) -> Head | None:
+    async def append(self, entry: EntryType, *, expect: int | None = None, keep_ms: int = 0) -> LedgerHead | None:
         """Add an entry. It is not accepted if the ledger is closed, or if its count is not `expect`."""
         if self._ledger.serves_open_work:
             keep_ms += self._calls.keep_for_open_work_ms
         return await self._calls.append(self._ledger.name, entry.to_fields(), expect=expect, keep_ms=keep_ms)
 
-    async def head(self, *, keep_ms: int = 0) -> Head | None:
+    async def head(self, *, keep_ms: int = 0) -> LedgerHead | None:
         """The state of the ledger. With `keep_ms`, an existing ledger is remembered that much longer."""
         return await self._calls.head(self._ledger.name, keep_ms=keep_ms)
 
-    async def require_head(self, option: str) -> Head:
+    async def require_head(self, option: str) -> LedgerHead:
         """The state of a ledger that `option` cannot do without. Raises LedgersUnavailableError with this name."""
         return await self._calls.require_head(self._ledger.name, option)
 
-    async def close(self, *, keep_ms: int = 0) -> Head | None:
+    async def close(self, *, keep_ms: int = 0) -> LedgerHead | None:
         """Refuse all later appends."""
         return await self._calls.close(self._ledger.name, keep_ms=keep_ms)
 
@@ -341,18 +341,18 @@ class TypedLedger(Generic[EntryType]):
         """Whether the ledger is known to be closed."""
         return await self._calls.is_closed(self._ledger.name)
 
-    async def entries(self, head: Head | None, after: int = 0) -> list[Numbered[EntryType]]:
+    async def entries(self, head: LedgerHead | None, after: int = 0) -> list[Numbered[EntryType]]:
         """The entries up to `head` and after the number `after`, oldest first."""
         parsed = map(self._parsed, await self._calls.entries(head, after))
         return [numbered for numbered in parsed if numbered is not None]
 
-    async def newest_first(self, head: Head | None) -> AsyncIterator[Numbered[EntryType]]:
+    async def newest_first(self, head: LedgerHead | None) -> AsyncIterator[Numbered[EntryType]]:
         """The entries from `head` back to the oldest. They are read when they are needed."""
         async for said in self._calls.newest_first(head):
             if (numbered := self._parsed(said)) is not None:
                 yield numbered
 
-    async def newest(self, head: Head | None) -> Numbered[EntryType] | None:
+    async def newest(self, head: LedgerHead | None) -> Numbered[EntryType] | None:
         """The newest entry up to `head`."""
         said = await self._calls.newest(head)
         return None if said is None else self._parsed(said)

@@ -19,7 +19,7 @@ from epochfence.calls.finishing.ledger import stored_ending
 from epochfence.calls.identity import Identity
 from epochfence.calls.steps import is_final
 from epochfence.calls.taking_back import first_entries, of_conversation
-from epochfence.clients.ledgers import Head
+from epochfence.clients.ledgers import LedgerHead
 from epochfence.clients.outcomes import (
     Cancelled,
     Committed,
@@ -88,7 +88,7 @@ class Unseen:
             self.lost_and_undone.append(lost)
 
 
-def entries_before(bookmark: str | None, head: Head) -> int:
+def entries_before(bookmark: str | None, head: LedgerHead) -> int:
     """The number of entries that a bookmark has seen."""
     return Bookmark.of(bookmark, head).seen
 
@@ -127,7 +127,7 @@ class _Reading:
     """One reading of a conversation. `old` is the history's bookmark, and `until_s` ends the waits for open calls."""
 
     def __init__(
-        self, calls: CallLog, conversation: str, head: Head, old: Bookmark, within: Container[str], until_s: float
+        self, calls: CallLog, conversation: str, head: LedgerHead, old: Bookmark, within: Container[str], until_s: float
     ) -> None:
         self._calls = calls
         self._conversation = conversation

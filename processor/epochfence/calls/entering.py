@@ -21,7 +21,7 @@ from epochfence.calls.runs import Happened, Phase, Run
 from epochfence.calls.unfinished import target_of
 from epochfence.calls.waiting import Waiting
 from epochfence.clients.handlers import NoEffect
-from epochfence.clients.ledgers import Head
+from epochfence.clients.ledgers import LedgerHead
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import (
     CallRef,
@@ -149,7 +149,7 @@ class Entering:
             target=target_digest(self._tool, request.arguments) if is_compared else None,
         )
 
-    async def _find_equal_call(self, requested: CallRequested, head: Head | None) -> None:
+    async def _find_equal_call(self, requested: CallRequested, head: LedgerHead | None) -> None:
         conversation = self._request.conversation
         if conversation is None or head is None:
             return

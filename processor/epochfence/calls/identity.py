@@ -15,8 +15,8 @@ from epochfence.clients.round_trip import CallConflictError
 from epochfence.logger import Log
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import NewestRun
+from epochfence.protocol.conventions.relations import CONVERSATION
 from epochfence.protocol.events import ToolCall
-from epochfence.stories.relations import CONVERSATION
 
 log = Log()
 

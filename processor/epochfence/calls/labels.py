@@ -3,8 +3,8 @@
 from collections.abc import Mapping
 
 from epochfence.errors import UsageError
+from epochfence.protocol.conventions.relations import CLAIMS, KEY, KEY_RUN, LINEAGE, OWN_LABELS
 from epochfence.protocol.events import MAX_LABEL_BYTES, MAX_LABEL_NAME_BYTES
-from epochfence.stories.relations import CLAIMS, KEY, KEY_RUN, LINEAGE, OWN_LABELS
 
 __all__ = ["CLAIMS", "KEY", "KEY_RUN", "LINEAGE", "MOST_OF_A_USER", "is_of_agent", "of_user", "require_fit"]
 

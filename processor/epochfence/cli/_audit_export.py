@@ -9,7 +9,7 @@ import typer
 from rich.console import Console
 
 from epochfence.audit.export import export as export_topics
-from epochfence.audit.export_manifest import Asked, Manifest
+from epochfence.audit.export_manifest import Manifest, RequestedRange
 from epochfence.audit.render.report_sections import asked_for
 from epochfence.cli import _archive
 from epochfence.cli._archive import Since, Until
@@ -50,7 +50,7 @@ def export(
     if to_offset is not None and to_offset <= (from_offset or 0):
         raise UsageError(f"the range is empty: it begins at offset {from_offset or 0}, and ends before {to_offset}")
     times = _archive.time_range(since, until)
-    asked = Asked(
+    asked = RequestedRange(
         partition=partition,
         since_ms=times.since_ms,
         until_ms=times.until_ms,

@@ -16,8 +16,8 @@ from epochfence.audit.what_if import (
     CallDifference,
     Change,
     Differing,
-    End,
     Judgement,
+    LoggedEnd,
     WhatIf,
     parse_move,
     parse_position,
@@ -219,7 +219,7 @@ def _judgement(judgement: Judgement) -> str:
     return ", ".join(told)
 
 
-def _end(end: End | None) -> str:
+def _end(end: LoggedEnd | None) -> str:
     if end is None:
         return "no record"
     committed = ""

@@ -12,8 +12,8 @@ from epochfence.audit.times import parse_duration_ms
 from epochfence.cli._archive import log_options_for_any_folder, open_cluster
 from epochfence.cli._options import BootstrapServers, Prefix
 from epochfence.cli._streams import Loss, output_loss
-from epochfence.console.access import TOKEN_VARIABLE, Access
-from epochfence.console.live import Live
+from epochfence.console.access import TOKEN_VARIABLE, AccessRules
+from epochfence.console.live import LogFollower
 from epochfence.console.pages import Pages
 from epochfence.engine.process.supervisor import StopFlag
 from epochfence.errors import UsageError, install_command
@@ -54,10 +54,10 @@ def console(
     if address is None or int(address[3]) > 65_535:
         raise UsageError(f"--listen {listen!r:.80} is no address: write it as 127.0.0.1:9470")
     host = address[1] or address[2] or "127.0.0.1"
-    access = Access(host, os.environ.get(TOKEN_VARIABLE))
+    access = AccessRules(host, os.environ.get(TOKEN_VARIABLE))
     window_ms = parse_duration_ms(last)
     open_archive = partial(open_cluster, bootstrap_servers, prefix)
-    with _listener(host, int(address[3])) as listener, Live(open_archive, window_ms) as live:
+    with _listener(host, int(address[3])) as listener, LogFollower(open_archive, window_ms) as live:
         pages = Pages(live, log_options_for_any_folder(bootstrap_servers, prefix))
         pages.first({})  # the first request then finds the templates compiled
         served = Console(pages, open_archive, access)

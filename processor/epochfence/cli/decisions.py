@@ -10,7 +10,7 @@ from epochfence.broker import find_log
 from epochfence.cli._lines import STATE_CELLS, STATE_STYLES, STATUS_STYLES, UNSETTLED_STYLE, Cell, Lines, moment, size
 from epochfence.cli._options import BootstrapServers, OnePartition, Prefix, ToolOption
 from epochfence.cli._streams import end_if_reader_left, notify
-from epochfence.clients.reading.listing import Position, list_decisions
+from epochfence.clients.reading.listing import ReaderPosition, list_decisions
 from epochfence.engine.process.supervisor import StopFlag
 from epochfence.errors import UsageError
 from epochfence.log.committed_decision import CommittedDecision
@@ -94,7 +94,7 @@ def decisions(
         raise UsageError("--after, --since and --from-now each say where to begin: give one of them")
     position = None
     if follow or after is not None:
-        position = Position(after)
+        position = ReaderPosition(after)
     settings = load_settings(bootstrap_servers=bootstrap_servers, topic_prefix=prefix)
     bootstrap = find_log(settings)
     configure_logs()
@@ -157,7 +157,7 @@ def _of_tool(found: Iterable[CommittedDecision], tool: str | None) -> Iterator[C
             yield one
 
 
-def _show(found: Iterable[CommittedDecision], as_json: bool, flush: bool, position: Position | None) -> bool:
+def _show(found: Iterable[CommittedDecision], as_json: bool, flush: bool, position: ReaderPosition | None) -> bool:
     """Print the decisions. With `flush`, each appears at once. Returns whether there was any."""
     lines = Lines()
     count = 0

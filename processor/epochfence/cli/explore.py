@@ -13,7 +13,7 @@ from epochfence.simulation.exploration_report import as_json, diagram, is_good, 
 from epochfence.simulation.explorer import Explorer
 from epochfence.simulation.independence import explore_two
 from epochfence.simulation.seal_orders import explore_seal
-from epochfence.simulation.world import WHAT_IS_PROMISED, Promise, Settings
+from epochfence.simulation.world import WHAT_IS_PROMISED, ExplorationSettings, Promise
 
 _PROMISES = "; ".join(f"{promise}: {text}" for promise, text in WHAT_IS_PROMISED.items())
 
@@ -113,14 +113,14 @@ def _settings(
     deliveries: int,
     hostile: int,
     broken: str | None,
-) -> Settings:
+) -> ExplorationSettings:
     if policy not in (Policy.COMPENSATE, Policy.REPLAY):
         raise UsageError(f"there is no policy {policy!r}: give COMPENSATE or REPLAY")
     if orphans not in (Orphans.REPORT, Orphans.COMPENSATE):
         raise UsageError(f"--orphans cannot be {orphans!r}: give REPORT or COMPENSATE")
     if broken is not None and broken not in list(Promise):
         raise UsageError(f"there is no promise {broken!r}. Promises: {', '.join(Promise)}")
-    settings = Settings(
+    settings = ExplorationSettings(
         policy=Policy(policy),
         orphans=Orphans(orphans),
         idempotent=idempotent,
@@ -136,7 +136,7 @@ def _settings(
     return settings
 
 
-def _two_calls(settings: Settings, steps: int | None, states: int, as_one_json: bool) -> None:
+def _two_calls(settings: ExplorationSettings, steps: int | None, states: int, as_one_json: bool) -> None:
     found = explore_two(settings, steps, states)
     if as_one_json:
         typer.echo(json.dumps({**asdict(found), "seconds": round(found.seconds, 3)}))

@@ -56,6 +56,6 @@ def publish(
     configure_logs()
     settings = load_settings(bootstrap_servers=bootstrap_servers, topic_prefix=prefix)
     folder = Path(os.environ.get("XDG_STATE_HOME") or Path.home() / ".local" / "state") / "epochfence" / "publish"
-    options = publisher.Options(record_format is RecordFormat.AVRO, answers, state, folder, follow=not once)
+    options = publisher.PublisherOptions(record_format is RecordFormat.AVRO, answers, state, folder, follow=not once)
     written = publisher.publish(settings, find_cluster(settings), options, StopFlag())
     typer.echo(f"published {written:,} record{'' if written == 1 else 's'}")

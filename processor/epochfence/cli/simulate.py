@@ -15,7 +15,7 @@ from epochfence.simulation.controls import WHAT_IS_WRONG, control_named
 from epochfence.simulation.policies import LEGEND, narrow, side_by_side, table
 from epochfence.simulation.simulate import TraceResult, as_json, report
 from epochfence.simulation.simulate import simulate as run_trace
-from epochfence.simulation.traces import ALL, EIGHT, TEMPLATE, Trace, from_chunks, named
+from epochfence.simulation.traces import ALL, EIGHT, TEMPLATE, NamedTrace, from_chunks, named
 from epochfence.text.input import chunks_of
 from epochfence.text.printable import printable
 
@@ -123,7 +123,7 @@ def _print_policies(seed: int, calls: int, as_one_json: bool) -> None:
 
 def _traces(
     inject: str | None, trace_file: Path | None, everything: bool, allow_undecodable: bool
-) -> tuple[Trace, ...]:
+) -> tuple[NamedTrace, ...]:
     if allow_undecodable and trace_file is None:
         raise UsageError("--allow-undecodable needs --trace-file")
     if (inject is not None) + (trace_file is not None) + everything > 1:
@@ -149,7 +149,7 @@ def _name_what_is_no_event(run: TraceResult) -> None:
         typer.echo(printable(said), err=True)
 
 
-def _read(path: Path, allow_undecodable: bool) -> Trace:
+def _read(path: Path, allow_undecodable: bool) -> NamedTrace:
     try:
         with path.open("rb") as file:
             return from_chunks(path.name, chunks_of(file), allow_undecodable=allow_undecodable)

@@ -6,7 +6,7 @@ from typing import Annotated
 
 import typer
 
-from epochfence.audit.waiting import Waiting
+from epochfence.audit.waiting import CallsNeedingAPerson
 from epochfence.cli._archive import log_options_for_any_folder, open_cluster
 from epochfence.cli._lines import Lines, to_copy
 from epochfence.cli._options import BootstrapServers, Prefix
@@ -85,7 +85,7 @@ def watch(
             lines.text(to_copy(alarm_text(story)))
         lines.flush()
 
-    waiting = Waiting(open_cluster(bootstrap_servers, prefix))
+    waiting = CallsNeedingAPerson(open_cluster(bootstrap_servers, prefix))
     alarms = Alarms(waiting, [print_line, *receivers], state, notify, all_clear=all_clear)
     if once:
         untold = alarms.tell(options, stopping)

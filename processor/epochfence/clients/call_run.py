@@ -9,7 +9,8 @@ from epochfence.clients.compensator import MissingCompensators
 from epochfence.clients.connections.interface import Connection, Watch
 from epochfence.clients.handlers import OfLoop, ToolFunction, ToolRun, records_messages, run_tool
 from epochfence.clients.outcomes import Answer, CallOutcome, Permit, Unknown
-from epochfence.clients.round_trip import again_and_again, end_tasks, new_id, question
+from epochfence.clients.retries import retry
+from epochfence.clients.round_trip import end_tasks, new_id, question
 from epochfence.errors import ClusterError, EpochfenceError
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.log.interface import TooLargeError
@@ -59,8 +60,8 @@ def next_now(watch: Watch) -> CommittedDecision | None:
     coming = watch.next()
     try:
         coming.send(None)
-    except StopIteration as found:
-        return found.value  # type: ignore[no-any-return]
+    except StopIteration as returned:
+        return returned.value  # type: ignore[no-any-return]
     coming.close()
     return None
 
@@ -102,7 +103,7 @@ class RunningTools:
             why = "stopped: its planner was closed"
         answer = result_of(permit, outcome, payload, self._source, self._connection.now_ms(), why)
         try:
-            await again_and_again(lambda: self._connection.append(answer))
+            await retry(lambda: self._connection.append(answer))
         except TooLargeError as error:
             log.warning("an answer could not be sent, so the outcome is unknown", call_id=run.call_id, why=str(error))
             await self.answer_too_large(permit)
@@ -111,7 +112,7 @@ class RunningTools:
         """Answer UNKNOWN in place of an answer that is too large. The planner cannot get the success, so it is
         undone."""
         unknown = result_of(permit, Outcome.UNKNOWN, None, self._source, self._connection.now_ms(), Why.SIZE)
-        await again_and_again(lambda: self._connection.append(unknown))
+        await retry(lambda: self._connection.append(unknown))
 
     async def close(self, grace_ms: int) -> None:
         """Wait for all tools. After `grace_ms` the others are cancelled and answered UNKNOWN.
@@ -148,29 +149,29 @@ class CallRun:
         """Open the call. Start the tool if this planner has the right to start it (see `call_state.holder`) or if it is
         idempotent. Without `function`, only `has_started` becomes true, and the caller must start the tool at once."""
         self._to_run = None if function is None else (function, call)
-        ours = {call.event_id}
+        own_event_ids = {call.event_id}
         answer = None
         try:
             answer = await self._history.ask(call, self._answer_timeout_ms)
             while isinstance(answer, Permit):
-                whose: str | None = call.event_id
+                holder_id: str | None = call.event_id
                 if not idempotent:
-                    whose = await self._right_holder(answer)
+                    holder_id = await self._right_holder(answer)
                 if isinstance(function, OfLoop) and function.is_gone:
                     answer = Unknown(call.call_id, "the event loop of the tool was closed before the tool began")
                     return answer
-                if whose is not None:
-                    is_ours = whose in ours or ABANDONED.take(whose)
+                if holder_id is not None:
+                    is_ours = holder_id in own_event_ids or ABANDONED.take(holder_id)
                     if is_ours:
                         return await self._start_unless_fenced(answer)
                     return answer
                 asked = question(call.call_id, self._source, self._connection.now_ms(), asking_id())
-                ours.add(asked.event_id)
+                own_event_ids.add(asked.event_id)
                 answer = await self._history.ask(asked, self._answer_timeout_ms)
             return answer
         finally:
             if answer is None or isinstance(answer, Unknown):
-                ABANDONED.leave(ours)
+                ABANDONED.leave(own_event_ids)
 
     async def _right_holder(self, permit: Permit) -> str | None:
         """The id of the event that has the right to start the tool under this permit, or None if no event has it
@@ -183,9 +184,9 @@ class CallRun:
 
     async def _start_unless_fenced(self, permit: Permit) -> Answer:
         """Start the tool, unless a decision that is already here has changed the call."""
-        while (found := next_now(self._history)) is not None:
-            if _moves(found.decision, permit):
-                return await self._history.standing(found)
+        while (committed := next_now(self._history)) is not None:
+            if _ends_permit(committed.decision, permit):
+                return await self._history.standing(committed)
         self._start(permit, attempt=1)
         return permit
 
@@ -225,28 +226,28 @@ class CallRun:
             until_s = permit.deadline_s
         else:
             until_s = deadline_s()
-        asked = False
+        is_fence_asked = False
         patience_s = self._answer_timeout_ms / 1000
         try:
             while True:
-                found = await next_until(self._history, until_s)
-                if found is None and asked:
+                committed = await next_until(self._history, until_s)
+                if committed is None and is_fence_asked:
                     return Unknown(permit.call_id, f"no decision within {patience_s:.0f} s after the deadline")
-                if found is None and deadline_s is not None and deadline_s() > until_s:
+                if committed is None and deadline_s is not None and deadline_s() > until_s:
                     until_s = deadline_s()
-                elif found is None:
+                elif committed is None:
                     await self._ask_for_fence(permit)
                     until_s = asyncio.get_running_loop().time() + patience_s
-                    asked = True
-                elif _moves(found.decision, permit):
-                    answer = await self._history.standing(found)
+                    is_fence_asked = True
+                elif _ends_permit(committed.decision, permit):
+                    answer = await self._history.standing(committed)
                     if not isinstance(answer, Permit):
                         return answer
                     permit = answer
                     until_s = answer.deadline_s
-                    asked = False
-                    self._run_replay(found.decision, permit)
-                elif self._is_too_large(found.decision, permit):
+                    is_fence_asked = False
+                    self._run_replay(committed.decision, permit)
+                elif self._is_too_large(committed.decision, permit):
                     await _within(patience_s, self._tools.answer_too_large(permit))
         except ClusterError as error:
             return Unknown(permit.call_id, str(error))
@@ -269,7 +270,7 @@ class CallRun:
             self._start(permit, dispatch.attempt)
 
 
-def _moves(decision: Decision, permit: Permit) -> bool:
+def _ends_permit(decision: Decision, permit: Permit) -> bool:
     """Whether the decision has changed the call, so that the permit is not valid any more."""
     if decision.status is None:
         return False

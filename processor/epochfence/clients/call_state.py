@@ -68,9 +68,9 @@ class DecisionFacts(NamedTuple):
     released: Dispatch | None
 
 
-def _facts(found: CommittedDecision) -> DecisionFacts:
-    event = found.decision.input
-    return DecisionFacts(event.event_id, found.timestamp_ms - event.timestamp_ms, found.decision.dispatch)
+def _facts(committed: CommittedDecision) -> DecisionFacts:
+    event = committed.decision.input
+    return DecisionFacts(event.event_id, committed.timestamp_ms - event.timestamp_ms, committed.decision.dispatch)
 
 
 class CallHistory:
@@ -101,17 +101,17 @@ class CallHistory:
 
     async def next(self) -> CommittedDecision:
         """Wait for the next decision about the call."""
-        found = await self._watch.next()
-        if found.decision.status is not None:
-            if self._newest is not None and self._newest.decision.incarnation != found.decision.incarnation:
+        committed = await self._watch.next()
+        if committed.decision.status is not None:
+            if self._newest is not None and self._newest.decision.incarnation != committed.decision.incarnation:
                 self._known.clear()
-            self._newest = found
-            self._note(found)
-        return found
+            self._newest = committed
+            self._remember(committed)
+        return committed
 
-    def _note(self, found: CommittedDecision) -> None:
-        if len(self._known) < _DECISIONS_MAX or found.decision.outcome is Outcome.OK:
-            self._known[found.decision.call_seq] = _without_repeated_bodies(found)
+    def _remember(self, committed: CommittedDecision) -> None:
+        if len(self._known) < _DECISIONS_MAX or committed.decision.outcome is Outcome.OK:
+            self._known[committed.decision.call_seq] = _without_repeated_bodies(committed)
 
     async def ask(self, event: Event, timeout_ms: int) -> Answer:
         """Append an event. Returns the state of the call after the decision about the event.
@@ -120,19 +120,20 @@ class CallHistory:
         """
         self._look_back_s = min(_LOOK_BACK_S, timeout_ms / 2_000)
         try:
-            found = await ask(self._connection, self, event, timeout_ms)
-            if found.decision.status is None:
-                raise _about_no_call(found.decision, event)
-            if found.decision.status is Status.INFLIGHT and found.decision.dispatch is not None:
-                return await self._permit(found, ours=True)  # the usual case reads nothing more, so it needs no timer
+            committed = await ask(self._connection, self, event, timeout_ms)
+            if committed.decision.status is None:
+                raise _about_no_call(committed.decision, event)
+            if committed.decision.status is Status.INFLIGHT and committed.decision.dispatch is not None:
+                # The usual case reads nothing more, so it needs no timer.
+                return await self._permit(committed, ours=True)
             async with timeout(timeout_ms / 1000):
-                return await self.standing(found, ours=True)
+                return await self.standing(committed, ours=True)
         except TimeoutError:
             return Unknown(event.call_id, "the event is decided, but the answer of the call could not be read in time")
         except ClusterError as error:
             return Unknown(event.call_id, str(error))
 
-    async def standing(self, found: CommittedDecision, *, ours: bool = False) -> Answer:
+    async def standing(self, committed: CommittedDecision, *, ours: bool = False) -> Answer:
         """The state of the call after this decision. `ours`: the decision answers an event of this client.
 
         Raises:
@@ -142,28 +143,28 @@ class CallHistory:
         - CallConflictError if a ToolCall differs from the call that has its id
         - ClusterError and LogError if the committed answer cannot be read
         """
-        decision = found.decision
+        decision = committed.decision
         if decision.status is None:
             raise _about_no_call(decision)
         if ours and decision.event is EventType.TOOL_CALL and decision.reason is Reason.CONFLICT:
-            said = "already exists with another tool, other arguments or another idempotency key"
-            raise CallConflictError(f"call {decision.call_id!r} {said}", await self.standing(found))
+            conflict = "already exists with another tool, other arguments or another idempotency key"
+            raise CallConflictError(f"call {decision.call_id!r} {conflict}", await self.standing(committed))
         if decision.status is Status.CANCELLED:
             return Cancelled(decision.call_id)
         if decision.status is Status.INFLIGHT:
-            return await self._permit(found, ours)
+            return await self._permit(committed, ours)
         if decision.status is Status.COMMITTED:
-            return await self._committed(found)
+            return await self._committed(committed)
         reason = await self._why_given_up()
         if decision.status is Status.COMPENSATING:
             return Compensating(decision.call_id, _incarnation(decision), decision.live_epoch, reason)
         return Escalated(decision.call_id, _incarnation(decision), decision.live_epoch, reason)
 
-    async def _permit(self, found: CommittedDecision, ours: bool) -> Permit:
+    async def _permit(self, committed: CommittedDecision, ours: bool) -> Permit:
         """The permit of the live epoch. Its deadline counts from now, because only the planner that opened the epoch
         knows its begin."""
-        decision = found.decision
-        dispatch = found.decision.dispatch
+        decision = committed.decision
+        dispatch = committed.decision.dispatch
         incarnation = _incarnation(decision)
         if dispatch is None:
             dispatch = next((first.decision.dispatch for first in await self._first_decisions(_has_dispatch)), None)
@@ -171,89 +172,93 @@ class CallHistory:
             key = dispatch.idempotency_key
             timeout_ms = dispatch.timeout_ms
         else:
-            call = await self._connection.tool_call(found.partition, incarnation)
+            call = await self._connection.tool_call(committed.partition, incarnation)
             key = call.idempotency_key or f"{call.call_id}@{incarnation}"
             timeout_ms = call.timeout_ms
         deadline_s = asyncio.get_running_loop().time() + timeout_ms / 1000
-        opened_here = ours and found.decision.dispatch is not None
+        opened_here = ours and committed.decision.dispatch is not None
         return Permit(
             decision.call_id, incarnation, decision.live_epoch, key, timeout_ms, deadline_s, new_id(), opened_here
         )
 
-    async def _committed(self, found: CommittedDecision) -> Answer:
-        decision = found.decision
+    async def _committed(self, committed: CommittedDecision) -> Answer:
+        decision = committed.decision
         call_id = decision.call_id
         incarnation = _incarnation(decision)
         epoch = decision.committed_epoch
         assert epoch is not None, "a committed call has a committed epoch"
-        closed = await self._closed_view(found)
+        closed = await self._closed_view(committed)
         if closed is not None and closed.state is State.KEPT and closed.kept_answer_seq is not None:
-            answer = await self._kept_answer(found, closed.kept_answer_seq)
+            answer = await self._kept_answer(committed, closed.kept_answer_seq)
             return KeptAnswer(call_id, incarnation, epoch, answer, seq=decision.commit_seq or 0)
         if closed is not None and closed.state is State.KEPT:
             return Kept(call_id, incarnation, decision.live_epoch, await self._why_given_up())
         if decision.committed_by is CommittedBy.COMPENSATION:
             return Compensated(call_id, incarnation, epoch, decision.unsettled, await self._why_given_up())
-        payload = await self._committed_payload(found)
+        payload = await self._committed_payload(committed)
         if decision.committed_outcome is Outcome.FAILURE:
             return Failed(call_id, incarnation, epoch, payload, decision.unsettled, seq=decision.commit_seq or 0)
         if payload is None:
             raise LogError(f"call {call_id!r}: the decision that commits its success carries no payload")
         return Committed(call_id, incarnation, epoch, payload, decision.unsettled, seq=decision.commit_seq or 0)
 
-    async def _kept_answer(self, found: CommittedDecision, seq: int) -> bytes:
+    async def _kept_answer(self, committed: CommittedDecision, seq: int) -> bytes:
         """The answer that a fence has kept. It is the evidence in the dispatch of the decision `seq`."""
-        late = (await self._connection.decision(found.partition, seq)).decision
+        late = (await self._connection.decision(committed.partition, seq)).decision
         if late.call_id != self._call_id or late.dispatch is None or late.dispatch.evidence is None:
             raise LogError(f"call {self._call_id!r} is kept, but decision {seq} does not have its answer")
         return late.dispatch.evidence
 
-    async def _closed_view(self, found: CommittedDecision) -> CallView | None:
+    async def _closed_view(self, committed: CommittedDecision) -> CallView | None:
         """The view of a committed call that includes the OK of its live epoch. None if the call cannot have one.
 
         Only that OK says whether the effect was undone or kept. Raises ClusterError, LogError or TimeoutError if it
         cannot be read: the state is then not known.
         """
-        decision = found.decision
+        decision = committed.decision
         is_own_answer = decision.committed_by is CommittedBy.RESULT and decision.committed_epoch == decision.live_epoch
         if decision.unsettled or is_own_answer:
             return None
-        view = self._view_up_to(found)
+        view = self._view_up_to(committed)
         if view.closed_by is not None:
             return view
         assert decision.commit_seq is not None, "a committed call has a commit_seq"
         if decision.committed_epoch == decision.live_epoch:
-            return self._view_up_to(found, await self._connection.decision(found.partition, decision.commit_seq))
-        earlier = await self._searched(partial(_closes_epoch, decision.live_epoch))
-        view = self._view_up_to(found)
+            return self._view_up_to(
+                committed, await self._connection.decision(committed.partition, decision.commit_seq)
+            )
+        earlier = await self._search_back(partial(_closes_epoch, decision.live_epoch))
+        view = self._view_up_to(committed)
         if view.closed_by is not None or len(earlier) >= decision.call_seq - 1:
             return view
-        return self._view_up_to(found, await self._look_up_closing(found, decision.commit_seq))
+        return self._view_up_to(committed, await self._look_up_closing(committed, decision.commit_seq))
 
-    async def _look_up_closing(self, found: CommittedDecision, commit_seq: int) -> CommittedDecision:
-        """The decision that has closed the live epoch after the commit, or `found` if there is none. This is the way
-        of a connection that cannot search, and of a search that has ended short."""
-        for seq in range(commit_seq + 1, found.decision.seq):
+    async def _look_up_closing(self, committed: CommittedDecision, commit_seq: int) -> CommittedDecision:
+        """The decision that has closed the live epoch after the commit, or `committed` if there is none.
+
+        It reads the decisions one by one: the connection cannot search, or its search has ended short.
+        """
+        for seq in range(commit_seq + 1, committed.decision.seq):
             if seq > commit_seq + _LOOKUPS_MAX:
                 raise ClusterError("the decision that says whether the effect was undone or kept was not found")
-            later = await self._connection.decision(found.partition, seq)
-            if later.decision.call_id == self._call_id and _closes_epoch(found.decision.live_epoch, later):
+            later = await self._connection.decision(committed.partition, seq)
+            if later.decision.call_id == self._call_id and _closes_epoch(committed.decision.live_epoch, later):
                 return later
-        return found
+        return committed
 
     def _view_up_to(self, last: CommittedDecision, *more: CommittedDecision) -> CallView:
         """The view after a decision, from the known decisions and these."""
-        by_seq = {found.decision.seq: found.decision for found in (*self._known.values(), *more, last)}
+        by_seq = {committed.decision.seq: committed.decision for committed in (*self._known.values(), *more, last)}
         return CallView.of(self._call_id, (by_seq[seq] for seq in sorted(by_seq) if seq <= last.decision.seq))
 
-    async def _committed_payload(self, found: CommittedDecision) -> bytes | None:
+    async def _committed_payload(self, committed: CommittedDecision) -> bytes | None:
         """The committed payload. Only the decision that commits has it. Later decisions name the `seq` of that
         decision."""
-        decision = found.decision
+        decision = committed.decision
         assert decision.commit_seq is not None, "a committed call has a commit_seq"
         if decision.seq == decision.commit_seq:
             return decision.payload
-        return (await self._connection.decision(found.partition, decision.commit_seq)).decision.payload
+        return (await self._connection.decision(committed.partition, decision.commit_seq)).decision.payload
 
     async def _why_given_up(self) -> str:
         """The reason of the first decision that released a compensation. An answer that was too large takes
@@ -261,65 +266,65 @@ class CallHistory:
         if self._with_reason:
             first = await self._first_decisions(_gives_up)
         else:
-            first = self._gapless()
-        return CallView.of(self._call_id, (found.decision for found in first)).given_up_why or "unknown"
+            first = self._known_from_first()
+        return CallView.of(self._call_id, (committed.decision for committed in first)).given_up_why or "unknown"
 
     # ---- what came before -------------------------------------------------------------------------------------------
 
     async def from_first_decision(self) -> list[DecisionFacts]:
         """The facts of all decisions about the call. The list is shorter or empty if decisions cannot be read."""
-        return [_facts(found) for found in await self._first_decisions(lambda found: False)]
+        return [_facts(committed) for committed in await self._first_decisions(lambda _: False)]
 
     async def _first_decisions(self, enough: Callable[[CommittedDecision], bool]) -> list[CommittedDecision]:
-        """Like `_searched`, but a search that fails only makes the list shorter."""
+        """The decisions about the call, from its first one. If the search fails, only the known ones are returned."""
         try:
-            return await self._searched(enough, self._look_back_s)
+            return await self._search_back(enough, self._look_back_s)
         except (EpochfenceError, TimeoutError) as error:
             why = str(error) or "it took too long"
             log.warning("a call's first decisions cannot be read", call_id=self._call_id, why=why)
-            return self._gapless()
+            return self._known_from_first()
 
-    async def _searched(
+    async def _search_back(
         self, enough: Callable[[CommittedDecision], bool], within_s: float | None = None
     ) -> list[CommittedDecision]:
         """The decisions about the call from the first one to the newest, or to the first that is `enough`.
 
         The list may end earlier if the connection cannot search. Raises TimeoutError, ClusterError and LogError.
         """
-        known = self._gapless()
+        known = self._known_from_first()
         if self._newest is None or len(known) >= self._newest.decision.call_seq or any(map(enough, known)):
             return known
         if not isinstance(self._connection, LooksBack):
             return known
         async with timeout(within_s):
             before = await self._connection.decisions_before(self._newest, enough)
-        for found in before:
-            self._note(found)
-        return self._gapless()
+        for committed in before:
+            self._remember(committed)
+        return self._known_from_first()
 
-    def _gapless(self) -> list[CommittedDecision]:
+    def _known_from_first(self) -> list[CommittedDecision]:
         return [self._known[number] for number in takewhile(self._known.__contains__, count(1))]
 
 
-def _without_repeated_bodies(found: CommittedDecision) -> CommittedDecision:
+def _without_repeated_bodies(committed: CommittedDecision) -> CommittedDecision:
     """Each dispatch repeats the arguments, and a fence may try an undo for days."""
-    dispatch = found.decision.dispatch
-    if dispatch is None or found.decision.call_seq == 1:
-        return found
-    decision = replace(found.decision, dispatch=replace(dispatch, arguments=None, evidence=None))
-    return found._replace(decision=decision)
+    dispatch = committed.decision.dispatch
+    if dispatch is None or committed.decision.call_seq == 1:
+        return committed
+    decision = replace(committed.decision, dispatch=replace(dispatch, arguments=None, evidence=None))
+    return committed._replace(decision=decision)
 
 
-def _has_dispatch(found: CommittedDecision) -> bool:
-    return found.decision.dispatch is not None
+def _has_dispatch(committed: CommittedDecision) -> bool:
+    return committed.decision.dispatch is not None
 
 
-def _gives_up(found: CommittedDecision) -> bool:
-    return found.decision.dispatch is not None and found.decision.dispatch.action is Action.COMPENSATE
+def _gives_up(committed: CommittedDecision) -> bool:
+    return committed.decision.dispatch is not None and committed.decision.dispatch.action is Action.COMPENSATE
 
 
-def _closes_epoch(epoch: int, found: CommittedDecision) -> bool:
-    decision = found.decision
+def _closes_epoch(epoch: int, committed: CommittedDecision) -> bool:
+    decision = committed.decision
     is_accepted_ok = decision.outcome is Outcome.OK and decision.verdict in (Verdict.COMMIT, Verdict.SETTLE)
     return is_accepted_ok and decision.live_epoch == epoch
 

@@ -30,7 +30,7 @@ _BYTES_OF_AN_ENTRY = 400
 
 
 @dataclass(frozen=True)
-class Entry:
+class LedgerEntry:
     """An entry. `number` counts from 1. `at_ms` is the log's timestamp of the append."""
 
     number: int
@@ -39,7 +39,7 @@ class Entry:
 
 
 @dataclass(frozen=True)
-class Head:
+class LedgerHead:
     """The state of a ledger after a request."""
 
     name: str
@@ -99,7 +99,7 @@ class Ledgers:
 
     async def append(
         self, name: str, body: bytes, *, expect: int | None = None, keep_ms: int = 0, event_id: str = ""
-    ) -> Head:
+    ) -> LedgerHead:
         """Add an entry, and create the ledger if there is none. Raises EntryTooLargeError.
 
         The entry is not accepted if the ledger is closed, or if its count is not `expect`. No ledger has the count 0.
@@ -115,17 +115,17 @@ class Ledgers:
         except TooLargeError as error:
             raise EntryTooLargeError(f"an entry of {name_in_log(name)!r} is too large: {error}") from None
 
-    async def head(self, name: str, *, keep_ms: int = 0) -> Head:
+    async def head(self, name: str, *, keep_ms: int = 0) -> LedgerHead:
         """The state of a ledger. This creates none. With `keep_ms` an existing ledger is kept longer."""
         return await self._ask(name, ledgers.HEAD, None, None, keep_ms, "")
 
-    async def close(self, name: str, *, keep_ms: int = 0) -> Head:
+    async def close(self, name: str, *, keep_ms: int = 0) -> LedgerHead:
         """Refuse all later appends, and create the ledger if there is none. A second close only keeps it longer."""
         return await self._ask(name, ledgers.CLOSE, None, None, keep_ms, "")
 
     async def _ask(
         self, name: str, action: str, body: bytes | None, expect: int | None, keep_ms: int, event_id: str
-    ) -> Head:
+    ) -> LedgerHead:
         """Send one request to a ledger, and return the ledger's state after the decision about it."""
         if type(keep_ms) is not int or not 0 <= keep_ms <= MAX_KEEP_MS:
             raise UsageError(f"keep_ms is {keep_ms!r}: it must be a whole number from 0 to {MAX_KEEP_MS:,}")
@@ -136,7 +136,7 @@ class Ledgers:
             committed = await ask(self._connection, watch, event, self._answer_timeout_ms)
         answer = _answer_in(committed, len(body or b""))
         ledger = answer.ledger
-        return Head(
+        return LedgerHead(
             name,
             ledger.incarnation,
             ledger.entries,
@@ -149,20 +149,20 @@ class Ledgers:
             ledger.newest_seq,
         )
 
-    async def entries(self, head: Head, after: int = 0) -> list[Entry]:
+    async def entries(self, head: LedgerHead, after: int = 0) -> list[LedgerEntry]:
         """The entries from the number `after + 1` to `head.count`, oldest first. Raises as `newest_first`."""
         newest_first = [entry async for entry in self._back_to(head, after, lazily=False)]
         return newest_first[::-1]
 
-    def newest_first(self, head: Head) -> AsyncIterator[Entry]:
+    def newest_first(self, head: LedgerHead) -> AsyncIterator[LedgerEntry]:
         """The entries from the number `head.count` down to 1. They are read when they are needed.
 
         Raises ClusterError if the log does not answer, and LogError if it has lost an entry.
         """
         return self._back_to(head, 0, lazily=True)
 
-    async def _back_to(self, head: Head, after: int, *, lazily: bool) -> AsyncIterator[Entry]:
-        """Yield the entries from the newest down to the number `after + 1`. Each decision names that of the entry
+    async def _back_to(self, head: LedgerHead, after: int, *, lazily: bool) -> AsyncIterator[LedgerEntry]:
+        """Yield the entries from the newest down to the number `after + 1`. Each decision names the seq of the entry
         before.
 
         Without `lazily` it reads ahead for all of them, because the caller wants all.
@@ -182,7 +182,7 @@ class Ledgers:
             yield linked.entry
             seq = linked.previous_seq
 
-    async def _look_up(self, head: Head, seq: int, more: int) -> "_LinkedEntry | None":
+    async def _look_up(self, head: LedgerHead, seq: int, more: int) -> "_LinkedEntry | None":
         """Read an entry. If earlier ones are near, try to read `more` of them into the cache too."""
         connection = self._connection
         try:
@@ -230,7 +230,7 @@ def _answer_in(committed: CommittedDecision, body_bytes: int) -> LedgerAnswer:
 class _LinkedEntry(NamedTuple):
     """An entry, and the seq of the decision with the entry before it."""
 
-    entry: Entry
+    entry: LedgerEntry
     incarnation: int | None
     previous_seq: int
 
@@ -256,7 +256,7 @@ class _KnownEntries:
         answer = ledger_answer(committed.decision)
         if answer is None or answer.body is None:
             return None
-        entry = Entry(answer.ledger.entries, answer.body, committed.decision.input.timestamp_ms)
+        entry = LedgerEntry(answer.ledger.entries, answer.body, committed.decision.input.timestamp_ms)
         linked = self._linked[place] = _LinkedEntry(entry, answer.ledger.incarnation, answer.previous_seq)
         self._bytes += len(entry.body) + _BYTES_OF_AN_ENTRY
         while self._bytes > _CACHE_BYTES:

@@ -9,8 +9,8 @@ their reasons are equal. docs/clients/planner.md has a table of the states.
 
 from dataclasses import dataclass, field
 
+from epochfence.call_view.states import State
 from epochfence.clients.token import FenceToken
-from epochfence.stories.states import State
 
 
 @dataclass(frozen=True, slots=True)

@@ -59,7 +59,7 @@ def sql_state(error: DBAPIError) -> str | None:
     return state
 
 
-class Transactions:
+class SqlTransactions:
     """Runs functions on an engine, each in its own transaction. Threads may share it.
 
     Raises UsageError for an asyncio engine, because its connections belong to one event loop.

@@ -28,7 +28,7 @@ def is_loopback(host: str) -> bool:
         return False
 
 
-class Access:
+class AccessRules:
     """The rules for a console that listens on `host`. Raises UsageError if it needs a token, or the token is weak."""
 
     def __init__(self, host: str, token: str | None) -> None:

@@ -10,7 +10,7 @@ from epochfence.audit.archive import Archive
 from epochfence.audit.overview import Group, Overview
 from epochfence.audit.report import MAX_BUCKETS, WIDTHS_MS
 from epochfence.audit.times import offset_at
-from epochfence.audit.waiting import NewDecisions, Waiting
+from epochfence.audit.waiting import CallsNeedingAPerson, NewDecisions
 from epochfence.errors import EpochfenceError
 from epochfence.logger import Log
 from epochfence.stories import State, Story
@@ -35,7 +35,7 @@ class Counts(NamedTuple):
     groups: list[Group]
 
 
-class View(NamedTuple):
+class FirstPage(NamedTuple):
     """`counts` is None until the range has been read. `trouble` says why the view may be out of date."""
 
     waiting: list[Story]
@@ -43,10 +43,10 @@ class View(NamedTuple):
     trouble: str
 
 
-class Live:
+class LogFollower:
     """Follows a log while its `with` block lasts. Each thread opens an archive of its own.
 
-    Entering returns when the calls that need a person are known. It raises the errors of `Waiting`.
+    Entering returns when the calls that need a person are known. It raises the errors of `CallsNeedingAPerson`.
     """
 
     def __init__(self, open_archive: Callable[[], Archive], window_ms: int) -> None:
@@ -59,11 +59,11 @@ class Live:
         self._has_looked = threading.Event()
         self._over = threading.Event()
         self._threads = [
-            threading.Thread(target=self._again_and_again, args=(work,), daemon=True)
+            threading.Thread(target=self._run_until_closed, args=(work,), daemon=True)
             for work in (self._follow_waiting, self._follow_counts)
         ]
 
-    def __enter__(self) -> "Live":
+    def __enter__(self) -> "LogFollower":
         self._threads[0].start()
         self._has_looked.wait()
         for error in list(self._errors.values()):
@@ -80,14 +80,14 @@ class Live:
         for thread in filter(threading.Thread.is_alive, self._threads):
             thread.join(_END_S)
 
-    def view(self) -> View:
+    def view(self) -> FirstPage:
         """The newest content."""
         errors = [str(error) or type(error).__name__ for error in list(self._errors.values())]
         if time.monotonic() - self._read_at_s > _STALE_S:
             errors.append(f"it has not answered for more than {_STALE_S:.0f} s")
-        return View(self._waiting, self._counts, f"The log cannot be read: {errors[0]}" if errors else "")
+        return FirstPage(self._waiting, self._counts, f"The log cannot be read: {errors[0]}" if errors else "")
 
-    def _again_and_again(self, work: Callable[[], None]) -> None:
+    def _run_until_closed(self, work: Callable[[], None]) -> None:
         while not self._over.is_set():
             try:
                 work()
@@ -99,7 +99,7 @@ class Live:
                 self._over.wait(5 * _LOOK_EVERY_S)
 
     def _follow_waiting(self) -> None:
-        waiting = Waiting(self._open_archive())
+        waiting = CallsNeedingAPerson(self._open_archive())
         while True:
             waiting.refresh()
             self._waiting = waiting.stories

@@ -15,7 +15,7 @@ from epochfence.audit.stories import read_conversation
 from epochfence.audit.timeline import read_timeline
 from epochfence.audit.times import ALL_TIME, TimeRange, parse_time_ms
 from epochfence.call_view.states import state_named
-from epochfence.console.live import Live
+from epochfence.console.live import LogFollower
 from epochfence.errors import EpochfenceError, UsageError
 from epochfence.stories import State, Story
 from epochfence.stories.sentences import counted, reason_of
@@ -34,7 +34,7 @@ class NotFoundError(EpochfenceError):
 class Pages:
     """The pages of one log. `log_options` go into their commands."""
 
-    def __init__(self, live: Live, log_options: str) -> None:
+    def __init__(self, live: LogFollower, log_options: str) -> None:
         self._live = live
         self._log_options = log_options
 

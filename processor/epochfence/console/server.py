@@ -14,7 +14,7 @@ from starlette.responses import HTMLResponse, PlainTextResponse, Response
 from starlette.routing import Route
 
 from epochfence.audit.archive import Archive
-from epochfence.console.access import Access
+from epochfence.console.access import AccessRules
 from epochfence.console.pages import NotFoundError, Pages, Query
 from epochfence.errors import EpochfenceError, UsageError
 
@@ -34,7 +34,7 @@ _ASKS_FOR_TOKEN = {"WWW-Authenticate": 'Basic realm="epochfence", charset="UTF-8
 class Console:
     """The web application, in `app`. Each reading thread opens an archive of its own."""
 
-    def __init__(self, pages: Pages, open_archive: Callable[[], Archive], access: Access) -> None:
+    def __init__(self, pages: Pages, open_archive: Callable[[], Archive], access: AccessRules) -> None:
         self._pages = pages
         self._open_archive = open_archive
         self._access = access

@@ -8,7 +8,7 @@ from epochfence.audit.archive import ClusterArchive, read_decisions
 from epochfence.audit.verify import prove
 from epochfence.demo.fenced import act_fenced
 from epochfence.demo.journal import SceneJournal, SceneStep
-from epochfence.demo.naive import LastWriter, NaiveCompensator, NaivePlanner, NaiveTool, Participant, Scene
+from epochfence.demo.naive import NaiveApplication, NaiveCompensator, NaivePlanner, NaiveTool, Participant, Scene
 from epochfence.demo.stage import act
 from epochfence.demo.story import IN_TIME, LATE, writes
 from epochfence.demo.verdict import Evidence
@@ -36,7 +36,7 @@ def naive_half(settings: Settings, bootstrap: str, show: Show) -> Sight:
     """Run call 7 without epochs. Every participant acts at once, and the last message wins. It needs no processor."""
     scene = _scene(settings, bootstrap, show, lambda: None)
     planner = NaivePlanner(scene)
-    with _on_stage(planner, NaiveTool(scene), NaiveCompensator(scene), LastWriter(scene)):
+    with _on_stage(planner, NaiveTool(scene), NaiveCompensator(scene), NaiveApplication(scene)):
         planner.ask(LATE)
         written = writes(scene.journal, LATE.call_id, 2)
         scene.journal.wait_until(written, "the application to write twice", _SCENE_TIMEOUT_S)

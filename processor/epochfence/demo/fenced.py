@@ -14,8 +14,8 @@ from epochfence.clients.journal.file import MemoryJournal
 from epochfence.clients.planner import Planner, Terms
 from epochfence.demo.journal import RecordPlace
 from epochfence.demo.naive import Scene
-from epochfence.demo.story import CALLS, DEADLINE_MS, IN_TIME, LATE, SLOW_ANSWER_MS, TOOL, Call, conclude, writes
-from epochfence.demo.world import Record
+from epochfence.demo.story import CALLS, DEADLINE_MS, IN_TIME, LATE, SLOW_ANSWER_MS, TOOL, DemoCall, conclude, writes
+from epochfence.demo.world import ReservationState
 from epochfence.errors import ClusterError
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.log.topics import DECISIONS
@@ -55,7 +55,7 @@ async def act_fenced(scene: Scene) -> None:
                 raise
 
 
-async def _ask(planner: Planner, call: Call) -> None:
+async def _ask(planner: Planner, call: DemoCall) -> None:
     # The seat remembers cancelled keys. So the compensator's OK is final, and a late success is only reported.
     terms = Terms(orphans=Orphans.REPORT)
     await planner.call(TOOL, call.seat, call_id=call.call_id, timeout_ms=DEADLINE_MS, terms=terms)
@@ -85,7 +85,7 @@ class _Tool:
         journal.tell(run.call_id, "tool", what, act=lambda: world.hold_seat(run.call_id, run.idempotency_key))
         if call.tool_is_slow:
             await asyncio.sleep(SLOW_ANSWER_MS / 1000)
-            while world.seen_by(run.call_id).record is not Record.RELEASED:
+            while world.seen_by(run.call_id).record is not ReservationState.RELEASED:
                 await asyncio.sleep(_LOOK_S)
         return f"{call.seat} is yours"
 

@@ -10,8 +10,8 @@ from typing import Any
 from confluent_kafka import Consumer, KafkaError, Message, Producer, TopicPartition
 
 from epochfence.demo.journal import RecordPlace, SceneJournal
-from epochfence.demo.story import CALLS, DEADLINE_MS, SLOW_ANSWER_MS, TOOL, Call, write
-from epochfence.demo.world import Record, World
+from epochfence.demo.story import CALLS, DEADLINE_MS, SLOW_ANSWER_MS, TOOL, DemoCall, write
+from epochfence.demo.world import ReservationState, World
 from epochfence.engine.kafka.consumer_errors import fetch_fault, is_end_of_partition
 from epochfence.errors import EpochfenceError
 from epochfence.log.kafka.options import open_client, reader_config, sender_config
@@ -144,7 +144,7 @@ class NaivePlanner(Participant):
         self._deadlines: dict[str, tuple[float, int]] = {}
         """call_id -> (deadline in monotonic seconds, offset of the ToolCall), for each open call."""
 
-    def ask(self, call: Call) -> None:
+    def ask(self, call: DemoCall) -> None:
         """Send the ToolCall."""
         event = ToolCall(
             event_id=_new_id(),
@@ -210,7 +210,7 @@ class NaiveTool(Participant):
     def tick(self) -> None:
         for waiting in list(self._under_way):
             due, answer = waiting
-            if time.monotonic() >= due and self.scene.world.seen_by(answer.call_id).record is Record.RELEASED:
+            if time.monotonic() >= due and self.scene.world.seen_by(answer.call_id).record is ReservationState.RELEASED:
                 self._under_way.remove(waiting)
                 what = "the late answer arrives: SUCCESS"
                 self.scene.journal.tell(answer.call_id, "tool", what, send=partial(self.send, answer))
@@ -243,16 +243,16 @@ class NaiveCompensator(Participant):
         )
 
 
-class LastWriter(Participant):
+class NaiveApplication(Participant):
     """The application, which records the last message."""
 
     topics = ("results", "compensations")
 
     def handle(self, value: Any, place: RecordPlace) -> None:
         if isinstance(value, Result):
-            record = Record.HELD
+            record = ReservationState.HELD
         else:
-            record = Record.RELEASED
+            record = ReservationState.RELEASED
         write(self.scene.journal, self.scene.world, value.call_id, record)
 
 

@@ -4,7 +4,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from epochfence.demo.journal import SceneJournal
-from epochfence.demo.world import Record, World
+from epochfence.demo.world import ReservationState, World
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.vocabulary import CommittedBy, EventType, Outcome, Verdict
 
@@ -15,7 +15,7 @@ on every machine. Nothing else in the demo is arranged."""
 TOOL = "reserve-seat"
 
 
-class Call(NamedTuple):
+class DemoCall(NamedTuple):
     """A call of the demo."""
 
     call_id: str
@@ -23,8 +23,8 @@ class Call(NamedTuple):
     tool_is_slow: bool
 
 
-IN_TIME = Call("6", "seat 11", tool_is_slow=False)
-LATE = Call("7", "seat 12", tool_is_slow=True)
+IN_TIME = DemoCall("6", "seat 11", tool_is_slow=False)
+LATE = DemoCall("7", "seat 12", tool_is_slow=True)
 CALLS = {call.call_id: call for call in (IN_TIME, LATE)}
 
 
@@ -33,12 +33,12 @@ def conclude(journal: SceneJournal, world: World, decision: Decision) -> None:
     if decision.verdict is Verdict.COMMIT:
         by_result = decision.committed_by is CommittedBy.RESULT
         held = by_result and decision.committed_outcome is Outcome.SUCCESS
-        write(journal, world, decision.call_id, Record.HELD if held else Record.RELEASED)
+        write(journal, world, decision.call_id, ReservationState.HELD if held else ReservationState.RELEASED)
     elif decision.verdict is Verdict.REJECT and decision.event is EventType.RESULT:
         journal.tell(decision.call_id, "application", "writes nothing: a rejection commits nothing")
 
 
-def write(journal: SceneJournal, world: World, call_id: str, record: Record) -> None:
+def write(journal: SceneJournal, world: World, call_id: str, record: ReservationState) -> None:
     """Write the application's record of a reservation."""
     ghost = world.seen_by(call_id)._replace(record=record).is_ghost
     what = f"writes {record}{': a ghost write' if ghost else ''}"

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from epochfence.audit.findings import CLAIMS, Proof
-from epochfence.demo.world import Record, Sight
+from epochfence.demo.world import ReservationState, Sight
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.vocabulary import CommittedBy, EventType, Outcome, Reason, Verdict
 
@@ -60,7 +60,8 @@ class Evidence:
             Check(
                 f"the world agrees: call 6 {seat(self.in_time)}/{self.in_time.record}, "
                 f"call 7 {seat(self.late)}/{self.late.record}",
-                self.in_time == Sight(True, Record.HELD) and self.late == Sight(False, Record.RELEASED),
+                self.in_time == Sight(True, ReservationState.HELD)
+                and self.late == Sight(False, ReservationState.RELEASED),
             ),
         ]
 

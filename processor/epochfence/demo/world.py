@@ -5,7 +5,7 @@ from enum import StrEnum
 from typing import NamedTuple
 
 
-class Record(StrEnum):
+class ReservationState(StrEnum):
     """The application's record of a reservation."""
 
     NOTHING = "-"
@@ -17,12 +17,12 @@ class Sight(NamedTuple):
     """The state of the seat and the record for one call."""
 
     seat_is_held: bool
-    record: Record
+    record: ReservationState
 
     @property
     def is_ghost(self) -> bool:
         """Whether the record says that a free seat is held. Then no one will ever release it."""
-        return self.record is Record.HELD and not self.seat_is_held
+        return self.record is ReservationState.HELD and not self.seat_is_held
 
 
 class World:
@@ -32,7 +32,7 @@ class World:
         self._lock = threading.Lock()
         self._held: set[str] = set()
         self._cancelled: set[str] = set()
-        self._records: dict[str, Record] = {}
+        self._records: dict[str, ReservationState] = {}
 
     def hold_seat(self, call_id: str, key: str) -> None:
         """The tool's effect. A cancelled key is refused, so the compensator's OK is final."""
@@ -46,7 +46,7 @@ class World:
             self._cancelled.add(key)
             self._held.discard(call_id)
 
-    def write_record(self, call_id: str, record: Record) -> None:
+    def write_record(self, call_id: str, record: ReservationState) -> None:
         """Write the application's record."""
         with self._lock:
             self._records[call_id] = record
@@ -54,4 +54,4 @@ class World:
     def seen_by(self, call_id: str) -> Sight:
         """The state for a call."""
         with self._lock:
-            return Sight(call_id in self._held, self._records.get(call_id, Record.NOTHING))
+            return Sight(call_id in self._held, self._records.get(call_id, ReservationState.NOTHING))

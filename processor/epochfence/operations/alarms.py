@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from epochfence.audit.waiting import Waiting
+from epochfence.audit.waiting import CallsNeedingAPerson
 from epochfence.errors import UsageError
 from epochfence.operations.receivers import NotTakenError, Receiver
 from epochfence.protocol.conventions.relations import undo_id
@@ -93,7 +93,7 @@ class Alarms:
 
     def __init__(
         self,
-        waiting: Waiting,
+        waiting: CallsNeedingAPerson,
         receivers: Sequence[Receiver],
         state_file: Path | None,
         notify: Callable[[str], None],

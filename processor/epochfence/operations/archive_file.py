@@ -22,7 +22,7 @@ from epochfence.engine.file.archiving import needs_of_open_work, safe_to_forget_
 from epochfence.engine.file.decider import steady_ms_of
 from epochfence.errors import ClusterError, UsageError
 from epochfence.log.file import archived, messages
-from epochfence.log.file.archived import Step
+from epochfence.log.file.archived import OrderResult
 from epochfence.log.file.database import FORMAT, LogFile
 from epochfence.log.file.options import ProcessorOptions
 from epochfence.log.file.paths import address_of
@@ -33,7 +33,7 @@ from epochfence.protocol.admission import UNTIL_ARCHIVED_MS, Parameters
 from epochfence.settings import Settings
 from epochfence.wire.codec import CHECKPOINT_KEY, OutputDecoder
 
-Order = Callable[[bytes, bytes], Step]
+Order = Callable[[bytes, bytes], OrderResult]
 """Has the processor carry out an order, with its word and its value."""
 
 _DROP_DECISIONS = 1_000
@@ -149,7 +149,7 @@ class FileArchiver:
     def _sweep(self, order: Order) -> None:
         for number in self._numbers:
             for topic in PACKED_TOPICS:
-                step = Step(self._log.begin(topic, number) > 0)
+                step = OrderResult(self._log.begin(topic, number) > 0)
                 while step.has_more:
                     step = order(archived.SWEEP, archived.order_text(number=number, topic=topic, start=step.result))
 
@@ -187,17 +187,17 @@ def orders_to_processor(path: Path, settings: Settings, last: Parameters | None)
         unset = {name: getattr(last, name) for name in {"retention_ms", "max_body_bytes"} - settings.model_fields_set}
         options = options._replace(parameters=options.parameters._replace(**unset))
 
-    def order(word: bytes, value: bytes) -> Step:
+    def order(word: bytes, value: bytes) -> OrderResult:
         # Each order has its own connection, because the processor sends all decisions to a connected client.
         with closing(connect_to_processor(path, options)) as connection:
             arrived = messages.Messages()
             try:
                 connection.settimeout(None if word == archived.WRITE_ANEW else _ANSWER_S)
-                connection.sendall(messages.said(messages.Said(0, archived.ORDER, word, value)))
+                connection.sendall(messages.said(messages.EventToAppend(0, archived.ORDER, word, value)))
                 while piece := connection.recv(1 << 18):
                     for message in arrived.of(piece):
                         if isinstance(message, messages.Taken):
-                            return Step(bool(message.partition), message.offset)
+                            return OrderResult(bool(message.partition), message.offset)
                         if isinstance(message, messages.Refused):
                             raise message.error
             except OSError:

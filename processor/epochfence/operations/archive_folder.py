@@ -23,7 +23,7 @@ from epochfence.audit.export_archive import (
     segment_number,
     segments_in,
 )
-from epochfence.audit.export_manifest import Asked
+from epochfence.audit.export_manifest import RequestedRange
 from epochfence.audit.verify import prove
 from epochfence.errors import LogError, UsageError
 from epochfence.log.interface import Bounds, History, LogRecord
@@ -168,7 +168,7 @@ class SegmentWriter:
         export(
             records,
             unfinished,
-            Asked(to_offset=max(ends)),
+            RequestedRange(to_offset=max(ends)),
             lambda number, topic, count: progress(f"segment {name}, partition {number}: {count:,} of {topic}"),
         )
         progress(f"segment {name}: verifying")

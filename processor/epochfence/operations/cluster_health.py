@@ -9,9 +9,9 @@ from epochfence.log.kafka.options import reader_config
 from epochfence.log.kafka.requests import ANSWER_TIMEOUT_S, ask, look_up, wait
 from epochfence.log.kafka.rights_by_role import GROUP, TOPIC, missing_rights, refuse_without, rights_of
 from epochfence.log.kafka.topic_needs import TUNING, TopicNeeds
-from epochfence.log.kafka.topic_setup import Difference, compare_topics
+from epochfence.log.kafka.topic_setup import TopicDifference, compare_topics
 from epochfence.log.topics import CALL_TOPICS, INPUT_TOPICS, Role, load_topic_specs, topic_name
-from epochfence.operations.findings import Examination, Finding, FindingKind, Severity
+from epochfence.operations.findings import Diagnosis, DiagnosisKind, Examination, Severity
 from epochfence.settings import Settings
 from epochfence.system.clock import wall_clock_ms
 
@@ -39,7 +39,7 @@ def examine_cluster(admin: AdminClient, settings: Settings, bootstrap: str, exam
     examination.facts["controller"] = None if controller is None else controller.id
     if controller is None:
         sentence = "the cluster has no controller, so no topic and no leader can change: check the controllers"
-        examination.add([Finding(Severity.CRITICAL, FindingKind.CONTROLLER, "controller", sentence)])
+        examination.add([Diagnosis(Severity.CRITICAL, DiagnosisKind.CONTROLLER, "controller", sentence)])
     ours = [topic_name(settings.topic_prefix, name) for name in load_topic_specs()]
     for topic in (*ours, *_INTERNAL):
         if topic in metadata.topics:
@@ -49,11 +49,11 @@ def examine_cluster(admin: AdminClient, settings: Settings, bootstrap: str, exam
     compared = compare_topics(admin, reader_config(settings, bootstrap), prefix, needs=TopicNeeds.of(settings))
     examination.add(_difference(difference, prefix) for difference in compared.differences if not difference.is_schema)
     examination.add(_missing_schemas([difference for difference in compared.differences if difference.is_schema]))
-    examination.add(Finding(Severity.NOTE, FindingKind.NOT_EXAMINED, "topics", note) for note in compared.notes())
+    examination.add(Diagnosis(Severity.NOTE, DiagnosisKind.NOT_EXAMINED, "topics", note) for note in compared.notes())
     examination.add(_clocks(admin, metadata, settings.topic_prefix))
 
 
-def _copies(topic: TopicMetadata, prefix: str) -> Iterator[Finding]:
+def _copies(topic: TopicMetadata, prefix: str) -> Iterator[Diagnosis]:
     name = topic.topic or ""
     spec = None
     if name.startswith(prefix):
@@ -63,16 +63,16 @@ def _copies(topic: TopicMetadata, prefix: str) -> Iterator[Finding]:
         away = sorted(set(partition.replicas) - set(partition.isrs))
         if partition.leader < 0:
             sentence = f"it has no leader, so it cannot be read or written: start broker {_named(away)}"
-            yield Finding(Severity.CRITICAL, FindingKind.PARTITION_OFFLINE, about, sentence)
+            yield Diagnosis(Severity.CRITICAL, DiagnosisKind.PARTITION_OFFLINE, about, sentence)
         elif spec is not None and len(partition.isrs) < _least(spec.min_insync_replicas.cluster, partition):
             sentence = (
                 f"{len(partition.isrs)} of {len(partition.replicas)} copies are in sync, so no record can be written "
                 f"with acks=all: start broker {_named(away)}"
             )
-            yield Finding(Severity.CRITICAL, FindingKind.TOO_FEW_IN_SYNC, about, sentence)
+            yield Diagnosis(Severity.CRITICAL, DiagnosisKind.TOO_FEW_IN_SYNC, about, sentence)
         elif away:
             sentence = f"the copies on broker {_named(away)} are not in sync: check that it runs and is not too slow"
-            yield Finding(Severity.WARNING, FindingKind.UNDER_REPLICATED, about, sentence)
+            yield Diagnosis(Severity.WARNING, DiagnosisKind.UNDER_REPLICATED, about, sentence)
 
 
 def _least(of_a_cluster: int, partition: PartitionMetadata) -> int:
@@ -85,7 +85,7 @@ def _named(brokers: list[int]) -> str:
     return ", ".join(map(str, brokers)) or "that had it"
 
 
-def _internal_topics(metadata: ClusterMetadata) -> Iterator[Finding]:
+def _internal_topics(metadata: ClusterMetadata) -> Iterator[Diagnosis]:
     """Check the copies of Kafka's own topics for offsets and transactions. With one copy, one dead broker stops every
     commit."""
     if len(metadata.brokers) < _SAFE_COPIES:
@@ -100,10 +100,10 @@ def _internal_topics(metadata: ClusterMetadata) -> Iterator[Finding]:
                 f"it has {copies} copies on {len(metadata.brokers)} brokers, and every commit needs it: give it "
                 f"{_SAFE_COPIES} with Kafka's kafka-reassign-partitions"
             )
-            yield Finding(Severity.WARNING, FindingKind.INTERNAL_TOPIC, name, sentence)
+            yield Diagnosis(Severity.WARNING, DiagnosisKind.INTERNAL_TOPIC, name, sentence)
 
 
-def _difference(difference: Difference, prefix: str) -> Finding:
+def _difference(difference: TopicDifference, prefix: str) -> Diagnosis:
     if difference.what in TUNING:
         harmless = Severity.NOTE
     else:
@@ -113,22 +113,22 @@ def _difference(difference: Difference, prefix: str) -> Finding:
     else:
         severity = harmless
     sentence = f"{difference.what} is {difference.actual}, should be {difference.expected}: {difference.remedy}"
-    return Finding(severity, FindingKind.TOPIC, difference.topic, sentence)
+    return Diagnosis(severity, DiagnosisKind.TOPIC, difference.topic, sentence)
 
 
-def _missing_schemas(missing: Sequence[Difference]) -> Iterator[Finding]:
+def _missing_schemas(missing: Sequence[TopicDifference]) -> Iterator[Diagnosis]:
     """One finding for all, because topics that another team has made lack every schema."""
     if missing:
         first = missing[0]
         more = ""
         if len(missing) > 1:
             more = f", as are {len(missing) - 1} more"
-        yield Finding(
-            Severity.WARNING, FindingKind.TOPIC, first.topic, f"{first.what} is missing{more}: {first.remedy}"
+        yield Diagnosis(
+            Severity.WARNING, DiagnosisKind.TOPIC, first.topic, f"{first.what} is missing{more}: {first.remedy}"
         )
 
 
-def _clocks(admin: AdminClient, metadata: ClusterMetadata, prefix: str) -> Iterator[Finding]:
+def _clocks(admin: AdminClient, metadata: ClusterMetadata, prefix: str) -> Iterator[Diagnosis]:
     """Check the brokers' clocks by their newest records. A clock that is ahead shows there. One that is behind does
     not, because the record may simply be old."""
     topics = [name for name in (topic_name(prefix, one) for one in INPUT_TOPICS) if name in metadata.topics]
@@ -150,7 +150,7 @@ def _clocks(admin: AdminClient, metadata: ClusterMetadata, prefix: str) -> Itera
                 f"its clock is {by_ms / 1000:.0f} s ahead of this machine's, so a result may be decided after a "
                 "timeout that came later: check NTP on both"
             )
-            yield Finding(Severity.WARNING, FindingKind.CLOCK, f"broker {broker}", sentence)
+            yield Diagnosis(Severity.WARNING, DiagnosisKind.CLOCK, f"broker {broker}", sentence)
 
 
 def input_places(partition_count: int, prefix: str) -> list[TopicPartition]:

@@ -11,7 +11,7 @@ from epochfence.log.kafka.broker_needs import VERIFICATION, broker_faults, broke
 from epochfence.log.kafka.requests import ANSWER_TIMEOUT_S, ask, failed_with
 from epochfence.log.kafka.topic_needs import TopicNeeds
 from epochfence.log.kafka.topic_setup import try_missing_topics
-from epochfence.operations.findings import Examination, Finding, FindingKind, Severity
+from epochfence.operations.findings import Diagnosis, DiagnosisKind, Examination, Severity
 from epochfence.operations.open_transactions import CannotAskError, Quota, TransactionWitness
 from epochfence.settings import Settings
 
@@ -34,13 +34,15 @@ def examine_needs(admin: AdminClient, settings: Settings, bootstrap: str, examin
     shown = broker_settings(admin)
     topics = ask(f"list the topics at {bootstrap}", lambda: admin.list_topics(timeout=ANSWER_TIMEOUT_S)).topics
     faults = list(broker_faults(shown, settings, topics))
-    examination.add(Finding(Severity.CRITICAL, FindingKind.BROKER, f"broker {f.broker}", f.sentence) for f in faults)
+    examination.add(
+        Diagnosis(Severity.CRITICAL, DiagnosisKind.BROKER, f"broker {f.broker}", f.sentence) for f in faults
+    )
     if not all(VERIFICATION in values for values in shown.values()):
         sentence = (
             f"{VERIFICATION} is not known, because the brokers do not show it to this user. It must be true, which is "
             "the default from Kafka 3.6 on"
         )
-        examination.add([Finding(Severity.NOTE, FindingKind.NOT_EXAMINED, "brokers", sentence)])
+        examination.add([Diagnosis(Severity.NOTE, DiagnosisKind.NOT_EXAMINED, "brokers", sentence)])
     examination.add(_refused_topics(admin, settings, bootstrap))
     if any(fault.stops_all for fault in faults):
         return False
@@ -52,30 +54,32 @@ def examine_needs(admin: AdminClient, settings: Settings, bootstrap: str, examin
             lacks = list(examine_requests(newest)) or list(_coordinators(admin, settings, witness))
     except CannotAskError as error:
         sentence = f"its support for transactions and its quotas could not be checked ({error})"
-        examination.add([Finding(Severity.NOTE, FindingKind.NOT_EXAMINED, "cluster", sentence)])
+        examination.add([Diagnosis(Severity.NOTE, DiagnosisKind.NOT_EXAMINED, "cluster", sentence)])
         return True
     examination.add(lacks)
     return not lacks
 
 
-def _refused_topics(admin: AdminClient, settings: Settings, bootstrap: str) -> Iterator[Finding]:
+def _refused_topics(admin: AdminClient, settings: Settings, bootstrap: str) -> Iterator[Diagnosis]:
     try:
         try_missing_topics(admin, settings.topic_prefix, bootstrap, TopicNeeds.of(settings))
     except AccessError:
         return  # another user creates the topics
     except UsageError as error:
-        yield Finding(Severity.CRITICAL, FindingKind.TOPIC, "topics", f"`epochfence topics apply` would fail: {error}")
+        yield Diagnosis(
+            Severity.CRITICAL, DiagnosisKind.TOPIC, "topics", f"`epochfence topics apply` would fail: {error}"
+        )
 
 
-def examine_requests(newest: Mapping[int, int]) -> Iterator[Finding]:
+def examine_requests(newest: Mapping[int, int]) -> Iterator[Diagnosis]:
     """Find requests that the cluster does not know. `newest` has the highest version of each one that it knows."""
     lacking = {purpose for key, (version, purpose) in _NEEDED_REQUESTS.items() if newest.get(key, -1) < version}
     for purpose in sorted(lacking):
         sentence = f"it does not offer {purpose}, so no processor can work on it: use another cluster or service tier"
-        yield Finding(Severity.CRITICAL, FindingKind.BROKER, "cluster", sentence)
+        yield Diagnosis(Severity.CRITICAL, DiagnosisKind.BROKER, "cluster", sentence)
 
 
-def _coordinators(admin: AdminClient, settings: Settings, witness: TransactionWitness) -> Iterator[Finding]:
+def _coordinators(admin: AdminClient, settings: Settings, witness: TransactionWitness) -> Iterator[Diagnosis]:
     deadline = time.monotonic() + _COORDINATOR_WITHIN_S
     while not witness.has_coordinator():
         if time.monotonic() > deadline:
@@ -88,15 +92,15 @@ def _coordinators(admin: AdminClient, settings: Settings, witness: TransactionWi
         yield _no_coordinator("groups", "__consumer_offsets", "offsets.topic")
 
 
-def _no_coordinator(of: str, topic: str, stem: str) -> Finding:
+def _no_coordinator(of: str, topic: str, stem: str) -> Diagnosis:
     sentence = (
         f"the cluster has no coordinator for {of}, so no processor can start: check that its brokers run, and that "
         f"there are at least as many as {stem}.replication.factor"
     )
-    return Finding(Severity.CRITICAL, FindingKind.INTERNAL_TOPIC, topic, sentence)
+    return Diagnosis(Severity.CRITICAL, DiagnosisKind.INTERNAL_TOPIC, topic, sentence)
 
 
-def examine_quotas(quotas: list[Quota], client_id: str) -> Iterator[Finding]:
+def examine_quotas(quotas: list[Quota], client_id: str) -> Iterator[Diagnosis]:
     """Name the quotas that may apply to a processor. Its user is not known here."""
     ours = [
         quota for quota in quotas if "ip" not in quota.entity and quota.entity.get("client-id") in (None, client_id)
@@ -105,4 +109,4 @@ def examine_quotas(quotas: list[Quota], client_id: str) -> Iterator[Finding]:
         about = ", ".join(f"{kind} {name}" if name else f"every {kind}" for kind, name in quota.entity.items())
         limits = ", ".join(f"{name} is {value:,.0f}" for name, value in sorted(quota.limits.items()))
         sentence = f"{limits}. If this quota applies to the processor, it decides no faster than the quota allows"
-        yield Finding(Severity.NOTE, FindingKind.QUOTA, about, sentence)
+        yield Diagnosis(Severity.NOTE, DiagnosisKind.QUOTA, about, sentence)

@@ -30,11 +30,11 @@ from epochfence.log.kafka.topic_facts import topic_facts
 from epochfence.log.kafka.topic_needs import TopicNeeds
 from epochfence.operations.cluster_health import call_places, examine_cluster, input_places, refuse_missing_rights
 from epochfence.operations.cluster_needs import examine_needs
-from epochfence.operations.findings import Examination, Finding, FindingKind, Severity
+from epochfence.operations.findings import Diagnosis, DiagnosisKind, Examination, Severity
 from epochfence.operations.open_transactions import examine_held_back, examine_transactions, open_transactions
 from epochfence.operations.processors_group import (
+    InputPlace,
     Offsets,
-    Place,
     describe_group,
     examine_deleted,
     examine_lag,
@@ -78,7 +78,7 @@ def examine(settings: Settings, bootstrap: str, *, whole_file: bool = False) -> 
     except UsageError:  # missing or unequal topics are already a finding, and prevent the rest
         if is_fit:
             sentence = "its brokers show no obstacle for a processor. The other checks need the topics"
-            examination.add([Finding(Severity.NOTE, FindingKind.NOT_EXAMINED, "cluster", sentence)])
+            examination.add([Diagnosis(Severity.NOTE, DiagnosisKind.NOT_EXAMINED, "cluster", sentence)])
         return examination
     _examine_in_time(admin, settings, bootstrap, count, examination)
     return examination
@@ -123,7 +123,7 @@ def _examine_in_time(
     examination.add(examine_waiting_calls(settings, bootstrap, wall_clock_ms()))
 
 
-def _lag_json(place: Place, offsets: Offsets) -> dict[str, Any]:
+def _lag_json(place: InputPlace, offsets: Offsets) -> dict[str, Any]:
     return {
         "topic": place[0],
         "partition": place[1],
@@ -144,13 +144,13 @@ def _record_finder(admin: AdminClient, settings: Settings, bootstrap: str) -> An
 # ---- questions over HTTP ------------------------------------------------------------------------------------------
 
 
-def _registry(settings: Settings) -> Iterator[Finding]:
+def _registry(settings: Settings) -> Iterator[Diagnosis]:
     for url in filter(None, (settings.schema_registry_url or "").split(",")):
         shown = url.rpartition("@")[2].removeprefix("http://").removeprefix("https://")
         why = _why_silent(url.strip().rstrip("/") + "/schemas/types")
         if why is not None:
             sentence = f"the schema registry does not answer ({why}), and events that need it wait: start it"
-            yield Finding(Severity.CRITICAL, FindingKind.REGISTRY, shown, sentence)
+            yield Diagnosis(Severity.CRITICAL, DiagnosisKind.REGISTRY, shown, sentence)
 
 
 def _why_silent(url: str) -> str | None:
@@ -172,7 +172,7 @@ def _reason(error: OSError | ValueError) -> str:
     return str(error.reason if isinstance(error, urllib.error.URLError) else error)
 
 
-def _not_ready(settings: Settings, slots: set[str]) -> Iterator[Finding]:
+def _not_ready(settings: Settings, slots: set[str]) -> Iterator[Diagnosis]:
     """Ask the processors of this `slot` at /ready, if their address is set."""
     if "metrics_address" not in settings.model_fields_set or not settings.metrics_address:
         return
@@ -184,10 +184,10 @@ def _not_ready(settings: Settings, slots: set[str]) -> Iterator[Finding]:
         about = f"slot {settings.slot}-{worker} at {host}:{port}"
         sentence, throttled = _ready_says(f"http://{f'[{host}]' if ':' in host else host}:{port}/ready")
         if sentence is not None:
-            yield Finding(Severity.CRITICAL, FindingKind.NOT_READY, about, sentence)
+            yield Diagnosis(Severity.CRITICAL, DiagnosisKind.NOT_READY, about, sentence)
         for client in throttled:
             sentence = f"a quota throttles its {client}, so decisions come later: ask for a higher {client}_byte_rate"
-            yield Finding(Severity.WARNING, FindingKind.QUOTA, about, sentence)
+            yield Diagnosis(Severity.WARNING, DiagnosisKind.QUOTA, about, sentence)
 
 
 def _ready_says(url: str) -> tuple[str | None, list[str]]:
@@ -226,22 +226,22 @@ def _examine_file(settings: Settings, path: Path, examination: Examination, whol
         is_searched = whole or path.stat().st_size <= _SEARCHED_BYTES
         if not is_searched:
             sentence = "it is large, so it was not searched for damage: `epochfence doctor --whole-file` does that"
-            examination.add([Finding(Severity.NOTE, FindingKind.NOT_EXAMINED, str(path), sentence)])
+            examination.add([Diagnosis(Severity.NOTE, DiagnosisKind.NOT_EXAMINED, str(path), sentence)])
         damage = log.damage() if is_searched else ""
         if damage:
             sentence = f"SQLite finds damage ({damage}): restore it from a copy, or export what can be read"
-            examination.add([Finding(Severity.CRITICAL, FindingKind.FILE, str(path), sentence)])
+            examination.add([Diagnosis(Severity.CRITICAL, DiagnosisKind.FILE, str(path), sentence)])
             return
     examination.add(examine_waiting_calls(settings, address_of(path), wall_clock_ms()))
 
 
-def _place(path: Path, free_bytes: int) -> Iterator[Finding]:
+def _place(path: Path, free_bytes: int) -> Iterator[Diagnosis]:
     try:
         refuse_unfit(path)
     except UsageError as error:
-        yield Finding(Severity.CRITICAL, FindingKind.FILE, str(path), str(error))
+        yield Diagnosis(Severity.CRITICAL, DiagnosisKind.FILE, str(path), str(error))
     if free_bytes < _LITTLE_ROOM_BYTES:
         sentence = (
             f"its disk has {free_bytes >> 20:,} MiB left, and the log grows: make room, or run `epochfence archive`"
         )
-        yield Finding(Severity.WARNING, FindingKind.FILE, str(path), sentence)
+        yield Diagnosis(Severity.WARNING, DiagnosisKind.FILE, str(path), sentence)

@@ -17,7 +17,7 @@ class Severity(IntEnum):
     """Something could not be checked, is being repaired, or is good to know. No fault is known."""
 
 
-class FindingKind(StrEnum):
+class DiagnosisKind(StrEnum):
     """The kind of a fault."""
 
     MAY_STAND = "MAY_STAND"
@@ -48,11 +48,11 @@ class FindingKind(StrEnum):
     NOT_EXAMINED = "NOT_EXAMINED"
 
 
-class Finding(NamedTuple):
+class Diagnosis(NamedTuple):
     """A fault. `about` is a topic, `topic[partition]`, a slot or an address."""
 
     severity: Severity
-    kind: FindingKind
+    kind: DiagnosisKind
     about: str
     sentence: str
 
@@ -76,9 +76,9 @@ class Examination:
     bootstrap: str
     facts: dict[str, Any] = field(default_factory=dict)
     """Values of the cluster, good or bad: brokers, group, lag, transactions."""
-    findings: list[Finding] = field(default_factory=list)
+    findings: list[Diagnosis] = field(default_factory=list)
 
-    def add(self, findings: Iterable[Finding]) -> None:
+    def add(self, findings: Iterable[Diagnosis]) -> None:
         """Add faults."""
         self.findings = sorted([*self.findings, *findings], key=_order)
 
@@ -93,6 +93,6 @@ class Examination:
         return {"well": self.well, "bootstrap": self.bootstrap, **self.facts, "findings": findings}
 
 
-def _order(finding: Finding) -> tuple[bool, Finding]:
-    comes_first = finding.kind is FindingKind.MAY_STAND and finding.severity is Severity.CRITICAL
+def _order(finding: Diagnosis) -> tuple[bool, Diagnosis]:
+    comes_first = finding.kind is DiagnosisKind.MAY_STAND and finding.severity is Severity.CRITICAL
     return not comes_first, finding

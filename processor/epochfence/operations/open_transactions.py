@@ -18,8 +18,8 @@ from confluent_kafka import TopicPartition
 
 from epochfence.errors import AccessError
 from epochfence.log.kafka.tokens import token_provider
-from epochfence.operations.findings import Finding, FindingKind, Severity
-from epochfence.operations.processors_group import Offsets, Place
+from epochfence.operations.findings import Diagnosis, DiagnosisKind, Severity
+from epochfence.operations.processors_group import InputPlace, Offsets
 from epochfence.settings import Settings
 from epochfence.system.clock import wall_clock_ms
 
@@ -263,8 +263,8 @@ def open_transactions(
 
 
 def examine_transactions(
-    before: list[OpenTransaction], after: list[OpenTransaction], offsets: dict[Place, Offsets]
-) -> Iterator[Finding]:
+    before: list[OpenTransaction], after: list[OpenTransaction], offsets: dict[InputPlace, Offsets]
+) -> Iterator[Diagnosis]:
     """Find transactions that were open at both looks for a long time, or that hang."""
     seen = {(one.topic, one.partition, one.producer_id, one.start_offset) for one in before if one.hanging}
     now_ms = wall_clock_ms()
@@ -274,12 +274,12 @@ def examine_transactions(
         about = f"{one.topic}[{one.partition}]"
         description = _description(one, age_s, offsets.get((one.topic, one.partition)))
         if one.hanging and identity in seen:
-            yield Finding(
-                Severity.CRITICAL, FindingKind.HANGING_TRANSACTION, about, f"{description}; {_way_out(one, age_s)}"
+            yield Diagnosis(
+                Severity.CRITICAL, DiagnosisKind.HANGING_TRANSACTION, about, f"{description}; {_way_out(one, age_s)}"
             )
         elif one.timeout_ms is None and not one.hanging and age_s > _LONG_OPEN_S:
             sentence = f"{description}; to see its owner, use a user with DESCRIBE on all transactional ids"
-            yield Finding(Severity.WARNING, FindingKind.OPEN_TRANSACTION, about, sentence)
+            yield Diagnosis(Severity.WARNING, DiagnosisKind.OPEN_TRANSACTION, about, sentence)
         elif not one.hanging and age_s > _LONG_OPEN_S:
             timeout_s = (one.timeout_ms or 0) / 1000
             late = age_s > timeout_s + _PAST_TIMEOUT_S
@@ -288,7 +288,7 @@ def examine_transactions(
             )
             sentence += "check the broker that coordinates it" if late else "check whether its process is alive"
             severity = Severity.CRITICAL if late else Severity.WARNING
-            yield Finding(severity, FindingKind.OPEN_TRANSACTION, about, sentence)
+            yield Diagnosis(severity, DiagnosisKind.OPEN_TRANSACTION, about, sentence)
 
 
 def _way_out(one: OpenTransaction, age_s: float) -> str:
@@ -330,11 +330,11 @@ def _description(one: OpenTransaction, age_s: float, offsets: Offsets | None) ->
 
 
 def examine_held_back(
-    before: dict[Place, Offsets], after: dict[Place, Offsets], apart_s: float, why_not: str
-) -> Iterator[Finding]:
+    before: dict[InputPlace, Offsets], after: dict[InputPlace, Offsets], apart_s: float, why_not: str
+) -> Iterator[Diagnosis]:
     """Find open transactions by offsets alone, if they cannot be listed."""
     sentence = f"open transactions could not be listed ({why_not}): only records that wait behind them are shown"
-    yield Finding(Severity.NOTE, FindingKind.NOT_EXAMINED, "transactions", sentence)
+    yield Diagnosis(Severity.NOTE, DiagnosisKind.NOT_EXAMINED, "transactions", sentence)
     for (topic, number), offsets in sorted(after.items()):
         if offsets.held_back and before[topic, number].stable == offsets.stable:
             sentence = (
@@ -342,4 +342,4 @@ def examine_held_back(
                 f"transaction, last stable offset {offsets.stable}, high watermark {offsets.high_watermark}; "
                 "`kafka-transactions.sh find-hanging` names the producer"
             )
-            yield Finding(Severity.WARNING, FindingKind.OPEN_TRANSACTION, f"{topic}[{number}]", sentence)
+            yield Diagnosis(Severity.WARNING, DiagnosisKind.OPEN_TRANSACTION, f"{topic}[{number}]", sentence)

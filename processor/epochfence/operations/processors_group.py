@@ -8,9 +8,9 @@ from confluent_kafka import ConsumerGroupTopicPartitions, IsolationLevel, KafkaE
 from confluent_kafka.admin import AdminClient, ConsumerGroupDescription, MemberDescription, OffsetSpec
 
 from epochfence.log.kafka.requests import ANSWER_TIMEOUT_S, failed_with, list_offsets, wait
-from epochfence.operations.findings import Finding, FindingKind, Severity
+from epochfence.operations.findings import Diagnosis, DiagnosisKind, Severity
 
-Place = tuple[str, int]
+InputPlace = tuple[str, int]
 """(topic, partition)."""
 
 _TRIES = 3
@@ -62,7 +62,7 @@ def _described(group: str, asked: "Future[ConsumerGroupDescription]") -> Consume
     return wait(f"describe the group {group}", asked, f"DESCRIBE on the group {group}")
 
 
-def offsets_of(admin: AdminClient, group: str, places: list[TopicPartition]) -> dict[Place, Offsets]:
+def offsets_of(admin: AdminClient, group: str, places: list[TopicPartition]) -> dict[InputPlace, Offsets]:
     """The offsets of each input. Raises ClusterError."""
     asked = [ConsumerGroupTopicPartitions(group, places)]
     future = admin.list_consumer_group_offsets(asked, request_timeout=ANSWER_TIMEOUT_S)[group]
@@ -86,7 +86,7 @@ def offsets_of(admin: AdminClient, group: str, places: list[TopicPartition]) -> 
 
 def _ends(
     admin: AdminClient, places: list[TopicPartition], spec: OffsetSpec, level: IsolationLevel
-) -> dict[Place, int]:
+) -> dict[InputPlace, int]:
     asked = dict.fromkeys(places, spec)
     ends = list_offsets("ask for the ends of the inputs", admin, asked, level)
     return {(place.topic, place.partition): offset for place, offset in ends.items()}
@@ -99,12 +99,12 @@ def slot_of(member: MemberDescription) -> str:
 
 def examine_members(
     group: str, description: ConsumerGroupDescription, places: list[TopicPartition]
-) -> Iterator[Finding]:
+) -> Iterator[Diagnosis]:
     """Find unknown members of the group, and partitions without a member or with several."""
     members = description.members
     if not members:
         sentence = "no processor is running, so events are not decided: start one with `epochfence run`"
-        yield Finding(Severity.CRITICAL, FindingKind.NO_PROCESSOR, group, sentence)
+        yield Diagnosis(Severity.CRITICAL, DiagnosisKind.NO_PROCESSOR, group, sentence)
         return
     for member in members:
         if not member.group_instance_id:
@@ -112,9 +112,9 @@ def examine_members(
                 f"{slot_of(member)} at {member.host} is in the processors' group, but is not `epochfence run`: end it, "
                 "or give it another group.id"
             )
-            yield Finding(Severity.CRITICAL, FindingKind.STRANGER, group, sentence)
+            yield Diagnosis(Severity.CRITICAL, DiagnosisKind.STRANGER, group, sentence)
     owners: dict[int, set[str]] = {}
-    owned: set[Place] = set()
+    owned: set[InputPlace] = set()
     for member in members:
         for place in member.assignment.topic_partitions:
             owners.setdefault(place.partition, set()).add(slot_of(member))
@@ -123,7 +123,7 @@ def examine_members(
         sentence = (
             f"the partitions are being divided again ({description.state.name}): run this command again in a moment"
         )
-        yield Finding(Severity.WARNING, FindingKind.ASSIGNMENT, group, sentence)
+        yield Diagnosis(Severity.WARNING, DiagnosisKind.ASSIGNMENT, group, sentence)
         return
     for number, slots in sorted(owners.items()):
         if len(slots) > 1:
@@ -131,14 +131,14 @@ def examine_members(
                 f"its four inputs are divided between {', '.join(sorted(slots))}, but one processor must read all "
                 "four: one of these is another program in the group, so end it"
             )
-            yield Finding(Severity.CRITICAL, FindingKind.ASSIGNMENT, f"partition {number}", sentence)
+            yield Diagnosis(Severity.CRITICAL, DiagnosisKind.ASSIGNMENT, f"partition {number}", sentence)
     for place in places:
         if (place.topic, place.partition) not in owned:
             sentence = "no processor has it, so it is not decided: restart the processors"
-            yield Finding(Severity.CRITICAL, FindingKind.ASSIGNMENT, f"{place.topic}[{place.partition}]", sentence)
+            yield Diagnosis(Severity.CRITICAL, DiagnosisKind.ASSIGNMENT, f"{place.topic}[{place.partition}]", sentence)
 
 
-def examine_deleted(inputs: Mapping[Place, Offsets]) -> Iterator[Finding]:
+def examine_deleted(inputs: Mapping[InputPlace, Offsets]) -> Iterator[Diagnosis]:
     """Find inputs that were deleted before their decision."""
     for (topic, number), offsets in sorted(inputs.items()):
         if offsets.committed is not None and offsets.earliest > offsets.committed:
@@ -146,15 +146,15 @@ def examine_deleted(inputs: Mapping[Place, Offsets]) -> Iterator[Finding]:
                 f"the records from offset {offsets.committed} to {offsets.earliest - 1} were deleted before their "
                 "decision, so the processor does not start: `epochfence repair` shows the way out"
             )
-            yield Finding(Severity.CRITICAL, FindingKind.INPUT_DELETED, f"{topic}[{number}]", sentence)
+            yield Diagnosis(Severity.CRITICAL, DiagnosisKind.INPUT_DELETED, f"{topic}[{number}]", sentence)
 
 
 def examine_lag(
-    before: Mapping[Place, Offsets],
-    after: Mapping[Place, Offsets],
+    before: Mapping[InputPlace, Offsets],
+    after: Mapping[InputPlace, Offsets],
     apart_s: float,
     has_record: Callable[[str, int, int, int], bool],
-) -> Iterator[Finding]:
+) -> Iterator[Diagnosis]:
     """Find partitions that do not move although records wait.
 
     `has_record(topic, partition, start, end)` says whether a committed record is there. Control records and aborted
@@ -174,7 +174,7 @@ def examine_lag(
                 f"no event was decided for {apart_s:.0f} s although records wait ({waiting}): the processor's /ready "
                 "and log show whether it is starting, halted, or waits for a schema or a quota"
             )
-            yield Finding(Severity.CRITICAL, FindingKind.STANDSTILL, f"partition {number}", sentence)
+            yield Diagnosis(Severity.CRITICAL, DiagnosisKind.STANDSTILL, f"partition {number}", sentence)
 
 
 def _is_there(topic: str, number: int, offsets: Offsets, has_record: Callable[[str, int, int, int], bool]) -> bool:

@@ -47,7 +47,7 @@ from epochfence.system.clock import wall_clock_ms
 from epochfence.wire.codec import CHECKPOINT_KEY, EventDecoder, OutputDecoder, event_decoders
 
 
-class Gap(NamedTuple):
+class DeletedInputs(NamedTuple):
     """Records of an input, from `first` to `last`, that were deleted before their decision."""
 
     topic: str
@@ -60,7 +60,7 @@ class Plan:
     """The plan for a partition's repair. It is empty if the processor can start."""
 
     number: int
-    gaps: list[Gap] = field(default_factory=list)
+    gaps: list[DeletedInputs] = field(default_factory=list)
     rebuilds_table: bool = False
     refusal: str | None = None
     """The reason why a repair is not possible, and what to do."""
@@ -145,11 +145,11 @@ class RepairPlanner:
             plan.gaps = list(self._gaps(history, plan.recovered))
         return plan
 
-    def _gaps(self, history: History, recovered: Recovered) -> Iterator[Gap]:
+    def _gaps(self, history: History, recovered: Recovered) -> Iterator[DeletedInputs]:
         for topic, next_offset in zip(self._facts.input_topics, recovered.state.next_offsets, strict=True):
             earliest = history.bounds(topic).earliest
             if earliest > next_offset:
-                yield Gap(topic, next_offset, earliest - 1)
+                yield DeletedInputs(topic, next_offset, earliest - 1)
 
     def _lost_decisions(self, number: int, recovered: Recovered, group_offsets: tuple[int, ...]) -> str | None:
         """Check the group's offsets for lost decisions, because a wrong table may not show them.

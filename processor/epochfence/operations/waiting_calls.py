@@ -15,7 +15,7 @@ from epochfence.errors import EpochfenceError, LogError
 from epochfence.log.choice import options_of
 from epochfence.log.kafka.reader import Stopped
 from epochfence.log.topics import topic_name
-from epochfence.operations.findings import Finding, FindingKind, Severity
+from epochfence.operations.findings import Diagnosis, DiagnosisKind, Severity
 from epochfence.protocol.records import CallRecord
 from epochfence.settings import Settings
 from epochfence.text.printable import printable
@@ -46,7 +46,7 @@ class _Call(NamedTuple):
     """Whether its compensation was sent less than WAITING_S ago."""
 
 
-def examine_waiting_calls(settings: Settings, address: str, now_ms: int) -> Iterator[Finding]:
+def examine_waiting_calls(settings: Settings, address: str, now_ms: int) -> Iterator[Diagnosis]:
     """Find calls whose effect may still exist, and calls that have waited for their compensator for WAITING_S.
 
     Raises ClusterError.
@@ -68,10 +68,10 @@ def examine_waiting_calls(settings: Settings, address: str, now_ms: int) -> Iter
             calls += newest.values()  # only at the end, because a later record may replace an earlier one
     except Stopped:
         sentence = f"reading it took longer than {_LOOK_S:.0f} s, so not all calls were checked"
-        yield Finding(Severity.NOTE, FindingKind.NOT_EXAMINED, topic, sentence)
+        yield Diagnosis(Severity.NOTE, DiagnosisKind.NOT_EXAMINED, topic, sentence)
     except LogError as error:
         sentence = f"a record in it cannot be read ({error.__cause__ or error}), so not all calls were checked"
-        yield Finding(Severity.NOTE, FindingKind.NOT_EXAMINED, topic, sentence)
+        yield Diagnosis(Severity.NOTE, DiagnosisKind.NOT_EXAMINED, topic, sentence)
     yield from _standing(settings, address, [call for call in calls if call.may_stand], topic)
     waiting = [call for call in calls if call.waits]
     if waiting:
@@ -99,7 +99,7 @@ def _call(partition: int, record: CallRecord, now_ms: int) -> _Call:
 # ---- effects that may still stand -----------------------------------------------------------------------------------
 
 
-def _standing(settings: Settings, bootstrap: str, calls: list[_Call], topic: str) -> Iterator[Finding]:
+def _standing(settings: Settings, bootstrap: str, calls: list[_Call], topic: str) -> Iterator[Diagnosis]:
     late = [call for call in calls if call.is_late]
     report = None
     if late:
@@ -113,17 +113,17 @@ def _standing(settings: Settings, bootstrap: str, calls: list[_Call], topic: str
     tools = Counter[str | None](call.tool for call in calls)
     if all(call.is_seen_to for call in calls):
         sentence = f"{standing_effects(tools)}; all are being compensated now"
-        yield Finding(Severity.NOTE, FindingKind.MAY_STAND, topic, sentence)
+        yield Diagnosis(Severity.NOTE, DiagnosisKind.MAY_STAND, topic, sentence)
         return
     flagged = Counter[str | None](call.tool for call in calls if call.is_flagged)
-    yield Finding(
+    yield Diagnosis(
         Severity.CRITICAL,
-        FindingKind.MAY_STAND,
+        DiagnosisKind.MAY_STAND,
         topic,
         alarm(tools, flagged, _without_undo(settings, bootstrap, calls), options_of(settings, bootstrap)),
     )
     for one in () if report is None else report.not_final:
-        yield Finding(Severity.WARNING, FindingKind.NOT_FINAL, f"tool {one.tool}", was_not_final(*one))
+        yield Diagnosis(Severity.WARNING, DiagnosisKind.NOT_FINAL, f"tool {one.tool}", was_not_final(*one))
 
 
 def _without_undo(settings: Settings, bootstrap: str, calls: Iterable[_Call]) -> set[str]:
@@ -149,7 +149,7 @@ def _report(settings: Settings, bootstrap: str, calls: Iterable[_Call]) -> Repor
 # ---- calls without a compensator ------------------------------------------------------------------------------------
 
 
-def _waiting(waiting: list[_Call], topic: str, now_ms: int) -> Finding:
+def _waiting(waiting: list[_Call], topic: str, now_ms: int) -> Diagnosis:
     oldest = min(waiting, key=lambda call: call.live_since_ms)
     if len(waiting) > 1:
         many = f"{len(waiting)} calls have"
@@ -160,4 +160,4 @@ def _waiting(waiting: list[_Call], topic: str, now_ms: int) -> Finding:
         f"{printable(oldest.call_id)} of the tool {printable(oldest.tool)}, for "
         f"{(now_ms - oldest.live_since_ms) / 1000:.0f} s: check that a compensator for this tool is running"
     )
-    return Finding(Severity.WARNING, FindingKind.WAITING_CALLS, topic, sentence)
+    return Diagnosis(Severity.WARNING, DiagnosisKind.WAITING_CALLS, topic, sentence)

@@ -8,7 +8,7 @@ from epochfence.protocol.events import Compensation, Event, Result, Timeout
 from epochfence.protocol.fold import ROWS
 from epochfence.simulation.explorer import Counterexample, CounterexampleStep, Explored
 from epochfence.simulation.explorer_events import WRONG_INCARNATION
-from epochfence.simulation.world import WHAT_IS_PROMISED, Settings
+from epochfence.simulation.world import WHAT_IS_PROMISED, ExplorationSettings
 from epochfence.wire.jsonl import to_json
 
 ALWAYS = (
@@ -30,7 +30,7 @@ call_id, an answer to an unknown call or another incarnation, an ill-formed even
 wrong kind for the epoch."""
 
 
-def expected_rows(settings: Settings) -> frozenset[int]:
+def expected_rows(settings: ExplorationSettings) -> frozenset[int]:
     """The rows of the table that an exploration with these settings must reach. One that misses a row is not good."""
     rows = {row.number for row in ROWS}
     if not settings.hostile:
@@ -80,7 +80,7 @@ def report(explored: Explored) -> list[str]:
     return lines + [f"  {number}. {_line(step)}" for number, step in enumerate(found.steps, 1)]
 
 
-def _promises(settings: Settings) -> str:
+def _promises(settings: ExplorationSettings) -> str:
     if settings.hostile:
         return "kept by all but the hostile sender"
     kept = ",".join(promise for promise in settings.relied_on() if promise is not settings.broken)

@@ -19,7 +19,15 @@ from epochfence.protocol.records import CallRecord
 from epochfence.protocol.vocabulary import Action, CommittedBy, Outcome, Status
 from epochfence.simulation import explorer_events
 from epochfence.simulation.explorer_fold import NO_RECORD, Folding, FoldResult
-from epochfence.simulation.world import Asked, Executions, Outside, PendingAnswer, Settings, moves, start
+from epochfence.simulation.world import (
+    Executions,
+    ExplorationSettings,
+    Outside,
+    PendingAnswer,
+    PendingCompensation,
+    moves,
+    start,
+)
 
 NO_BOUND = 2**62
 GHOST_WRITE = "ghost write: a result was committed after a compensation had been sent"
@@ -51,7 +59,7 @@ class Counterexample:
 class Explored:
     """The result of an exploration."""
 
-    settings: Settings
+    settings: ExplorationSettings
     states: int = 0
     transitions: int = 0
     depth: int = 0
@@ -82,7 +90,7 @@ class _Edge(NamedTuple):
 class Explorer:
     """One exploration. `run` may be called once."""
 
-    def __init__(self, settings: Settings) -> None:
+    def __init__(self, settings: ExplorationSettings) -> None:
         self.settings = settings
         self.call = explorer_events.tool_call(settings)
         # A hostile sender can cause a double compensation, which the fold then names. So it is a fault only without
@@ -382,7 +390,7 @@ def _read_by(outside: Outside, dispatch: Dispatch) -> Outside:
         calls.setdefault(dispatch.epoch, Executions(dispatch.epoch, False, ()))
         return outside._replace(calls=tuple(calls[epoch] for epoch in sorted(calls)))
     asked = {asked.epoch: asked for asked in outside.compensations}
-    asked.setdefault(dispatch.epoch, Asked(dispatch.epoch, _key_number(dispatch), 0))
+    asked.setdefault(dispatch.epoch, PendingCompensation(dispatch.epoch, _key_number(dispatch), 0))
     return outside._replace(compensations=tuple(asked[epoch] for epoch in sorted(asked)))
 
 

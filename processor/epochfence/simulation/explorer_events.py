@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from epochfence.protocol.events import Compensation, Event, Result, Timeout, ToolCall
 from epochfence.protocol.records import CallRecord
 from epochfence.protocol.vocabulary import Cause, Outcome
-from epochfence.simulation.world import PendingAnswer, Settings
+from epochfence.simulation.world import ExplorationSettings, PendingAnswer
 
 CALL_ID = "7"
 HELD = b"seat 12 held"
@@ -21,7 +21,7 @@ _SPEAKERS = {
 }
 
 
-def tool_call(settings: Settings, call_id: str = CALL_ID) -> ToolCall:
+def tool_call(settings: ExplorationSettings, call_id: str = CALL_ID) -> ToolCall:
     """The call that is explored."""
     return ToolCall(
         event_id="s",
@@ -50,7 +50,7 @@ def answer_event(call: ToolCall, answer: PendingAnswer) -> Event:
     return Compensation("c", call.call_id, answer.epoch, 0, name, answer.outcome, None, "compensator", 0)
 
 
-def honest(call: ToolCall, record: CallRecord | None, settings: Settings) -> Iterator[Event]:
+def honest(call: ToolCall, record: CallRecord | None, settings: ExplorationSettings) -> Iterator[Event]:
     """The events that planner, watchdog and operators may send at any time.
 
     These are the ToolCall, which a crashed planner sends again, and Timeouts with any cause for every epoch that was

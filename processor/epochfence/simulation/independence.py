@@ -16,7 +16,7 @@ from epochfence.protocol.partition import Partition
 from epochfence.protocol.records import CallRecord
 from epochfence.simulation.explorer import NO_BOUND, Explorer, State
 from epochfence.simulation.explorer_fold import decide
-from epochfence.simulation.world import Settings
+from epochfence.simulation.world import ExplorationSettings
 
 OTHER_CALL_ID = "8"
 
@@ -36,7 +36,9 @@ class Independence:
     broken: str | None
 
 
-def explore_two(settings: Settings, max_steps: int | None = None, max_states: int = NO_BOUND) -> Independence:
+def explore_two(
+    settings: ExplorationSettings, max_steps: int | None = None, max_states: int = NO_BOUND
+) -> Independence:
     """Explore every order of the events of two calls, each within the limits of `settings`.
 
     It stops after the first depth with `max_states` or more.

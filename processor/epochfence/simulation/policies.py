@@ -69,7 +69,7 @@ class Shape:
     compensation_failure_chance: float = 0.02
 
 
-class Execution(NamedTuple):
+class SimulatedToolRun(NamedTuple):
     """One run of the tool."""
 
     effect_after_ms: int
@@ -81,7 +81,7 @@ class Execution(NamedTuple):
     duplicated: bool
 
 
-class CompensationRun(NamedTuple):
+class SimulatedUndo(NamedTuple):
     """One run of the compensator."""
 
     answer_after_ms: int
@@ -92,8 +92,8 @@ class CallDraw(NamedTuple):
     """All random values of a call."""
 
     starts_ms: int
-    executions: tuple[Execution, ...]
-    compensations: tuple[CompensationRun, ...]
+    executions: tuple[SimulatedToolRun, ...]
+    compensations: tuple[SimulatedUndo, ...]
 
 
 def workload(seed: int, calls: int, shape: Shape) -> list[CallDraw]:
@@ -109,7 +109,7 @@ def workload(seed: int, calls: int, shape: Shape) -> list[CallDraw]:
     ]
 
 
-def _execution(random: Random, shape: Shape) -> Execution:
+def _execution(random: Random, shape: Shape) -> SimulatedToolRun:
     effect_ms = _lognormal(random, shape.typical_ms, shape.spread)
     answer_ms = _lognormal(random, shape.answer_ms, shape.spread)
     tail_ms = _pareto(random, shape.tail_from_ms, shape.tail_index)
@@ -122,12 +122,12 @@ def _execution(random: Random, shape: Shape) -> Execution:
     fails, lost, duplicated = (
         random.random() < chance for chance in (shape.failure_chance, shape.lost_chance, shape.duplicate_chance)
     )
-    return Execution(effect_ms, answer_ms, fails, lost, duplicated)
+    return SimulatedToolRun(effect_ms, answer_ms, fails, lost, duplicated)
 
 
-def _compensation_run(random: Random, shape: Shape) -> CompensationRun:
+def _compensation_run(random: Random, shape: Shape) -> SimulatedUndo:
     took_ms = _lognormal(random, shape.compensation_ms, shape.spread)
-    return CompensationRun(took_ms, random.random() < shape.compensation_failure_chance)
+    return SimulatedUndo(took_ms, random.random() < shape.compensation_failure_chance)
 
 
 def _lognormal(random: Random, median_ms: int, spread: float) -> int:

@@ -24,7 +24,7 @@ OFFSETS = "offsets"
 """The group's offsets are one more partition in a transaction."""
 
 
-class FencedError(Exception):
+class ProducerFencedError(Exception):
     """Another producer has the transactional id, or the coordinator refuses for good. The process leaves."""
 
 
@@ -40,7 +40,7 @@ class WrongError(Exception):
     """A property does not hold."""
 
 
-class Checkpoint(NamedTuple):
+class ModelCheckpoint(NamedTuple):
     """`next_input`: the first one not decided. `chain` stands for the hash over the decisions."""
 
     seq: int
@@ -49,36 +49,36 @@ class Checkpoint(NamedTuple):
     continues: int
 
 
-START = Checkpoint(0, 1, 1, 0)
+START = ModelCheckpoint(0, 1, 1, 0)
 
 
-class Decision(NamedTuple):
+class ModelDecision(NamedTuple):
     """`attempt` tells two decisions of one input apart."""
 
     seq: int
     input: int
     attempt: int
-    checkpoint: Checkpoint | None = None
+    checkpoint: ModelCheckpoint | None = None
 
 
-def fold(calls: dict[int, int], decision: Decision) -> None:
+def fold(calls: dict[int, int], decision: ModelDecision) -> None:
     """The records after one more decision."""
     call = decision.input % CALLS
     calls[call] = hash((calls.get(call, 0), decision.input, decision.attempt))
 
 
-Reader = Callable[[Decision], list[Decision]]
+Reader = Callable[[ModelDecision], list[ModelDecision]]
 """Takes the next decision of a partition, and returns the run that it seals."""
 
 
-def production_reader(head: Checkpoint | None) -> Reader:
+def production_reader(head: ModelCheckpoint | None) -> Reader:
     """A reader that begins after this checkpoint, or at an unknown one."""
-    seal: Seal[Decision] = Seal(None if head is None else Head(head.seq, _as_stored(head).chain.decisions))
+    seal: Seal[ModelDecision] = Seal(None if head is None else Head(head.seq, _as_stored(head).chain.decisions))
     return lambda one: seal.take(one, one.seq, None if one.checkpoint is None else _as_stored(one.checkpoint))
 
 
 @lru_cache(maxsize=256)
-def _as_stored(checkpoint: Checkpoint) -> stored.Checkpoint:
+def _as_stored(checkpoint: ModelCheckpoint) -> stored.Checkpoint:
     """The seal reads only the chain and `continues`."""
     chain = stored.Chain(decisions=b"%d" % checkpoint.chain, inputs=b"")
     return stored.Checkpoint(checkpoint.seq, (), "", 0, 0, 0, 0, chain, b"%d" % checkpoint.continues)
@@ -89,7 +89,7 @@ class Rules(NamedTuple):
 
     seal: bool = True
     """A decision counts only if a checkpoint seals it."""
-    reader: Callable[[Checkpoint | None], Reader] = production_reader
+    reader: Callable[[ModelCheckpoint | None], Reader] = production_reader
     """Makes a reader, which applies the rules about void decisions."""
     take_over: bool = True
     """The slot takes a new producer after an abort."""
@@ -114,7 +114,7 @@ class Rules(NamedTuple):
 ALL = Rules()
 
 
-def sealed(rules: Rules, log: Sequence[Decision], head: Checkpoint | None = None) -> list[Decision]:
+def sealed(rules: Rules, log: Sequence[ModelDecision], head: ModelCheckpoint | None = None) -> list[ModelDecision]:
     """The decisions that a reader acts on. `head` is the checkpoint before them, if the reader knows it."""
     if not rules.seal:
         return list(log)
@@ -136,7 +136,7 @@ class Producer:
         self.unmarked: list[str] = []
 
 
-class Cluster:
+class ModelCluster:
     """Partitions, each a list of [producer, value, open | commit | abort], and the transaction coordinator."""
 
     def __init__(self, *, verifies: bool = True) -> None:
@@ -163,7 +163,7 @@ class Cluster:
 
     def _of(self, name: str, epoch: int) -> Producer:
         if self.producers[name].epoch != epoch:
-            raise FencedError
+            raise ProducerFencedError
         return self.producers[name]
 
     def add(self, name: str, epoch: int, partitions: list[str]) -> None:
@@ -189,7 +189,7 @@ class Cluster:
         if producer.state == "ongoing":
             self._decide(producer, how)
         elif producer.state != how:
-            raise FencedError
+            raise ProducerFencedError
         if at_once:
             self._finish(producer)
 
@@ -238,10 +238,10 @@ def rows_of(table: list[tuple[Any, Any]]) -> dict[Any, Any]:
 # ---- a worker slot -----------------------------------------------------------------------------------------------
 
 
-class State(NamedTuple):
+class CommittedState(NamedTuple):
     """The state of a partition after its last commit. `lacks`: calls whose records the table does not have."""
 
-    last: Checkpoint
+    last: ModelCheckpoint
     calls: dict[int, int]
     lacks: frozenset[int]
 
@@ -251,11 +251,11 @@ class Slot:
 
     attempts = 0
 
-    def __init__(self, cluster: Cluster, rules: Rules, name: str = "a") -> None:
+    def __init__(self, cluster: ModelCluster, rules: Rules, name: str = "a") -> None:
         self.cluster = cluster
         self.rules = rules
         self.name = name
-        self.states: dict[str, State] = {}
+        self.states: dict[str, CommittedState] = {}
         self.generation = cluster.generation
         self.epoch = cluster.take_over(name)
         self.restore()
@@ -277,9 +277,9 @@ class Slot:
             if rows_of(table) != wanted:  # complete it, in a transaction of its own
                 rows = dict.fromkeys(rows_of(table)) | wanted
                 self.cluster.logs["table" + number] += [[None, row, "commit"] for row in rows.items()]
-            self.states[number] = State(last, calls, frozenset())
+            self.states[number] = CommittedState(last, calls, frozenset())
 
-    def _refuse_a_loss(self, last: Checkpoint, next_input: int, named_seq: int) -> None:
+    def _refuse_a_loss(self, last: ModelCheckpoint, next_input: int, named_seq: int) -> None:
         if not self.rules.refuse_a_loss:
             return
         if self.rules.offsets_name_a_checkpoint:
@@ -289,9 +289,9 @@ class Slot:
         if is_lost:
             raise RefusedError("decisions were lost")
 
-    def _calls(self, log: list[Decision], rows: dict[Any, Any]) -> dict[int, int]:
+    def _calls(self, log: list[ModelDecision], rows: dict[Any, Any]) -> dict[int, int]:
         """The records from the table and the newer decisions. If the table does not count, from all decisions."""
-        stands: Checkpoint | None = rows.pop("checkpoint", None)
+        stands: ModelCheckpoint | None = rows.pop("checkpoint", None)
         believed = stands is not None
         if self.rules.compare_checkpoint:
             believed = stands is not None and stands in (START, *(decision.checkpoint for decision in log))
@@ -305,7 +305,7 @@ class Slot:
         """The records of a transaction, by partition. `counts` has the number of inputs for each partition."""
         Slot.attempts += 1
         writes: dict[str, list[Any]] = {}
-        self.next: dict[str, State] = {}
+        self.next: dict[str, CommittedState] = {}
         for number, count in zip(PARTITIONS, counts, strict=True):
             last, calls, lacks = self.states[number]
             calls = dict(calls)
@@ -313,13 +313,13 @@ class Slot:
             changed = set(lacks)
             decisions = []
             for step in range(count):
-                decision = Decision(last.seq + step + 1, last.next_input + step, Slot.attempts)
+                decision = ModelDecision(last.seq + step + 1, last.next_input + step, Slot.attempts)
                 fold(calls, decision)
                 chain = hash((chain, decision))
                 changed.add(decision.input % CALLS)
                 decisions.append(decision)
             if decisions:
-                reached = Checkpoint(last.seq + count, last.next_input + count, chain, last.chain)
+                reached = ModelCheckpoint(last.seq + count, last.next_input + count, chain, last.chain)
                 decisions[-1] = decisions[-1]._replace(checkpoint=reached)
                 writes["decisions" + number] = decisions
                 last = reached
@@ -331,7 +331,7 @@ class Slot:
                 rows = [(call, calls[call]) for call in sorted(changed)]
                 writes["table" + number] = [*first, *rows, ("checkpoint", last)]
                 changed = set()
-            self.next[number] = State(last, calls, frozenset(changed))
+            self.next[number] = CommittedState(last, calls, frozenset(changed))
         return writes
 
     def steps(self, writes: dict[str, list[Any]], order: str, offsets: str) -> list[tuple[str, Any]]:
@@ -383,11 +383,11 @@ class Slot:
 class Readers:
     """Look at the log whenever something becomes visible. Raise WrongError."""
 
-    def __init__(self, cluster: Cluster, rules: Rules) -> None:
+    def __init__(self, cluster: ModelCluster, rules: Rules) -> None:
         self.cluster = cluster
         self.rules = rules
         self.markers = -1
-        self.acted_on: dict[str, list[Decision]] = {number: [] for number in PARTITIONS}
+        self.acted_on: dict[str, list[ModelDecision]] = {number: [] for number in PARTITIONS}
         self.positions: dict[str, set[tuple[int, int]]] = {number: set() for number in PARTITIONS}
         """(records read, decisions acted on) when a reader stopped."""
 
@@ -407,7 +407,7 @@ class Readers:
             self._read_on(log, counts, self.positions[number])
             self._look_up(log, counts)
 
-    def _read_on(self, log: list[Decision], counts: list[Decision], positions: set[tuple[int, int]]) -> None:
+    def _read_on(self, log: list[ModelDecision], counts: list[ModelDecision], positions: set[tuple[int, int]]) -> None:
         for read, acted_on in positions:
             if sealed(self.rules, log[read:]) != counts[acted_on:]:
                 raise WrongError("a reader that goes on from its position misses or repeats something")
@@ -419,7 +419,7 @@ class Readers:
             if run or not self.rules.position_at_checkpoint:
                 positions.add((read, acted_on))
 
-    def _look_up(self, log: list[Decision], counts: list[Decision]) -> None:
+    def _look_up(self, log: list[ModelDecision], counts: list[ModelDecision]) -> None:
         """A search by halves may come upon any copy of a decision."""
         for begin, found in enumerate(log):
             wanted = None
@@ -428,7 +428,7 @@ class Readers:
             if self._from(log[begin:], found.seq) != wanted:
                 raise WrongError("a look-up finds a decision that does not count")
 
-    def _from(self, log: list[Decision], seq: int) -> Decision | None:
+    def _from(self, log: list[ModelDecision], seq: int) -> ModelDecision | None:
         newest = log[0]
         for decision in log if self.rules.look_on else ():
             if decision.seq == seq:

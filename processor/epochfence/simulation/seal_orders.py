@@ -12,8 +12,8 @@ from typing import Any, NamedTuple
 from epochfence.simulation.seal_model import (
     ALL,
     AbortableError,
-    Cluster,
-    FencedError,
+    ModelCluster,
+    ProducerFencedError,
     Readers,
     RefusedError,
     Rules,
@@ -24,7 +24,7 @@ from epochfence.simulation.seal_model import (
 _RACES = 20_000
 
 
-class Order(NamedTuple):
+class ArrivalOrder(NamedTuple):
     """Where the late request arrives, and what happens next. Steps are numbered from 0."""
 
     late: str
@@ -42,7 +42,7 @@ class Order(NamedTuple):
     fault_at: int = 0
 
 
-def every_order() -> Iterator[Order]:
+def every_order() -> Iterator[ArrivalOrder]:
     """All orders for a transaction of five decisions."""
     for late in ("commit", "abort"):
         for order in ("up", "down", "together"):
@@ -51,19 +51,19 @@ def every_order() -> Iterator[Order]:
                     steps = {"": 12, "0": 17, "01": 22}[tables] - 2 * (order == "together")
                     for at in range(steps):
                         for marker_every in (0, 1, 3):
-                            yield Order(late, at, marker_every, order, offsets, tables)
+                            yield ArrivalOrder(late, at, marker_every, order, offsets, tables)
                             for fault_at in range(at, steps):
-                                yield Order(late, at, marker_every, order, offsets, tables, "abort", fault_at)
-                                yield Order(late, at, marker_every, order, offsets, tables, "crash", fault_at)
+                                yield ArrivalOrder(late, at, marker_every, order, offsets, tables, "abort", fault_at)
+                                yield ArrivalOrder(late, at, marker_every, order, offsets, tables, "crash", fault_at)
 
 
-class Story:
+class SlotHistory:
     """Transactions of one slot, one of which meets the late request. Raises WrongError or RefusedError."""
 
-    def __init__(self, order: Order, rules: Rules = ALL, *, verifies: bool = True) -> None:
+    def __init__(self, order: ArrivalOrder, rules: Rules = ALL, *, verifies: bool = True) -> None:
         self.order = order
         self.rules = rules
-        self.cluster = Cluster(verifies=verifies)
+        self.cluster = ModelCluster(verifies=verifies)
         self.readers = Readers(self.cluster, rules)
         self.start()
 
@@ -109,9 +109,9 @@ class Story:
         except AbortableError:
             try:
                 slot.abort()
-            except FencedError:
+            except ProducerFencedError:
                 return self.start()
-        except FencedError:
+        except ProducerFencedError:
             return self.start()
         return self.readers.compare(slot)
 
@@ -121,7 +121,7 @@ class Story:
         if after == 0:
             try:
                 self.cluster.end(self.slot.name, epoch, how, at_once=every == 0)
-            except FencedError:
+            except ProducerFencedError:
                 return
         elif after > 0 and every and after % every == 0:
             self.cluster.mark(self.slot.name)
@@ -135,7 +135,7 @@ class Race:
     def __init__(self, seed: int, rules: Rules = ALL) -> None:
         self.chance = Random(seed)
         self.rules = rules
-        self.cluster = Cluster()
+        self.cluster = ModelCluster()
         self.readers = Readers(self.cluster, rules)
         self.told: list[str] = []
         """The steps so far."""
@@ -153,7 +153,7 @@ class Race:
         for turn in range(40):
             if turn == late:
                 self._tell("late", "commit")
-                with suppress(FencedError):
+                with suppress(ProducerFencedError):
                     self.cluster.end("a", epoch, "commit")
             if turn == moves:
                 self._tell("moves", "to b")
@@ -186,9 +186,9 @@ class Race:
             slot.do(*steps[0])
             return steps[1:]
         except AbortableError:
-            with suppress(FencedError):
+            with suppress(ProducerFencedError):
                 self.cluster.end(slot.name, slot.epoch, "abort")
-        except FencedError:
+        except ProducerFencedError:
             pass
         self._tell(slot.name, "aborts")
         if slot.name == "b":
@@ -200,7 +200,7 @@ class Race:
         self.told.append(" ".join(map(str, what)))
 
 
-def failures(stories: Iterable[Story | Race]) -> Iterator[str]:
+def failures(stories: Iterable[SlotHistory | Race]) -> Iterator[str]:
     """The broken property of each story that fails."""
     for story in stories:
         try:
@@ -223,5 +223,5 @@ def explore_seal(most: int) -> ExploredSeal:
     every = list(every_order())
     orders = every[:: math.ceil(len(every) / most)]
     races = range(min(most, _RACES))
-    broken = Counter(failures(map(Story, orders))) + Counter(failures(map(Race, races)))
+    broken = Counter(failures(map(SlotHistory, orders))) + Counter(failures(map(Race, races)))
     return ExploredSeal(len(orders), len(races), len(orders) == len(every), broken)

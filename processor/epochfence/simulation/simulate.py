@@ -13,7 +13,7 @@ from epochfence.protocol.vocabulary import Reason, Verdict
 from epochfence.simulation.controls import Control, line_fold
 from epochfence.simulation.last_writer import NaiveWrite, is_broken, last_writer
 from epochfence.simulation.properties import Failure, check
-from epochfence.simulation.traces import Trace
+from epochfence.simulation.traces import NamedTrace
 from epochfence.text.printable import printable
 from epochfence.wire.jsonl import LineError, read_event, to_json
 
@@ -24,7 +24,7 @@ MAX_FAILURES_TOLD = 5
 class TraceResult:
     """The result of a trace."""
 
-    trace: Trace
+    trace: NamedTrace
     decisions: tuple[Decision, ...]
     naive: tuple[NaiveWrite, ...]
     failures: tuple[Failure, ...]
@@ -37,7 +37,7 @@ class TraceResult:
         return is_broken(self.naive)
 
 
-def simulate(trace: Trace, control: Control | None = None, parameters: Parameters | None = None) -> TraceResult:
+def simulate(trace: NamedTrace, control: Control | None = None, parameters: Parameters | None = None) -> TraceResult:
     """Run one trace. A line that is no event gets a decision, as in `fold`, and the run continues."""
     parameters = parameters or Parameters()
     fold = line_fold(control, parameters)

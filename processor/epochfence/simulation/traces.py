@@ -15,7 +15,7 @@ from epochfence.wire.jsonl import LineError, read_event
 _Line = dict[str, Any]
 
 
-class Trace(NamedTuple):
+class NamedTrace(NamedTuple):
     """A name, a sentence about the trace, and its lines without line feeds."""
 
     name: str
@@ -23,9 +23,9 @@ class Trace(NamedTuple):
     lines: tuple[bytes, ...]
 
 
-def _trace(name: str, sentence: str, *events: _Line | str) -> Trace:
+def _trace(name: str, sentence: str, *events: _Line | str) -> NamedTrace:
     lines = (event if isinstance(event, str) else json.dumps(event, ensure_ascii=False) for event in events)
-    return Trace(name, sentence, tuple(line.encode() for line in lines))
+    return NamedTrace(name, sentence, tuple(line.encode() for line in lines))
 
 
 def _call(**more: Any) -> _Line:
@@ -325,7 +325,7 @@ FURTHER = (
 ALL = EIGHT + THREE_QUESTIONS + FURTHER
 
 
-def named(name: str) -> Trace:
+def named(name: str) -> NamedTrace:
     """The built-in trace with this name. A UsageError lists the names."""
     for trace in ALL:
         if trace.name == name:
@@ -333,7 +333,7 @@ def named(name: str) -> Trace:
     raise UsageError(f"no built-in trace is called {name!r}; there are {', '.join(trace.name for trace in ALL)}")
 
 
-def from_file(name: str, lines: Iterable[bytes], *, allow_undecodable: bool = False) -> Trace:
+def from_file(name: str, lines: Iterable[bytes], *, allow_undecodable: bool = False) -> NamedTrace:
     """A trace from the lines of a file, read as `epochfence fold` reads them.
 
     Raises UsageError for a line that is not an event, with its number counted from 1. (`fold` decides such a line
@@ -344,7 +344,7 @@ def from_file(name: str, lines: Iterable[bytes], *, allow_undecodable: bool = Fa
     return from_chunks(name, ended, allow_undecodable=allow_undecodable)
 
 
-def from_chunks(name: str, chunks: Iterable[bytes], *, allow_undecodable: bool = False) -> Trace:
+def from_chunks(name: str, chunks: Iterable[bytes], *, allow_undecodable: bool = False) -> NamedTrace:
     """The same from the bytes of a file, in pieces of any length. The whole trace is held in memory."""
     lines = []
     size = 0
@@ -359,7 +359,7 @@ def from_chunks(name: str, chunks: Iterable[bytes], *, allow_undecodable: bool =
                 )
     except TextError as error:
         raise UsageError(f"{name}: line {len(lines) + 1} is {error}") from None
-    trace = Trace(name, "From a file.", tuple(lines))
+    trace = NamedTrace(name, "From a file.", tuple(lines))
     if allow_undecodable:
         wrong = []
     else:

@@ -44,7 +44,7 @@ WHAT_IS_PROMISED = {
 
 
 @dataclass(frozen=True, slots=True)
-class Settings:
+class ExplorationSettings:
     """The settings of an exploration: the call, the participants, and the limits."""
 
     policy: Policy = Policy.COMPENSATE
@@ -113,7 +113,7 @@ class Executions(NamedTuple):
     runs: tuple[ExecutionState, ...]
 
 
-class Asked(NamedTuple):
+class PendingCompensation(NamedTuple):
     """A COMPENSATE dispatch in the compensator."""
 
     epoch: int
@@ -129,7 +129,7 @@ class Outside(NamedTuple):
     highest_token: int
     """The highest epoch that the resource has seen; 0 if it does not remember tokens."""
     calls: tuple[Executions, ...]
-    compensations: tuple[Asked, ...]
+    compensations: tuple[PendingCompensation, ...]
     keys_done: tuple[int, ...]
     duplicates: int
     """How many answers may still be delivered twice."""
@@ -153,7 +153,7 @@ class PendingAnswer(NamedTuple):
     outcome: Outcome
 
 
-class Move(NamedTuple):
+class ParticipantStep(NamedTuple):
     """A step of a participant."""
 
     actor: str
@@ -162,12 +162,12 @@ class Move(NamedTuple):
     answers: tuple[PendingAnswer, ...]
 
 
-def start(settings: Settings) -> Outside:
+def start(settings: ExplorationSettings) -> Outside:
     """The state at the beginning."""
     return Outside(0, 0, (), (), (), settings.duplicates, settings.hostile)
 
 
-def moves(outside: Outside, settings: Settings) -> Iterator[Move]:
+def moves(outside: Outside, settings: ExplorationSettings) -> Iterator[ParticipantStep]:
     """The possible next steps of the gateway and the compensator."""
     for call in outside.calls:
         yield from _gateway(outside, call, settings)
@@ -179,11 +179,11 @@ def moves(outside: Outside, settings: Settings) -> Iterator[Move]:
 # ---- the gateway and its tool -----------------------------------------------------------------------------------
 
 
-def _gateway(outside: Outside, call: Executions, settings: Settings) -> Iterator[Move]:
+def _gateway(outside: Outside, call: Executions, settings: ExplorationSettings) -> Iterator[ParticipantStep]:
     again = settings.idempotent or settings.broken is Promise.STARTED_ONCE
     if not call.failed and len(call.runs) < (settings.deliveries if again else 1):
         started = call._replace(runs=(*call.runs, ExecutionState.RUNNING))
-        yield Move("gateway", f"starts the call of epoch {call.epoch}", _with_call(outside, started), ())
+        yield ParticipantStep("gateway", f"starts the call of epoch {call.epoch}", _with_call(outside, started), ())
     for number, run in enumerate(call.runs):
         if run is ExecutionState.RUNNING:
             yield from _running(outside, call, number, settings)
@@ -196,7 +196,9 @@ def _gateway(outside: Outside, call: Executions, settings: Settings) -> Iterator
                 yield after._replace(after=_effect_lands(after.after, call.epoch, settings))
 
 
-def _running(outside: Outside, call: Executions, number: int, settings: Settings) -> Iterator[Move]:
+def _running(
+    outside: Outside, call: Executions, number: int, settings: ExplorationSettings
+) -> Iterator[ParticipantStep]:
     unreported, unfinished = _may_go_silent(settings)
     if not _is_refused(outside, call, settings):
         landed = _ended(outside, call, number, "has its effect", ExecutionState.LANDED)
@@ -215,7 +217,9 @@ def _running(outside: Outside, call: Executions, number: int, settings: Settings
         )
 
 
-def _landed(outside: Outside, call: Executions, number: int, settings: Settings) -> Iterator[Move]:
+def _landed(
+    outside: Outside, call: Executions, number: int, settings: ExplorationSettings
+) -> Iterator[ParticipantStep]:
     had = ExecutionState.HAD_EFFECT
     yield _ended(outside, call, number, "is answered", had, settings, Outcome.SUCCESS)
     yield _ended(outside, call, number, "is answered by a gateway that forgot", had, settings, Outcome.UNKNOWN)
@@ -228,17 +232,17 @@ def _landed(outside: Outside, call: Executions, number: int, settings: Settings)
         yield _ended(outside, call, number, "dies after its effect, unreported", had)
 
 
-def _may_go_silent(settings: Settings) -> tuple[bool, bool]:
+def _may_go_silent(settings: ExplorationSettings) -> tuple[bool, bool]:
     """Whether an execution may end without an answer, and whether it may get one before it is over."""
     final = settings.keeps(Promise.FINAL)
     return final or settings.broken is Promise.ANSWERED, final or settings.broken is Promise.ANSWERED_LAST
 
 
-def _is_refused(outside: Outside, call: Executions, settings: Settings) -> bool:
+def _is_refused(outside: Outside, call: Executions, settings: ExplorationSettings) -> bool:
     return settings.keeps(Promise.FINAL) and call.epoch < outside.highest_token
 
 
-def _effect_lands(outside: Outside, epoch: int, settings: Settings) -> Outside:
+def _effect_lands(outside: Outside, epoch: int, settings: ExplorationSettings) -> Outside:
     one_effect = settings.keeps(Promise.KEY_HONOURED)
     if one_effect:
         effects = max(outside.effects, min(outside.effects + 1, 1))
@@ -247,7 +251,7 @@ def _effect_lands(outside: Outside, epoch: int, settings: Settings) -> Outside:
     return _seen(outside._replace(effects=effects), epoch, settings)
 
 
-def _seen(outside: Outside, epoch: int, settings: Settings) -> Outside:
+def _seen(outside: Outside, epoch: int, settings: ExplorationSettings) -> Outside:
     """The state after the resource has seen a token."""
     if not settings.keeps(Promise.FINAL):
         return outside
@@ -260,9 +264,9 @@ def _ended(
     number: int,
     what: str,
     run: ExecutionState = ExecutionState.OVER,
-    settings: Settings | None = None,
+    settings: ExplorationSettings | None = None,
     *outcomes: Outcome,
-) -> Move:
+) -> ParticipantStep:
     """An execution changes to the state `run`, and gets an answer if there are outcomes."""
     runs = (*call.runs[:number], run, *call.runs[number + 1 :])
     shared_id = settings is not None and settings.broken is Promise.EXECUTION_ID
@@ -274,7 +278,9 @@ def _ended(
     after = _with_call(outside, call._replace(runs=runs))
     said = ", ".join(outcomes)
     actor = "gateway" if outcomes else "tool"
-    return Move(actor, f"execution x{call.epoch}.{number + 1} {what}" + (f": {said}" if said else ""), after, answers)
+    return ParticipantStep(
+        actor, f"execution x{call.epoch}.{number + 1} {what}" + (f": {said}" if said else ""), after, answers
+    )
 
 
 def _with_call(outside: Outside, call: Executions) -> Outside:
@@ -285,7 +291,9 @@ def _with_call(outside: Outside, call: Executions) -> Outside:
 # ---- the compensator --------------------------------------------------------------------------------------------
 
 
-def _compensator(outside: Outside, asked: Asked, settings: Settings) -> Iterator[Move]:
+def _compensator(
+    outside: Outside, asked: PendingCompensation, settings: ExplorationSettings
+) -> Iterator[ParticipantStep]:
     epoch = asked.epoch
     key = asked.key
     compensations = tuple(
@@ -306,18 +314,18 @@ def _compensator(outside: Outside, asked: Asked, settings: Settings) -> Iterator
     yield _compensated(f"undoes under key {key} in epoch {epoch}: OK", done, epoch, Outcome.OK, name)
     yield _compensated(f"fails in epoch {epoch}: FAILED", before, epoch, Outcome.FAILED, f"f{epoch}")
     yield _compensated(f"undoes in epoch {epoch} and forgets: UNKNOWN", undone, epoch, Outcome.UNKNOWN, f"u{epoch}")
-    yield Move("compensator", f"undoes in epoch {epoch} and dies", undone, ())
+    yield ParticipantStep("compensator", f"undoes in epoch {epoch} and dies", undone, ())
     if settings.broken is Promise.OK_HONEST:
         lied = before._replace(keys_done=done.keys_done)
         yield _compensated(f"does nothing in epoch {epoch}: OK", lied, epoch, Outcome.OK, name)
 
 
-def _undo(outside: Outside, epoch: int, settings: Settings) -> Outside:
+def _undo(outside: Outside, epoch: int, settings: ExplorationSettings) -> Outside:
     effects = 0
     if settings.broken is Promise.NO_BLIND_INVERSE:
         effects = max(outside.effects - 1, -1)
     return _seen(outside._replace(effects=effects), epoch, settings)
 
 
-def _compensated(what: str, after: Outside, epoch: int, outcome: Outcome, execution_id: str) -> Move:
-    return Move("compensator", what, after, (PendingAnswer(False, epoch, execution_id, outcome),))
+def _compensated(what: str, after: Outside, epoch: int, outcome: Outcome, execution_id: str) -> ParticipantStep:
+    return ParticipantStep("compensator", what, after, (PendingAnswer(False, epoch, execution_id, outcome),))

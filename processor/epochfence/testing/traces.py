@@ -21,8 +21,7 @@ from epochfence.protocol.events import ToolCall
 from epochfence.protocol.vocabulary import Cause, Orphans, Outcome, Policy
 from epochfence.simulation.controls import Control, control_named
 from epochfence.simulation.simulate import TraceResult, report, simulate
-from epochfence.simulation.traces import Trace as Lines
-from epochfence.simulation.traces import from_chunks
+from epochfence.simulation.traces import NamedTrace, from_chunks
 from epochfence.wire.jsonl import LineError, read_event, to_json
 
 
@@ -155,7 +154,7 @@ class Trace:
         """
         if isinstance(control, str):
             control = control_named(control)
-        return Checked(simulate(Lines(self.name, "From a test.", self.lines), control, parameters))
+        return Checked(simulate(NamedTrace(self.name, "From a test.", self.lines), control, parameters))
 
     @property
     def fenced(self) -> Checked:

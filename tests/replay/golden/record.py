@@ -13,7 +13,7 @@ from typing import Any
 from epochfence.audit.archive import Archive
 from epochfence.audit.export import export
 from epochfence.audit.export_archive import DirectoryArchive
-from epochfence.audit.export_manifest import Asked
+from epochfence.audit.export_manifest import RequestedRange
 from epochfence.audit.verify import prove
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.ledgers import request
@@ -27,17 +27,17 @@ EXPECTED = "expected.json"
 TIMEOUTS = NAMES[1]
 
 
-def _every_row() -> tuple[Archive, Asked]:
+def _every_row() -> tuple[Archive, RequestedRange]:
     """Hostile events: every row of the table, and every reason that a sender can be given."""
-    return GeneratedArchive(10, 500), Asked()
+    return GeneratedArchive(10, 500), RequestedRange()
 
 
-def _begins_later() -> tuple[Archive, Asked]:
+def _begins_later() -> tuple[Archive, RequestedRange]:
     """The end of such a log, without its beginning."""
-    return GeneratedArchive(3, 400), Asked(from_offset=200)
+    return GeneratedArchive(3, 400), RequestedRange(from_offset=200)
 
 
-def _incident() -> tuple[Archive, Asked]:
+def _incident() -> tuple[Archive, RequestedRange]:
     """What honest participants say: a ghost write that is undone, a replay, a failed compensation, a clean-up.
 
     One call is forgotten.
@@ -71,20 +71,20 @@ def _incident() -> tuple[Archive, Asked]:
         archive.say(result(1, call_id="nobody", execution_id=str(count)))
     number = opened("in time")
     archive.say(result(1, Outcome.FAILURE, call_id="in time", incarnation=number))
-    return archive, Asked()
+    return archive, RequestedRange()
 
 
-def _repaired() -> tuple[Archive, Asked]:
+def _repaired() -> tuple[Archive, RequestedRange]:
     """A timeout that was deleted before it was decided, and given up by a repair."""
     archive = MemoryArchive()
     archive.say(call(occurred_at_ms=archive.now_ms))
     archive.say_undecided(timeout(1))
     archive.give_up(TIMEOUTS)
     archive.say(result(1))
-    return archive, Asked()
+    return archive, RequestedRange()
 
 
-def _brought_up() -> tuple[Archive, Asked]:
+def _brought_up() -> tuple[Archive, RequestedRange]:
     """A log that the first version wrote, and what this one wrote after it, at first under rules 1."""
     archive = MemoryArchive.continuing(DirectoryArchive(HERE / "rules-1-incident"), Parameters(300, rules_version=1))
     number = {}
@@ -97,27 +97,27 @@ def _brought_up() -> tuple[Archive, Asked]:
     for call_id, incarnation in number.items():
         archive.say(result(1, call_id=call_id, incarnation=incarnation))
         archive.say(timeout(2, Cause.OPERATOR, call_id=call_id))
-    return archive, Asked()
+    return archive, RequestedRange()
 
 
-def _ledgers_after_an_upgrade() -> tuple[Archive, Asked]:
+def _ledgers_after_an_upgrade() -> tuple[Archive, RequestedRange]:
     """A log of version 0.2.0, and the same requests to a ledger under rules 2 and under rules 3."""
     archive = MemoryArchive.continuing(DirectoryArchive(HERE / "rules-2-incident"), Parameters(300, rules_version=2))
     for _ in range(2):
         for action, body in (("append", b"first"), ("append", b"second"), ("close", None), ("append", b"late")):
             archive.say(request("", "trip-7", action, body, None, 0, "planner", archive.now_ms))
         archive.restart(Parameters(retention_ms=300))
-    return archive, Asked()
+    return archive, RequestedRange()
 
 
-HISTORIES: dict[str, Callable[[], tuple[Archive, Asked]]] = {
+HISTORIES: dict[str, Callable[[], tuple[Archive, RequestedRange]]] = {
     "rules-2-every-row": _every_row,
     "rules-2-begins-later": _begins_later,
     "rules-2-incident": _incident,
     "rules-2-repaired": _repaired,
     "rules-2-brought-up": _brought_up,
-    "rules-3-ledgers": lambda: (GeneratedArchive(1, 400, ledgers=True), Asked()),
-    "rules-3-begins-later": lambda: (GeneratedArchive(2, 300, ledgers=True), Asked(from_offset=200)),
+    "rules-3-ledgers": lambda: (GeneratedArchive(1, 400, ledgers=True), RequestedRange()),
+    "rules-3-begins-later": lambda: (GeneratedArchive(2, 300, ledgers=True), RequestedRange(from_offset=200)),
     "rules-3-brought-up": _ledgers_after_an_upgrade,
 }
 

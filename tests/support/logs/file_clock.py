@@ -9,7 +9,7 @@ from epochfence.audit.archive import FileArchive
 from epochfence.clients.connections.file import encoded
 from epochfence.engine.file import decider
 from epochfence.log.file.database import TOPICS
-from epochfence.log.file.messages import Said
+from epochfence.log.file.messages import EventToAppend
 from epochfence.operations.archive_file import FileArchiver
 from epochfence.protocol import ledgers
 from epochfence.protocol.admission import UNTIL_ARCHIVED_MS, Parameters
@@ -58,7 +58,9 @@ class FastLog:
 
     def send(self, *events):
         """Decide the events in one transaction. Returns their decisions in the same order."""
-        said = [Said(0, INPUT_TOPICS.index(TOPIC_OF_EVENT[type(one)]), *encoded(one, PREFIX)) for one in events]
+        said = [
+            EventToAppend(0, INPUT_TOPICS.index(TOPIC_OF_EVENT[type(one)]), *encoded(one, PREFIX)) for one in events
+        ]
         self.now_ms += 1
         found = [self._decoder.decision(one.value) for one in self.decider.decide(said).decided]
         by_id = {one.input.event_id: one for one in found}

@@ -2,9 +2,9 @@
 
 from dataclasses import replace
 
+from epochfence.protocol.conventions import remarks
 from epochfence.protocol.events import Compensation, Timeout
 from epochfence.protocol.vocabulary import Cause, Outcome
-from epochfence.stories import remarks
 
 SECRET = b"Erika-Mustermann"
 
@@ -20,7 +20,7 @@ def personal_calls(log, name, body=SECRET):
     done, undone = log.send(*(replace(call, labels={"customer": text, text: "x"}) for call in calls))
     failure = remarks.event_id("error: ValueError", log.new_id(), text)
     log.send(log.result(done, body), replace(log.result(undone, body * 400), outcome=Outcome.UNKNOWN, event_id=failure))
-    for epoch, outcome, why in (2, Outcome.FAILED, remarks.NOT_UNDONE), (3, Outcome.OK, remarks.BY_HAND):
+    for epoch, outcome, why in (2, Outcome.FAILED, remarks.Why.NOT_UNDONE), (3, Outcome.OK, remarks.Why.BY_HAND):
         ids = remarks.event_id(why, log.new_id(), text), undone.call_id, epoch, undone.incarnation, log.new_id()
         log.send(Compensation(*ids, outcome, body, "test", log.now_ms))
     log.send(log.entry(f"resource/{name}/{text}", body))

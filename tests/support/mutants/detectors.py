@@ -19,7 +19,7 @@ from epochfence.simulation.explorer import Explorer
 from epochfence.simulation.jsonl_fold import LineFold
 from epochfence.simulation.simulate import as_json, simulate
 from epochfence.simulation.traces import ALL, named
-from epochfence.simulation.world import Settings
+from epochfence.simulation.world import ExplorationSettings
 from epochfence.wire.jsonl import to_json
 from tests.property import test_task_faults as faults
 from tests.replay import test_acceptance_cases as acceptance
@@ -76,11 +76,11 @@ def row() -> str | None:
 
 
 SETTINGS = (
-    Settings(epochs=2, deliveries=1),
-    Settings(orphans=Orphans.COMPENSATE, duplicates=0, deliveries=1),
-    Settings(Policy.REPLAY, duplicates=0, deliveries=1),
-    Settings(Policy.REPLAY, Orphans.COMPENSATE, epochs=3, duplicates=0, deliveries=1, operator_epochs=0),
-    Settings(orphans=Orphans.COMPENSATE, epochs=2, duplicates=0, deliveries=1, hostile=1),
+    ExplorationSettings(epochs=2, deliveries=1),
+    ExplorationSettings(orphans=Orphans.COMPENSATE, duplicates=0, deliveries=1),
+    ExplorationSettings(Policy.REPLAY, duplicates=0, deliveries=1),
+    ExplorationSettings(Policy.REPLAY, Orphans.COMPENSATE, epochs=3, duplicates=0, deliveries=1, operator_epochs=0),
+    ExplorationSettings(orphans=Orphans.COMPENSATE, epochs=2, duplicates=0, deliveries=1, hostile=1),
 )
 
 

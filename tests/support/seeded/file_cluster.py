@@ -23,7 +23,7 @@ from epochfence.errors import ClusterError, LogError
 from epochfence.log.committed_decision import CommittedDecision, decision_of
 from epochfence.log.file.database import PARTITIONS, TOPICS, LogFile
 from epochfence.log.file.history import FileHistory
-from epochfence.log.file.messages import Decided, Said
+from epochfence.log.file.messages import DecisionRecord, EventToAppend
 from epochfence.log.interface import CommittedRecord, History
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.events import Event
@@ -135,7 +135,9 @@ class SeededFileCluster(SeededCluster):
             return
         waiting, self._waiting = self._waiting, []
         said = [
-            Said(i, INPUT_TOPICS.index(TOPIC_OF_EVENT[type(event)]), event.call_id.encode(), encode_event(event))
+            EventToAppend(
+                i, INPUT_TOPICS.index(TOPIC_OF_EVENT[type(event)]), event.call_id.encode(), encode_event(event)
+            )
             for i, (event, _) in enumerate(waiting)
         ]
         database = self._decider._log._db
@@ -159,7 +161,7 @@ class SeededFileCluster(SeededCluster):
                 place.set_result(Appended(topic, taken.partition, taken.offset))
         self._deliver(outcome.decided)
 
-    def _deliver(self, decided: list[Decided]) -> None:
+    def _deliver(self, decided: list[DecisionRecord]) -> None:
         found = [decision_of(self.facts.decisions_topic, CommittedRecord(*one), self._decoder) for one in decided]
         for number in dict.fromkeys(one.partition for one in found):
             own = [one for one in found if one.partition == number]

@@ -23,7 +23,7 @@ from epochfence.audit import export_files
 from epochfence.audit.archive import Extent
 from epochfence.audit.export import export
 from epochfence.audit.export_archive import DirectoryArchive
-from epochfence.audit.export_manifest import Asked
+from epochfence.audit.export_manifest import RequestedRange
 from epochfence.audit.verify import begin_proof, prove, prove_in
 from epochfence.errors import EpochfenceError, LogError
 from epochfence.log.interface import Bounds, LogRecord
@@ -195,7 +195,7 @@ def _first(directory: Path) -> int:
 
 
 def exported(archive: Any, directory: Path, **asked: int) -> DirectoryArchive:
-    export(archive, directory, Asked(**asked))
+    export(archive, directory, RequestedRange(**asked))
     return DirectoryArchive(directory)
 
 
@@ -704,7 +704,7 @@ def test_an_answer_from_an_exported_range_says_what_the_range_lacks(
     archive.say(call(call_id="1", occurred_at_ms=archive.now_ms))
     archive.say(timeout(1, call_id="1"))
     archive.say(timeout(1, call_id="1"))
-    export(archive, tmp_path / "x", Asked(partition=0, from_offset=1, to_offset=2))
+    export(archive, tmp_path / "x", RequestedRange(partition=0, from_offset=1, to_offset=2))
     said = audit(*verb, "--from", tmp_path / "x")
     assert said.code == 0
     assert (
@@ -716,7 +716,7 @@ def test_an_answer_from_an_exported_range_says_what_the_range_lacks(
 
 def test_a_timeline_from_a_range_says_what_it_lacks(audit: Audit, tmp_path: Path) -> None:
     archive = ghost_write()
-    export(archive, tmp_path / "x", Asked(partition=0, from_offset=1, to_offset=3))
+    export(archive, tmp_path / "x", RequestedRange(partition=0, from_offset=1, to_offset=3))
     said = audit("timeline", "7", "--from", tmp_path / "x")
     assert said.code == 0
     lacks = "in part: its decisions before call_seq 2 are missing; the last decisions of the log are missing"

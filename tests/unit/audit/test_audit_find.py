@@ -10,14 +10,14 @@ from epochfence.audit.overview import Wanted
 from epochfence.audit.search import find
 from epochfence.audit.stories import read_conversation, read_stories
 from epochfence.audit.times import ALL_TIME, TimeRange
-from epochfence.audit.waiting import Waiting
+from epochfence.audit.waiting import CallsNeedingAPerson
 from epochfence.clients.call_ids import for_step
 from epochfence.clients.ledgers import Ledgers
 from epochfence.clients.operator import Operator
 from epochfence.protocol.admission import Parameters
+from epochfence.protocol.conventions.relations import undo_id
 from epochfence.protocol.vocabulary import Outcome
 from epochfence.stories import State
-from epochfence.stories.relations import undo_id
 from epochfence.testing import MemoryCluster, run
 from tests.support.logs import staged_incident as shop
 from tests.support.logs.builders import call, compensation, result, timeout
@@ -139,7 +139,7 @@ def test_the_waiting_calls_follow_the_log_and_ledgers_are_no_calls():
         async with cluster.connect() as connection:
             await shop.stage(connection)
             await Ledgers(connection, "test").append("order/4711", b"4711", keep_ms=1_000)
-            waiting = Waiting(cluster)
+            waiting = CallsNeedingAPerson(cluster)
             waiting.refresh()
             assert {story.call_id for story in waiting.stories} == shop.NEEDING_A_PERSON
             await shop.give_up_a_charge(connection, "new")
@@ -158,7 +158,7 @@ def test_another_try_of_a_waiting_call_is_counted_without_reading_its_past_again
     archive.say(call(occurred_at_ms=archive.now_ms, max_epochs=2))
     archive.say(timeout(1))
     archive.say(compensation(2, Outcome.FAILED))
-    waiting = Waiting(archive)
+    waiting = CallsNeedingAPerson(archive)
     waiting.refresh()
     monkeypatch.setattr("epochfence.audit.waiting.read_stories", None)
     archive.say(compensation(2, Outcome.FAILED))

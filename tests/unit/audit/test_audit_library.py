@@ -24,7 +24,7 @@ from epochfence.audit import (
     what_if,
 )
 from epochfence.audit.export import export
-from epochfence.audit.export_manifest import Asked
+from epochfence.audit.export_manifest import RequestedRange
 from epochfence.errors import LogError, UsageError
 from epochfence.settings import Settings
 from tests.support.logs.incident import acted_out
@@ -133,7 +133,7 @@ def test_an_export_is_read_like_a_cluster(tmp_path: Path) -> None:
 def test_half_a_log_in_files_is_reported_like_that_half_and_folded_as_far_as_it_can_be(tmp_path: Path) -> None:
     archive = acted_out(1)
     middle_ms = archive.topics[DECISIONS][150].timestamp_ms
-    export(archive, tmp_path / "half", Asked(since_ms=middle_ms))
+    export(archive, tmp_path / "half", RequestedRange(since_ms=middle_ms))
     half = open_export(tmp_path / "half")
     assert make_report(half).to_json() == {
         **make_report(archive, within=TimeRange(since_ms=middle_ms)).to_json(),

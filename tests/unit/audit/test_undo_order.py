@@ -7,8 +7,8 @@ from epochfence.audit.verify import prove, prove_into
 from epochfence.cli._audit_verify import report
 from epochfence.errors import EpochfenceError, LogError
 from epochfence.protocol.admission import Parameters
+from epochfence.protocol.conventions.relations import ORDER
 from epochfence.protocol.vocabulary import Outcome
-from epochfence.stories.relations import ORDER
 from tests.support.logs.builders import call, compensation, timeout
 from tests.support.logs.memory_archive import MemoryArchive
 

@@ -9,7 +9,7 @@ from epochfence.calls.call_log import CallLog
 from epochfence.calls.taking_back import WhyNotUndone
 from epochfence.calls.taking_back.by_a_person import NO_TOOL, UNFINISHED, PersonsUndo
 from epochfence.clients.operator import Operator
-from epochfence.stories.relations import undo_id
+from epochfence.protocol.conventions.relations import undo_id
 from tests.support.logs.shop import scene
 
 HELD = "another call or transaction has got its answer by its key"

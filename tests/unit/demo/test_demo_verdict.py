@@ -9,14 +9,14 @@ import pytest
 from epochfence.audit.findings import Finding, FindingKind
 from epochfence.audit.verify import prove
 from epochfence.demo.verdict import Evidence
-from epochfence.demo.world import Record, Sight, World
+from epochfence.demo.world import ReservationState, Sight, World
 from epochfence.protocol.vocabulary import CommittedBy, Reason, Verdict
 from tests.support.logs.builders import call, compensation, result, timeout
 from tests.support.logs.memory_archive import MemoryArchive
 
-GHOST = Sight(False, Record.HELD)
-HELD = Sight(True, Record.HELD)
-RELEASED = Sight(False, Record.RELEASED)
+GHOST = Sight(False, ReservationState.HELD)
+HELD = Sight(True, ReservationState.HELD)
+RELEASED = Sight(False, ReservationState.RELEASED)
 
 
 @pytest.fixture
@@ -91,4 +91,4 @@ def test_the_seat_of_a_cancelled_key_is_refused() -> None:
     world.hold_seat("7", "k")
     world.free_seat("7", "k")
     world.hold_seat("7", "k")
-    assert world.seen_by("7") == Sight(False, Record.NOTHING)
+    assert world.seen_by("7") == Sight(False, ReservationState.NOTHING)

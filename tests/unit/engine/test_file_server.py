@@ -14,7 +14,7 @@ from epochfence.engine.file import server as server_module
 from epochfence.engine.file.decider import Decider
 from epochfence.engine.file.server import Server
 from epochfence.log.file import messages
-from epochfence.log.file.messages import Said
+from epochfence.log.file.messages import EventToAppend
 from epochfence.log.file.paths import open_socket, reach
 from epochfence.protocol.admission import Parameters
 from epochfence.wire.schemas import INPUT_TOPICS
@@ -24,9 +24,9 @@ PREFIX = "epochfence."
 HOUR_MS = 3_600_000
 
 
-def said(number: int, **fields: Any) -> Said:
+def said(number: int, **fields: Any) -> EventToAppend:
     event = call(occurred_at_ms=decider_module.wall_clock_ms(), **fields)
-    return Said(number, INPUT_TOPICS.index("tool-calls"), *encoded(event, PREFIX))
+    return EventToAppend(number, INPUT_TOPICS.index("tool-calls"), *encoded(event, PREFIX))
 
 
 @pytest.fixture

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from epochfence.audit.waiting import Waiting
+from epochfence.audit.waiting import CallsNeedingAPerson
 from epochfence.errors import UsageError
 from epochfence.operations import alarms
 from epochfence.operations.alarms import Alarms
@@ -32,7 +32,7 @@ ALARM = ("attention", "7", "needs a person")
 
 
 def watcher(log, *pagers, state=None, all_clear=True):
-    return Alarms(Waiting(log), pagers, state, lambda line: None, all_clear=all_clear)
+    return Alarms(CallsNeedingAPerson(log), pagers, state, lambda line: None, all_clear=all_clear)
 
 
 @pytest.mark.parametrize("all_clear", [True, False])

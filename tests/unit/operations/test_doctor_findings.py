@@ -9,7 +9,7 @@ from confluent_kafka.admin import BrokerMetadata, ClusterMetadata, PartitionMeta
 
 from epochfence.operations.cluster_health import _copies, _internal_topics
 from epochfence.operations.doctor import _not_ready
-from epochfence.operations.findings import Examination, Finding, FindingKind, Severity
+from epochfence.operations.findings import Diagnosis, DiagnosisKind, Examination, Severity
 from epochfence.operations.open_transactions import (
     CannotAskError,
     OpenTransaction,
@@ -34,14 +34,14 @@ def topic(name: str, leader: int, replicas: list[int], in_sync: list[int]) -> To
     [
         (1, [1, 2, 3], [1, 2, 3], []),
         (1, [1], [1], []),
-        (1, [1, 2, 3], [1, 3], [(Severity.WARNING, FindingKind.UNDER_REPLICATED)]),
-        (1, [1, 2, 3], [1], [(Severity.CRITICAL, FindingKind.TOO_FEW_IN_SYNC)]),
-        (-1, [1, 2, 3], [2], [(Severity.CRITICAL, FindingKind.PARTITION_OFFLINE)]),
-        (-1, [1], [], [(Severity.CRITICAL, FindingKind.PARTITION_OFFLINE)]),
+        (1, [1, 2, 3], [1, 3], [(Severity.WARNING, DiagnosisKind.UNDER_REPLICATED)]),
+        (1, [1, 2, 3], [1], [(Severity.CRITICAL, DiagnosisKind.TOO_FEW_IN_SYNC)]),
+        (-1, [1, 2, 3], [2], [(Severity.CRITICAL, DiagnosisKind.PARTITION_OFFLINE)]),
+        (-1, [1], [], [(Severity.CRITICAL, DiagnosisKind.PARTITION_OFFLINE)]),
     ],
 )
 def test_copies_that_are_away(
-    leader: int, replicas: list[int], in_sync: list[int], kinds: list[tuple[Severity, FindingKind]]
+    leader: int, replicas: list[int], in_sync: list[int], kinds: list[tuple[Severity, DiagnosisKind]]
 ) -> None:
     findings = list(_copies(topic("p.decisions", leader, replicas, in_sync), "p."))
     assert [(finding.severity, finding.kind) for finding in findings] == kinds
@@ -72,9 +72,9 @@ def open_(age_s: float, *, hanging: bool = False, start: int = 7) -> OpenTransac
     ("before", "after", "kinds"),
     [
         ([open_(1)], [open_(4)], []),
-        ([open_(20)], [open_(23)], [(Severity.WARNING, FindingKind.OPEN_TRANSACTION)]),
-        ([open_(90)], [open_(93)], [(Severity.CRITICAL, FindingKind.OPEN_TRANSACTION)]),
-        ([open_(1, hanging=True)], [open_(4, hanging=True)], [(Severity.CRITICAL, FindingKind.HANGING_TRANSACTION)]),
+        ([open_(20)], [open_(23)], [(Severity.WARNING, DiagnosisKind.OPEN_TRANSACTION)]),
+        ([open_(90)], [open_(93)], [(Severity.CRITICAL, DiagnosisKind.OPEN_TRANSACTION)]),
+        ([open_(1, hanging=True)], [open_(4, hanging=True)], [(Severity.CRITICAL, DiagnosisKind.HANGING_TRANSACTION)]),
         # It may have ended between two questions: what hangs does so at both looks.
         ([], [open_(4, hanging=True)], []),
         ([open_(1, hanging=True, start=3)], [open_(4, hanging=True, start=7)], []),
@@ -85,7 +85,7 @@ def test_transactions(
     monkeypatch: pytest.MonkeyPatch,
     before: list[OpenTransaction],
     after: list[OpenTransaction],
-    kinds: list[tuple[Severity, FindingKind]],
+    kinds: list[tuple[Severity, DiagnosisKind]],
 ) -> None:
     # Ages are counted to now, and this file may have been read long ago.
     monkeypatch.setattr("epochfence.operations.open_transactions.wall_clock_ms", lambda: NOW_MS)
@@ -130,9 +130,9 @@ def test_the_abort_of_a_later_transaction_says_nothing_about_one_that_hangs(bega
 
 
 def test_the_worst_comes_first_and_a_note_alone_is_well() -> None:
-    note = Finding(Severity.NOTE, FindingKind.NOT_EXAMINED, "transactions", "not asked")
-    warning = Finding(Severity.WARNING, FindingKind.CLOCK, "broker 1", "ahead")
-    critical = Finding(Severity.CRITICAL, FindingKind.CONTROLLER, "controller", "none")
+    note = Diagnosis(Severity.NOTE, DiagnosisKind.NOT_EXAMINED, "transactions", "not asked")
+    warning = Diagnosis(Severity.WARNING, DiagnosisKind.CLOCK, "broker 1", "ahead")
+    critical = Diagnosis(Severity.CRITICAL, DiagnosisKind.CONTROLLER, "controller", "none")
     examination = Examination("b")
     examination.add([note])
     assert examination.well
@@ -166,8 +166,8 @@ def test_security_settings_are_translated_and_one_that_cannot_be_is_said_by_name
 
 def test_a_finding_that_may_cost_money_comes_before_an_equally_bad_one() -> None:
     examination = Examination("here")
-    money = Finding(Severity.CRITICAL, FindingKind.MAY_STAND, "p.epoch-table", "charge")
-    controller = Finding(Severity.CRITICAL, FindingKind.CONTROLLER, "", "none")
+    money = Diagnosis(Severity.CRITICAL, DiagnosisKind.MAY_STAND, "p.epoch-table", "charge")
+    controller = Diagnosis(Severity.CRITICAL, DiagnosisKind.CONTROLLER, "", "none")
     seen_to = money._replace(severity=Severity.NOTE)
     examination.add([seen_to, controller])
     examination.add([money])

@@ -15,7 +15,7 @@ from epochfence.engine.recovery_at_start import Recovered, Recovery
 from epochfence.engine.task import PartitionTask
 from epochfence.errors import LogError
 from epochfence.log.interface import Bounds, TopicFacts
-from epochfence.operations.repair import Gap, Plan, RepairPlanner
+from epochfence.operations.repair import DeletedInputs, Plan, RepairPlanner
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.vocabulary import EventType, Reason, Verdict
@@ -136,7 +136,7 @@ def test_a_gap_is_refused_then_accepted_and_named_and_what_lies_behind_it_is_dec
     with pytest.raises(LogError, match=r"tool-calls\[0\]: the records from offset 3 to 3 are gone.*epochfence repair"):
         start(log)
     plan = plan_for(log)
-    assert plan.gaps == [Gap(CALLS, 3, 3)]
+    assert plan.gaps == [DeletedInputs(CALLS, 3, 3)]
     assert "tool-calls from offset 3 to 3 are lost" in plan.sentences()[0]
     before = len(log.decisions())
     assert do(log, plan) == [[4, 2, 0, 0]]
@@ -179,7 +179,7 @@ def test_a_gap_before_the_first_decision() -> None:
         log.append(CALLS, number, number, b"%d" % number, encode_event(call(call_id=str(number))))
     log.delete(CALLS, 0, 1)
     plan = plan_for(log)
-    assert plan.gaps == [Gap(CALLS, 0, 1)]
+    assert plan.gaps == [DeletedInputs(CALLS, 0, 1)]
     do(log, plan)
     decide(log)
     assert sound(log)["repairs"] == 1

@@ -6,15 +6,16 @@ import subprocess
 
 import pytest
 
+from epochfence.call_view.states import state_named
 from epochfence.clients import call_ids
 from epochfence.errors import UsageError
+from epochfence.protocol.conventions import remarks
+from epochfence.protocol.conventions.relations import conversation_of, outer_of, undo_id, undone_by
 from epochfence.protocol.vocabulary import Cause, Orphans, Outcome, Policy
-from epochfence.stories import State, Story, remarks, state_of_record
+from epochfence.stories import State, Story, state_of_record
 from epochfence.stories.bodies import value_of
 from epochfence.stories.commands import command, next_steps
-from epochfence.stories.relations import conversation_of, outer_of, undo_id, undone_by
 from epochfence.stories.sentences import reason_of
-from epochfence.stories.states import state_named
 from tests.support.logs.builders import Log, call, compensation, result, timeout
 
 CHANCE = "0" * 32
@@ -34,8 +35,8 @@ def raised(epoch, message="503"):
 
 
 def kept(epoch):
-    said = remarks.event_id(remarks.KEPT, CHANCE, "operator ada: the customer wants it")
-    return compensation(epoch, event_id=said, execution_id=remarks.KEPT)
+    said = remarks.event_id(remarks.Why.KEPT, CHANCE, "operator ada: the customer wants it")
+    return compensation(epoch, event_id=said, execution_id=remarks.Why.KEPT)
 
 
 NO_UNDO = compensation(2, Outcome.FAILED, payload=b"no undo")
@@ -111,7 +112,7 @@ def test_a_tool_that_has_raised_is_not_said_to_have_never_answered():
 
 
 def test_a_call_that_a_person_has_closed_keeps_what_is_known_of_its_effect():
-    by_hand = compensation(2, event_id=remarks.event_id(remarks.BY_HAND, CHANCE, "operator ada"))
+    by_hand = compensation(2, event_id=remarks.event_id(remarks.Why.BY_HAND, CHANCE, "operator ada"))
     silent, late = ([call(max_epochs=2), timeout(1), NO_UNDO, *answer] for answer in ([], [result(1)]))
     assert story_of(*silent, by_hand).sentence.endswith("Operator ada recorded that no effect stands.")
     assert story_of(*late, by_hand).sentence.endswith("Operator ada recorded that the effect is gone.")

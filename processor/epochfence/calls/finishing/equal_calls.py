@@ -22,7 +22,7 @@ from epochfence.calls.finishing.ledger import stored_ending
 from epochfence.calls.finishing.rules import LEASE_MARGIN_MS
 from epochfence.calls.tools import Tool
 from epochfence.calls.unfinished import Unfinished
-from epochfence.clients.ledgers import Head
+from epochfence.clients.ledgers import LedgerHead
 from epochfence.clients.outcomes import Committed, Compensating, Escalated, Failed, Kept, KeptAnswer, Permit
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import CallAwaited, CallRequested, CallTold, ConversationEntry
@@ -90,7 +90,7 @@ class EqualCalls:
         self._indexes: OrderedDict[str, Index] = OrderedDict()
 
     async def to_follow(
-        self, conversation: str, head: Head, own: CallRequested, tool: Tool, replaces: str | None
+        self, conversation: str, head: LedgerHead, own: CallRequested, tool: Tool, replaces: str | None
     ) -> str | None:
         """The first call_id of the call whose answer `own` gets, or None if `own` is a call of its own.
 
@@ -108,7 +108,7 @@ class EqualCalls:
             return earlier.entry.first_id if await self._is_untold(state, index) else None
         return None
 
-    async def _index(self, conversation: str, head: Head) -> Index:
+    async def _index(self, conversation: str, head: LedgerHead) -> Index:
         index = self._indexes.pop(conversation, None)
         if index is None or index.incarnation != head.incarnation:
             index = Index(head.incarnation)

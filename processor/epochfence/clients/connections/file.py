@@ -21,7 +21,7 @@ from epochfence.log.committed_decision import CommittedDecision, decision_of
 from epochfence.log.file import messages
 from epochfence.log.file.database import LogFile, Row, errors_named
 from epochfence.log.file.history import FileSchemaLookup
-from epochfence.log.file.messages import Decided, Messages, Refused, Said, Taken
+from epochfence.log.file.messages import DecisionRecord, EventToAppend, Messages, Refused, Taken
 from epochfence.log.file.options import ProcessorOptions
 from epochfence.log.file.starting import connect_to_processor
 from epochfence.log.interface import INPUT_MESSAGE_MAX_BYTES, CommittedRecord, TooLargeError
@@ -93,13 +93,13 @@ class _LiveDecisions:
     """Decisions from the socket that a reader has not taken yet."""
 
     def __init__(self) -> None:
-        self._untaken: deque[Decided] = deque()
+        self._untaken: deque[DecisionRecord] = deque()
         self._bytes = 0
         self._changed = asyncio.Event()
         self.has_dropped = False
         """Whether decisions were dropped because there were too many."""
 
-    def offer(self, record: Decided) -> None:
+    def offer(self, record: DecisionRecord) -> None:
         """Add a committed decision."""
         self._bytes += len(record.value)
         if len(self._untaken) >= _LIVE_MOST or self._bytes > _LIVE_MOST_BYTES:
@@ -120,7 +120,7 @@ class _LiveDecisions:
         self._bytes = 0
         self.has_dropped = False
 
-    async def take(self) -> list[Decided]:
+    async def take(self) -> list[DecisionRecord]:
         """Wait for decisions and take all of them."""
         if not self._untaken and not self.has_dropped:
             self._changed.clear()
@@ -165,7 +165,7 @@ class FileConnection(LogConnection):
         """Partition -> next offset of `decisions`."""
         self._input_ends: dict[tuple[str, int], int] = {}
         """(input topic, partition) -> end offset when this connection began."""
-        self._held: list[Decided] | None = None
+        self._held: list[DecisionRecord] | None = None
         """Decisions from the socket while the file is read. None at other times."""
         self._outgoing: list[bytes] = []
         self._recent = RecentRecords(lambda record: decision_of(self._facts.decisions_topic, record, self._decoder))
@@ -318,7 +318,7 @@ class FileConnection(LogConnection):
                 "write-ahead log was deleted. Check the effects of the newest calls before you go on"
             )
 
-    def _send(self, message: Said) -> None:
+    def _send(self, message: EventToAppend) -> None:
         """Send an event with others of this turn of the event loop, up to `_AT_ONCE`. One transaction decides them."""
         if not self._outgoing:
             self.home.loop.call_soon(self._send_all)
@@ -336,7 +336,7 @@ class FileConnection(LogConnection):
     def _receive(self, message: messages.Message) -> None:
         """Handle a message of the processor: a decision, the acknowledgement or refusal of an event, or its
         greeting."""
-        if isinstance(message, Decided):
+        if isinstance(message, DecisionRecord):
             if self._held is not None:
                 self._held.append(message)
             elif message.offset >= self._positions[message.partition]:
@@ -355,7 +355,7 @@ class FileConnection(LogConnection):
         elif isinstance(message, bytes) and not self._greeting.done():
             self._greeting.set_result(json.loads(message))
 
-    def _deliver(self, record: Decided) -> None:
+    def _deliver(self, record: DecisionRecord) -> None:
         """Give a committed decision to the recent records, to each reader, and to the watches of its call."""
         self._recent.follow(CommittedRecord(*record))
         for reader in self._readers:
@@ -372,7 +372,7 @@ class FileConnection(LogConnection):
                     self._decoded.clear()
                 self._decoded[record.partition, record.offset] = committed
 
-    def _decode(self, record: Decided) -> CommittedDecision:
+    def _decode(self, record: DecisionRecord) -> CommittedDecision:
         return decision_of(self._facts.decisions_topic, CommittedRecord(*record), self._decoder)
 
     # ---- appending --------------------------------------------------------------------------------------------------
@@ -388,7 +388,7 @@ class FileConnection(LogConnection):
         key, value = encoded(event, self.prefix)
         self._number += 1
         partition = partition_of(key, self.partition_count)
-        message = Said(self._number, INPUT_TOPICS.index(name), key, value)
+        message = EventToAppend(self._number, INPUT_TOPICS.index(name), key, value)
         last_written = self._written.get((topic, partition))
         start = self._input_ends[name, partition] if last_written is None else last_written + 1
         place: asyncio.Future[Appended] = self.home.loop.create_future()
@@ -440,7 +440,7 @@ class FileConnection(LogConnection):
         if self._failure is not None:
             raise self._failure
 
-    def _advance(self, records: list[Decided], positions: dict[int, int], ends: Mapping[int, int]) -> Batch:
+    def _advance(self, records: list[DecisionRecord], positions: dict[int, int], ends: Mapping[int, int]) -> Batch:
         """Move `positions` past these records, and return them as a batch. `ends` are the ends when the reading
         began."""
         moved = {record.partition: record.offset + 1 for record in records}
@@ -448,7 +448,7 @@ class FileConnection(LogConnection):
         caught_up = all(positions[number] >= end for number, end in ends.items())
         return Batch([self._take_decoded(record) for record in records], moved, caught_up)
 
-    def _take_decoded(self, record: Decided) -> CommittedDecision:
+    def _take_decoded(self, record: DecisionRecord) -> CommittedDecision:
         """The decision in a record. If a watch has got it already, that object is taken out of `_decoded`."""
         place = record.partition, record.offset
         return self._decoded.pop(place) if place in self._decoded else self._decode(record)
@@ -460,7 +460,7 @@ class FileConnection(LogConnection):
     async def _find_decision(self, partition: int, seq: int) -> CommittedDecision:
         row = await self._find_row(partition, "decisions", seq - 1)  # a file has no gaps in its offsets
         if row is not None:
-            committed = self._decode(Decided(partition, *row))
+            committed = self._decode(DecisionRecord(partition, *row))
             if committed.decision.seq == seq:
                 return committed
         raise LogError(f"{self._facts.decisions_topic}[{partition}] has no decision with seq {seq}")

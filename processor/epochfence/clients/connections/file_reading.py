@@ -6,7 +6,7 @@ from typing import NamedTuple
 from epochfence.errors import LogError
 from epochfence.log.committed_decision import CommittedDecision, newest_of_key
 from epochfence.log.file.database import LogFile
-from epochfence.log.file.messages import Decided, Said
+from epochfence.log.file.messages import DecisionRecord, EventToAppend
 from epochfence.log.interface import CommittedRecord, TopicFacts
 from epochfence.protocol.decisions import Checkpoint
 from epochfence.protocol.records import CallRecord
@@ -21,7 +21,7 @@ _READ_IN_FULL = 1_000
 class SentEvent(NamedTuple):
     """An event that was sent to a processor. If it is in the log, its offset is `start` or later."""
 
-    message: Said
+    message: EventToAppend
     topic: str
     partition: int
     start: int
@@ -34,7 +34,7 @@ class FileState(NamedTuple):
     positions: dict[int, int]
     """Partition -> end offset of `decisions`."""
     input_ends: dict[tuple[str, int], int]
-    missed: list[Decided]
+    missed: list[DecisionRecord]
     """Decisions about watched calls since the last positions."""
     offsets_of_sent: dict[int, int]
     """The number of an unacknowledged event -> its offset, if it is in the log."""
@@ -51,7 +51,7 @@ def read_state(
     ends = {number: log.end("decisions", number) for number in numbers}
     missed = []
     for number, start in positions.items():
-        since_then = (Decided(number, *row) for row in log.rows("decisions", number, start, ends[number]))
+        since_then = (DecisionRecord(number, *row) for row in log.rows("decisions", number, start, ends[number]))
         missed += [record for record in since_then if is_watched(record.key)]
     offsets_of_sent = {}
     for message, topic, partition, start in unacknowledged:
@@ -64,13 +64,13 @@ def read_state(
 
 def read_decisions_from(
     positions: Mapping[int, int], log: LogFile, *, is_new: bool
-) -> tuple[list[Decided], dict[int, int]]:
+) -> tuple[list[DecisionRecord], dict[int, int]]:
     """Some decisions from these positions on, and the end offset of each partition. Raises LogError if one is missing.
 
     A new reader gets the kept decisions in place of archived ones, and so knows every call in the table. Any other
     reader may remember a dispatch whose answer is archived, and must not go on.
     """
-    records: list[Decided] = []
+    records: list[DecisionRecord] = []
     ends = {number: log.end("decisions", number) for number in positions}
     for number, start in positions.items():
         if start > ends[number]:
@@ -79,7 +79,7 @@ def read_decisions_from(
                 "reading was to go on: the log is an older copy, or another one"
             )
         if is_new and start < (begin := log.begin("decisions", number)):
-            records += (Decided(number, *row) for row in log.kept_decisions(number, start))
+            records += (DecisionRecord(number, *row) for row in log.kept_decisions(number, start))
             start = begin
         records += _without_gap(log, number, start, min(ends[number], start + _BATCH))
     if records:
@@ -88,12 +88,12 @@ def read_decisions_from(
     return records, ends
 
 
-def _without_gap(log: LogFile, number: int, start: int, end: int) -> list[Decided]:
+def _without_gap(log: LogFile, number: int, start: int, end: int) -> list[DecisionRecord]:
     """The decisions of a partition from offset `start` to before `end`. Raises LogError if one is missing."""
-    records: list[Decided] = []
+    records: list[DecisionRecord] = []
     expected = start
     for row in log.rows("decisions", number, start, end, whole=True):
-        record = Decided(number, *row)
+        record = DecisionRecord(number, *row)
         if record.offset != expected:
             break
         records.append(record)
@@ -106,13 +106,13 @@ def _without_gap(log: LogFile, number: int, start: int, end: int) -> list[Decide
     return records
 
 
-def read_unfinished_from(positions: Mapping[int, int], log: LogFile) -> tuple[list[Decided], dict[int, int]]:
+def read_unfinished_from(positions: Mapping[int, int], log: LogFile) -> tuple[list[DecisionRecord], dict[int, int]]:
     """The decisions about unfinished calls from these positions on, and the offsets up to which they were searched.
 
     The table is read after the end of the decisions. So a call that it shows as finished has no open dispatch, unless
     a later decision releases one.
     """
-    records: list[Decided] = []
+    records: list[DecisionRecord] = []
     next_offsets = {}
     for number in range(log.facts.partition_count):
         start = positions.get(number, 0)
@@ -123,7 +123,8 @@ def read_unfinished_from(positions: Mapping[int, int], log: LogFile) -> tuple[li
         keys = {key for _, _, key, _ in log.unfinished_rows(number)} - {CHECKPOINT_KEY}
         if keys:
             records += (
-                Decided(number, *row) for row in log.of_keys("decisions", number, start, until, keys, whole=False)
+                DecisionRecord(number, *row)
+                for row in log.of_keys("decisions", number, start, until, keys, whole=False)
             )
         next_offsets[number] = until
     if records:
@@ -134,13 +135,13 @@ def read_unfinished_from(positions: Mapping[int, int], log: LogFile) -> tuple[li
 def read_decisions_before(
     later: CommittedDecision,
     enough: Callable[[CommittedDecision], bool],
-    decode: Callable[[Decided], CommittedDecision],
+    decode: Callable[[DecisionRecord], CommittedDecision],
     log: LogFile,
 ) -> list[CommittedDecision]:
     """The decisions about the same incarnation of a call as `later`, from its first up to one that is `enough`."""
     newest_first: list[CommittedDecision] = []
     for row in log.of_key("decisions", later.partition, later.decision.call_id.encode(), later.offset):
-        committed = decode(Decided(later.partition, *row))
+        committed = decode(DecisionRecord(later.partition, *row))
         if committed.decision.incarnation == later.decision.incarnation:
             newest_first.append(committed)
             if committed.decision.call_seq == 1:

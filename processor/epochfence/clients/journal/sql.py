@@ -27,7 +27,7 @@ from epochfence.clients.journal.statements import (
     SqlStartJournal,
     Value,
 )
-from epochfence.clients.sql_transaction import Transactions
+from epochfence.clients.sql_transaction import SqlTransactions
 from epochfence.errors import UsageError, extra
 from epochfence.logger import Log
 from epochfence.system.clock import wall_clock_ms
@@ -106,7 +106,7 @@ class SqlJournal:
         # With READ COMMITTED, a statement sees the starts that other gateways have just committed. It also excludes
         # AUTOCOMMIT.
         self._engine = engine.execution_options(isolation_level="READ COMMITTED")
-        self._transactions = Transactions(self._engine)
+        self._transactions = SqlTransactions(self._engine)
         self._server: _Server | None = None
         self._last_server = Numbers("", "server")
         self.losses = self.in_doubt_before_ms = 0

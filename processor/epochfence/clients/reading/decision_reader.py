@@ -15,7 +15,7 @@ from epochfence.system.threads import in_thread
 if TYPE_CHECKING:  # SQLAlchemy needs epochfence[sql]
     from sqlalchemy import Engine
 
-    from epochfence.clients.reading.view import Handler, View
+    from epochfence.clients.reading.view import Handler, ViewPositions
 else:
     Engine = lazy_type("sqlalchemy", "Engine")
     Handler = lazy_type("epochfence.clients.reading.view", "Handler")
@@ -110,14 +110,14 @@ class Decisions:
         - UsageError if the view has no name, the engine is in AUTOCOMMIT, or `shared` is used without `follow`
         - ClusterError if the cluster refuses
         """
-        from epochfence.clients.reading.view import View
+        from epochfence.clients.reading.view import ViewPositions
 
         if shared and not follow:
             raise UsageError("shared=True needs follow=True, because no process knows when the others are done")
         connection = self._connection
         topic = f"{connection.prefix}decisions"
         topic_id = connection.decisions_topic_id
-        stored_view = View(engine, view, topic, topic_id, handler, self._wanted)
+        stored_view = ViewPositions(engine, view, topic, topic_id, handler, self._wanted)
         await _in_thread_to_the_end(stored_view.create)
         try:
             if shared and isinstance(connection, SharesReading):
@@ -127,7 +127,7 @@ class Decisions:
         except LogError as error:
             raise LogError(f"{error}. {stored_view.describe_positions()}") from None
 
-    async def _apply_all(self, view: "View", follow: bool) -> None:
+    async def _apply_all(self, view: "ViewPositions", follow: bool) -> None:
         """Apply the decisions of all partitions, from the positions in the database on."""
         numbers = range(self._connection.partition_count)
         while True:
@@ -139,7 +139,7 @@ class Decisions:
                     if batch.caught_up and not follow:
                         return
 
-    async def _apply_shared(self, view: "View", reading: SharedBatches) -> None:
+    async def _apply_shared(self, view: "ViewPositions", reading: SharedBatches) -> None:
         """Apply the decisions of the partitions that the group gives to this process, without end."""
         try:
             while True:
@@ -161,7 +161,7 @@ async def _reading(connection: Connection, start: Mapping[int, int]) -> AsyncIte
             await batches.aclose()
 
 
-def _apply_batch(view: "View", batch: Batch) -> bool:
+def _apply_batch(view: "ViewPositions", batch: Batch) -> bool:
     """Apply a batch. Returns False if the view has another position than the batch."""
     of_partition: dict[int, list[CommittedDecision]] = {}
     for committed in batch.decisions:

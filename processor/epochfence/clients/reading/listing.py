@@ -18,7 +18,7 @@ from epochfence.wire.codec import OutputDecoder
 from epochfence.wire.routing import key_of, partition_of
 
 
-class Position:
+class ReaderPosition:
     """How far a reader has come: for each partition the offset after the last record that it has read.
 
     Its text is `0:15,1:9`. Raises UsageError for another text.
@@ -62,7 +62,7 @@ def list_decisions(
     from_now: bool = False,
     ledgers: bool = False,
     start: Mapping[int, int] | None = None,
-    position: Position | None = None,
+    position: ReaderPosition | None = None,
     stop: Callable[[], bool] = lambda: False,
     notify: Callable[[str], None] = lambda line: None,
 ) -> Iterator[CommittedDecision]:
@@ -91,7 +91,7 @@ def list_decisions(
             spans = log.all_of(numbers)
         for number, (first, end) in spans.items():
             spans[number] = Span(min(max(first, (start or {}).get(number, 0)), end), end)
-        position = position or Position()
+        position = position or ReaderPosition()
         position.resume(log, spans)
         decoder = OutputDecoder(log.lookup)
         for record in log.read(spans, follow=follow):

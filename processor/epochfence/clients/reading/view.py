@@ -24,7 +24,13 @@ from contextlib import nullcontext
 from typing import NamedTuple
 
 from epochfence.clients.reading.decision_filter import DecisionFilter
-from epochfence.clients.sql_transaction import Transactions, met_aborted, refuse_autocommit, statements_apart, swallowed
+from epochfence.clients.sql_transaction import (
+    SqlTransactions,
+    met_aborted,
+    refuse_autocommit,
+    statements_apart,
+    swallowed,
+)
 from epochfence.errors import LogError, UsageError, extra
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.logger import Log
@@ -73,7 +79,7 @@ class _AbortedError(Exception):
     """The handler has caught an error after which PostgreSQL has ended the transaction."""
 
 
-class View:
+class ViewPositions:
     """The positions of one view in one topic of decisions. A rebalance reads them in a thread of its own."""
 
     def __init__(
@@ -85,7 +91,7 @@ class View:
         self._engine = engine
         self._topic = topic
         self._topic_id = topic_id
-        self._transactions = Transactions(engine)
+        self._transactions = SqlTransactions(engine)
         self._handler = handler
         self._wanted = wanted
         self._savepoints = False

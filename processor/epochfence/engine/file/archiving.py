@@ -10,7 +10,7 @@ from epochfence.engine.stored_table import is_late
 from epochfence.errors import LogError
 from epochfence.log import open_work
 from epochfence.log.archive_marks import needs_only_newest_entry
-from epochfence.log.file.archived import FOLDER_NOTE, Step, checkpoint_note
+from epochfence.log.file.archived import FOLDER_NOTE, OrderResult, checkpoint_note
 from epochfence.log.file.database import LogFile, Row
 from epochfence.log.file.records import PACKED_TOPICS
 from epochfence.protocol.ledgers import PREFIX, key_in_table, ledger_answer, ledger_of
@@ -65,7 +65,7 @@ def next_step_ms(log: LogFile, before_ms: int) -> int:
     return min([before_ms, *(time_ms + 1 for time_ms in times if time_ms is not None)])
 
 
-def drop(log: LogFile, decoder: OutputDecoder, number: int, to: int, chain: str, folder: str) -> Step:
+def drop(log: LogFile, decoder: OutputDecoder, number: int, to: int, chain: str, folder: str) -> OrderResult:
     """Let a partition begin at the offset `to` of `decisions`. The archive in `folder` has all records before it, and
     has the value `chain` there. Raises LogError if the log has another one."""
     with log.transaction():
@@ -78,10 +78,10 @@ def drop(log: LogFile, decoder: OutputDecoder, number: int, to: int, chain: str,
             log.drop(number, dict(zip(PACKED_TOPICS, ends, strict=True)), _needed(log, decoder, number))
             log.note(checkpoint_note(number), encode_checkpoint(checkpoint).hex())
         log.note(FOLDER_NOTE, folder)
-    return Step(False)
+    return OrderResult(False)
 
 
-def sweep(log: LogFile, decoder: OutputDecoder, number: int, topic: str, start: int) -> Step:
+def sweep(log: LogFile, decoder: OutputDecoder, number: int, topic: str, start: int) -> OrderResult:
     """Delete kept records from the offset `start` on that are not needed any more. The result is the next offset."""
     with log.transaction():
         needed, count, gone = _needed(log, decoder, number), 0, []
@@ -92,7 +92,7 @@ def sweep(log: LogFile, decoder: OutputDecoder, number: int, topic: str, start: 
             if count == _SWEEP_AT_ONCE:
                 break
         log.delete_kept(topic, number, gone)
-    return Step(count == _SWEEP_AT_ONCE, start)
+    return OrderResult(count == _SWEEP_AT_ONCE, start)
 
 
 def _needed(log: LogFile, decoder: OutputDecoder, number: int) -> Callable[[str, Row], bool]:

@@ -12,11 +12,11 @@ from epochfence.engine.task import Committed, PartitionTask
 from epochfence.errors import EpochfenceError, LogError, UsageError
 from epochfence.log.archive_marks import TIMEOUTS, question
 from epochfence.log.file import archived
-from epochfence.log.file.archived import Step
+from epochfence.log.file.archived import OrderResult
 from epochfence.log.file.database import FORMAT, DiskError, LogFile, errors_named
 from epochfence.log.file.file_system_checks import identity_of
 from epochfence.log.file.history import FileSchemaLookup
-from epochfence.log.file.messages import Decided, Said, Taken
+from epochfence.log.file.messages import DecisionRecord, EventToAppend, Taken
 from epochfence.logger import Log
 from epochfence.protocol.admission import ARCHIVED_AFTER_MS, UNTIL_ARCHIVED_MS, Parameters
 from epochfence.protocol.ledgers import FIRST_RULES
@@ -35,7 +35,7 @@ class Outcome(NamedTuple):
 
     taken: list[Taken]
     """The results in the order of the events."""
-    decided: list[Decided]
+    decided: list[DecisionRecord]
 
 
 class Decider:
@@ -104,7 +104,7 @@ class Decider:
         """See LogFile. Each transaction checks this too."""
         self._log.require_side_files()
 
-    def decide(self, said: Sequence[Said]) -> Outcome:
+    def decide(self, said: Sequence[EventToAppend]) -> Outcome:
         """Decide these events in one transaction. If it raises, nothing was written."""
         if not self.is_in_place:
             raise LogError(f"{self._path} was deleted or replaced while it was in use")
@@ -119,8 +119,8 @@ class Decider:
 
         return Outcome(places, self._commit_of(list(touched.values()), take))
 
-    def _commit_of(self, partitions: list[FilePartition], take: Callable[[int], object]) -> list[Decided]:
-        now_ms, decided = wall_clock_ms(), list[Decided]()
+    def _commit_of(self, partitions: list[FilePartition], take: Callable[[int], object]) -> list[DecisionRecord]:
+        now_ms, decided = wall_clock_ms(), list[DecisionRecord]()
         steady_ms = self._clock.now_ms(now_ms, since_boot_ms())
         step = self._clock.step
         try:
@@ -141,7 +141,7 @@ class Decider:
 
     # ---- archiving --------------------------------------------------------------------------------------------------
 
-    def carry_out(self, word: bytes, value: bytes) -> tuple[Step, list[Decided]]:
+    def carry_out(self, word: bytes, value: bytes) -> tuple[OrderResult, list[DecisionRecord]]:
         """Carry out an order (log/file/archived.py). Also returns the decisions that it has caused."""
         if not self.is_in_place:
             raise LogError(f"{self._path} was deleted or replaced while it was in use")
@@ -153,12 +153,14 @@ class Decider:
         if word == archived.SWEEP:
             return archiving.sweep(self._log, self._outputs, **values), []
         if word == archived.SHRINK:
-            return Step(self._log.shrink()), []
+            return OrderResult(self._log.shrink()), []
         if word in (archived.WRITE_ANEW, archived.EMPTY_WAL):
-            return Step(not (self._log.write_anew() if word == archived.WRITE_ANEW else self._log.empty_wal())), []
+            return OrderResult(
+                not (self._log.write_anew() if word == archived.WRITE_ANEW else self._log.empty_wal())
+            ), []
         raise UsageError(f"the processor of {self._path} is older than this command: end the programs that use it")
 
-    def _forget(self, older_than_ms: int, trust_clock: bool = False) -> tuple[Step, list[Decided]]:
+    def _forget(self, older_than_ms: int, trust_clock: bool = False) -> tuple[OrderResult, list[DecisionRecord]]:
         """Forget old calls. The result is the time before which records may be archived.
 
         A replay must forget the same calls, so each partition decides two questions that change nothing:
@@ -177,7 +179,7 @@ class Decider:
         age_ms = max(older_than_ms, usual.retention_ms if is_set else ARCHIVED_AFTER_MS)
         before_ms = archiving.safe_to_forget_before_ms(self._log, self._outputs, max(0, steady_ms - age_ms))
         step_ms = before_ms if is_set else archiving.next_step_ms(self._log, before_ms)
-        decided: list[Decided] = []
+        decided: list[DecisionRecord] = []
         try:
             with self._log.transaction():
                 self._log.note(_CLOCK, self._clock.to_text())
@@ -191,7 +193,7 @@ class Decider:
                         each.committed()
         except EpochfenceError as error:  # the partitions are ahead of the file now, so the processor must end
             raise DiskError(f"old calls could not be forgotten: {error}") from None
-        return Step(step_ms < before_ms, step_ms), decided
+        return OrderResult(step_ms < before_ms, step_ms), decided
 
     def _question(self, number: int, now_ms: int) -> tuple[int, bytes, bytes]:
         event = question(number, self.facts.partition_count, now_ms)
@@ -204,13 +206,15 @@ class Decider:
         """When the watchdog may have the next timeout, on the monotonic clock."""
         return min((due_s for each in self._partitions if (due_s := each.next_due_s) is not None), default=None)
 
-    def overdue(self) -> list[Said]:
+    def overdue(self) -> list[EventToAppend]:
         """The watchdog's timeouts that are due, as events."""
         now_ms = wall_clock_ms()
         steady_ms = self._clock.now_ms(now_ms, since_boot_ms())
         events = [event for each in self._partitions for event in each.overdue(now_ms, steady_ms)]
         return [
-            Said(0, INPUT_TOPICS.index(TOPIC_OF_EVENT[type(event)]), event.call_id.encode(), encode_event(event))
+            EventToAppend(
+                0, INPUT_TOPICS.index(TOPIC_OF_EVENT[type(event)]), event.call_id.encode(), encode_event(event)
+            )
             for event in events
         ]
 

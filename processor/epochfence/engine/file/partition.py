@@ -11,7 +11,7 @@ from epochfence.engine.watchdog import Watchdog, timeout_of
 from epochfence.errors import ClusterError
 from epochfence.log.file.database import LogFile, Row
 from epochfence.log.file.history import FileHistory
-from epochfence.log.file.messages import Decided
+from epochfence.log.file.messages import DecisionRecord
 from epochfence.log.file.records import PACK_BYTES
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.events import Timeout
@@ -37,7 +37,7 @@ class FilePartition:
         self._now_ms = 0
         self._listener: Callable[[int, Committed], None] | None = None
         self._rows: tuple[list[Row], ...] = tuple([] for _ in INPUT_TOPICS)
-        self._decisions: list[Decided] = []
+        self._decisions: list[DecisionRecord] = []
         decoders, outputs = event_decoders(lookup), OutputDecoder(lookup)
         self._input_ends = partial(input_ends, outputs)
         self._new_bytes = PACK_BYTES
@@ -88,7 +88,7 @@ class FilePartition:
         """See PartitionTask."""
         self._task.configure(parameters)
 
-    def write(self, steady_ms: int) -> Sequence[Decided]:
+    def write(self, steady_ms: int) -> Sequence[DecisionRecord]:
         """End the transaction: write its events and decisions. Returns the decisions. Stream time does not pass
         `steady_ms`, the time of a SteadyClock."""
         for input, rows in enumerate(self._rows):  # first, because a row of the table may have a loan from one
@@ -139,7 +139,7 @@ class FilePartition:
     def decision(self, partition: int, key: bytes, value: bytes) -> None:
         """See Sink."""
         offset = self._decisions_end + len(self._decisions)
-        self._decisions.append(Decided(partition, offset, self._now_ms, key, value))
+        self._decisions.append(DecisionRecord(partition, offset, self._now_ms, key, value))
 
     def table(self, partition: int, key: bytes, value: bytes | None) -> None:
         """See Sink. FileTable gets the same rows with more columns."""

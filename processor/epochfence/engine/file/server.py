@@ -23,7 +23,7 @@ from epochfence.errors import ClusterError, EpochfenceError, LogError, UsageErro
 from epochfence.log.file import messages
 from epochfence.log.file.archived import ORDER
 from epochfence.log.file.database import DiskError
-from epochfence.log.file.messages import Messages, Refused, Said, Taken
+from epochfence.log.file.messages import EventToAppend, Messages, Refused, Taken
 from epochfence.log.file.paths import open_socket, reach, socket_path
 from epochfence.logger import Log
 
@@ -61,8 +61,8 @@ class Server:
     def __init__(self, decider: Decider, path: Path, linger_s: float | None) -> None:
         self._decider, self._path, self._linger_s = decider, path, linger_s
         self._clients: dict[socket.socket, _Client] = {}
-        self._said: list[tuple[_Client | None, Said]] = []
-        self._orders: list[tuple[_Client, Said]] = []
+        self._said: list[tuple[_Client | None, EventToAppend]] = []
+        self._orders: list[tuple[_Client, EventToAppend]] = []
         self._alone_since_s = time.monotonic()
         self._looked_at_s = 0.0
         self._asked_at_s = 0.0
@@ -148,9 +148,9 @@ class Server:
             if not piece:
                 self._hang_up(client)
             for message in client.messages.of(piece):
-                if isinstance(message, Said) and message.input == ORDER:
+                if isinstance(message, EventToAppend) and message.input == ORDER:
                     self._orders.append((client, message))
-                elif isinstance(message, Said):
+                elif isinstance(message, EventToAppend):
                     self._said.append((client, message))
         except BlockingIOError:
             pass
@@ -198,7 +198,7 @@ class Server:
         if batch:
             self._decide_all(batch)
 
-    def _decide_all(self, batch: Sequence[tuple[_Client | None, Said]]) -> None:
+    def _decide_all(self, batch: Sequence[tuple[_Client | None, EventToAppend]]) -> None:
         try:
             outcome = self._decider.decide([said for _, said in batch])
         except DiskError:
@@ -225,7 +225,7 @@ class Server:
         for client in list(self._clients.values()):
             self._send(client, b"".join(map(messages.taken, own.get(client, ()))) + decided)
 
-    def _carry_out(self, sender: _Client, order: Said) -> None:
+    def _carry_out(self, sender: _Client, order: EventToAppend) -> None:
         try:
             step, decisions = self._decider.carry_out(order.key, order.value)
         except EpochfenceError as error:
@@ -238,7 +238,7 @@ class Server:
         self._send(sender, messages.taken(Taken(order.number, step.has_more, step.result)))
         self._alone_since_s = time.monotonic()
 
-    def _refuse(self, batch: Sequence[tuple[_Client | None, Said]], error: EpochfenceError) -> None:
+    def _refuse(self, batch: Sequence[tuple[_Client | None, EventToAppend]], error: EpochfenceError) -> None:
         for client, said in batch:
             if client is not None:
                 self._send(client, messages.refused(Refused(said.number, error)))

@@ -30,7 +30,7 @@ from epochfence.log.kafka.rights_by_role import GROUP, TOPIC, Right, in_words, m
 from epochfence.log.kafka.schema_writing import missing_schemas, write_schemas
 from epochfence.log.kafka.topic_facts import describe_topics
 from epochfence.log.kafka.topic_needs import TopicNeeds
-from epochfence.log.kafka.topic_setup import Difference, compare_topics, in_one_line
+from epochfence.log.kafka.topic_setup import TopicDifference, compare_topics, in_one_line
 from epochfence.log.topics import CALL_TOPICS, SCHEMAS, topic_name
 from epochfence.logger import Log
 from epochfence.settings import Settings
@@ -80,7 +80,7 @@ def rights_missing_for_work(admin: AdminClient, settings: Settings, *, starting:
     return [right for right in missing if (starting or right.operation != "DESCRIBE_CONFIGS") and right not in spare]
 
 
-def _warn(difference: Difference) -> None:
+def _warn(difference: TopicDifference) -> None:
     log.warning(
         "a topic differs from its file in topics/",
         topic=difference.topic,

@@ -21,7 +21,7 @@ WRITE_ANEW = b"write anew"
 EMPTY_WAL = b"empty wal"
 
 
-class Step(NamedTuple):
+class OrderResult(NamedTuple):
     """The result of an order."""
 
     has_more: bool

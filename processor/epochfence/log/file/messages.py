@@ -26,7 +26,7 @@ _KINDS: dict[int, type[EpochfenceError]] = {
 }
 
 
-class Said(NamedTuple):
+class EventToAppend(NamedTuple):
     """An event for the log. Its sender knows it by `number`. `input` is the index in INPUT_TOPICS."""
 
     number: int
@@ -50,7 +50,7 @@ class Refused(NamedTuple):
     error: EpochfenceError
 
 
-class Decided(NamedTuple):
+class DecisionRecord(NamedTuple):
     """A record of `decisions`."""
 
     partition: int
@@ -60,7 +60,7 @@ class Decided(NamedTuple):
     value: bytes
 
 
-Message = Said | Taken | Refused | Decided | bytes
+Message = EventToAppend | Taken | Refused | DecisionRecord | bytes
 """bytes are the content of a WELCOME."""
 
 
@@ -78,7 +78,7 @@ def welcome(content: bytes) -> bytes:
     return _framed(WELCOME, content)
 
 
-def said(message: Said) -> bytes:
+def said(message: EventToAppend) -> bytes:
     """The message for an event."""
     return _framed(SAY, _SAY.pack(message.number, message.input, len(message.key)) + message.key + message.value)
 
@@ -95,7 +95,7 @@ def refused(message: Refused) -> bytes:
     )
 
 
-def decided(message: Decided) -> bytes:
+def decided(message: DecisionRecord) -> bytes:
     """The message for a decision."""
     head = _DECIDED.pack(message.partition, message.offset, message.timestamp_ms, len(message.key))
     return _framed(DECIDED, head + message.key + message.value)
@@ -131,7 +131,7 @@ def _read(kind: int, content: bytes) -> Message:
     try:
         if kind == SAY:
             number, input, length = _SAY.unpack_from(content)
-            return Said(number, input, *_split(content, _SAY.size, length))
+            return EventToAppend(number, input, *_split(content, _SAY.size, length))
         if kind == TAKEN:
             return Taken(*_TAKEN.unpack(content))
         if kind == REFUSED:
@@ -139,7 +139,7 @@ def _read(kind: int, content: bytes) -> Message:
             return Refused(number, error_of(exit_code, content[_REFUSED.size :].decode("utf-8", "replace")))
         if kind == DECIDED:
             partition, offset, timestamp_ms, length = _DECIDED.unpack_from(content)
-            return Decided(partition, offset, timestamp_ms, *_split(content, _DECIDED.size, length))
+            return DecisionRecord(partition, offset, timestamp_ms, *_split(content, _DECIDED.size, length))
         if kind == WELCOME:
             return content
     except struct.error:

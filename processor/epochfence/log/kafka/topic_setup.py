@@ -51,8 +51,8 @@ __all__ = [
     "EPOCH_TABLE",
     "INPUT_TOPICS",
     "SCHEMAS",
-    "Comparison",
-    "Difference",
+    "TopicComparison",
+    "TopicDifference",
     "TopicSpec",
     "apply_topics",
     "check_topics",
@@ -69,7 +69,7 @@ _NOT_SHOWN = (KafkaError._UNSUPPORTED_FEATURE, KafkaError.UNSUPPORTED_VERSION)
 
 
 @dataclass(frozen=True)
-class Difference:
+class TopicDifference:
     """A difference between a topic and topics/*.yaml or the caller's arguments. `topic` has the prefix."""
 
     topic: str
@@ -93,19 +93,19 @@ class Difference:
         return stops_processor(self.topic.removeprefix(prefix), self.what)
 
 
-def in_one_line(differences: Iterable[Difference]) -> str:
+def in_one_line(differences: Iterable[TopicDifference]) -> str:
     """The differences for an error. Topics that differ in the same way are named together."""
-    topics: dict[Difference, list[str]] = {}
+    topics: dict[TopicDifference, list[str]] = {}
     for difference in differences:
         topics.setdefault(replace(difference, topic=""), []).append(difference.topic)
     return ". ".join(str(replace(same, topic=", ".join(names))) for same, names in topics.items())
 
 
 @dataclass
-class Comparison:
+class TopicComparison:
     """The result of a comparison of the topics with what the processor needs."""
 
-    differences: list[Difference] = field(default_factory=list)
+    differences: list[TopicDifference] = field(default_factory=list)
     not_known: dict[str, list[str]] = field(default_factory=dict)
     """For each setting that the cluster does not show, the topics."""
     good: dict[str, dict[str, str]] = field(default_factory=dict)
@@ -215,7 +215,7 @@ def check_topics(
     partitions: int | None = None,
     replication: int | None = None,
     needs: TopicNeeds = _USUAL,
-) -> list[Difference]:
+) -> list[TopicDifference]:
     """The differences that `compare_topics` finds."""
     compared = compare_topics(admin, reader_config, prefix, partitions=partitions, replication=replication, needs=needs)
     return compared.differences
@@ -229,7 +229,7 @@ def compare_topics(
     partitions: int | None = None,
     replication: int | None = None,
     needs: TopicNeeds = _USUAL,
-) -> Comparison:
+) -> TopicComparison:
     """Compare the cluster with topics/*.yaml. A value that is good enough (topic_needs.py) is no difference.
 
     Raises ClusterError if the cluster does not answer.
@@ -238,7 +238,7 @@ def compare_topics(
     where = str(reader_config["bootstrap.servers"])
     cluster = _describe(admin, prefix, where)
     differences = [
-        Difference(topic_name(prefix, name), "topic", "there", "missing", _CREATE)
+        TopicDifference(topic_name(prefix, name), "topic", "there", "missing", _CREATE)
         for name in load_topic_specs()
         if name not in cluster.topics
     ]
@@ -248,7 +248,7 @@ def compare_topics(
     differences += settings.differences
     if SCHEMAS in cluster.topics:
         differences += [
-            Difference(
+            TopicDifference(
                 topic_name(prefix, SCHEMAS),
                 f"schema {name}",
                 f"there as {key}",
@@ -350,7 +350,7 @@ def _wait_for_leaders(admin: AdminClient, prefix: str, where: str) -> None:
         time.sleep(0.05)
 
 
-def _partition_differences(cluster: _Cluster, prefix: str, wanted: int | None) -> list[Difference]:
+def _partition_differences(cluster: _Cluster, prefix: str, wanted: int | None) -> list[TopicDifference]:
     counts = {name: cluster.partitions(name) for name in CALL_TOPICS if name in cluster.topics}
     most_common = Counter(counts.values()).most_common(1)
     expected = dict.fromkeys(counts, wanted or (most_common[0][0] if most_common else 0))
@@ -358,7 +358,7 @@ def _partition_differences(cluster: _Cluster, prefix: str, wanted: int | None) -
         counts[SCHEMAS] = cluster.partitions(SCHEMAS)
         expected[SCHEMAS] = load_topic_specs()[SCHEMAS].partitions
     return [
-        Difference(
+        TopicDifference(
             topic_name(prefix, name),
             "partitions",
             str(expected[name]),
@@ -370,7 +370,7 @@ def _partition_differences(cluster: _Cluster, prefix: str, wanted: int | None) -
     ]
 
 
-def _replication_differences(cluster: _Cluster, prefix: str, wanted: int | None) -> list[Difference]:
+def _replication_differences(cluster: _Cluster, prefix: str, wanted: int | None) -> list[TopicDifference]:
     differences = []
     for name in cluster.topics:
         least = wanted or cluster.default_replication(load_topic_specs()[name])
@@ -382,7 +382,7 @@ def _replication_differences(cluster: _Cluster, prefix: str, wanted: int | None)
         else:
             expected = f"{max(least, 3) if copies == 2 else least} or more"
         differences.append(
-            Difference(
+            TopicDifference(
                 topic_name(prefix, name),
                 "replication",
                 expected,
@@ -393,9 +393,9 @@ def _replication_differences(cluster: _Cluster, prefix: str, wanted: int | None)
     return differences
 
 
-def _compare_settings(admin: AdminClient, prefix: str, cluster: _Cluster, needs: TopicNeeds) -> Comparison:
+def _compare_settings(admin: AdminClient, prefix: str, cluster: _Cluster, needs: TopicNeeds) -> TopicComparison:
     """Sort each setting of each topic into good, different, or not shown by the cluster."""
-    compared = Comparison()
+    compared = TopicComparison()
     names = {topic_name(prefix, name): name for name in cluster.topics}
     resources = [ConfigResource(ResourceType.TOPIC, full_name) for full_name in names]
     if resources:
@@ -426,11 +426,11 @@ def _compare_settings(admin: AdminClient, prefix: str, cluster: _Cluster, needs:
                 if setting == MESSAGE_LIMIT:
                     expected = str(needs.message_limit(spec.name))
                     remedy = f"{remedy}; or lower max_body_bytes"
-                compared.differences.append(Difference(topic, setting, expected, str(value), remedy))
+                compared.differences.append(TopicDifference(topic, setting, expected, str(value), remedy))
     return compared
 
 
-def _fix_config(admin: AdminClient, brokers: list[int], compared: Comparison) -> list[str]:
+def _fix_config(admin: AdminClient, brokers: list[int], compared: TopicComparison) -> list[str]:
     """Correct the settings that may be corrected, and wait until every broker has them. Returns a line for each."""
     done = []
     # Another program may just have corrected a good setting. Then other brokers still have the old value.

@@ -68,7 +68,7 @@ _TRY_AGAIN_S = 2.0
 _POLL_S = 0.1
 
 
-class Options(NamedTuple):
+class PublisherOptions(NamedTuple):
     """The choices of the person who starts a publisher."""
 
     is_avro: bool = False
@@ -79,7 +79,7 @@ class Options(NamedTuple):
     follow: bool = True
 
 
-def publish(settings: Settings, bootstrap: str, options: Options, stopping: Callable[[], bool]) -> int:
+def publish(settings: Settings, bootstrap: str, options: PublisherOptions, stopping: Callable[[], bool]) -> int:
     """Publish until `stopping` returns True, or without `follow` until all is written. Returns the number of records.
 
     Raises UsageError for a wrong setup, LogError if decisions are missing, and ClusterError if the cluster does not
@@ -145,7 +145,12 @@ class _Events:
 
 class _Publisher:
     def __init__(
-        self, settings: Settings, bootstrap: str, options: Options, stopping: Callable[[], bool], stack: ExitStack
+        self,
+        settings: Settings,
+        bootstrap: str,
+        options: PublisherOptions,
+        stopping: Callable[[], bool],
+        stack: ExitStack,
     ) -> None:
         self._settings = settings
         self._bootstrap = bootstrap
