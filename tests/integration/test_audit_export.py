@@ -14,7 +14,7 @@ from confluent_kafka.admin import AdminClient
 
 from epochfence.audit.archive import ClusterArchive
 from epochfence.audit.export import export
-from epochfence.audit.export_archive import DirectoryArchive
+from epochfence.audit.export_reading import DirectoryArchive
 from epochfence.audit.verify import prove
 from epochfence.log.kafka.options import admin_config
 from epochfence.settings import load_settings

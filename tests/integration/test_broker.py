@@ -35,7 +35,7 @@ from epochfence.broker.security import Security
 from epochfence.errors import ClusterError, UsageError
 from epochfence.log.file.database import LogFile
 from epochfence.log.file.paths import path_of
-from epochfence.log.kafka.requests import list_offsets
+from epochfence.log.kafka.admin_requests import list_offsets
 from epochfence.settings import load_settings
 from tests.support.servers.cluster import cannot
 from tests.support.servers.topic_changes import create_topic

@@ -13,7 +13,7 @@ from epochfence.clients.connections.opening import connect
 from epochfence.clients.reading.decision_filter import DecisionFilter
 from epochfence.clients.reading.decision_reader import Decisions
 from epochfence.clients.reading.listing import list_decisions
-from epochfence.clients.reading.view import ViewPositions
+from epochfence.clients.reading.sql_view import ViewPositions
 from epochfence.errors import LogError
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.settings import Settings, load_settings

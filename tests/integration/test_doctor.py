@@ -13,8 +13,8 @@ from confluent_kafka.admin import AdminClient
 from epochfence.log.kafka.topic_needs import TopicNeeds
 from epochfence.log.kafka.topic_setup import create_topic
 from epochfence.log.topics import load_topic_specs
-from epochfence.operations.findings import Diagnosis, DiagnosisKind
-from epochfence.operations.waiting_calls import examine_waiting_calls
+from epochfence.operations.doctor_findings import Diagnosis, DiagnosisKind
+from epochfence.operations.doctor_waiting_calls import examine_waiting_calls
 from epochfence.settings import load_settings
 from epochfence.system.clock import wall_clock_ms
 from epochfence.wire.codec import encode_event

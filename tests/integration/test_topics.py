@@ -13,8 +13,8 @@ from typer.testing import CliRunner
 
 from epochfence.cli import topics as topics_verb
 from epochfence.errors import ClusterError, UsageError
+from epochfence.log.kafka.admin_requests import list_offsets
 from epochfence.log.kafka.options import admin_config, reader_config, sender_config
-from epochfence.log.kafka.requests import list_offsets
 from epochfence.log.kafka.schema_writing import own_schemas
 from epochfence.log.kafka.schemas import read_schemas
 from epochfence.log.kafka.topic_setup import (

@@ -69,7 +69,7 @@ OF_AN_EXTRA = {
     "clients.faust": "faust",
     "clients.fence_guard": "sqlalchemy",
     "clients.journal.sql": "sqlalchemy",
-    "clients.reading.view": "sqlalchemy",
+    "clients.reading.sql_view": "sqlalchemy",
     "clients.sql_transaction": "sqlalchemy",
     "console.server": "uvicorn",
     "engine.process.rocksdb_store": "rocksdict",

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from epochfence.audit.export_archive import DirectoryArchive
+from epochfence.audit.export_reading import DirectoryArchive
 from epochfence.engine.fused.calls import CASES
 from epochfence.engine.fused.path import KNOWN_RULES
 from epochfence.engine.fused.reading import Reader, UnusualError

@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from epochfence.audit.export_archive import DirectoryArchive
 from epochfence.audit.export_manifest import read_manifest
-from epochfence.audit.findings import FindingKind
+from epochfence.audit.export_reading import DirectoryArchive
 from epochfence.audit.verify import prove
+from epochfence.audit.verify_findings import FindingKind
 from epochfence.log.interface import LogRecord
 from epochfence.protocol.admission import Parameters, refusal
 from epochfence.protocol.fold import first_row

@@ -13,7 +13,7 @@ import pytest
 from epochfence.audit import open_export
 from epochfence.audit.erasure import ERASED, NOT_RECOMPUTED
 from epochfence.audit.export import export
-from epochfence.audit.export_archive import segments_in
+from epochfence.audit.export_reading import segments_in
 from epochfence.audit.verify import prove
 from epochfence.clients import Compensator, FileJournal, MemoryJournal, Planner, ToolGateway, connect
 from epochfence.clients.journal.interfaces import Done

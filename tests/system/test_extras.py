@@ -19,7 +19,7 @@ OF_AN_EXTRA = {
     "epochfence.clients.faust": ("faust", "faust"),
     "epochfence.clients.fence_guard": ("sqlalchemy", "sql"),
     "epochfence.clients.journal.sql": ("sqlalchemy", "sql"),
-    "epochfence.clients.reading.view": ("sqlalchemy", "sql"),
+    "epochfence.clients.reading.sql_view": ("sqlalchemy", "sql"),
     "epochfence.clients.sql_transaction": ("sqlalchemy", "sql"),
     "epochfence.engine.process.rocksdb_store": ("rocksdict", "store"),
 }

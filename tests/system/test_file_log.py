@@ -21,9 +21,9 @@ from epochfence.log import choice
 from epochfence.log.file import paths, starting
 from epochfence.log.file.database import PARTITIONS, LogFile
 from epochfence.log.file.file_system_checks import file_system_of, is_mounted_alone, refuse_unfit
-from epochfence.log.file.lock import ProcessorLock
 from epochfence.log.file.options import ProcessorOptions
 from epochfence.log.file.paths import open_socket, path_of, reach, socket_path
+from epochfence.log.file.processor_lock import ProcessorLock
 from epochfence.log.file.starting import READY, processor_at, start_processor
 from epochfence.log.topics import load_topic_specs
 from epochfence.settings import Settings, load_settings

@@ -15,8 +15,7 @@ Example:
 """
 
 from epochfence.audit.archive import Archive, Decided, Said, read_decisions, read_inputs
-from epochfence.audit.export_archive import open_cluster, open_export
-from epochfence.audit.findings import Finding, FindingKind, Proof
+from epochfence.audit.export_reading import open_cluster, open_export
 from epochfence.audit.last_writer import LastWriterWins, last_writer_wins
 from epochfence.audit.render.report import write_pages
 from epochfence.audit.render.timeline import page as timeline_page
@@ -24,6 +23,7 @@ from epochfence.audit.report import Report, make_report
 from epochfence.audit.timeline import Moment, Timeline, read_timeline
 from epochfence.audit.times import TimeRange, parse_time_ms
 from epochfence.audit.verify import prove
+from epochfence.audit.verify_findings import Finding, FindingKind, Proof
 from epochfence.audit.what_if import Change, Move, Position, WhatIf, parse_move, parse_position, what_if
 
 __all__ = [

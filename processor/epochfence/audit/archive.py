@@ -10,8 +10,8 @@ from itertools import groupby
 from pathlib import Path
 from typing import Final, NamedTuple, Protocol
 
-from epochfence.audit.findings import ChainHead
 from epochfence.audit.times import ALL_TIME, TimeRange, bounds_in
+from epochfence.audit.verify_findings import ChainHead
 from epochfence.errors import LogError, UsageError
 from epochfence.log.file.archived import FOLDER_NOTE, checkpoint_note
 from epochfence.log.file.database import LogFile
@@ -93,7 +93,7 @@ class ClusterArchive:
 
     @property
     def archive_folder(self) -> Path | None:
-        """The place of its archived records, if it has lost decisions. See export_archive.py."""
+        """The place of its archived records, if it has lost decisions. See export_reading.py."""
         is_cut = any(self.partition(number).bounds(self.facts.decisions_topic).earliest for number in self.partitions)
         if not is_cut:
             return None
@@ -112,7 +112,7 @@ class FileArchive:
         self.partitions: Mapping[int, Extent] = {number: self._extent(number) for number in all_partitions(self.facts)}
         folder = self._log.noted(FOLDER_NOTE)
         self.archive_folder = None if folder is None else Path(folder)
-        """The place of its archived records. See export_archive.py."""
+        """The place of its archived records. See export_reading.py."""
 
     def _extent(self, number: int) -> Extent:
         noted = self._log.noted(checkpoint_note(number))
@@ -393,3 +393,7 @@ def _in_words(numbers: Iterable[int]) -> str:
         first, *rest = (number for _, number in run)
         words += [f"{first} to {rest[-1]}"] if len(rest) > 1 else map(str, (first, *rest))
     return ", ".join(words)
+
+
+Gap = MissingDecision
+"""Its name up to release 0.3.0."""

@@ -9,8 +9,8 @@ from typing import Final
 
 from mypy_extensions import mypyc_attr
 
-from epochfence.audit.findings import FindingKind
-from epochfence.audit.on_disk import new_dict
+from epochfence.audit.verify_findings import FindingKind
+from epochfence.audit.verify_on_disk import new_dict
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Compensation, Event, Result
 from epochfence.protocol.values import reduced

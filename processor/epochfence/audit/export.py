@@ -23,8 +23,8 @@ from epochfence.audit.export_manifest import (
     standing_of,
     write_manifest,
 )
-from epochfence.audit.table_check import has_lost_its_end
 from epochfence.audit.times import TimeRange, bounds_in
+from epochfence.audit.verify_table import has_lost_its_end
 from epochfence.errors import LogError, UsageError
 from epochfence.log.interface import Bounds, LogRecord, TopicFacts
 from epochfence.log.topics import DECISIONS, EPOCH_TABLE, INPUT_TOPICS, SCHEMAS, topic_name

@@ -11,7 +11,7 @@ from typing import NamedTuple
 from urllib.parse import quote
 
 from epochfence.audit.archive import Archive, read_decisions
-from epochfence.audit.overview import Overview, Wanted
+from epochfence.audit.outcome_counts import Overview, Wanted
 from epochfence.audit.stories import CLOCKS_DIFFER_MS, read_stories
 from epochfence.audit.times import ALL_TIME, TimeRange, bounds_in
 from epochfence.errors import UsageError

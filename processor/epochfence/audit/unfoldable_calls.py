@@ -9,7 +9,7 @@ from dataclasses import dataclass
 
 from mypy_extensions import mypyc_attr
 
-from epochfence.audit.on_disk import new_dict
+from epochfence.audit.verify_on_disk import new_dict
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.ledgers import key_in_table, ledger_answer
 from epochfence.protocol.records import CallRecord, lost_arguments

@@ -13,7 +13,7 @@ At the end of each transaction:
 5. The chain has the value that the checkpoint states.
 6. If the epoch table has this checkpoint, its records are those of the fold.
 
-After the last partition it checks the order of the undo calls (undo_order.py).
+After the last partition it checks the order of the undo calls (verify_undo_order.py).
 
 After a fault it continues with the state that the log states, so that each fault is reported once.
 
@@ -39,8 +39,9 @@ from typing import Final, NamedTuple
 from epochfence.audit.archive import Archive, Extent, absent_partitions, decision_reader
 from epochfence.audit.call_rules import CallRules
 from epochfence.audit.erasure import NOT_RECOMPUTED, is_marked
-from epochfence.audit.export_archive import DirectoryArchive
-from epochfence.audit.findings import (
+from epochfence.audit.export_reading import DirectoryArchive
+from epochfence.audit.unfoldable_calls import UnfoldableLedgers, Unverifiable
+from epochfence.audit.verify_findings import (
     NEED_INPUTS,
     ChainHead,
     Finding,
@@ -52,10 +53,9 @@ from epochfence.audit.findings import (
     difference,
     first_difference,
 )
-from epochfence.audit.on_disk import FoldedCalls
-from epochfence.audit.table_check import TableCheck
-from epochfence.audit.undo_order import UndoCall, UndoCalls, early_undos, second_undos
-from epochfence.audit.unfoldable_calls import UnfoldableLedgers, Unverifiable
+from epochfence.audit.verify_on_disk import FoldedCalls
+from epochfence.audit.verify_table import TableCheck
+from epochfence.audit.verify_undo_order import UndoCall, UndoCalls, early_undos, second_undos
 from epochfence.errors import EpochfenceError, UsageError
 from epochfence.log.archive_marks import is_of_archive
 from epochfence.log.interface import TopicFacts
@@ -894,3 +894,7 @@ def _prove_one(open_archive: Callable[[], Archive], number: int) -> Proof:
     proof = Proof(archive.prefix)
     prove_into(proof, archive, [number], at_rest=False)
     return proof
+
+
+End = WalkEnd
+"""Its name up to release 0.3.0."""

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 
 from epochfence.audit.archive import Archive, lacking, read_decisions
 from epochfence.audit.erasure import is_marked
-from epochfence.audit.findings import first_difference
+from epochfence.audit.verify_findings import first_difference
 from epochfence.errors import LogError, UsageError
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.decisions import Checkpoint, Decision

@@ -20,7 +20,7 @@ from confluent_kafka import OFFSET_BEGINNING, Consumer, IsolationLevel, KafkaErr
 from confluent_kafka.admin import AdminClient, OffsetSpec
 
 from epochfence.errors import ClusterError
-from epochfence.log.kafka.requests import list_offsets
+from epochfence.log.kafka.admin_requests import list_offsets
 
 _COORDINATORS_LOG = "__transaction_state"
 _TIMEOUT_S = 10.0

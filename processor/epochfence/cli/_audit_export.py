@@ -11,9 +11,9 @@ from rich.console import Console
 from epochfence.audit.export import export as export_topics
 from epochfence.audit.export_manifest import Manifest, RequestedRange
 from epochfence.audit.render.report_sections import asked_for
-from epochfence.cli import _archive
-from epochfence.cli._archive import Since, Until
+from epochfence.cli import _log_options
 from epochfence.cli._lines import Lines
+from epochfence.cli._log_options import Since, Until
 from epochfence.cli._options import BootstrapServers, OnePartition, Prefix
 from epochfence.errors import UsageError
 from epochfence.log.topics import DECISIONS
@@ -49,7 +49,7 @@ def export(
         raise UsageError("--from-offset and --to-offset need --partition")
     if to_offset is not None and to_offset <= (from_offset or 0):
         raise UsageError(f"the range is empty: it begins at offset {from_offset or 0}, and ends before {to_offset}")
-    times = _archive.time_range(since, until)
+    times = _log_options.time_range(since, until)
     asked = RequestedRange(
         partition=partition,
         since_ms=times.since_ms,
@@ -58,7 +58,7 @@ def export(
         to_offset=to_offset,
     )
     with _progress() as progress:
-        manifest = export_topics(_archive.open_archive(bootstrap_servers, prefix, None), directory, asked, progress)
+        manifest = export_topics(_log_options.open_archive(bootstrap_servers, prefix, None), directory, asked, progress)
     lines = Lines()
     if not any(file.records for file in manifest.files if file.topic == DECISIONS):
         lines.text(f"nothing was decided in this range{asked_for(times)}")

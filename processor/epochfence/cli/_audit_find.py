@@ -7,12 +7,12 @@ import typer
 
 from epochfence.audit import search
 from epochfence.audit.archive import Archive, lacking
-from epochfence.audit.overview import Wanted
+from epochfence.audit.outcome_counts import Wanted
 from epochfence.audit.stories import read_conversation
 from epochfence.audit.times import ALL_TIME, TimeRange
 from epochfence.call_view.states import state_named
-from epochfence.cli import _archive
-from epochfence.cli._archive import FromDir, Since, Until, log_options, time_range
+from epochfence.cli import _log_options
+from epochfence.cli._log_options import FromDir, Since, Until, log_options, time_range
 from epochfence.cli._options import BootstrapServers, OutcomeOption, Prefix, ToolOption
 from epochfence.cli._print_stories import print_stories
 from epochfence.cli._streams import notify
@@ -70,7 +70,7 @@ def find(
         raise UsageError(
             "give a text, or choose calls by --tool, --outcome, --unanswered, --finished, --since or --until"
         )
-    archive = _archive.open_archive(bootstrap_servers, prefix, from_dir)
+    archive = _log_options.open_archive(bootstrap_servers, prefix, from_dir)
     found = search.find(archive, (text or "").strip(), wanted, within, most=limit, anywhere=anywhere)
     print_stories(found.stories, log_options(bootstrap_servers, prefix), as_json=as_json)
     if found.within_words:
@@ -97,7 +97,7 @@ def conversation(
     If the conversation has no call, the exit code is 1.
     """
     within = time_range(since, until)
-    archive = _archive.open_archive(bootstrap_servers, prefix, from_dir)
+    archive = _log_options.open_archive(bootstrap_servers, prefix, from_dir)
     stories = read_conversation(archive, name, within)
     print_stories(stories, log_options(bootstrap_servers, prefix), as_json=as_json, conversation=False)
     _end(archive, within, stories, f"there is no call of the conversation {name!r:.300}", _FIND_INSTEAD)

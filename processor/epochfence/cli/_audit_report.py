@@ -12,9 +12,9 @@ from epochfence.audit.render.report import write_pages
 from epochfence.audit.report import (
     make_report,
 )
-from epochfence.cli import _archive
-from epochfence.cli._archive import FromDir, Since, Until, log_options, time_range
+from epochfence.cli import _log_options
 from epochfence.cli._lines import Lines
+from epochfence.cli._log_options import FromDir, Since, Until, log_options, time_range
 from epochfence.cli._options import BootstrapServers, NoBodies, OnePartition, Prefix
 from epochfence.cli._print_report import report_parts
 from epochfence.cli._streams import notify
@@ -67,7 +67,7 @@ def report(
     if timelines is not None and html_file is None:
         raise UsageError("--timelines needs --html")
     within = time_range(since, until)
-    archive = _archive.open_archive(bootstrap_servers, prefix, from_dir)
+    archive = _log_options.open_archive(bootstrap_servers, prefix, from_dir)
     now_ms = None
     if from_dir is None:
         now_ms = wall_clock_ms()

@@ -10,9 +10,9 @@ from epochfence.audit.render.mermaid import mermaid_diagram
 from epochfence.audit.render.timeline import page
 from epochfence.audit.timeline import read_timeline, reads_all
 from epochfence.audit.times import ALL_TIME
-from epochfence.cli import _archive
-from epochfence.cli._archive import FromDir, Since, Until, log_options, time_range
+from epochfence.cli import _log_options
 from epochfence.cli._lines import Lines
+from epochfence.cli._log_options import FromDir, Since, Until, log_options, time_range
 from epochfence.cli._options import BootstrapServers, NoBodies, Prefix
 from epochfence.cli._print_timeline import timeline_lines
 from epochfence.cli._streams import notify
@@ -55,7 +55,7 @@ def timeline(
         raise UsageError("--json always has arguments and payloads: leave out --no-bodies")
     key_of(call_id)  # raises UsageError if the id is not UTF-8
     within = time_range(since, until)
-    archive = _archive.open_archive(bootstrap_servers, prefix, from_dir)
+    archive = _log_options.open_archive(bootstrap_servers, prefix, from_dir)
     found = read_timeline(archive, call_id, within)
     if found is None:
         if within != ALL_TIME:

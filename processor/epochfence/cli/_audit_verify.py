@@ -10,11 +10,11 @@ import typer
 from rich.console import Console
 from rich.progress import BarColumn, Progress, TaskProgressColumn, TextColumn, TimeRemainingColumn
 
-from epochfence.audit.findings import CLAIMS, Finding, FindingKind, Proof
 from epochfence.audit.verify import prove, prove_in
-from epochfence.cli import _archive
-from epochfence.cli._archive import FromDir
+from epochfence.audit.verify_findings import CLAIMS, Finding, FindingKind, Proof
+from epochfence.cli import _log_options
 from epochfence.cli._lines import Lines
+from epochfence.cli._log_options import FromDir
 from epochfence.cli._options import BootstrapServers, OnePartition, Prefix
 from epochfence.errors import EpochfenceError, LogError, UsageError
 from epochfence.system.gc_tuning import spare_the_collector
@@ -52,7 +52,7 @@ def verify(
     - 2: topics are missing, or the log needs a newer version of this program.
     - 4: the log contradicts itself. Standard error names the first place.
     """
-    archive = _archive.open_archive(bootstrap_servers, prefix, from_dir)
+    archive = _log_options.open_archive(bootstrap_servers, prefix, from_dir)
     if partition is not None and partition not in archive.partitions:
         there = ", ".join(map(str, archive.partitions))
         raise UsageError(f"there is no partition {partition} to verify: there are {there}")
@@ -62,7 +62,7 @@ def verify(
         numbers = [partition]
     with _progress(len(numbers)) as progress:
         if workers > 1 and len(numbers) > 1:
-            again = partial(_archive.open_archive, bootstrap_servers, prefix, from_dir)
+            again = partial(_log_options.open_archive, bootstrap_servers, prefix, from_dir)
             proof = prove_in(workers, archive, again, numbers, progress)
         else:
             spare_the_collector()

@@ -23,9 +23,9 @@ from epochfence.audit.what_if import (
     parse_position,
     what_if,
 )
-from epochfence.cli import _archive
-from epochfence.cli._archive import FromDir
+from epochfence.cli import _log_options
 from epochfence.cli._lines import Lines, cropped, moment, room
+from epochfence.cli._log_options import FromDir
 from epochfence.cli._options import BootstrapServers, Prefix
 from epochfence.errors import EpochfenceError, UsageError
 from epochfence.protocol.vocabulary import Orphans, Policy
@@ -89,7 +89,7 @@ def what_if_verb(
     if call is not None:
         key_of(call)  # raises UsageError if the id is not UTF-8
     symbols = (_symbol(Policy, "--policy", policy), _symbol(Orphans, "--orphans", orphans))
-    archive = _archive.open_archive(bootstrap_servers, prefix, from_dir)
+    archive = _log_options.open_archive(bootstrap_servers, prefix, from_dir)
     found: WhatIf | LastWriterWins
     if last_writer:
         found = last_writer_wins(archive, call_id=call)

@@ -8,7 +8,7 @@ from rich import box
 from rich.table import Table
 from rich.text import Text
 
-from epochfence.audit.overview import Group
+from epochfence.audit.outcome_counts import Group
 from epochfence.audit.render.report_sections import ReportSections, report_sections
 from epochfence.audit.render.sections import CallList, CellKind, Column, CountTable, Figure
 from epochfence.audit.report import Buckets, Report

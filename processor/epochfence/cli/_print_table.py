@@ -19,7 +19,7 @@ from epochfence.cli._lines import (
     size,
 )
 from epochfence.cli._streams import notify
-from epochfence.clients.reading.table import CallInTable, Standing, TablePartition, standing_of
+from epochfence.clients.reading.epoch_table import CallInTable, Standing, TablePartition, standing_of
 from epochfence.operations.table_listing import Undos, outcome_of
 from epochfence.protocol.records import CallRecord
 from epochfence.protocol.vocabulary import Status

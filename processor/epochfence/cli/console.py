@@ -9,11 +9,11 @@ from typing import Annotated
 import typer
 
 from epochfence.audit.times import parse_duration_ms
-from epochfence.cli._archive import log_options_for_any_folder, open_cluster
+from epochfence.cli._log_options import log_options_for_any_folder, open_cluster
 from epochfence.cli._options import BootstrapServers, Prefix
 from epochfence.cli._streams import Loss, output_loss
 from epochfence.console.access import TOKEN_VARIABLE, AccessRules
-from epochfence.console.live import LogFollower
+from epochfence.console.first_page import LogFollower
 from epochfence.console.pages import Pages
 from epochfence.engine.process.supervisor import StopFlag
 from epochfence.errors import UsageError, install_command

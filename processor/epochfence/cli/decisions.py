@@ -133,7 +133,7 @@ def decisions(
 
 
 def _require_tool(tool: str, bootstrap_servers: str | None, prefix: str | None) -> None:
-    from epochfence.cli._archive import require_tool  # only --tool and --since wait for the audit's import
+    from epochfence.cli._log_options import require_tool  # only --tool and --since wait for the audit's import
 
     require_tool(tool, (), bootstrap_servers, prefix)
 
@@ -143,7 +143,7 @@ def _offsets(since: str | None, bootstrap_servers: str | None, prefix: str | Non
     if since is None:
         return {}
     from epochfence.audit.times import offset_at
-    from epochfence.cli._archive import open_cluster, time_range
+    from epochfence.cli._log_options import open_cluster, time_range
 
     since_ms = time_range(since, None).since_ms or 0
     archive = open_cluster(bootstrap_servers, prefix)

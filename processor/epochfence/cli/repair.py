@@ -9,8 +9,8 @@ from epochfence.broker import find_log
 from epochfence.cli._options import BootstrapServers, Prefix
 from epochfence.errors import LogError
 from epochfence.log.file.paths import is_file, path_of
-from epochfence.operations.file_repair import FileRepairer
 from epochfence.operations.repair import Plan, Repairer
+from epochfence.operations.repair_file import FileRepairer
 from epochfence.settings import load_settings
 from epochfence.text.printable import printable
 

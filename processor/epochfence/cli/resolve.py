@@ -10,14 +10,22 @@ import typer
 
 from epochfence.audit.render.words import only_flagged, sentence, standing_effects
 from epochfence.audit.times import TimeRange
-from epochfence.cli._archive import Since, Until, log_options, require_tool, time_range, without_undo, without_undo_at
 from epochfence.cli._lines import Lines
+from epochfence.cli._log_options import (
+    Since,
+    Until,
+    log_options,
+    require_tool,
+    time_range,
+    without_undo,
+    without_undo_at,
+)
 from epochfence.cli._options import BootstrapServers, Prefix, ToolOption
 from epochfence.cli._print_table import call_cells, call_json, header
 from epochfence.cli._streams import notify
 from epochfence.clients.connections.opening import connect
 from epochfence.clients.operator import Operator
-from epochfence.clients.reading.table import CallInTable
+from epochfence.clients.reading.epoch_table import CallInTable
 from epochfence.errors import EpochfenceError, UsageError
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.log.file.database import LogFile

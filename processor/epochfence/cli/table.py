@@ -8,10 +8,10 @@ import typer
 from epochfence.audit.render.words import alarm
 from epochfence.broker import find_log
 from epochfence.call_view.states import state_named
-from epochfence.cli._archive import log_options, without_undo
 from epochfence.cli._lines import (
     Lines,
 )
+from epochfence.cli._log_options import log_options, without_undo
 from epochfence.cli._options import BootstrapServers, OutcomeOption, Prefix
 from epochfence.cli._print_table import STATUSES, call_json, print_call, print_table
 from epochfence.cli._streams import notify

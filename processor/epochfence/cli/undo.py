@@ -17,8 +17,8 @@ from epochfence.calls.taking_back.by_a_person import (
     Line,
     PersonsUndo,
 )
-from epochfence.cli._archive import log_options
 from epochfence.cli._lines import Lines
+from epochfence.cli._log_options import log_options
 from epochfence.cli._options import BootstrapServers, Prefix
 from epochfence.cli._streams import notify
 from epochfence.clients.connections.opening import connect

@@ -6,9 +6,9 @@ from typing import Annotated
 
 import typer
 
-from epochfence.audit.waiting import CallsNeedingAPerson
-from epochfence.cli._archive import log_options_for_any_folder, open_cluster
+from epochfence.audit.calls_needing_a_person import CallsNeedingAPerson
 from epochfence.cli._lines import Lines, to_copy
+from epochfence.cli._log_options import log_options_for_any_folder, open_cluster
 from epochfence.cli._options import BootstrapServers, Prefix
 from epochfence.cli._streams import Loss, end_if_reader_left, notify, output_loss
 from epochfence.engine.process.supervisor import StopFlag

@@ -45,11 +45,11 @@ from epochfence.system.thread_pool import ThreadPool, keep_spare_threads
 if TYPE_CHECKING:
     from sqlalchemy import Engine
 
-    from epochfence.clients.reading.view import Handler
+    from epochfence.clients.reading.sql_view import Handler
     from epochfence.settings import Settings
 else:
     Engine = lazy_type("sqlalchemy", "Engine")
-    Handler = lazy_type("epochfence.clients.reading.view", "Handler")
+    Handler = lazy_type("epochfence.clients.reading.sql_view", "Handler")
     Settings = lazy_type("epochfence.settings", "Settings")
 
 Value = TypeVar("Value")

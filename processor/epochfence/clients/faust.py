@@ -37,8 +37,8 @@ from confluent_kafka.admin import AdminClient
 from epochfence.errors import ClusterError, UsageError, extra
 from epochfence.log.committed_decision import CommittedDecision, decision_of
 from epochfence.log.interface import CommittedRecord
+from epochfence.log.kafka.admin_requests import ANSWER_TIMEOUT_S, failed_with, to_describe, wait
 from epochfence.log.kafka.first_connection import open_admin
-from epochfence.log.kafka.requests import ANSWER_TIMEOUT_S, failed_with, to_describe, wait
 from epochfence.log.kafka.schemas import TopicSchemaLookup
 from epochfence.log.sealed_records import lost_decisions
 from epochfence.log.topics import DECISIONS, topic_name

@@ -5,7 +5,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from epochfence.audit.archive import Archive
-from epochfence.audit.overview import Group, Wanted
+from epochfence.audit.outcome_counts import Group, Wanted
 from epochfence.audit.render import timeline
 from epochfence.audit.render.pages import make_page
 from epochfence.audit.render.report_charts import outcome_charts
@@ -15,7 +15,7 @@ from epochfence.audit.stories import read_conversation
 from epochfence.audit.timeline import read_timeline
 from epochfence.audit.times import ALL_TIME, TimeRange, parse_time_ms
 from epochfence.call_view.states import state_named
-from epochfence.console.live import LogFollower
+from epochfence.console.first_page import LogFollower
 from epochfence.errors import EpochfenceError, UsageError
 from epochfence.stories import State, Story
 from epochfence.stories.sentences import counted, reason_of

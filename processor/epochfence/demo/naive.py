@@ -14,8 +14,8 @@ from epochfence.demo.story import CALLS, DEADLINE_MS, SLOW_ANSWER_MS, TOOL, Demo
 from epochfence.demo.world import ReservationState, World
 from epochfence.engine.kafka.consumer_errors import fetch_fault, is_end_of_partition
 from epochfence.errors import EpochfenceError
+from epochfence.log.kafka.admin_requests import ANSWER_TIMEOUT_S, as_person_reads, no_answer
 from epochfence.log.kafka.options import open_client, reader_config, sender_config
-from epochfence.log.kafka.requests import ANSWER_TIMEOUT_S, as_person_reads, no_answer
 from epochfence.log.topics import topic_name
 from epochfence.protocol.events import Compensation, Event, Result, Timeout, ToolCall
 from epochfence.protocol.vocabulary import Cause, Orphans, Outcome, Policy

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from epochfence.audit.findings import CLAIMS, Proof
+from epochfence.audit.verify_findings import CLAIMS, Proof
 from epochfence.demo.world import ReservationState, Sight
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.vocabulary import CommittedBy, EventType, Outcome, Reason, Verdict

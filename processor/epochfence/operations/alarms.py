@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from epochfence.audit.waiting import CallsNeedingAPerson
+from epochfence.audit.calls_needing_a_person import CallsNeedingAPerson
 from epochfence.errors import UsageError
 from epochfence.operations.receivers import NotTakenError, Receiver
 from epochfence.protocol.conventions.relations import undo_id

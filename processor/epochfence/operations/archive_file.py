@@ -17,7 +17,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from epochfence.audit.archive import FileArchive
-from epochfence.audit.export_archive import DirectoryArchive
+from epochfence.audit.export_reading import DirectoryArchive
 from epochfence.engine.file.archiving import needs_of_open_work, safe_to_forget_before_ms
 from epochfence.engine.file.decider import steady_ms_of
 from epochfence.errors import ClusterError, UsageError

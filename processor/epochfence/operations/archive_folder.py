@@ -1,4 +1,4 @@
-"""Writes the segments of an archive folder (audit/export_archive.py), for a file and for a cluster.
+"""Writes the segments of an archive folder (audit/export_reading.py), for a file and for a cluster.
 
 A segment is written under a temporary name, verified, and then renamed. A segment without bodies is a new segment with
 the same number, which readers prefer. The old one is deleted afterwards. So a kill at any moment leaves a whole chain.
@@ -15,7 +15,8 @@ from pathlib import Path
 from epochfence.audit.archive import Archive, Extent, read_sealed
 from epochfence.audit.erasure import WithoutBodies
 from epochfence.audit.export import export
-from epochfence.audit.export_archive import (
+from epochfence.audit.export_manifest import RequestedRange
+from epochfence.audit.export_reading import (
     WITHOUT_BODIES,
     DirectoryArchive,
     outdated_segments_in,
@@ -23,7 +24,6 @@ from epochfence.audit.export_archive import (
     segment_number,
     segments_in,
 )
-from epochfence.audit.export_manifest import RequestedRange
 from epochfence.audit.verify import prove
 from epochfence.errors import LogError, UsageError
 from epochfence.log.interface import Bounds, History, LogRecord

@@ -14,7 +14,7 @@ from epochfence.errors import UsageError
 from epochfence.log.file.database import LogFile, errors_named
 from epochfence.log.file.file_system_checks import refuse_unfit
 from epochfence.log.file.history import FileSchemaLookup
-from epochfence.log.file.lock import ProcessorLock
+from epochfence.log.file.processor_lock import ProcessorLock
 from epochfence.log.file.starting import processor_at
 from epochfence.wire.codec import OutputDecoder
 

@@ -28,10 +28,16 @@ from epochfence.log.kafka.reader import KafkaHistory
 from epochfence.log.kafka.rights_by_role import GROUP, TOPIC
 from epochfence.log.kafka.topic_facts import topic_facts
 from epochfence.log.kafka.topic_needs import TopicNeeds
-from epochfence.operations.cluster_health import call_places, examine_cluster, input_places, refuse_missing_rights
-from epochfence.operations.cluster_needs import examine_needs
-from epochfence.operations.findings import Diagnosis, DiagnosisKind, Examination, Severity
-from epochfence.operations.open_transactions import examine_held_back, examine_transactions, open_transactions
+from epochfence.operations.doctor_cluster_health import (
+    call_places,
+    examine_cluster,
+    input_places,
+    refuse_missing_rights,
+)
+from epochfence.operations.doctor_cluster_needs import examine_needs
+from epochfence.operations.doctor_findings import Diagnosis, DiagnosisKind, Examination, Severity
+from epochfence.operations.doctor_open_transactions import examine_held_back, examine_transactions, open_transactions
+from epochfence.operations.doctor_waiting_calls import examine_waiting_calls
 from epochfence.operations.processors_group import (
     InputPlace,
     Offsets,
@@ -42,7 +48,6 @@ from epochfence.operations.processors_group import (
     offsets_of,
     slot_of,
 )
-from epochfence.operations.waiting_calls import examine_waiting_calls
 from epochfence.settings import Settings
 from epochfence.system.clock import wall_clock_ms
 

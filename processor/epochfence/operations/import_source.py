@@ -10,8 +10,8 @@ from pathlib import Path
 
 from epochfence.audit.archive import lacking, read_sealed
 from epochfence.audit.erasure import NOT_RECOMPUTED
-from epochfence.audit.export_archive import DirectoryArchive
 from epochfence.audit.export_manifest import read_manifest
+from epochfence.audit.export_reading import DirectoryArchive
 from epochfence.audit.verify import prove
 from epochfence.errors import LogError, UsageError
 from epochfence.log.interface import LogRecord, TopicFacts

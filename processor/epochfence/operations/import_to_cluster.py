@@ -17,11 +17,11 @@ from confluent_kafka.admin import AlterConfigOpType, ConfigEntry, ConfigResource
 
 from epochfence.errors import ClusterError, UsageError
 from epochfence.log.interface import LogRecord
+from epochfence.log.kafka.admin_requests import ANSWER_TIMEOUT_S, as_person_reads, ask, no_answer, wait
 from epochfence.log.kafka.first_connection import open_admin
 from epochfence.log.kafka.options import import_config, open_client, reader_config
 from epochfence.log.kafka.propagation import wait_for_every_broker
 from epochfence.log.kafka.reader import KafkaHistory
-from epochfence.log.kafka.requests import ANSWER_TIMEOUT_S, as_person_reads, ask, no_answer, wait
 from epochfence.log.kafka.topic_facts import topic_facts
 from epochfence.log.topics import DECISIONS, EPOCH_TABLE, INPUT_TOPICS, SCHEMAS
 from epochfence.operations.import_source import ImportSource

@@ -7,8 +7,8 @@ from typing import NamedTuple
 from confluent_kafka import ConsumerGroupTopicPartitions, IsolationLevel, KafkaError, TopicPartition
 from confluent_kafka.admin import AdminClient, ConsumerGroupDescription, MemberDescription, OffsetSpec
 
-from epochfence.log.kafka.requests import ANSWER_TIMEOUT_S, failed_with, list_offsets, wait
-from epochfence.operations.findings import Diagnosis, DiagnosisKind, Severity
+from epochfence.log.kafka.admin_requests import ANSWER_TIMEOUT_S, failed_with, list_offsets, wait
+from epochfence.operations.doctor_findings import Diagnosis, DiagnosisKind, Severity
 
 InputPlace = tuple[str, int]
 """(topic, partition)."""

@@ -27,6 +27,7 @@ from epochfence.engine.recovery_at_start import GapError, Recovered, Recovery, T
 from epochfence.engine.task import PartitionTask
 from epochfence.errors import ClusterError, FencedError, LogError, TableFaultError, UsageError
 from epochfence.log.interface import History, Sink, TopicFacts
+from epochfence.log.kafka.admin_requests import ANSWER_TIMEOUT_S, wait
 from epochfence.log.kafka.first_connection import open_admin
 from epochfence.log.kafka.group_exit import close_member
 from epochfence.log.kafka.options import (
@@ -36,10 +37,9 @@ from epochfence.log.kafka.options import (
     reader_config,
 )
 from epochfence.log.kafka.reader import KafkaHistory
-from epochfence.log.kafka.requests import ANSWER_TIMEOUT_S, wait
 from epochfence.log.kafka.schemas import TopicSchemaLookup
 from epochfence.log.kafka.topic_facts import topic_facts
-from epochfence.operations.cluster_health import refuse_missing_rights
+from epochfence.operations.doctor_cluster_health import refuse_missing_rights
 from epochfence.operations.processors_group import describe_group, slot_of
 from epochfence.protocol.admission import Parameters
 from epochfence.settings import Settings

@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import NamedTuple
 
 from epochfence.call_view.states import State, state_of_record, taken_back
-from epochfence.clients.reading.table import CallInTable, TablePartition, read_call, read_table
+from epochfence.clients.reading.epoch_table import CallInTable, TablePartition, read_call, read_table
 from epochfence.protocol.conventions.relations import is_undo, undo_id
 from epochfence.protocol.records import CallRecord
 from epochfence.protocol.vocabulary import Status

@@ -10,8 +10,8 @@ from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager
 
 from epochfence.audit.archive import all_partitions
-from epochfence.audit.findings import Proof
 from epochfence.audit.verify import prove
+from epochfence.audit.verify_findings import Proof
 from epochfence.clients.connections.interface import Appended, Batch, ConnectionClosedError, Home
 from epochfence.clients.connections.log_reader import LogReader
 from epochfence.clients.reading.call_watches import CallWatch, Watches

@@ -5,8 +5,8 @@ from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass
 
 from epochfence.audit.archive import ClusterArchive
-from epochfence.audit.findings import Proof
 from epochfence.audit.verify import prove
+from epochfence.audit.verify_findings import Proof
 from epochfence.clients.connections.kafka import KafkaConnection
 from epochfence.clients.connections.opening import connect
 from epochfence.engine.process.temporary_processor import Processor, topics

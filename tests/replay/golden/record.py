@@ -12,8 +12,8 @@ from typing import Any
 
 from epochfence.audit.archive import Archive
 from epochfence.audit.export import export
-from epochfence.audit.export_archive import DirectoryArchive
 from epochfence.audit.export_manifest import RequestedRange
+from epochfence.audit.export_reading import DirectoryArchive
 from epochfence.audit.verify import prove
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.ledgers import request

@@ -6,8 +6,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from epochfence.audit.export_archive import DirectoryArchive
 from epochfence.audit.export_files import ContainerWriter, RecordEncoder, record_schema
+from epochfence.audit.export_reading import DirectoryArchive
 from epochfence.log.interface import LogRecord
 from epochfence.protocol.decisions import Decision
 from epochfence.wire.codec import DecisionEncoder, NoLookup, OutputDecoder

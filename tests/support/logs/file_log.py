@@ -9,8 +9,8 @@ from contextlib import suppress
 from pathlib import Path
 
 from epochfence.audit.archive import FileArchive
-from epochfence.audit.findings import Proof
 from epochfence.audit.verify import prove
+from epochfence.audit.verify_findings import Proof
 from epochfence.log.file.paths import address_of
 
 PATIENCE_S = 60.0

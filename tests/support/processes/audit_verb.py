@@ -5,11 +5,11 @@ from typing import NamedTuple
 
 import pytest
 
-from epochfence.cli import _archive
+from epochfence.cli import _log_options
 from epochfence.cli.main import main
 from tests.support.logs.memory_archive import MemoryArchive
 
-OPEN_ARCHIVE = _archive.open_archive
+OPEN_ARCHIVE = _log_options.open_archive
 
 
 class Said(NamedTuple):
@@ -25,7 +25,7 @@ def run_audit(
 ) -> Said:
     """Run it with these arguments, as a person would, to its end. Without an archive it opens one itself."""
     opened = OPEN_ARCHIVE if archive is None else lambda servers, prefix, from_dir: archive
-    monkeypatch.setattr(_archive, "open_archive", opened)
+    monkeypatch.setattr(_log_options, "open_archive", opened)
     monkeypatch.setattr(sys, "argv", ["epochfence", "audit", *arguments])
     with pytest.raises(SystemExit) as left:
         main()

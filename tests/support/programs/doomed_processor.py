@@ -19,13 +19,13 @@ from typing import Any
 
 from epochfence.engine.file import decider, partition, run, server, table
 from epochfence.engine.file.run import decide_on
-from epochfence.log.file import database, lock
-from epochfence.log.file.lock import ProcessorLock
+from epochfence.log.file import database, processor_lock
 from epochfence.log.file.options import ProcessorOptions
+from epochfence.log.file.processor_lock import ProcessorLock
 from epochfence.settings import Settings
 from tests.support.programs.forked_lives import fork_lives, names_by_path
 
-MODULES = names_by_path(decider, partition, run, server, table, database, lock)
+MODULES = names_by_path(decider, partition, run, server, table, database, processor_lock)
 LINGER_S = 0.3
 
 

@@ -64,7 +64,7 @@ def _imports_of(command):
         case [sys.executable, "-m", "tests.support.mcp_peers.mcp_url_server", *_]:
             return ("mcp.server.mcpserver", "uvicorn")
         case [sys.executable, "-m", "tests.support.programs.view_process", *_]:
-            return ("epochfence.clients.reading.view", "epochfence.clients.connections.kafka", "structlog")
+            return ("epochfence.clients.reading.sql_view", "epochfence.clients.connections.kafka", "structlog")
         case [sys.executable, "-m", "epochfence", "mcp", "status" | "check" | "probe", *_]:
             return (*_COMMAND_LINE, *(f"epochfence.mcp_proxy.{verb}" for verb in ("status", "authoring.probe")))
         case [sys.executable, "-m", module, *_] if module in _WITH_COMMAND_LINE:

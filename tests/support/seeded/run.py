@@ -15,7 +15,7 @@ from unittest import mock
 
 import structlog
 
-from epochfence.audit.findings import FindingKind
+from epochfence.audit.verify_findings import FindingKind
 from epochfence.clients import call_run, dispatch_loop
 from epochfence.clients.compensator import Compensator
 from epochfence.clients.gateway import ToolGateway

@@ -6,7 +6,7 @@ from itertools import count
 from confluent_kafka import KafkaError
 from confluent_kafka.admin import AlterConfigOpType, ConfigEntry, ConfigResource, NewTopic, ResourceType
 
-from epochfence.log.kafka.requests import failed_with
+from epochfence.log.kafka.admin_requests import failed_with
 
 _TIMEOUT_S = 30
 _harmless_values = count(60_001)

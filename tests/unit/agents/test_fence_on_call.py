@@ -11,7 +11,7 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 
 from epochfence.agents import Fence, NotDone, fenced
 from epochfence.audit import make_report, read_timeline
-from epochfence.audit.overview import Wanted
+from epochfence.audit.outcome_counts import Wanted
 from epochfence.audit.render.words import advice
 from epochfence.audit.search import find
 from epochfence.audit.stories import read_conversation

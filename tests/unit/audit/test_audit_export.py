@@ -22,8 +22,8 @@ from rich.cells import cell_len
 from epochfence.audit import export_files
 from epochfence.audit.archive import Extent
 from epochfence.audit.export import export
-from epochfence.audit.export_archive import DirectoryArchive
 from epochfence.audit.export_manifest import RequestedRange
+from epochfence.audit.export_reading import DirectoryArchive
 from epochfence.audit.verify import begin_proof, prove, prove_in
 from epochfence.errors import EpochfenceError, LogError
 from epochfence.log.interface import Bounds, LogRecord

@@ -5,12 +5,12 @@ from collections import Counter
 
 import pytest
 
-from epochfence.audit import make_report, overview, read_timeline, search
-from epochfence.audit.overview import Wanted
+from epochfence.audit import make_report, outcome_counts, read_timeline, search
+from epochfence.audit.calls_needing_a_person import CallsNeedingAPerson
+from epochfence.audit.outcome_counts import Wanted
 from epochfence.audit.search import find
 from epochfence.audit.stories import read_conversation, read_stories
 from epochfence.audit.times import ALL_TIME, TimeRange
-from epochfence.audit.waiting import CallsNeedingAPerson
 from epochfence.clients.call_ids import for_step
 from epochfence.clients.ledgers import Ledgers
 from epochfence.clients.operator import Operator
@@ -82,7 +82,7 @@ def test_a_longer_number_is_counted_and_shown_on_request(log):
 @pytest.mark.parametrize("text", ["", "order"])
 def test_the_filters_agree_with_the_counts(log, monkeypatch, few, text):
     monkeypatch.setattr(search, "_FEW", few)
-    monkeypatch.setattr(overview, "_AT_ONCE", 1)
+    monkeypatch.setattr(outcome_counts, "_AT_ONCE", 1)
     found = {str(state): find(log, text, Wanted(state=state)).calls for state in State}
     assert found == {"being undone": 0} | shop.STATES
     assert ids(find(log, text, Wanted("reserve", State.UNDONE, unanswered=True))) == {"silent"}
@@ -160,7 +160,7 @@ def test_another_try_of_a_waiting_call_is_counted_without_reading_its_past_again
     archive.say(compensation(2, Outcome.FAILED))
     waiting = CallsNeedingAPerson(archive)
     waiting.refresh()
-    monkeypatch.setattr("epochfence.audit.waiting.read_stories", None)
+    monkeypatch.setattr("epochfence.audit.calls_needing_a_person.read_stories", None)
     archive.say(compensation(2, Outcome.FAILED))
     waiting.refresh()
     assert [story.undo_failures for story in waiting.stories] == [2]

@@ -8,9 +8,9 @@ from dataclasses import replace
 
 import pytest
 
-from epochfence.audit.findings import FindingKind
 from epochfence.audit.unfoldable_calls import Unverifiable
 from epochfence.audit.verify import prove
+from epochfence.audit.verify_findings import FindingKind
 from epochfence.log.interface import TABLE_MAX_BEHIND, LogRecord
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.decisions import Checkpoint, Dispatch

@@ -5,8 +5,8 @@ from collections import Counter
 
 import pytest
 
-from epochfence.audit import make_report, overview, read_timeline
-from epochfence.audit.overview import Wanted
+from epochfence.audit import make_report, outcome_counts, read_timeline
+from epochfence.audit.outcome_counts import Wanted
 from epochfence.audit.render.timeline import page
 from epochfence.audit.search import find
 from epochfence.audit.stories import read_stories
@@ -50,7 +50,7 @@ def test_a_call_that_the_fence_has_kept_names_no_person_and_no_undo(log):
 
 @pytest.mark.parametrize("at_once", [1, 2_000])
 def test_the_counts_agree_with_the_stories(log, at_once, monkeypatch):
-    monkeypatch.setattr(overview, "_AT_ONCE", at_once)
+    monkeypatch.setattr(outcome_counts, "_AT_ONCE", at_once)
     report = make_report(log)
     assert report.outcomes == {"send_mail": Counter(story.state for story in read_stories(log, ENDS))}
     assert {(group.state, group.reason) for group in report.groups if "fence" in group.reason} == {

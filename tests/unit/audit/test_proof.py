@@ -12,8 +12,8 @@ import fastavro
 import pytest
 
 from epochfence.audit.call_rules import CallRules
-from epochfence.audit.findings import CLAIMS, MAX_FINDINGS, FindingKind, Proof, VoidDecisions
 from epochfence.audit.verify import prove
+from epochfence.audit.verify_findings import CLAIMS, MAX_FINDINGS, FindingKind, Proof, VoidDecisions
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.decisions import Checkpoint, Decision, about_no_record
 from epochfence.protocol.events import ToolCall

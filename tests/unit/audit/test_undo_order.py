@@ -2,8 +2,8 @@
 
 import pytest
 
-from epochfence.audit.findings import FindingKind, Proof
 from epochfence.audit.verify import prove, prove_into
+from epochfence.audit.verify_findings import FindingKind, Proof
 from epochfence.cli._audit_verify import report
 from epochfence.errors import EpochfenceError, LogError
 from epochfence.protocol.admission import Parameters

@@ -10,7 +10,7 @@ from rich.text import Text
 from epochfence.cli._lines import LINE_CELLS, Cell, broken, cropped, laid_out, moment, size, stacked
 from epochfence.cli._print_table import call_cells, summary
 from epochfence.cli.decisions import decision_cells, decision_notes
-from epochfence.clients.reading.table import CallInTable, Standing
+from epochfence.clients.reading.epoch_table import CallInTable, Standing
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.protocol.decisions import Decision, Dispatch
 from epochfence.protocol.vocabulary import Action, CommittedBy, EventType, Orphans, Outcome, Reason, Status, Verdict

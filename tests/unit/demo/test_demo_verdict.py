@@ -6,8 +6,8 @@ from dataclasses import replace
 
 import pytest
 
-from epochfence.audit.findings import Finding, FindingKind
 from epochfence.audit.verify import prove
+from epochfence.audit.verify_findings import Finding, FindingKind
 from epochfence.demo.verdict import Evidence
 from epochfence.demo.world import ReservationState, Sight, World
 from epochfence.protocol.vocabulary import CommittedBy, Reason, Verdict

@@ -10,7 +10,7 @@ from confluent_kafka.admin import OffsetSpec
 
 from epochfence.broker.lost_markers import write_lost_markers
 from epochfence.errors import AccessError, ClusterError
-from epochfence.log.kafka.requests import list_offsets
+from epochfence.log.kafka.admin_requests import list_offsets
 
 PLACE = TopicPartition("schemas", 0)
 LATEST: OffsetSpec = OffsetSpec.latest()  # type: ignore[no-untyped-call]

@@ -8,7 +8,7 @@ import pytest
 from confluent_kafka import KafkaError, Producer
 
 from epochfence.errors import ClusterError, UsageError
-from epochfence.log.kafka import requests
+from epochfence.log.kafka import admin_requests
 from epochfence.log.kafka.input_topics import InputTopics, Outgoing
 from epochfence.log.kafka.producer import EventProducer
 from epochfence.log.kafka.reader import CommittedReader, raise_unless_passing
@@ -30,7 +30,7 @@ def a_sender_says(topic: str) -> Exception | None:
 
 @pytest.mark.parametrize("says", [a_reader_says, a_sender_says])
 def test_a_topic_that_was_there_is_waited_for_a_minute(says: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(requests, "_absent", {})
+    monkeypatch.setattr(admin_requests, "_absent", {})
     now_s = 1_000.0
     monkeypatch.setattr(time, "monotonic", lambda: now_s)
     for now_s, error in (
@@ -64,7 +64,7 @@ def a_sender_writes() -> None:
 def test_brokers_that_restart_one_after_the_other_do_not_delete_a_topic(
     finds_it: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(requests, "_absent", {})
+    monkeypatch.setattr(admin_requests, "_absent", {})
     for now_s in (1_000.0, 1_040.0, 1_080.0):
         with monkeypatch.context() as patch:
             patch.setattr(time, "monotonic", lambda now_s=now_s: now_s)

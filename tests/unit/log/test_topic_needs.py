@@ -18,7 +18,7 @@ from epochfence.log.kafka.tokens import TokenProvider
 from epochfence.log.kafka.topic_needs import TopicNeeds
 from epochfence.log.kafka.topic_setup import compare_topics
 from epochfence.log.topics import CALL_TOPICS, load_topic_specs
-from epochfence.operations.cluster_needs import examine_requests
+from epochfence.operations.doctor_cluster_needs import examine_requests
 from epochfence.settings import load_settings
 
 

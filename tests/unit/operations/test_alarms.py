@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from epochfence.audit.waiting import CallsNeedingAPerson
+from epochfence.audit.calls_needing_a_person import CallsNeedingAPerson
 from epochfence.errors import UsageError
 from epochfence.operations import alarms
 from epochfence.operations.alarms import Alarms

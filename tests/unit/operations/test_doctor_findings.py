@@ -7,10 +7,10 @@ from unittest import mock
 import pytest
 from confluent_kafka.admin import BrokerMetadata, ClusterMetadata, PartitionMetadata, TopicMetadata
 
-from epochfence.operations.cluster_health import _copies, _internal_topics
 from epochfence.operations.doctor import _not_ready
-from epochfence.operations.findings import Diagnosis, DiagnosisKind, Examination, Severity
-from epochfence.operations.open_transactions import (
+from epochfence.operations.doctor_cluster_health import _copies, _internal_topics
+from epochfence.operations.doctor_findings import Diagnosis, DiagnosisKind, Examination, Severity
+from epochfence.operations.doctor_open_transactions import (
     CannotAskError,
     OpenTransaction,
     _open,
@@ -88,7 +88,7 @@ def test_transactions(
     kinds: list[tuple[Severity, DiagnosisKind]],
 ) -> None:
     # Ages are counted to now, and this file may have been read long ago.
-    monkeypatch.setattr("epochfence.operations.open_transactions.wall_clock_ms", lambda: NOW_MS)
+    monkeypatch.setattr("epochfence.operations.doctor_open_transactions.wall_clock_ms", lambda: NOW_MS)
     findings = list(examine_transactions(before, after, OFFSETS))
     assert [(finding.severity, finding.kind) for finding in findings] == kinds
     for finding in findings:

@@ -8,8 +8,8 @@ from dataclasses import replace
 import pytest
 
 from epochfence.audit.archive import all_partitions
-from epochfence.audit.findings import CLAIMS, FindingKind
 from epochfence.audit.verify import prove
+from epochfence.audit.verify_findings import CLAIMS, FindingKind
 from epochfence.engine.process.assignment import table_transactions
 from epochfence.engine.recovery_at_start import Recovered, Recovery
 from epochfence.engine.task import PartitionTask

@@ -4,9 +4,9 @@ from dataclasses import replace
 
 import pytest
 
-from epochfence.audit.findings import FindingKind
 from epochfence.audit.last_writer import last_writer_wins
 from epochfence.audit.verify import prove
+from epochfence.audit.verify_findings import FindingKind
 from epochfence.audit.what_if import Change, what_if
 from epochfence.engine.stored_table import StoredTable, keep
 from epochfence.protocol.admission import Parameters

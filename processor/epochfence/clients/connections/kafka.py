@@ -13,12 +13,13 @@ from confluent_kafka import IsolationLevel, KafkaError, KafkaException, Message,
 from confluent_kafka.admin import OffsetSpec
 
 from epochfence.clients.connections.interface import Appended, Batch, ConnectionClosedError, Home, LogConnection
+from epochfence.clients.reading.epoch_table import read_table
 from epochfence.clients.reading.group_reading import PositionsOf, SharedReading
-from epochfence.clients.reading.table import read_table
 from epochfence.clients.retries import pauses_s
 from epochfence.errors import AccessError, ClusterError, EpochfenceError
 from epochfence.log.committed_decision import CommittedDecision, decision_of
 from epochfence.log.interface import look_back_from
+from epochfence.log.kafka.admin_requests import ANSWER_TIMEOUT_S, list_offsets, missing_right
 from epochfence.log.kafka.archive_note import noted_folder
 from epochfence.log.kafka.async_reader import CommittedReading
 from epochfence.log.kafka.first_connection import open_admin
@@ -32,7 +33,6 @@ from epochfence.log.kafka.point_lookup import PointLookup
 from epochfence.log.kafka.producer import EventProducer
 from epochfence.log.kafka.reader import KafkaHistory
 from epochfence.log.kafka.reconnect import close_admin
-from epochfence.log.kafka.requests import ANSWER_TIMEOUT_S, list_offsets, missing_right
 from epochfence.log.kafka.rights_by_role import TOPIC, Right, in_words, missing_rights, refuse_without
 from epochfence.log.kafka.schemas import TopicSchemaLookup
 from epochfence.log.kafka.topic_facts import topic_facts

@@ -15,10 +15,10 @@ from epochfence.system.threads import in_thread
 if TYPE_CHECKING:  # SQLAlchemy needs epochfence[sql]
     from sqlalchemy import Engine
 
-    from epochfence.clients.reading.view import Handler, ViewPositions
+    from epochfence.clients.reading.sql_view import Handler, ViewPositions
 else:
     Engine = lazy_type("sqlalchemy", "Engine")
-    Handler = lazy_type("epochfence.clients.reading.view", "Handler")
+    Handler = lazy_type("epochfence.clients.reading.sql_view", "Handler")
 
 Value = TypeVar("Value")
 Parameters = ParamSpec("Parameters")
@@ -110,7 +110,7 @@ class Decisions:
         - UsageError if the view has no name, the engine is in AUTOCOMMIT, or `shared` is used without `follow`
         - ClusterError if the cluster refuses
         """
-        from epochfence.clients.reading.view import ViewPositions
+        from epochfence.clients.reading.sql_view import ViewPositions
 
         if shared and not follow:
             raise UsageError("shared=True needs follow=True, because no process knows when the others are done")

@@ -2,7 +2,7 @@
 
 The group assigns the partitions. The position of each partition comes from the caller, and the group's own offsets are
 not used. A rebalance may take a partition away while its decisions are being processed, and another process reads them
-again. So the caller must store the position together with its results, as `view.py` does.
+again. So the caller must store the position together with its results, as `sql_view.py` does.
 """
 
 import asyncio
@@ -15,11 +15,11 @@ from confluent_kafka import OFFSET_BEGINNING, KafkaException, TopicPartition
 from epochfence.clients.connections.interface import Batch
 from epochfence.log.committed_decision import decision_of
 from epochfence.log.interface import look_back_from
+from epochfence.log.kafka.admin_requests import ANSWER_TIMEOUT_S
 from epochfence.log.kafka.async_reader import CommittedReading
 from epochfence.log.kafka.errors import PASSING
 from epochfence.log.kafka.reader import Fetched
 from epochfence.log.kafka.reconnect import LastingConsumer
-from epochfence.log.kafka.requests import ANSWER_TIMEOUT_S
 from epochfence.log.sealed_records import SealedRecords
 from epochfence.wire.codec import OutputDecoder
 

@@ -9,8 +9,8 @@ from pathlib import Path
 from epochfence.engine.file.run import decide_on
 from epochfence.engine.process.supervisor import StopFlag
 from epochfence.errors import EpochfenceError
-from epochfence.log.file.lock import ProcessorLock
 from epochfence.log.file.options import ProcessorOptions
+from epochfence.log.file.processor_lock import ProcessorLock
 from epochfence.log.file.starting import READY, REFUSED
 from epochfence.logger import WARNING, Log, configure_logs_later
 from epochfence.system.gc_tuning import spare_the_collector

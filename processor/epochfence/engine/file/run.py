@@ -11,8 +11,8 @@ from epochfence.engine.file.decider import Decider
 from epochfence.engine.file.server import Server
 from epochfence.engine.hot_path import hot_path
 from epochfence.log.file.file_system_checks import refuse_unfit
-from epochfence.log.file.lock import ProcessorLock
 from epochfence.log.file.options import ProcessorOptions
+from epochfence.log.file.processor_lock import ProcessorLock
 from epochfence.logger import Log
 
 if TYPE_CHECKING:

@@ -6,8 +6,8 @@ from pathlib import Path
 from confluent_kafka import KafkaError, Message
 
 from epochfence.errors import ClusterError, EpochfenceError, FencedError, LogError
+from epochfence.log.kafka.admin_requests import missing_right
 from epochfence.log.kafka.errors import GONE, NO_TOPIC, NOT_ALLOWED, PASSING, RecordTooLargeError, passes_by_itself
-from epochfence.log.kafka.requests import missing_right
 from epochfence.logger import Log
 from epochfence.protocol.invariants import InvariantError
 

@@ -11,8 +11,8 @@ from confluent_kafka import ConsumerGroupState, KafkaError
 from confluent_kafka.admin import AdminClient, ConsumerGroupDescription
 
 from epochfence.errors import ClusterError
+from epochfence.log.kafka.admin_requests import failed_with, wait
 from epochfence.log.kafka.options import admin_config, open_client, processor_consumer_config
-from epochfence.log.kafka.requests import failed_with, wait
 from epochfence.logger import Log
 from epochfence.settings import Settings
 

@@ -52,9 +52,9 @@ from epochfence.engine.kafka.hang_guard import Overseer
 from epochfence.engine.kafka.pace import Pace
 from epochfence.errors import AccessError, ClusterError, EpochfenceError, FencedError, UsageError
 from epochfence.log.interface import TopicFacts
+from epochfence.log.kafka.admin_requests import compression_advice, missing_right
 from epochfence.log.kafka.errors import RecordTooLargeError
 from epochfence.log.kafka.options import IDLE_MS, LIBRDKAFKA_LOGGER
-from epochfence.log.kafka.requests import compression_advice, missing_right
 from epochfence.logger import Log
 
 log = Log()

@@ -20,12 +20,12 @@ from epochfence.engine.process.metrics import Metrics
 from epochfence.engine.process.supervisor import Duty
 from epochfence.engine.process.worker import Worker
 from epochfence.errors import AccessError, ClusterError, UsageError
+from epochfence.log.kafka.admin_requests import ANSWER_TIMEOUT_S, ask
 from epochfence.log.kafka.broker_needs import broker_faults, broker_settings
 from epochfence.log.kafka.first_connection import open_admin
 from epochfence.log.kafka.options import admin_config, reader_config, sender_config
 from epochfence.log.kafka.reader import Stopped
 from epochfence.log.kafka.reconnect import lasting_admin
-from epochfence.log.kafka.requests import ANSWER_TIMEOUT_S, ask
 from epochfence.log.kafka.rights_by_role import GROUP, TOPIC, Right, in_words, may, missing_rights, refuse_without
 from epochfence.log.kafka.schema_writing import missing_schemas, write_schemas
 from epochfence.log.kafka.topic_facts import describe_topics

@@ -16,9 +16,9 @@ from confluent_kafka.admin import OffsetSpec
 from epochfence.engine.process.health import Health, HealthStatus
 from epochfence.engine.process.metrics import Metrics
 from epochfence.errors import EpochfenceError, UsageError
+from epochfence.log.kafka.admin_requests import list_offsets
 from epochfence.log.kafka.options import admin_config
 from epochfence.log.kafka.reconnect import lasting_admin
-from epochfence.log.kafka.requests import list_offsets
 from epochfence.logger import Log
 from epochfence.settings import Settings
 

@@ -12,10 +12,10 @@ from confluent_kafka.admin import AdminClient
 
 from epochfence.engine.process.supervisor import worker_command
 from epochfence.errors import ClusterError, EpochfenceError, FencedError, LogError, UsageError
+from epochfence.log.kafka.admin_requests import ANSWER_TIMEOUT_S, ask
 from epochfence.log.kafka.first_connection import open_admin
 from epochfence.log.kafka.options import reader_config, sender_config
 from epochfence.log.kafka.propagation import wait_for_every_broker
-from epochfence.log.kafka.requests import ANSWER_TIMEOUT_S, ask
 from epochfence.log.kafka.topic_needs import TopicNeeds
 from epochfence.log.kafka.topic_setup import apply_topics, load_topic_specs, topic_name
 from epochfence.settings import Settings

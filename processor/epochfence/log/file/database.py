@@ -26,9 +26,9 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from epochfence.errors import ClusterError, EpochfenceError, LogError, UsageError
-from epochfence.log.file.lock import LOCK_ENDING
 from epochfence.log.file.packs import Loan
 from epochfence.log.file.packs import Row as Row
+from epochfence.log.file.processor_lock import LOCK_ENDING
 from epochfence.log.file.records import ALL, PACKED_TOPICS, PACKS_FORMAT, InputEnds, Records
 from epochfence.log.file.sqlite_fork_lock import sqlite_use
 from epochfence.log.file.sqlite_side_files import SideFiles, has_unsaved_user

@@ -16,10 +16,10 @@ from pathlib import Path
 
 from epochfence.errors import ClusterError, UsageError
 from epochfence.log.file.file_system_checks import refuse_unfit
-from epochfence.log.file.lock import ProcessorLock
 from epochfence.log.file.messages import Messages, error_of
 from epochfence.log.file.options import ProcessorOptions
 from epochfence.log.file.paths import address_of, open_socket, reach
+from epochfence.log.file.processor_lock import ProcessorLock
 from epochfence.system.detached import read_report, start_module
 
 PROGRAM = "epochfence.engine.file"

@@ -9,8 +9,8 @@ from typing import Any
 from confluent_kafka import TopicPartition
 
 from epochfence.errors import ClusterError, starting_a_thread
+from epochfence.log.kafka.admin_requests import ask
 from epochfence.log.kafka.reader import CommittedReader, Fetched
-from epochfence.log.kafka.requests import ask
 from epochfence.system.thread_pool import ThreadPool
 
 

@@ -7,7 +7,7 @@ from typing import NamedTuple
 from confluent_kafka.admin import AdminClient, ConfigResource, ResourceType
 
 from epochfence.errors import EpochfenceError
-from epochfence.log.kafka.requests import ANSWER_TIMEOUT_S, wait
+from epochfence.log.kafka.admin_requests import ANSWER_TIMEOUT_S, wait
 from epochfence.settings import Settings
 
 VERIFICATION = "transaction.partition.verification.enable"

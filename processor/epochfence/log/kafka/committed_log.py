@@ -13,11 +13,11 @@ from confluent_kafka.admin import OffsetSpec
 
 from epochfence.errors import UsageError
 from epochfence.log.interface import CommittedRecord, Span
+from epochfence.log.kafka.admin_requests import ANSWER_TIMEOUT_S, failed_with, list_offsets, wait
 from epochfence.log.kafka.first_connection import open_admin
 from epochfence.log.kafka.options import reader_config
 from epochfence.log.kafka.reader import CommittedReader, committed_record
 from epochfence.log.kafka.reconnect import close_admin
-from epochfence.log.kafka.requests import ANSWER_TIMEOUT_S, failed_with, list_offsets, wait
 from epochfence.log.kafka.schemas import TopicSchemaLookup
 from epochfence.log.sealed_records import SealedRecords
 from epochfence.log.time_merge import TimeMerge

@@ -23,9 +23,9 @@ from confluent_kafka import KafkaError
 from confluent_kafka.admin import AdminClient
 
 from epochfence.errors import AccessError
+from epochfence.log.kafka.admin_requests import ANSWER_TIMEOUT_S, no_answer
 from epochfence.log.kafka.options import admin_config, open_client
 from epochfence.log.kafka.reconnect import lasting_admin
-from epochfence.log.kafka.requests import ANSWER_TIMEOUT_S, no_answer
 from epochfence.settings import Settings
 
 _LOOK_EVERY_S = 0.02

@@ -11,9 +11,7 @@ from confluent_kafka.admin import AdminClient
 from epochfence.errors import EpochfenceError, UsageError
 from epochfence.log.interface import INPUT_MESSAGE_MAX_BYTES
 from epochfence.log.interface import TooLargeError as TooLargeError
-from epochfence.log.kafka.errors import NO_TOPIC
-from epochfence.log.kafka.first_connection import open_admin
-from epochfence.log.kafka.requests import (
+from epochfence.log.kafka.admin_requests import (
     as_person_reads,
     lost_topic,
     missing_right,
@@ -21,6 +19,8 @@ from epochfence.log.kafka.requests import (
     to_describe,
     wait,
 )
+from epochfence.log.kafka.errors import NO_TOPIC
+from epochfence.log.kafka.first_connection import open_admin
 from epochfence.log.kafka.rights_by_role import may
 from epochfence.log.kafka.topic_facts import describe_topics, message_limits
 from epochfence.log.topics import topic_name

@@ -15,10 +15,10 @@ from confluent_kafka.admin import AdminClient
 from epochfence.errors import LogError
 from epochfence.log.committed_decision import NEARBY_BYTES, CommittedDecision, decision_of, newest_of_key
 from epochfence.log.interface import Bounds, CommittedRecord, TopicFacts
+from epochfence.log.kafka.admin_requests import ANSWER_TIMEOUT_S, no_answer
 from epochfence.log.kafka.first_connection import open_admin
 from epochfence.log.kafka.options import lookup_config
 from epochfence.log.kafka.reader import CommittedReader, KafkaHistory, committed_record
-from epochfence.log.kafka.requests import ANSWER_TIMEOUT_S, no_answer
 from epochfence.log.sealed_range import only_sealed
 from epochfence.protocol.decisions import Checkpoint
 from epochfence.protocol.events import ToolCall

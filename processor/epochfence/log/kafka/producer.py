@@ -21,10 +21,10 @@ from typing import Any, NamedTuple
 
 from confluent_kafka import KafkaError, KafkaException, Message, Producer
 
+from epochfence.log.kafka.admin_requests import topic_is_there
 from epochfence.log.kafka.fork_guard import ClientOwner
 from epochfence.log.kafka.options import open_client
 from epochfence.log.kafka.reconnect import ANY_TOPIC, ASK_TIMEOUT_S
-from epochfence.log.kafka.requests import topic_is_there
 from epochfence.logger import Log
 
 log = Log()

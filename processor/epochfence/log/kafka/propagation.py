@@ -11,7 +11,7 @@ from concurrent import futures
 from confluent_kafka import KafkaError
 from confluent_kafka.admin import AdminClient, ConfigEntry, ConfigResource, ResourceType
 
-from epochfence.log.kafka.requests import ANSWER_TIMEOUT_S, failed_with
+from epochfence.log.kafka.admin_requests import ANSWER_TIMEOUT_S, failed_with
 
 _POLL_S = 0.05
 

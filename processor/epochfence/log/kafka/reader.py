@@ -9,9 +9,15 @@ from confluent_kafka.admin import AdminClient, OffsetSpec
 
 from epochfence.errors import EpochfenceError, LogError
 from epochfence.log.interface import Bounds, CommittedRecord, LogRecord
+from epochfence.log.kafka.admin_requests import (
+    ANSWER_TIMEOUT_S,
+    as_person_reads,
+    list_offsets,
+    lost_topic,
+    topic_is_there,
+)
 from epochfence.log.kafka.errors import GONE, NO_TOPIC, passes_by_itself
 from epochfence.log.kafka.reconnect import LastingConsumer
-from epochfence.log.kafka.requests import ANSWER_TIMEOUT_S, as_person_reads, list_offsets, lost_topic, topic_is_there
 from epochfence.logger import Log
 
 log = Log()

@@ -12,8 +12,8 @@ from confluent_kafka import KafkaException, TopicCollection
 from confluent_kafka.admin import AdminClient
 
 from epochfence.errors import AccessError
+from epochfence.log.kafka.admin_requests import ANSWER_TIMEOUT_S
 from epochfence.log.kafka.errors import NOT_ALLOWED
-from epochfence.log.kafka.requests import ANSWER_TIMEOUT_S
 from epochfence.log.topics import DECISIONS, INPUT_TOPICS, OUTCOMES, Role, load_topic_specs, topic_name
 
 TOPIC = "topic"

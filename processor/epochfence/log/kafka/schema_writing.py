@@ -11,8 +11,8 @@ from typing import Any
 from confluent_kafka import KafkaError, Message, Producer
 from confluent_kafka.admin import AdminClient
 
+from epochfence.log.kafka.admin_requests import ANSWER_TIMEOUT_S, as_person_reads, no_answer
 from epochfence.log.kafka.options import open_client
-from epochfence.log.kafka.requests import ANSWER_TIMEOUT_S, as_person_reads, no_answer
 from epochfence.log.kafka.schemas import read_schemas
 from epochfence.wire.data_files import earlier_schema_names, schema_names, schema_text
 from epochfence.wire.fingerprint import is_under_its_key, schema_key

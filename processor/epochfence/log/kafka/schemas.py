@@ -11,9 +11,9 @@ from confluent_kafka.admin import AdminClient
 
 from epochfence.errors import AccessError, ClusterError, LogError, UsageError
 from epochfence.log.interface import LogRecord
+from epochfence.log.kafka.admin_requests import ANSWER_TIMEOUT_S, no_answer, to_describe, wait
 from epochfence.log.kafka.options import reader_config
 from epochfence.log.kafka.reader import KafkaHistory, Stopped
-from epochfence.log.kafka.requests import ANSWER_TIMEOUT_S, no_answer, to_describe, wait
 from epochfence.log.topics import SCHEMAS, topic_name
 from epochfence.logger import Log
 from epochfence.settings import Settings

@@ -10,8 +10,8 @@ from confluent_kafka.admin import AdminClient, ConfigResource, ResourceType, Top
 
 from epochfence.errors import EpochfenceError, UsageError
 from epochfence.log.interface import TopicFacts
+from epochfence.log.kafka.admin_requests import ANSWER_TIMEOUT_S, failed_with, to_describe, wait
 from epochfence.log.kafka.reader import Stopped
-from epochfence.log.kafka.requests import ANSWER_TIMEOUT_S, failed_with, to_describe, wait
 from epochfence.log.topics import CALL_TOPICS, topic_name
 
 _KNOWN_WITHIN_S = 1.0

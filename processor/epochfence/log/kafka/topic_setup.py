@@ -21,8 +21,7 @@ from confluent_kafka.admin import (
 )
 
 from epochfence.errors import UsageError
-from epochfence.log.kafka.propagation import wait_for_every_broker
-from epochfence.log.kafka.requests import (
+from epochfence.log.kafka.admin_requests import (
     ANSWER_TIMEOUT_S,
     failed_with,
     missing_right,
@@ -30,6 +29,7 @@ from epochfence.log.kafka.requests import (
     to_describe,
     wait,
 )
+from epochfence.log.kafka.propagation import wait_for_every_broker
 from epochfence.log.kafka.rights_by_role import may
 from epochfence.log.kafka.schema_writing import missing_schemas, write_schemas
 from epochfence.log.kafka.topic_needs import MESSAGE_LIMIT, TopicNeeds, stops_processor

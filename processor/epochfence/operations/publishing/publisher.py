@@ -31,13 +31,13 @@ from epochfence.log.interface import (
     LogRecord,
     look_back_from,
 )
+from epochfence.log.kafka.admin_requests import ANSWER_TIMEOUT_S, as_person_reads, lost_topic, to_describe, wait
 from epochfence.log.kafka.errors import NO_TOPIC
 from epochfence.log.kafka.first_connection import open_admin
 from epochfence.log.kafka.options import reader_config, sender_config
 from epochfence.log.kafka.producer import Delivered, EventProducer
 from epochfence.log.kafka.reader import CommittedReader, KafkaHistory, Stopped
 from epochfence.log.kafka.reconnect import close_admin
-from epochfence.log.kafka.requests import ANSWER_TIMEOUT_S, as_person_reads, lost_topic, to_describe, wait
 from epochfence.log.kafka.rights_by_role import TOPIC, missing_rights, refuse_without
 from epochfence.log.kafka.schemas import TopicSchemaLookup
 from epochfence.log.kafka.topic_facts import describe_topics, smallest_message_limit, topic_facts

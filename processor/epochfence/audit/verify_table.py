@@ -10,8 +10,8 @@ from collections.abc import Callable, Mapping, MutableMapping
 from dataclasses import fields
 
 from epochfence.audit.archive import Archive
-from epochfence.audit.findings import first_difference
-from epochfence.audit.on_disk import new_dict
+from epochfence.audit.verify_findings import first_difference
+from epochfence.audit.verify_on_disk import new_dict
 from epochfence.log.archive_marks import is_taken_up
 from epochfence.log.interface import TABLE_MAX_BEHIND, History
 from epochfence.protocol.decisions import Checkpoint

@@ -8,7 +8,7 @@ from epochfence.engine.file.table import table_row
 from epochfence.errors import LogError, UsageError
 from epochfence.log.file.database import LogFile, Row
 from epochfence.log.file.history import FileHistory, FileSchemaLookup
-from epochfence.log.file.lock import ProcessorLock
+from epochfence.log.file.processor_lock import ProcessorLock
 from epochfence.log.file.starting import processor_at
 from epochfence.operations.repair import Plan, RepairPlanner, numbers_of
 from epochfence.protocol.admission import Parameters

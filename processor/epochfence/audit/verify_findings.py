@@ -6,7 +6,7 @@ from dataclasses import dataclass, field, fields
 from enum import StrEnum
 from typing import Any, Literal, NamedTuple
 
-from epochfence.audit.undo_order import UndoCall
+from epochfence.audit.verify_undo_order import UndoCall
 from epochfence.log.interface import TopicFacts
 from epochfence.protocol.decisions import Chain, Decision, Dispatch
 from epochfence.protocol.events import Input

@@ -6,16 +6,16 @@ from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 from epochfence.audit.archive import archive_of
+from epochfence.audit.calls_needing_a_person import tools_without_undo, unfinished_calls
 from epochfence.audit.render.words import alarm, standing_effects, was_not_final
 from epochfence.audit.report import Report, make_report
 from epochfence.audit.times import TimeRange
-from epochfence.audit.waiting import tools_without_undo, unfinished_calls
 from epochfence.call_view.dispatches import waits_for_compensator
 from epochfence.errors import EpochfenceError, LogError
 from epochfence.log.choice import options_of
 from epochfence.log.kafka.reader import Stopped
 from epochfence.log.topics import topic_name
-from epochfence.operations.findings import Diagnosis, DiagnosisKind, Severity
+from epochfence.operations.doctor_findings import Diagnosis, DiagnosisKind, Severity
 from epochfence.protocol.records import CallRecord
 from epochfence.settings import Settings
 from epochfence.text.printable import printable

@@ -18,7 +18,7 @@ from confluent_kafka import TopicPartition
 
 from epochfence.errors import AccessError
 from epochfence.log.kafka.tokens import token_provider
-from epochfence.operations.findings import Diagnosis, DiagnosisKind, Severity
+from epochfence.operations.doctor_findings import Diagnosis, DiagnosisKind, Severity
 from epochfence.operations.processors_group import InputPlace, Offsets
 from epochfence.settings import Settings
 from epochfence.system.clock import wall_clock_ms
