@@ -37,6 +37,7 @@ _RACES = [
     *(("kit", "held", (_ROLL_BACK_A,), pair) for pair in permutations([_ROLL_BACK_B, Request("book", "held-kit")])),
     *(("kit", "bare", (), pair) for pair in permutations([_ROLL_BACK_A, Request("book", "held-kit")])),
     *(("kit", "held-kit", (), pair) for pair in permutations([_ROLL_BACK_A, Request("undo", call=0)])),
+    *(("kit", "bare", (), pair) for pair in permutations([_ROLL_BACK_A, Request("book", "failing")])),
 ]
 """Two blocks, the requests that come first, and the two requests that meet."""
 _INTERRUPTED = [
@@ -126,7 +127,7 @@ class _Stage:
 def in_turn() -> Iterator[Run]:
     for first, second in product(BLOCKS, repeat=2):
         calls = model_of(first, second).calls
-        requests = [_ROLL_BACK_A, _ROLL_BACK_B, Request("book", "held-kit")]
+        requests = [_ROLL_BACK_A, _ROLL_BACK_B, Request("book", "held-kit"), Request("book", "failing")]
         requests += [Request("undo", call=number) for number in range(len(calls))]
         inner = [number for number, call in enumerate(calls) if call.conversation == "a" and call.outer]
         requests += [Request("rollback", "a", number) for number in inner[:1]]

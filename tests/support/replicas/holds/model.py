@@ -23,8 +23,10 @@ class Model:
         for kind, name, inner in block:
             same = [call for call in self.calls if (call.kind, call.name, call.is_gone) == ("keyed", name, False)]
             if not same:
-                self.calls.append(Call(kind, name, conversation, outer))
-                self.make(inner, conversation, self.calls[-1])
+                self.calls.append(call := Call(kind, name, conversation, outer))
+                self.make(inner, conversation, call)
+                if kind == "failing":
+                    self._go(call)
             elif outer is not None and (outer is not same[0].outer or OPENER not in same[0].holders):
                 same[0].holders.add(outer)
 

@@ -1,11 +1,12 @@
 """Blocks of calls, the requests that take them back, and the real replicas that run both.
 
-A block is a list of (kind, name, inner block). The name of a keyed call is its key.
+A block is a list of (kind, name, inner block). The name of a keyed call is its key. The kind `failing` is a
+transaction whose block raises at its end.
 """
 
 import asyncio
 from collections import Counter
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from typing import NamedTuple
 
 from epochfence.agents import Fence, fenced, places, this_call
@@ -35,6 +36,12 @@ BLOCKS = {
     "held-kit": [plain("tour", KIT)],
     "siblings": [VISA, transaction("t", KIT)],
 }
+"""The blocks with which a run begins."""
+_ALL_BLOCKS = BLOCKS | {"failing": [("failing", "f", (transaction("u", KIT), VISA))]}
+
+
+class _BlockFailsError(Exception):
+    pass
 
 
 class Request(NamedTuple):
@@ -52,7 +59,7 @@ class Request(NamedTuple):
         """Let a model do it. Returns the calls that were asked for."""
         call = None if self.call is None else model.calls[self.call]
         if self.do == "book":
-            return model.make(BLOCKS[self.what], conversation)
+            return model.make(_ALL_BLOCKS[self.what], conversation)
         return model.undo(call) if self.do == "undo" else model.roll_back(self.what, call)
 
 
@@ -149,11 +156,20 @@ class Replica:
         relied_on = []
         for kind, name, inner in block:
             if kind == "transaction":
-                async with self.fence.transaction(name, timeout=20):
-                    self._world.started.append(places.CURRENT.get().outer.call_id)
-                    relied_on += await self._make(inner)
+                relied_on += await self._transaction(name, inner)
+            elif kind == "failing":
+                with suppress(_BlockFailsError):
+                    await self._transaction(name, inner, fails=True)
             else:
                 relied_on += await self._tools[kind](name, [list(call) for call in inner])
+        return relied_on
+
+    async def _transaction(self, name, block, fails=False):
+        async with self.fence.transaction(name, timeout=20):
+            self._world.started.append(places.CURRENT.get().outer.call_id)
+            relied_on = await self._make(block)
+            if fails:
+                raise _BlockFailsError
         return relied_on
 
     def do(self, request, conversation="c"):
@@ -167,4 +183,4 @@ class Replica:
         if request.do == "rollback":
             return await self.fence.rollback(request.what, after=call_id)
         with self.fence.step(conversation, step=1, tool_call_id="t"):
-            return await self._make(BLOCKS[request.what])
+            return await self._make(_ALL_BLOCKS[request.what])
