@@ -2,10 +2,12 @@
 
 import asyncio
 from contextlib import suppress
+from functools import partial
 
 import pytest
 
 from epochfence.calls.call_log import CallLog
+from epochfence.calls.taking_back import acting
 from epochfence.calls.taking_back.by_a_person import PersonsUndo
 from epochfence.calls.taking_back.memory import Memory
 from tests.support.logs.shop import scene
@@ -79,11 +81,11 @@ async def test_a_crashed_transaction_leaves_a_forgotten_call_to_its_other_holder
     assert (await come_back(shop, key=by_row), shop.changed) == ([], {"theirs": 1})
 
 
-async def ask_as_a_person(shop, call_id=None):
+async def ask_as_a_person(shop, call_id=None, states=frozenset({"waits"})):
     async with shop.cluster.connect() as connection:
         asked = PersonsUndo(CallLog(connection, "operator", 30_000))
         await (asked.choose_conversation("trip", None, None) if call_id is None else asked.choose_call(call_id))
-        assert {line.state async for line in asked.apply(await asked.lines(), 1)} == {"waits"}
+        assert {line.state async for line in asked.apply(await asked.lines(), 1)} == states
 
 
 @pytest.mark.parametrize("is_rollback", [True, False])
@@ -202,3 +204,85 @@ async def test_an_undo_that_has_failed_for_long_does_not_run_after_a_new_call_ha
     shop.undo_fails = lambda undo: False
     assert [left.call_id for left in (await rollback).not_undone] == ["key/add/c"]
     assert (shop.changed, shop.for_a_person()) == ({"c": 11}, ["undo/key/add/c"])
+
+
+@scene(**BRIEF)
+async def test_a_second_request_finds_the_calls_that_a_waiting_rollback_has_kept(shop):
+    fence, add = await shop.replica()
+    first = await with_a_stuck_rollback(shop, fence, add)
+    await shop.pass_hours(0.3)
+    await shop.ask(fence, add, "e")
+    async with shop.cluster.connect() as connection:
+        asked = PersonsUndo(CallLog(connection, "operator", 30_000))
+        await asked.choose_conversation("trip", None, None)
+        assert [line.state for line in await asked.lines()] == ["to undo"] * 4
+    second = asyncio.create_task(fence.rollback("trip"))
+    await asyncio.sleep(10)
+    shop.undo_fails = lambda undo: False
+    assert ((await second).not_undone, shop.changed, shop.undone) == ([], {}, list("decba"))
+    assert (await first).not_undone == []
+
+
+@scene(**BRIEF)
+async def test_the_note_of_a_waiting_rollback_does_not_hide_a_later_call_with_the_same_id(shop):
+    fence, add = await shop.replica(key=by_row)
+    first = await with_a_stuck_rollback(shop, fence, add)
+    await shop.pass_hours(0.3)
+    await shop.ask(fence, add, "d")
+    await shop.pass_hours(0.3)
+    async with shop.cluster.connect() as connection:
+        asked = PersonsUndo(CallLog(connection, "operator", 30_000))
+        await asked.choose_conversation("trip", None, None)
+        assert {line.call_id: line.state for line in await asked.lines()}["key/add/d"] == "cannot be undone"
+    shop.undo_fails = lambda undo: False
+    await first
+
+
+@pytest.mark.parametrize("way", ["rollback", "undo"])
+@scene(**BRIEF)
+async def test_a_refused_undo_can_be_asked_for_again_after_the_log_has_forgotten_its_call(shop, way):
+    fence, add = await shop.replica()
+    await shop.ask(fence, add, "a")
+    await asyncio.sleep(500)
+    await shop.ask(fence, add, "a", conversation="other")
+    take_back = partial(fence.rollback, "trip") if way == "rollback" else partial(fence.undo, shop.ids[0])
+    assert (await take_back()).not_undone
+    await shop.pass_hours(0.1)
+    assert shop.ids[0] not in shop.states()
+    await fence.rollback("other")
+    assert ((await take_back()).not_undone, shop.changed, shop.for_a_person()) == ([], {}, [])
+
+
+@scene
+async def test_a_call_that_the_earlier_version_has_undone_is_not_undone_again_days_later(shop, monkeypatch):
+    """That version does not note its undos."""
+    options = {"resource": None, "before": None, "undo": undo_without_before(shop)}
+    fence, kill = await shop.mortal(add := shop.tool(**options))
+    for row in "ab":
+        await shop.ask(fence, add, row)
+    with monkeypatch.context() as patch:
+        patch.setattr(acting, "note_undo", lambda *_: asyncio.sleep(0))
+        await fence.undo(shop.ids[0])
+    kill()
+    await ask_as_a_person(shop, states={"waits", "undone"})
+    await pass_days(shop, 2)
+    assert (await come_back(shop, **options), shop.changed, shop.undone) == ([], {}, list("ab"))
+
+
+@pytest.mark.parametrize("ending", ["exception", "undo", "rollback"])
+@scene(**BRIEF)
+async def test_a_transaction_that_is_open_for_longer_than_the_retention_keeps_its_calls_and_its_holds(shop, ending):
+    fence, add = await shop.replica(key=by_row)
+    await shop.ask(fence, add, "theirs", conversation="other")
+    with suppress(LookupError):
+        async with fence.transaction("trip", timeout=3600):
+            await add("theirs")
+            await fence.rollback("other")
+            async with fence.transaction("hotel"):
+                await add("ours")
+            await shop.pass_hours(0.3)
+            if ending == "exception":
+                raise LookupError
+    if ending != "exception":
+        await (fence.undo("transaction/trip/0") if ending == "undo" else fence.rollback("trip"))
+    assert (shop.changed, shop.for_a_person()) == ({}, [])

@@ -456,3 +456,11 @@ async def test_a_transaction_leaves_a_keyed_call_to_the_other_transaction_that_h
     assert (ended[1], shop.changed, shop.for_a_person()) == (None, {"a": 1}, [])
     await fence.rollback("second")
     assert shop.changed == {}
+
+
+@pytest.mark.parametrize("name", [7, None, b"trip"])
+@scene
+async def test_the_name_of_a_conversation_must_be_a_text(shop, name):
+    fence, _ = await shop.replica()
+    with pytest.raises(UsageError, match="it must be a str"):
+        await fence.rollback(name)

@@ -484,3 +484,54 @@ async def test_the_last_holder_learns_that_the_undo_of_the_shared_call_was_refus
     assert shop.for_a_person() == [f"undo/{shop.ids[0]}"]
     await fence.rollback("other")
     assert ((await take_back()).not_undone, shop.changed, shop.for_a_person()) == ([], {}, [])
+
+
+@pytest.mark.parametrize("opener", ["a step", "a transaction", "a tool without an undo"])
+@scene
+async def test_a_failed_transaction_does_not_call_an_effect_undone_that_it_has_only_repeated(shop, opener):
+    has_undo = opener != "a tool without an undo"
+    fence, add = await shop.replica(key=by_row, **({} if has_undo else {"undo": None, "before": None}))
+    await (book(fence, add, ["a"], "other") if opener == "a transaction" else shop.ask(fence, add, "a"))
+    with pytest.raises(LookupError) as raised:
+        await book(fence, add, ["a"], "mine", then=give_up)
+    (note,) = raised.value.__notes__
+    reason = "another call or conversation has made it, and still holds it" if has_undo else "no undo"
+    assert note.endswith(f"add (key/add/a) was not undone: {reason}")
+    assert (shop.changed, shop.for_a_person()) == ({"a": 1}, [])
+
+
+@scene
+async def test_a_rollback_of_the_end_of_a_transaction_leaves_the_holds_of_that_transaction(shop):
+    fence, add = await shop.replica(key=by_row)
+    await book(fence, add, ["first", ["a"], "a"])
+    (left,) = (await fence.rollback("trip", after=shop.ids[0])).not_undone
+    assert (left.reason, shop.changed) == (f"{HELD} (transaction/trip/0)", {"first": 1, "a": 1})
+    assert ((await fence.rollback("trip")).not_undone, shop.changed) == ([], {})
+
+
+@scene
+async def test_an_undone_key_is_free_except_for_its_own_step_while_a_later_effect_of_that_step_stands(shop):
+    fence, add = await shop.replica(key=by_row)
+    for row in "ab":
+        await shop.ask(fence, add, row, step=1)
+    await fence.undo(shop.ids[0])
+    assert isinstance(await shop.ask(fence, add, "a", step=1), NotDone)
+    assert (await shop.ask(fence, add, "a", step=2), shop.changed) == (1, {"a": 1, "b": 1})
+
+
+@scene(retention_ms=600_000)
+async def test_a_rollback_leaves_the_inner_calls_of_a_forgotten_keyed_call_and_says_so(shop):
+    add = shop.tool()
+
+    @fenced(undo=lambda undo: None, timeout=30, key=lambda args: args["name"])
+    async def trip(name: str) -> int:
+        return await add("a")
+
+    fence = await shop.open(add, trip)
+    await shop.ask(fence, trip, "Rome")
+    await asyncio.sleep(400)
+    await shop.ask(fence, add, "b")
+    await book(fence, trip, ["Rome"], "other")
+    await shop.pass_hours(0.1)
+    report = await fence.rollback("trip")
+    assert ({left.tool for left in report.not_undone}, shop.changed) == ({"add", "trip"}, {"a": 1})

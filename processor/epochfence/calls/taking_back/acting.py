@@ -23,7 +23,7 @@ from epochfence.calls.runs import Run
 from epochfence.calls.taking_back import holding
 from epochfence.calls.taking_back.holding import HoldsLedger
 from epochfence.calls.taking_back.memory import for_each, note_inner_call, note_undo
-from epochfence.calls.taking_back.plan import Gone, KnownCall, Listed, Scope, ScopeKind, UndoStep
+from epochfence.calls.taking_back.plan import Gone, KnownCall, Listed, Scope, ScopeKind, UndoStep, left_to_others
 from epochfence.calls.taking_back.planning import Planning
 from epochfence.calls.taking_back.reports import Obstacle, TakenBack, UndoResult, WhyNotUndone, report_of
 from epochfence.calls.tools import PersonNeeded
@@ -45,6 +45,7 @@ from epochfence.protocol.conventions.relations import (
     SUCCESS,
     UNDOES,
     order_of,
+    success_seq_of,
     undo_id,
     undone_by,
 )
@@ -136,10 +137,11 @@ class TakingBack:
         with suppress(LogError):
             labels = (await self._calls.tool_call(*undo)).labels
             call_id = undone_by(undo.call_id, labels) or undo.call_id
-            if labels.get(SUCCESS, "").isdecimal():
-                state = await self._calls.state_at(call_id, int(labels[SUCCESS]))
-            else:
+            seq = success_seq_of(labels)
+            if seq is None:
                 state = await self._calls.state(call_id)
+            else:
+                state = await self._calls.state_at(call_id, seq)
             order = order_of(labels)
             if isinstance(state, Committed) and (order is None or order.incarnation == state.incarnation):
                 return Success(state, await self._calls.tool_call(call_id, state.incarnation))
@@ -179,22 +181,30 @@ class TakingBack:
             return TakenBack()
         if not wait or found is None or step.obstacle is not None:
             return report_of([result])
-        return report_of([result, *await self._released_by(found.lineage)])
+        return report_of([result, *await self._end_released_calls(self._preview_of_inner_calls(found))])
 
     async def until_undone(self, given_up: Compensating | Escalated) -> TakenBack:
-        """Wait for the undo of a transaction that is given up. The report is that of `undo`."""
+        """Wait for the undo of a transaction that is given up.
+
+        The report is that of `undo`. It also lists the keyed calls of others whose answers the block has got.
+        """
         call = await self._calls.tool_call(given_up.call_id, given_up.incarnation)
         result = UndoResult(call.call_id, call.tool, await self._end(self._calls.states(call.call_id), call))
-        return report_of([result, *await self._released_by(KnownCall(given_up, call).lineage)])
+        inner = self._preview_of_inner_calls(KnownCall(given_up, call))
+        released = await self._end_released_calls(inner)
+        return report_of([result, *released, *left_to_others(await inner.steps(), inner.facts)])
 
-    async def _released_by(self, lineage: str) -> list[UndoResult]:
+    def _preview_of_inner_calls(self, outer: KnownCall) -> Planning:
+        return Planning(self._calls, Scope(ScopeKind.INNER_CALLS, outer.lineage), is_preview=True)
+
+    async def _end_released_calls(self, inner: Planning) -> list[UndoResult]:
         """The keyed calls that the ended undo of an outer call has left to their holders, or has undone for others.
 
         An undo of the second kind that was refused gets another try, because the outer call's own undo is over.
         """
-        work = _Work(Planning(self._calls, Scope(ScopeKind.INNER_CALLS, lineage), is_preview=True))
+        work = _Work(inner)
         results = []
-        for step in await work.planning.steps():
+        for step in await inner.steps():
             if step.found is None:
                 continue
             is_held = step.obstacle is not None and step.obstacle.reason is WhyNotUndone.HELD

@@ -9,6 +9,9 @@ the topics, and a ledger can be kept. So open work notes where these records are
 | a begun rollback | the calls that it has not reached | its ledger `reach` |
 | the undo of a success | that success | its label `~success` |
 
+A plan also reads the notes of other open work on the same calls: the earlier rollbacks of its conversation, and the
+undo of a success. So a request may be repeated for as long as the work waits.
+
 A success that is read from a note may have been undone since, by an undo that is forgotten too. So each undo closes
 the ledger `undo-opened` of its success, which is kept longer than any note.
 
@@ -24,12 +27,12 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from typing import TypeVar
 
-from epochfence.calls.call_log import CallLog, Standing, is_absent, ref_of
+from epochfence.calls.call_log import CallLog, Standing, TypedLedger, is_absent, is_over, ref_of
 from epochfence.calls.runs import Run
-from epochfence.calls.taking_back.plan import Gone, KnownCall, PlanFacts
-from epochfence.clients.outcomes import Cancelled, Committed, Failed
+from epochfence.calls.taking_back.plan import Gone, KnownCall, PlanFacts, Scope, ScopeKind
+from epochfence.clients.outcomes import Cancelled, Committed, Compensating, Escalated, Failed
 from epochfence.clients.round_trip import again_and_again
-from epochfence.errors import ClusterError
+from epochfence.errors import ClusterError, LogError
 from epochfence.protocol.conventions import holds, ledgers
 from epochfence.protocol.conventions.ledgers import (
     KEEP_WHILE_OPEN_MS,
@@ -39,7 +42,7 @@ from epochfence.protocol.conventions.ledgers import (
     InnerCall,
     Reach,
 )
-from epochfence.protocol.conventions.relations import CLAIMS, undo_id
+from epochfence.protocol.conventions.relations import CLAIMS, success_seq_of, undo_id
 from epochfence.protocol.events import MAX_TIMEOUT_MS
 
 _KEEP_UNDO_OPENED_MS = MAX_TIMEOUT_MS + KEEP_WHILE_OPEN_MS + 24 * 3600 * 1000
@@ -81,26 +84,40 @@ async def note_undo(calls: CallLog, success: CallRef) -> None:
 
 
 class Memory:
-    """The notes of one plan. `rollback` is the call_id of its rollback, which has a ledger for them."""
+    """The notes of one plan. A rollback that has begun stores them in its ledger `reach`."""
 
-    def __init__(self, calls: CallLog, rollback: str | None) -> None:
+    def __init__(self, calls: CallLog, scope: Scope) -> None:
         self._calls = calls
-        self._reach = None if rollback is None else calls.ledger(ledgers.reach(rollback))
+        self._scope = scope
+        self._reach: TypedLedger[Reach] | None = None
+        if scope.kind is ScopeKind.ROLLBACK and scope.group:
+            self._reach = calls.ledger(ledgers.reach(scope.group))
         self.notes: dict[str, int] = {}
         """By call_id: the seq of the decision with its end, or NOTHING_TO_UNDO."""
         self._stored: dict[str, int] = {}
+        self._notes_of_earlier_rollbacks: dict[str, int] = {}
         self._ended_undos: list[CallRef] = []
+        self._without_undo = {listed.call_id for listed in scope.listed if not listed.may_have_an_undo}
+        """The calls that had no undo when the plan began. This spares the first renewal a question about each."""
 
     async def load(self) -> None:
-        """Read the notes that the rollback has made before."""
-        if self._reach is not None and self._calls.forgets_by_time:
-            for numbered in await self._reach.entries(await self._reach.head()):
-                self._stored.update(numbered.entry.notes)
+        """Read the notes that the rollback has made before, and those of the earlier rollbacks that are open."""
+        if not self._calls.forgets_by_time:
+            return
+        if self._reach is not None:
+            self._stored.update(await _notes_in(self._reach))
             self.notes.update(self._stored)
+        if all(self._calls.is_surely_remembered(listed.at_ms) for listed in self._scope.listed):
+            return
+        for rollback in self._scope.earlier_rollbacks:
+            if not is_over(await self._calls.state(rollback)):
+                self._notes_of_earlier_rollbacks.update(await _notes_in(self._calls.ledger(ledgers.reach(rollback))))
 
     async def state(self, call_id: str) -> Standing | Gone | None:
         """The state of a call, from the log or else from its note. None if neither knows the call."""
         state = await self._calls.state(call_id)
+        if state is None and call_id not in self.notes:
+            await self._adopt_note(call_id)
         note = self.notes.get(call_id)
         if note is None:
             return state
@@ -115,6 +132,23 @@ class Memory:
             # The undo of a success has its call_id. So it cannot be told from that of a newer call with this id.
             return state if state.incarnation == noted.incarnation else Gone.FORGOTTEN
         return await self._unless_undone_long_ago(noted)
+
+    async def _adopt_note(self, call_id: str) -> None:
+        """Take over the note that other open work has of a call which the log does not know."""
+        note = self._notes_of_earlier_rollbacks.get(call_id)
+        if note is None and self._calls.forgets_by_time:
+            note = await self._note_of_open_undo(call_id)
+        if note is not None:
+            self.notes[call_id] = note
+
+    async def _note_of_open_undo(self, call_id: str) -> int | None:
+        undo = await self._calls.state(undo_id(call_id))
+        if not isinstance(undo, Compensating | Escalated) or is_over(undo):
+            return None
+        try:
+            return success_seq_of((await self._calls.tool_call(undo.call_id, undo.incarnation)).labels)
+        except LogError:  # a retention of the topic has deleted the event
+            return None
 
     async def _unless_undone_long_ago(self, state: Standing) -> Standing | Gone:
         if not isinstance(state, Committed) or await self._calls.state(undo_id(state.call_id)) is not None:
@@ -143,11 +177,13 @@ class Memory:
             if fact is Gone.ABSENT:
                 self.notes.setdefault(call_id, NOTHING_TO_UNDO)
         await self._store()
+        self._without_undo.clear()
 
     async def _keep_call(self, found: KnownCall) -> None:
         call = ref_of(found.state)
         state = found.state if isinstance(found.state, Committed) else await self._calls.state(call.call_id)
-        if isinstance(state, Committed) and await self._calls.state(undo_id(call.call_id)) is not None:
+        may_have_an_undo = isinstance(state, Committed) and call.call_id not in self._without_undo
+        if may_have_an_undo and await self._calls.state(undo_id(call.call_id)) is not None:
             await note_undo(self._calls, call)  # version 0.3.0 does not note its undos
         has_ended = isinstance(state, Committed | Failed) or is_absent(state)
         if state is not None and has_ended and (note := _note_of(state)) is not None:
@@ -173,6 +209,13 @@ class Memory:
         for part in _parts(new, head.max_body_bytes // 2):
             await self._reach.append(Reach(part), keep_ms=KEEP_WHILE_UNDONE_MS)
             self._stored.update(part)
+
+
+async def _notes_in(reach: TypedLedger[Reach]) -> dict[str, int]:
+    notes: dict[str, int] = {}
+    for numbered in await reach.entries(await reach.head()):
+        notes.update(numbered.entry.notes)
+    return notes
 
 
 def _parts(notes: Mapping[str, int], most_bytes: int) -> Iterator[dict[str, int]]:

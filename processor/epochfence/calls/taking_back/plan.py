@@ -21,10 +21,11 @@ from collections import deque
 from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass, field
 from enum import Enum, auto
+from itertools import chain
 from typing import NamedTuple
 
 from epochfence.calls.call_log import TRANSACTION, Opened, kind_of, ref_of
-from epochfence.calls.taking_back.reports import Obstacle, WhyNotUndone
+from epochfence.calls.taking_back.reports import Obstacle, UndoResult, WhyNotUndone
 from epochfence.clients.outcomes import Committed, Failed, Kept
 from epochfence.protocol.conventions.failed_undos import has_no_undo
 from epochfence.protocol.conventions.holds import OPENER, Holder, Holds
@@ -46,6 +47,8 @@ class Listed(NamedTuple):
     at_ms: int | None = None
     belongs: Callable[[ToolCall], bool] = lambda _: True
     number: int = 0
+    may_have_an_undo: bool = True
+    """False if its conversation shows that nobody has begun to take it back."""
 
 
 class KnownCall(NamedTuple):
@@ -106,12 +109,14 @@ class Scope(NamedTuple):
     """A request. `group` is the call_id of a rollback, or the lineage whose inner calls go.
 
     `listed`: the calls of a rollback, oldest first, or the one call. `asking`: the running tools that have asked.
+    `earlier_rollbacks`: those of the same conversation whose notes are still about the listed calls.
     """
 
     kind: ScopeKind
     group: str = ""
     listed: Sequence[Listed] = ()
     asking: Collection[str] = ()
+    earlier_rollbacks: Sequence[str] = ()
 
 
 # ---- the plan -------------------------------------------------------------------------------------------------------
@@ -161,6 +166,21 @@ class UndoPlan(NamedTuple):
 def decide(scope: Scope, facts: PlanFacts) -> UndoPlan:
     """The plan for a request, as far as the facts allow."""
     return _Decision(scope, facts).plan()
+
+
+def left_to_others(steps: Sequence[UndoStep], facts: PlanFacts) -> list[UndoResult]:
+    """The keyed calls that stay and have no step, because the calls that go have only got their answers."""
+    seen = {step.listed.call_id for step in steps}
+    left = []
+    for listed in chain.from_iterable(facts.inner_calls.values()):
+        found = facts.calls.get(listed.call_id)
+        if listed.call_id in seen or not isinstance(found, KnownCall) or not found.is_keyed or found.has_asked:
+            continue
+        seen.add(listed.call_id)
+        obstacle = _own_obstacle(found) or _holder_of(facts.holds.get(listed.call_id))
+        if obstacle is not None:
+            left.append(UndoResult(listed.call_id, found.call.tool, obstacle))
+    return left
 
 
 class _Place(NamedTuple):
@@ -248,7 +268,7 @@ class _Decision:
             if holds.has_ended or self._is_closed(found.lineage):
                 self._let_go(reached, found)
             else:
-                self._add(reached, found, Obstacle(WhyNotUndone.HELD, min(holder.call_id for holder in holds.holders)))
+                self._add(reached, found, _holder_of(holds))
 
     def _override(self, reached: _Reached, found: KnownCall) -> None:
         holds = self._facts.holds.get(found.call.call_id)
@@ -337,11 +357,11 @@ class _Decision:
 
     def _enclosure_of(self, found: KnownCall) -> Obstacle | _Enclosure:
         """Go outwards to the nearest keyed call. It keeps this call, unless an undo on the way there has begun."""
-        chain = [found]
+        way = [found]
         obstacle = None
         while obstacle is None:
-            outer_id = chain[-1].call.labels.get(OUTER)
-            if outer_id is None or any(link.call.call_id == outer_id for link in chain):  # labels may form a circle
+            outer_id = way[-1].call.labels.get(OUTER)
+            if outer_id is None or any(link.call.call_id == outer_id for link in way):  # labels may form a circle
                 return _Enclosure.NONE
             outer = self._fact(Listed(outer_id))
             if outer is None:
@@ -350,14 +370,14 @@ class _Decision:
                 outer = self._facts.continued_by.get(outer.lineage, outer)
                 if outer.call.call_id in self._scope.asking:
                     return _Enclosure.NONE
-                chain.append(outer)
+                way.append(outer)
                 if outer.is_keyed and not outer.has_asked:
                     obstacle = Obstacle(WhyNotUndone.PART_OF_A_KEYED_CALL, outer.call.call_id)
             elif outer is Gone.FORGOTTEN and self._scope.kind is ScopeKind.ROLLBACK:
                 obstacle = Obstacle(WhyNotUndone.FORGOTTEN)  # it may have had a key, and holders
             else:
                 return _Enclosure.NONE
-        closed = [self._is_closed(link.lineage) for link in chain]
+        closed = [self._is_closed(link.lineage) for link in way]
         if True in closed:
             return _Enclosure.NONE
         return _Enclosure.PENDING if None in closed else obstacle
@@ -389,6 +409,15 @@ class _Decision:
         if within is None and call_id in self._steps:
             within = self._steps[call_id][1].within
         self._steps[call_id] = reached.place, UndoStep(reached.listed, found, obstacle, within, reached.group)
+
+
+def _holder_of(holds: Holds | None) -> Obstacle | None:
+    """The reason if a keyed call stays for a holder."""
+    if holds is None or holds.has_ended:
+        return None
+    if OPENER in holds.holders:
+        return Obstacle(WhyNotUndone.HELD_BY_ITS_OPENER)
+    return Obstacle(WhyNotUndone.HELD, min(holder.call_id for holder in holds.holders))
 
 
 def _own_obstacle(found: KnownCall) -> Obstacle | None:

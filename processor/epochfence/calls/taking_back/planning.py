@@ -18,7 +18,6 @@ from epochfence.calls.taking_back.plan import (
     Pending,
     PlanFacts,
     Scope,
-    ScopeKind,
     UndoStep,
     decide,
 )
@@ -44,7 +43,7 @@ class Planning:
         self._holds: dict[str, HoldsLedger] = {}
         self.scope = scope
         self.facts = PlanFacts()
-        self.memory = Memory(calls, scope.group if scope.kind is ScopeKind.ROLLBACK and scope.group else None)
+        self.memory = Memory(calls, scope)
 
     async def steps(self) -> list[UndoStep]:
         """The steps of the plan, newest call first."""

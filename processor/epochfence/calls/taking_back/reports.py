@@ -11,6 +11,7 @@ class WhyNotUndone(Enum):
 
     NO_UNDO = "no undo"
     HELD = "another call or transaction has got its answer by its key, and still holds it ({})"
+    HELD_BY_ITS_OPENER = "another call or conversation has made it, and still holds it"
     PART_OF_A_KEYED_CALL = "its outer call {} has a key, and is taken back only as a whole"
     KEPT_BY_A_PERSON = "a person has decided that its effect stays"
     OTHER_TOOL = "this fence does not have its tool"

@@ -20,12 +20,13 @@ from epochfence.clients import call_ids
 from epochfence.clients.call_state import CallHistory
 from epochfence.clients.outcomes import Compensating
 from epochfence.clients.round_trip import again_and_again, end_tasks
-from epochfence.errors import UsageError
+from epochfence.errors import UsageError, must_be
 from epochfence.logger import Log
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import (
     KEEP_WHILE_UNDONE_MS,
     CallRequested,
+    CallTakenBack,
     CallWaits,
     ConversationEntry,
     RollbackBegun,
@@ -113,6 +114,27 @@ def of_conversation(requested: Numbered[CallRequested], conversation: str) -> Li
     return Listed(entry.call_id, entry.tool, requested.at_ms, belongs, requested.number)
 
 
+def _rollbacks_since_a_repetition(entries: Iterable[Numbered[ConversationEntry]]) -> list[str]:
+    """The rollbacks of a conversation after which none of their calls was requested again.
+
+    Such a request may have opened a new call under the id of a forgotten one. The rollback's note is not about that.
+    """
+    rollbacks: list[str] = []
+    before_a_rollback = set[str]()
+    since_then: list[str] = []
+    for numbered in entries:
+        match numbered.entry:
+            case RollbackBegun(call_id):
+                rollbacks.append(call_id)
+                before_a_rollback.update(since_then)
+                since_then.clear()
+            case CallRequested(call_id) if call_id in before_a_rollback:
+                rollbacks.clear()
+            case CallRequested(call_id):
+                since_then.append(call_id)
+    return rollbacks
+
+
 class Rollbacks:
     """The rollbacks of one process. `agent` begins the names of the agent's tools."""
 
@@ -134,6 +156,7 @@ class Rollbacks:
         self, conversation: str, after: str | None, after_entry: int = 0, asking: Iterable[str] = ()
     ) -> RollbackRange:
         """Choose all calls, or those after a call or an entry. Raises UnknownConversationError."""
+        must_be(str, conversation=conversation)
         ledger = self._calls.ledger(ledgers.conversation(conversation))
         head = await ledger.require_head("a rollback")
         entries = await ledger.entries(head)
@@ -158,15 +181,19 @@ class Rollbacks:
         head = await ledger.require_head("a rollback")
         if head.incarnation != chosen.incarnation:
             return None
+        entries = await ledger.entries(head)
+        taken_back = {numbered.entry.call_id for numbered in entries if isinstance(numbered.entry, CallTakenBack)}
         spared = {chosen.after} - {None}
         listed = []
-        for first in first_entries(await ledger.entries(head), self._agent):
+        for first in first_entries(entries, self._agent):
             requested = first.entry
             if requested.outer in spared or requested.first_run in spared:
                 spared.add(requested.call_id)
             elif chosen.after_entry < first.number <= chosen.until_entry and requested.call_id not in chosen.asking:
-                listed.append(of_conversation(first, chosen.conversation))
-        return Scope(ScopeKind.ROLLBACK, call_id, listed, chosen.asking)
+                call = of_conversation(first, chosen.conversation)
+                listed.append(call._replace(may_have_an_undo=call.call_id in taken_back))
+        earlier = [rollback for rollback in _rollbacks_since_a_repetition(entries) if rollback != call_id]
+        return Scope(ScopeKind.ROLLBACK, call_id, listed, chosen.asking, earlier)
 
     # ---- making it durable ------------------------------------------------------------------------------------------
 

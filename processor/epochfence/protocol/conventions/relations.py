@@ -53,6 +53,12 @@ def undone_by(call_id: str, labels: Mapping[str, str]) -> str | None:
     return labels.get(UNDOES) if is_undo(call_id) else None
 
 
+def success_seq_of(labels: Mapping[str, str]) -> int | None:
+    """The seq in the label `~success` of an undo call. Version 0.3.0 wrote none."""
+    text = labels.get(SUCCESS, "")
+    return int(text) if text.isdecimal() else None
+
+
 def conversation_of(call_id: str, labels: Mapping[str, str]) -> str | None:
     """The conversation of a call: its label, or else the scope in an id of `call_ids.for_step`."""
     if CONVERSATION in labels:

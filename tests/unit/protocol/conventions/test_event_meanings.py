@@ -225,6 +225,14 @@ def test_an_undo_names_its_call_by_its_id_or_else_by_a_label():
     assert relations.undone_by("c", {"undoes": "d"}) is None
 
 
+def test_an_undo_may_name_the_decision_of_its_success():
+    assert [relations.success_seq_of(labels) for labels in ({"~success": "12"}, {"~success": "x"}, {})] == [
+        12,
+        None,
+        None,
+    ]
+
+
 @pytest.mark.parametrize(
     ("call_id", "tool", "block"),
     [
