@@ -176,3 +176,14 @@ async def test_a_model_that_has_read_of_a_refused_undo_is_told_once_when_a_perso
         found = await restored(fence, History("trip", found and found.bookmark, [] if found else [("1", "book")]))
         notes.append(re.findall("could not be taken back|has been undone", found.note))
     assert (notes, shop.changed) == ([["could not be taken back"], [], ["has been undone"], []], {})
+
+
+@pytest.mark.parametrize("has_call", [True, False])
+@scene
+async def test_a_sub_agent_whose_history_has_a_call_is_told_that_it_was_taken_back(shop, has_call):
+    fence, add = await shop.replica()
+    await asked(fence, "helper 1", partial(asked, fence, "inner", partial(add, "a")))
+    await fence.rollback("trip")
+    history = History("its own", tool_call_ids=["inner"] * has_call)
+    found = await asked(fence, "helper 2", partial(restored, fence, history))
+    assert ("taken back" in found.note) == has_call

@@ -464,3 +464,55 @@ async def test_the_name_of_a_conversation_must_be_a_text(shop, name):
     fence, _ = await shop.replica()
     with pytest.raises(UsageError, match="it must be a str"):
         await fence.rollback(name)
+
+
+@scene
+async def test_a_slow_undo_in_a_nested_transaction_ends_before_the_earlier_undo_begins(shop):
+    events = []
+
+    async def slow_undo(undo):
+        events.append(f"{undo.args['row']} begins")
+        await asyncio.sleep(2)
+        events.append(f"{undo.args['row']} ends")
+
+    fence, add = await shop.replica(undo=slow_undo, resource=None, before=None)
+    await shop.replica(undo=slow_undo, resource=None, before=None)
+    with suppress(LookupError):
+        async with fence.transaction("trip"):
+            await add("a")
+            async with fence.transaction("hotel"):
+                await add("b")
+            raise LookupError
+    assert events == ["b begins", "b ends", "a begins", "a ends"]
+
+
+@scene
+async def test_a_nested_transaction_past_its_deadline_tells_the_outer_block_and_hides_no_later_call(shop):
+    fence, add = await shop.replica()
+    async with fence.transaction("trip"):
+        await add("a")
+        with pytest.raises(NotDone):  # noqa: PT012 - the end of the block raises
+            async with fence.transaction("hotel", timeout=1):
+                await add("b")
+                await asyncio.sleep(5)
+        await add("c")
+    assert ((await fence.rollback("trip")).not_undone, shop.undone) == ([], list("bca"))
+
+
+@scene
+async def test_a_parallel_call_that_outlives_its_failed_transaction_is_undone_with_its_answer(shop):
+    answers = []
+
+    async def undo(undo):
+        answers.append(undo.result)
+
+    fence, add = await shop.replica(undo=undo, resource=None, before=None)
+
+    async def fail():
+        await asyncio.sleep(1)
+        raise LookupError
+
+    with suppress(LookupError):
+        async with fence.transaction("trip"):
+            await asyncio.gather(add("slow", amount=7, takes=2), fail())
+    assert answers[-1] == 7

@@ -535,3 +535,15 @@ async def test_a_rollback_leaves_the_inner_calls_of_a_forgotten_keyed_call_and_s
     await shop.pass_hours(0.1)
     report = await fence.rollback("trip")
     assert ({left.tool for left in report.not_undone}, shop.changed) == ({"add", "trip"}, {"a": 1})
+
+
+@scene
+async def test_a_transaction_that_waits_for_a_running_keyed_call_runs_it_anew_after_its_undo(shop):
+    fence, add = await shop.replica(key=by_row)
+    first = asyncio.create_task(shop.ask(fence, add, "a", takes=2))
+    await asyncio.sleep(0.5)
+    waiting = asyncio.create_task(book(fence, add, ["a"], "other"))
+    await asyncio.sleep(0.5)
+    await fence.undo(shop.ids[0])
+    await waiting
+    assert (isinstance(await first, NotDone), shop.started, shop.changed) == (True, ["a", "a"], {"a": 1})
