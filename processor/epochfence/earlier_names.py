@@ -260,6 +260,7 @@ RENAMED_IN_PLACE = {
     "audit.verify_table": {"Table": "TableCheck"},
     "audit.calls_needing_a_person": {"Waiting": "CallsNeedingAPerson"},
     "audit.what_if": {"End": "LoggedEnd"},
+    "calls.call_log": {"Said": "JsonEntry"},
     "clients.ledgers": {"Entry": "LedgerEntry", "Head": "LedgerHead"},
     "clients.reading.listing": {"Position": "ReaderPosition"},
     "clients.reading.sql_view": {"View": "ViewPositions"},

@@ -51,7 +51,7 @@ _ASK_FOR_LEDGERS_AGAIN_S = 10.0
 _as_json = json.JSONEncoder(separators=(",", ":")).encode
 
 
-class Said(NamedTuple):
+class JsonEntry(NamedTuple):
     """An entry of a ledger as a JSON object."""
 
     number: int
@@ -71,10 +71,10 @@ class Numbered(Generic[EntryType]):
 def read(payload: bytes | None) -> dict[str, Any]:
     """Read a JSON object from the log. Returns an empty one if another program has written something else."""
     try:
-        said = json.loads(payload or b"{}")
+        parsed = json.loads(payload or b"{}")
     except ValueError:
         return {}
-    return said if isinstance(said, dict) else {}
+    return parsed if isinstance(parsed, dict) else {}
 
 
 def ref_of(state: Opened) -> CallRef:
@@ -293,21 +293,21 @@ class CallLog:
         self.retention_ms = head.retention_ms
         return head
 
-    async def newest_first(self, head: LedgerHead | None) -> AsyncIterator[Said]:
+    async def newest_first(self, head: LedgerHead | None) -> AsyncIterator[JsonEntry]:
         """The entries of a ledger, from the newest to the oldest."""
         if head is not None:
             async for entry in self._ledgers.newest_first(head):
-                yield Said(entry.number, entry.at_ms, read(entry.body))
+                yield JsonEntry(entry.number, entry.at_ms, read(entry.body))
 
-    async def newest(self, head: LedgerHead | None) -> Said | None:
+    async def newest(self, head: LedgerHead | None) -> JsonEntry | None:
         """The newest entry of a ledger."""
         found = [] if head is None else await self.entries(head, head.count - 1)
         return found[0] if found else None
 
-    async def entries(self, head: LedgerHead | None, after: int = 0) -> list[Said]:
+    async def entries(self, head: LedgerHead | None, after: int = 0) -> list[JsonEntry]:
         """The entries of a ledger after the number `after`, oldest first."""
         found = [] if head is None else await self._ledgers.entries(head, after)
-        return [Said(entry.number, entry.at_ms, read(entry.body)) for entry in found]
+        return [JsonEntry(entry.number, entry.at_ms, read(entry.body)) for entry in found]
 
 
 class TypedLedger(Generic[EntryType]):
@@ -348,20 +348,20 @@ class TypedLedger(Generic[EntryType]):
 
     async def newest_first(self, head: LedgerHead | None) -> AsyncIterator[Numbered[EntryType]]:
         """The entries from `head` back to the oldest. They are read when they are needed."""
-        async for said in self._calls.newest_first(head):
-            if (numbered := self._parsed(said)) is not None:
+        async for stored in self._calls.newest_first(head):
+            if (numbered := self._parsed(stored)) is not None:
                 yield numbered
 
     async def newest(self, head: LedgerHead | None) -> Numbered[EntryType] | None:
         """The newest entry up to `head`."""
-        said = await self._calls.newest(head)
-        return None if said is None else self._parsed(said)
+        stored = await self._calls.newest(head)
+        return None if stored is None else self._parsed(stored)
 
     async def read_newest(self) -> EntryType | None:
         """Ask for the head, and return the newest entry."""
         newest = await self.newest(await self.head())
         return None if newest is None else newest.entry
 
-    def _parsed(self, said: Said) -> Numbered[EntryType] | None:
-        entry = self._ledger.parse(said.fields)
-        return None if entry is None else Numbered(said.number, said.at_ms, entry)
+    def _parsed(self, stored: JsonEntry) -> Numbered[EntryType] | None:
+        entry = self._ledger.parse(stored.fields)
+        return None if entry is None else Numbered(stored.number, stored.at_ms, entry)

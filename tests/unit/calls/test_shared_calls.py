@@ -547,3 +547,17 @@ async def test_a_transaction_that_waits_for_a_running_keyed_call_runs_it_anew_af
     await fence.undo(shop.ids[0])
     await waiting
     assert (isinstance(await first, NotDone), shop.started, shop.changed) == (True, ["a", "a"], {"a": 1})
+
+
+@scene
+async def test_the_requests_of_a_release_do_not_grow_with_the_number_of_holders(shop):
+    fence, add = await shop.replica(key=by_row)
+    costs = []
+    for row, holders in (("a", 3), ("b", 12)):
+        for number in range(holders):
+            await book(fence, add, [row], f"{row}{number}")
+        await fence.rollback(f"{row}0")
+        before = len(shop.cluster.decisions(ledgers=True))
+        await fence.rollback(f"{row}1")
+        costs.append(len(shop.cluster.decisions(ledgers=True)) - before)
+    assert (costs[1], shop.changed) == (costs[0], {"a": 1, "b": 1})

@@ -21,7 +21,7 @@ from collections import deque
 from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass, field
 from enum import Enum, auto
-from itertools import chain
+from itertools import chain, takewhile
 from typing import NamedTuple
 
 from epochfence.calls.call_log import TRANSACTION, Opened, kind_of, ref_of
@@ -302,7 +302,7 @@ class _Decision:
         holders = sorted(holds.holders, key=str)
         released = [holder for holder in holders if holder == opener or holder.lineage == lineage]
         if not released and OPENER not in holds.holders:
-            released = [holder for holder in holders if self._has_let_go(holder)]
+            released = list(takewhile(self._has_let_go, holders))  # one that stands is enough, of thousands
         if not released:
             return holds
         self._pending.releases.setdefault(call_id, []).extend(released)
