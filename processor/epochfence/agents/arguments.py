@@ -146,7 +146,7 @@ class Given:
     def _store(self, name: str, value: Any) -> None:
         parameters = self.tool.parameters
         try:
-            form, shape, kind = parameters.forms.get(name, parameters.untyped).stored_with_kind(value)
+            form, shape, kind = parameters.forms.get(name, parameters.untyped).stored(value)
         except NoBodyError:
             if self.asked is not None and name not in self.asked and name in parameters.defaults:
                 return  # the framework has filled it

@@ -45,7 +45,7 @@ def _package_of(frame: FrameType | None) -> str:
 
 
 def frame_of_block(caller: FrameType, name: str) -> FrameType:
-    """The frame whose `with` has opened a block. That may be through context managers that `contextlib` has made.
+    """The frame whose `with` has opened a block. That may be through the program's own context managers.
 
     Raises MisplacedError with the block's `name` if AnyIO has opened it in a worker thread, as for a plain dependency
     of FastAPI. That thread has a copy of the request's context, and drops it.
@@ -62,7 +62,8 @@ def frame_of_block(caller: FrameType, name: str) -> FrameType:
 def _first_own_frame(caller: FrameType) -> FrameType:
     for frame in stack_from(caller):
         is_lent = frame.f_code.co_flags & _GENERATOR and _package_of(frame.f_back) in _LENDERS
-        if not is_lent and _package_of(frame) != "contextlib":
+        is_entering = frame.f_code.co_name in ("__enter__", "__aenter__")
+        if not is_lent and not is_entering and _package_of(frame) != "contextlib":
             return frame
     return caller
 

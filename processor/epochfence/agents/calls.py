@@ -1,6 +1,5 @@
 """One call of a fenced function. It makes the core's request from Python values, and the answer from the call's end."""
 
-import asyncio
 import inspect
 import sys
 from collections.abc import Awaitable, Callable, Iterator, Mapping
@@ -34,7 +33,7 @@ from epochfence.clients.handlers import NoEffect, OfLoop, end_of, hide_in_messag
 from epochfence.clients.ledgers import EntryTooLargeError
 from epochfence.clients.outcomes import Committed, Compensating, Failed
 from epochfence.clients.round_trip import CallRefusedError
-from epochfence.errors import MisplacedError, UsageError
+from epochfence.errors import EpochfenceError, MisplacedError, UsageError
 from epochfence.log.interface import TooLargeError
 from epochfence.protocol.vocabulary import Reason
 from epochfence.wire.jsonl import canonical_json
@@ -54,8 +53,13 @@ class _BeforeFailedError(Exception):
 def stored_answer(tool: FencedTool, returned: Any) -> dict[str, Any]:
     """The payload for a function's answer."""
     of_answer = tool.forms["return"]
-    form, shape = of_answer.stored(returned, exact=of_answer.is_annotated)
-    return {"returned": form} if shape is None else {"returned": form, "shape": shape}
+    form, shape, kind = of_answer.stored(returned, exact=of_answer.is_annotated)
+    payload = {"returned": form}
+    if shape is not None:
+        payload["shape"] = shape
+    if kind and of_answer.is_annotated:
+        payload["kind"] = kind
+    return payload
 
 
 class FencedCall:
@@ -194,7 +198,7 @@ class FencedCall:
         assert before is not None
 
         def stored(value: Any) -> dict[str, Any]:
-            kept, shape, kind = form.stored_with_kind(value)
+            kept, shape, kind = form.stored(value)
             if lacks_parts(shape):
                 self.tool.warn_once(
                     "before= gave a secret or an excluded field, which is not stored: no undo could restore it",
@@ -256,20 +260,12 @@ class FencedCall:
 
     @contextmanager
     def _ending(self) -> Iterator[None]:
-        """Convert the errors of a call that did not start."""
+        """Around the wait for the call. Converts the errors of a call that did not start, and notes a lost caller."""
         open_calls = None if self._place is None else self._place.undone_if_cancelled
         if open_calls is not None:
             open_calls.add(self._give_up_soon)
         try:
             yield
-        except asyncio.CancelledError:
-            self.is_abandoned = True
-            if open_calls is not None:
-                self._give_up_soon()
-            if self._transaction is not None:
-                # The call may have ended in the fence's event loop, with its answer on the way to this one.
-                self._core.soon(self._abandon_after_end)
-            raise
         except (BusyError, OuterCallEndedError, _BeforeFailedError, CallRefusedError, TooLargeError) as error:
             if isinstance(error, CallRefusedError) and error.reason is not Reason.OVERSIZED:
                 raise
@@ -284,10 +280,24 @@ class FencedCall:
                 why = str(error)
             self.not_done = no_effect(self.tool.name, None, why)
             raise self.not_done from cause
+        except EpochfenceError:
+            raise
+        except BaseException:
+            self._abandon()  # a cancellation, or an error that the handler of a signal has raised in a waiting thread
+            raise
         finally:
             self.has_ended = not self.is_abandoned
             if open_calls is not None:
                 open_calls.discard(self._give_up_soon)
+
+    def _abandon(self) -> None:
+        """The caller has stopped waiting. Its transaction takes the call back, and so does `on_cancel="undo"`."""
+        self.is_abandoned = True
+        if self._place is not None and self._place.undone_if_cancelled is not None:
+            self._give_up_soon()
+        if self._transaction is not None:
+            # The call may have ended in the fence's event loop, with its answer on the way to this one.
+            self._core.soon(self._abandon_after_end)
 
     def _give_up_soon(self) -> None:
         """For `on_cancel="undo"`. Any thread may call this."""
@@ -457,10 +467,12 @@ def _recovered_answer(
 ) -> Any:
     """Raises ValueChangedError. Without an annotation a program gets the JSON form, as in its first run."""
     form, returned, shape = tool.forms["return"], said.get("returned"), said.get("shape")
+    kind = said.get("kind")
     if for_framework and isinstance(shape, list) and lacks_parts(shape):
         shape = shape[0]  # a model reads a secret's mask, as in the first run
+        kind = None
     if form.is_annotated:
-        return form.recovered(StoredValue(returned, shape))
+        return form.recovered(StoredValue(returned, shape, kind))
     if not for_framework:
         return json_form(returned, shape)
     value = form.rebuilt(returned, shape)

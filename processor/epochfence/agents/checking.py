@@ -1,29 +1,38 @@
-"""Finds the stored calls that new code could not undo, before its deploy. It only reads, and runs no tool."""
+"""Finds the stored calls that new code could not undo or would repeat, before its deploy. It runs no tool."""
 
+import warnings
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from datetime import datetime
+from os import PathLike
 from typing import Any, NamedTuple
 
+from epochfence.agents.arguments import Given
 from epochfence.agents.declared import FencedTool
 from epochfence.agents.fence import declared_tools
-from epochfence.agents.stored_arguments import StoredArguments
+from epochfence.agents.identities import ids_of_key
+from epochfence.agents.stored_arguments import ASKED, StoredArguments
 from epochfence.agents.undo_arguments import Misfit, Reach, recover
 from epochfence.audit import Archive, TimeRange, open_cluster, read_decisions
 from epochfence.calls.call_log import read
 from epochfence.calls.tools import PersonNeeded
+from epochfence.clients.call_ids import for_business_key
 from epochfence.clients.ledgers import name_in_log
+from epochfence.errors import UsageError
+from epochfence.log.file.paths import is_file
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.closings import keeps_effect
 from epochfence.protocol.conventions.ledgers import CallRef
 from epochfence.protocol.conventions.relations import block_of, is_undo, undo_id
-from epochfence.protocol.decisions import Decision
+from epochfence.protocol.decisions import Decision, Dispatch
 from epochfence.protocol.ledgers import PREFIX, ledger_answer
 from epochfence.protocol.vocabulary import EventType, Outcome, Verdict
+from epochfence.settings import Settings, load_settings
 from epochfence.text.printable import printable
 
 _STOPS_AN_UNDO = (Reach.STOPS, Reach.STOPS_IF_READ)
+_NO_CALLS = "The log has no call of this agent, so nothing was checked. Is it the log that the agent uses?"
 
 
 class ToolFinding(NamedTuple):
@@ -44,15 +53,20 @@ class ToolCheck:
     """The result of `check_tools`. `calls` is the number of the agent's calls whose effect stands or may stand.
 
     `problems` stop an undo that uses the stored values. `cautions` depend on what the undo does with a new parameter,
-    or on whether a default has changed since an older version of epochfence made the call.
+    on whether a default has changed since an older version of epochfence made the call, or on whether a call whose key
+    has changed is repeated. `log_is_empty`: the log has no call of the agent at all, so it may be the wrong log.
     """
 
     calls: int = 0
     problems: list[ToolFinding] = field(default_factory=list)
     cautions: list[ToolFinding] = field(default_factory=list)
+    log_is_empty: bool = False
 
     def __str__(self) -> str:
-        lines = [f"{self.calls:,} stored calls may still be undone."]
+        if self.log_is_empty:
+            return _NO_CALLS
+        calls = "1 stored call" if self.calls == 1 else f"{self.calls:,} stored calls"
+        lines = [f"{calls} may still be undone."]
         lines += [f"problem: {finding}" for finding in self.problems]
         lines += [f"caution: {finding}" for finding in self.cautions]
         return "\n".join(lines)
@@ -62,6 +76,7 @@ class ToolCheck:
 class _Call:
     ref: CallRef
     tool: str
+    runner: str | None
     misfits: list[Misfit]
     has_effect: bool = True
 
@@ -70,14 +85,18 @@ def check_tools(
     tools: Iterable[Callable[..., Any]],
     log: Archive | None = None,
     *,
+    connection: Settings | str | None = None,
     name: str | None = None,
     since: datetime | None = None,
 ) -> ToolCheck:
     """Compare today's tools with the stored calls whose effect stands or may stand.
 
-    `tools` and `name` are those of `Fence.open`. `log` comes from `epochfence.audit.open_export` or `open_cluster`. By
-    default it is the log that the settings name. `since` leaves out the calls that were opened earlier. Raises the
-    errors of `epochfence.audit.read_decisions`.
+    `tools`, `name`, and an address or settings as `connection` are those of `Fence.open`. `log` takes the place of
+    `connection`, and comes from `epochfence.audit.open_export`. `since` leaves out the calls that were opened earlier.
+    Of the tools' functions only `key` runs.
+
+    Raises UsageError if the log has these tools only under another `name`, and the errors of
+    `epochfence.audit.read_decisions`.
 
     Example:
 
@@ -96,10 +115,44 @@ def check_tools(
     """
     agent = "" if name is None else f"{name}/"
     by_name = {agent + known: tool for tool in declared_tools(tools)[0].values() for known in (tool.name, *tool.was)}
-    archive = open_cluster() if log is None else log
+    archive = _opened(log, connection)
     within = TimeRange(None if since is None else int(since.timestamp() * 1000))
-    calls = _standing_calls(_decisions(archive, within), by_name, name or "agent")
+    of_all_agents = _read_calls(_decisions(archive, within), by_name)
+    of_agent = [call for call in of_all_agents if call.runner == (name or "agent")]
+    if not of_agent:
+        _refuse_another_name(of_all_agents, {known.removeprefix(agent) for known in by_name})
+        warnings.warn(_NO_CALLS, stacklevel=2)
+        return ToolCheck(log_is_empty=True)
+    calls = [call for call in of_agent if call.has_effect]
     _check_old_states(calls, by_name, _decisions(archive, within))
+    return _summary(calls)
+
+
+def _opened(log: Archive | None, connection: Settings | str | None) -> Archive:
+    if isinstance(log, str | PathLike):
+        raise UsageError("log is an address or a path: write connection=ADDRESS, or open_export(FOLDER)")
+    if log is not None and connection is not None:
+        raise UsageError("check_tools reads one log: give log or connection, and not both")
+    if log is not None:
+        return log
+    if not isinstance(connection, str):
+        return open_cluster(connection)
+    if is_file(connection):
+        return open_cluster(load_settings(log=connection))
+    return open_cluster(load_settings(bootstrap_servers=connection))
+
+
+def _refuse_another_name(calls: list[_Call], tool_names: set[str]) -> None:
+    for call in calls:
+        agent, _, tool = call.tool.rpartition("/")
+        if tool in tool_names:
+            raise UsageError(
+                f"the log has no call of this agent, but it has calls of {printable(call.tool)}: give check_tools the "
+                f"name of that fence, name={agent or None!r}"
+            )
+
+
+def _summary(calls: list[_Call]) -> ToolCheck:
     call_ids: dict[tuple[str, Misfit], list[str]] = defaultdict(list)
     for call in calls:
         for misfit in call.misfits:
@@ -117,7 +170,8 @@ def _decisions(archive: Archive, within: TimeRange) -> Iterator[Decision]:
             yield decided.decision
 
 
-def _standing_calls(decisions: Iterable[Decision], tools: Mapping[str, FencedTool], runner: str) -> list[_Call]:
+def _read_calls(decisions: Iterable[Decision], tools: Mapping[str, FencedTool]) -> list[_Call]:
+    """The calls of all agents, without their transactions and rollbacks."""
     calls: dict[str, _Call] = {}
     done_undos: set[str] = set()
     for decision in decisions:
@@ -126,12 +180,15 @@ def _standing_calls(decisions: Iterable[Decision], tools: Mapping[str, FencedToo
             if _ends_the_effect(decision):
                 done_undos.add(call_id)
         elif decision.verdict is Verdict.OPEN and dispatch is not None:
-            if dispatch.runner == runner and block_of(call_id, dispatch.tool) is None:
-                misfits = _misfits(tools.get(dispatch.tool), dispatch.arguments)
-                calls[call_id] = _Call(CallRef(call_id, dispatch.incarnation), dispatch.tool, misfits)
+            if block_of(call_id, dispatch.tool) is None:
+                misfits = _misfits(tools.get(dispatch.tool), call_id, dispatch)
+                calls[call_id] = _Call(CallRef(call_id, dispatch.incarnation), dispatch.tool, dispatch.runner, misfits)
         elif call_id in calls and (decision.unsettled or _ends_the_effect(decision)):
             calls[call_id].has_effect = decision.unsettled
-    return [call for call_id, call in calls.items() if call.has_effect and undo_id(call_id) not in done_undos]
+    for call_id, call in calls.items():
+        if undo_id(call_id) in done_undos:
+            call.has_effect = False
+    return list(calls.values())
 
 
 def _ends_the_effect(decision: Decision) -> bool:
@@ -142,12 +199,33 @@ def _ends_the_effect(decision: Decision) -> bool:
     return decision.outcome is Outcome.FAILURE
 
 
-def _misfits(tool: FencedTool | None, arguments: bytes | None) -> list[Misfit]:
+def _misfits(tool: FencedTool | None, call_id: str, dispatch: Dispatch) -> list[Misfit]:
     if tool is None:
         return [Misfit(Reach.STOPS, "no tool has this name, or has it in was=")]
-    if tool.undo is None and tool.lookup is None:
-        return []
-    return list(recover(tool.parameters, StoredArguments.of(arguments))[1].values())
+    stored = StoredArguments.of(dispatch.arguments)
+    values, of_values = recover(tool.parameters, stored)
+    misfits: list[Misfit] = []
+    if tool.undo is not None or tool.lookup is not None:
+        misfits += of_values.values()
+    are_values_known = not stored.digests.keys() - {ASKED} and all(
+        misfit.reach not in _STOPS_AN_UNDO for misfit in of_values.values()
+    )
+    if are_values_known and _has_another_key(tool, values, call_id, dispatch.tool):
+        misfits.append(Misfit(Reach.RUNS_AGAIN, "key= is new, has been removed, or gives another key for these values"))
+    return misfits
+
+
+def _has_another_key(tool: FencedTool, values: dict[str, Any], call_id: str, stored_name: str) -> bool:
+    """Whether the call_id shows that today's tool would not find the call. A later run or a long id shows nothing."""
+    had_key = call_id.startswith(for_business_key(stored_name, "x").removesuffix("x"))
+    if tool.key is None:
+        return had_key
+    if not had_key:
+        return call_id.startswith("step/")
+    try:
+        return call_id not in ids_of_key(Given(tool, values, stored_name), tool.key, [], None)
+    except UsageError:  # the key needs a value that the log does not have
+        return False
 
 
 def _check_old_states(calls: list[_Call], tools: Mapping[str, FencedTool], decisions: Iterable[Decision]) -> None:

@@ -41,6 +41,11 @@ def parts_of(value: Any) -> dict[str, Any] | None:
     return None
 
 
+def names_in_tuple(value: Any) -> tuple[str, ...]:
+    """The names of the fields of a NamedTuple. Another value has none."""
+    return getattr(value, "_fields", ()) if isinstance(value, tuple) else ()
+
+
 def fields_of(kind: type) -> dict[str, Field]:
     """The fields of a Pydantic model, a dataclass, a TypedDict or a NamedTuple. Other classes have none."""
     if _is_model(kind):
@@ -77,7 +82,7 @@ def _made_by(factory: Any) -> Any:
 
 
 def has_its_default(value: Any, name: str) -> bool:
-    """Whether a field of a model or a dataclass has the value that it gets when the caller leaves it out."""
+    """Whether a field of an object has the value that it gets when the caller leaves it out."""
     field = fields_of(type(value)).get(name)
     if field is None or field.default is NO_DEFAULT:
         return False

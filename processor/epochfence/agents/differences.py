@@ -9,7 +9,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from enum import Enum
 from typing import Any
 
-from epochfence.agents.classes import has_its_default, parts_of
+from epochfence.agents.classes import has_its_default, names_in_tuple, parts_of
 
 _JSON_LEAVES = (str, int, float, bool, type(None))
 _NO_VALUE: Any = object()
@@ -32,13 +32,16 @@ class Difference(Enum):
 def differences(stored: Any, form: Any, value: Any, *, is_code_same: bool = False) -> Iterator[Difference]:
     """Compare a stored JSON form with the `form` of today's `value`.
 
-    With `is_code_same`, only a class can have changed. So each difference outside of a class is another value.
+    With `is_code_same`, only a class can have changed. So a difference outside of a class is another value. A new key
+    in a dict is not, because the caller may have made the dict from a class.
     """
     if isinstance(stored, dict) and isinstance(form, dict):
         if parts_of(value) is None:
             yield from _of_dict(stored, form, value, is_code_same)
         else:
-            yield from _of_object(stored, form, value)
+            yield from _of_fields(stored, form, value)
+    elif isinstance(stored, list) and isinstance(form, list) and len(names_in_tuple(value)) == len(form) > 0:
+        yield from _of_named_tuple(stored, form, value)
     elif isinstance(stored, list) and isinstance(form, list):
         yield from _of_list(stored, form, value, is_code_same)
     elif stored != form or isinstance(stored, bool) != isinstance(form, bool):
@@ -67,8 +70,15 @@ def _of_list(stored: list[Any], form: list[Any], value: Any, is_code_same: bool)
         yield from differences(stored_item, item_form, item, is_code_same=is_code_same)
 
 
+def _of_named_tuple(stored: list[Any], form: list[Any], value: Any) -> Iterator[Difference]:
+    names = names_in_tuple(value)
+    if len(stored) > len(names):
+        yield Difference.REMOVED
+    yield from _of_fields(dict(zip(names, stored, strict=False)), dict(zip(names, form, strict=True)), value)
+
+
 def _of_dict(stored: dict[str, Any], form: dict[str, Any], value: Any, is_code_same: bool) -> Iterator[Difference]:
-    if is_code_same and stored.keys() != form.keys():
+    if is_code_same and stored.keys() - form.keys():
         yield Difference.OTHER_VALUE
     if stored.keys() - form.keys():
         yield Difference.REMOVED
@@ -79,10 +89,10 @@ def _of_dict(stored: dict[str, Any], form: dict[str, Any], value: Any, is_code_s
         yield from differences(stored[key], form[key], items.get(key, _NO_VALUE), is_code_same=is_code_same)
 
 
-def _of_object(stored: dict[str, Any], form: dict[str, Any], value: Any) -> Iterator[Difference]:
+def _of_fields(stored: dict[str, Any], form: dict[str, Any], value: Any) -> Iterator[Difference]:
     if stored.keys() - form.keys():
         yield Difference.REMOVED
-    parts = parts_of(value) or {}
+    parts = value._asdict() if names_in_tuple(value) else parts_of(value) or {}
     computed = getattr(type(value), "model_computed_fields", {})
     for name in form.keys() - computed.keys():
         if name not in stored:

@@ -13,6 +13,8 @@ from epochfence.agents.core_access import Core
 from epochfence.agents.declared import FencedTool
 from epochfence.agents.places import IS_IN_UNDO, Place
 
+_THREADS_OF_PYTHON = ("ThreadPoolExecutor", "asyncio_", "Thread-")
+"""The default names of threads that inherit no context: of a pool, of `run_in_executor`, and of `threading.Thread`."""
 _CARRY = (
     "give a thread its function as epochfence.agents.carry(function), or open a fence.step around a call of its own"
 )
@@ -38,13 +40,13 @@ def warn_of_unknown_place(core: Core, tool: FencedTool, place: Place | None) -> 
         )
     elif _may_work_for_a_tool(core, tool):
         tool.warn_once(
-            "a thread pool calls this tool outside of a running tool, and it is not undone with that tool",
+            "a thread calls this tool while another tool runs. The call is not undone with that tool",
             what_to_do=_CARRY,
         )
 
 
 def _may_work_for_a_tool(core: Core, tool: FencedTool) -> bool:
-    if not threading.current_thread().name.startswith("ThreadPoolExecutor"):
+    if not threading.current_thread().name.startswith(_THREADS_OF_PYTHON):
         return False
     runs = list(core.calls.unfinished.runs.values())
     return any(run.is_at_work and run.tool.name.rpartition("/")[2] != tool.name for run in runs)

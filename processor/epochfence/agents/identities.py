@@ -105,27 +105,37 @@ def _level_of_caller() -> int:
 
 
 def _by_key(fence: Door, given: Given, key_of: OfArguments, place: Place | None, call: ModelCall | None) -> Key:
-    tool, hidden = given.tool, given.hidden_texts
-    keys = _keys(given, key_of, call)
-    if not keys:
-        raise NoKeyError(f"{tool.name}: its key= cannot make a key from these arguments")
-    text = key_text(keys[0], given.name, hidden)
-    earlier = []
-    for name in (given.name, *map(fence.in_log, tool.was)):
-        texts = [text if name == given.name else key_text(keys[0], name, hidden)]
-        texts += earlier_key_texts(keys[0], name, hidden, _optional_names(given, keys[0]))
-        if tool.parameters.keywords is not None:
-            texts += [key_text(key, name, hidden) for key in keys[1:]]
-        if not text.startswith(SECRET):  # version 0.2.0 took `str` of a key
-            texts += [plain for plain in map(str, keys) if not any(secret in plain for secret in hidden)]
-        earlier += [call_ids.for_business_key(name, each) for each in texts if each]
+    earlier_names = [fence.in_log(name) for name in given.tool.was]
+    call_id, *earlier = ids_of_key(given, key_of, earlier_names, call)
     step = ""
     if place is not None and call is None:
         with suppress(UsageError):
             slots = place.step.slots(fence)
             slots.keyed_calls += 1
             step = slots.name
-    return Key(call_ids.for_business_key(given.name, text), earlier=dict.fromkeys(earlier), step=step)
+    return Key(call_id, earlier=earlier, step=step)
+
+
+def ids_of_key(given: Given, key_of: OfArguments, earlier_names: list[str], call: ModelCall | None) -> list[str]:
+    """The call_id of a keyed call, and then the ids that it had in earlier versions of its tool or of epochfence.
+
+    `earlier_names`: those of the tool in the log. Raises UsageError if the arguments give no key.
+    """
+    tool = given.tool
+    hidden = given.hidden_texts
+    keys = _keys(given, key_of, call)
+    if not keys:
+        raise NoKeyError(f"{tool.name}: its key= cannot make a key from these arguments")
+    ids = []
+    for name in (given.name, *earlier_names):
+        text = key_text(keys[0], name, hidden)
+        texts = [text, *earlier_key_texts(keys[0], name, hidden, _optional_names(given, keys[0]))]
+        if tool.parameters.keywords is not None:
+            texts += [key_text(key, name, hidden) for key in keys[1:]]
+        if not text.startswith(SECRET):  # version 0.2.0 took `str` of a key
+            texts += [plain for plain in map(str, keys) if plain and not any(secret in plain for secret in hidden)]
+        ids += [call_ids.for_business_key(name, each) for each in texts]
+    return list(dict.fromkeys(ids))
 
 
 def _keys(given: Given, key_of: OfArguments, call: ModelCall | None) -> list[Any]:

@@ -4,7 +4,9 @@
 2. If the tool has not changed, other arguments are another call.
 3. If it has changed, a new optional parameter or field does not count, nor does the module of a class. Another call
    needs evidence: a place at which both calls have chosen a value, of one type, and the values differ.
-4. Any other difference leaves a doubt, and the call is refused.
+4. A value that has only gained keys or fields is no such evidence, because the caller may have made it from a class
+   that has changed. Nor is a value that today's annotation makes of the stored one, as a new validator does.
+5. Any other difference leaves a doubt, and the call is refused.
 """
 
 from collections.abc import Callable, Collection, Iterator
@@ -25,6 +27,7 @@ from epochfence.protocol.conventions.relations import CONVERSATION
 from epochfence.protocol.events import ToolCall
 
 _SCALARS = (Decimal, date, time, timedelta, UUID)
+_GAINS = {Difference.ADDED, Difference.ADDED_NONE, Difference.ADDED_DEFAULT}
 _KEEP_THE_MEANING = {Difference.ADDED_NONE, Difference.ADDED_DEFAULT, Difference.NUMBER_TYPE}
 
 
@@ -44,7 +47,7 @@ class Likeness(Enum):
 
     SAME = "same"
     OTHER = "other"
-    TOOL_CHANGED = "the tool has changed since, and the arguments may be the same. Use the code that made that call"
+    TOOL_CHANGED = "the arguments differ as they would after a change of the code. Use the code that made that call"
     TOOL_RENAMED = "this fence lacks the tool of that call. If the tool was renamed, add @fenced(was=…)"
     OBJECT_UNKNOWN = "it was equal, on this object or on another. Give the objects an attribute `id`, or the tool a key"
     NEWER_VERSION = "a newer version of epochfence has made that call. Leave the step to a replica of that version"
@@ -157,6 +160,8 @@ def _of_values(given: Given, theirs: StoredArguments, is_code_same: bool) -> Ite
             yield Difference.OTHER_VALUE if is_code_same else Difference.ADDED
             continue
         found = _of_value(given, theirs, name, is_code_same)
+        if Difference.OTHER_VALUE in found and _is_converted(given, their_forms[name], name):
+            found = {Difference.OTHER_FORM}
         if Difference.OTHER_VALUE in found and name not in ours.given and not is_code_same:
             found = {Difference.OTHER_DEFAULT}  # a framework may have given the earlier default
         yield from found
@@ -175,12 +180,25 @@ def _of_value(given: Given, theirs: StoredArguments, name: str, is_code_same: bo
         found = set(differences(theirs.forms[name], ours.forms[name], value))
         if isinstance(their_shape, list) or isinstance(our_shape, list):  # only one is of the annotated class
             found.add(Difference.OTHER_FORM)
+        if is_code_same and given.asked is None and found and found <= _GAINS:
+            return {Difference.ADDED}
         if is_code_same and found - {Difference.NUMBER_TYPE}:
             return {Difference.OTHER_VALUE}
         has_same_types = isinstance(value, _SCALARS) and theirs.kinds.get(name) == ours.kinds.get(name, "")
     if has_same_types and found == {Difference.OTHER_FORM}:
         return {Difference.OTHER_VALUE}
     return found
+
+
+def _is_converted(given: Given, their_form: Any, name: str) -> bool:
+    """Whether today's class makes the present value out of the stored one. Nothing validates a plain argument."""
+    if not isinstance(their_form, dict | list):
+        return False
+    value = given.tool.with_defaults(given.arguments)[name]
+    converted = given.tool.forms[name].converted(their_form)
+    if not set(differences(their_form, converted, value)) - _KEEP_THE_MEANING:
+        return False
+    return Difference.OTHER_VALUE not in differences(converted, given.stored.forms[name], value)
 
 
 def _of_classes(theirs: dict[str, str], ours: dict[str, str]) -> Iterator[Difference]:

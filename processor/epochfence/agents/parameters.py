@@ -76,7 +76,7 @@ class Parameters:
         if is_secret(default):
             return None
         try:
-            stored = self.forms[name].stored_with_kind(default)
+            stored = self.forms[name].stored(default)
             is_large = len(as_bytes(stored)) > _MOST_BYTES_OF_A_DEFAULT
         except NoBodyError:
             return None

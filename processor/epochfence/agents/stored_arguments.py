@@ -12,7 +12,7 @@
 | `@format` | 4. Versions 0.2.0 and 0.3.0 wrote none of these notes |
 | `@signature` | a digest of the function's parameters, annotations and defaults |
 | `@defaults` | the default of each parameter that the caller has left out. Null if it has no JSON |
-| `@kinds` | a digest of the Python types in each value that is more than JSON |
+| `@kinds` | the kind of each value that is more than JSON: a digest of its types, and the names of its classes |
 | `@sent` | a digest of the model's arguments as it sent them, if they are not the given values |
 
 The notes of format 4 stand within `@types`, and none is a list. So version 0.3.0 ignores them when it compares calls.

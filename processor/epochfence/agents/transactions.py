@@ -112,7 +112,10 @@ class TransactionBlock:
         assert self._opened is not None
         self._opened.close()
         del self._core.calls_outside[self]
-        if self._transaction.is_repeated and error is not None:
+        if not self._transaction.is_repeated:
+            return
+        self._opened.block.has_ended_well = True
+        if error is not None:
             error.add_note(f"An earlier run of {self._label} has ended well. Its calls stand, and were not undone.")
 
     def _tell(self, ended: Ended, left: NotUndone | None, error: BaseException | None) -> None:

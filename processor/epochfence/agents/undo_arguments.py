@@ -18,14 +18,18 @@ from epochfence.agents.stored_arguments import StoredArguments
 from epochfence.agents.values import StoredValue, ValueChangedError
 from epochfence.calls.tools import PersonNeeded
 
+_NOT_KNOWN = object()
+"""Stands for a changed value. Pydantic reads a dict without `__getitem__`, and might accept None."""
+
 
 class Reach(Enum):
-    """What a misfit means for the undo of a call."""
+    """What a misfit means for the undo or the repetition of a call."""
 
     STOPS = "a person is asked"
     STOPS_IF_READ = "a person is asked if the undo reads this value"
     NEW_PARAMETER = "a person is asked if the undo reads it without .get()"
     ASSUMED = "the undo gets today's default"
+    RUNS_AGAIN = "a repetition of the call runs the tool again"
 
 
 class Misfit(NamedTuple):
@@ -111,7 +115,7 @@ def recover(parameters: Parameters, stored: StoredArguments) -> tuple[dict[str, 
         try:
             values[name] = _value(parameters, stored, name)
         except ValueChangedError as error:
-            values[name] = None
+            values[name] = _NOT_KNOWN
             misfits[name] = Misfit(Reach.STOPS_IF_READ, f"the value of {name!r:.60} is in the log, but {error}")
         if not parameters.takes(name):
             misfits[name] = Misfit(Reach.STOPS, f"the call had {name!r:.60}, and the tool has no such parameter now")

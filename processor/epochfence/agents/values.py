@@ -4,13 +4,12 @@ A value is stored as JSON, and rebuilt from its annotation. If the annotation al
 is stored beside the JSON. It names the parts that are not JSON themselves, such as bytes or a Decimal in a dict.
 
 The annotation that rebuilds a value is today's, and may not be the one under which it was stored. So `Form.recovered`
-stores the rebuilt value again, and gives it only if that leads to the same JSON.
+stores the rebuilt value again, and gives it only if that leads to the same JSON and the same kind.
 """
 
 import base64
 import json
 import math
-import zlib
 from collections import ChainMap
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
@@ -28,6 +27,7 @@ from epochfence.agents.classes import classes_in, fields_of, find_class, name_in
 from epochfence.agents.classes import is_secret as is_secret
 from epochfence.agents.classes import parts_of as parts_of
 from epochfence.agents.differences import Difference, differences
+from epochfence.agents.kinds import is_of_kind, kind_of
 from epochfence.clients.bodies import NoBodyError, as_bytes
 from epochfence.errors import UsageError
 
@@ -57,7 +57,7 @@ class ValueChangedError(UsageError):
 
 
 class StoredValue(NamedTuple):
-    """A value in the log. `kind` is a digest of its Python types, empty for plain JSON, and None if it is not known."""
+    """A value in the log. `kind` is from `kind_of`: empty for plain JSON, and None if it is not known."""
 
     form: Any
     shape: Shape
@@ -267,33 +267,36 @@ class Form:
         written = getattr(unwrap(self._function), "__annotations__", {}).get(self._name, Any)
         return written not in (Any, object, "Any", "object", "typing.Any")
 
+    @cached_property
+    def _annotated_classes(self) -> dict[str, type]:
+        return {kind.__name__: kind for kind in classes_in(self.annotation)}
+
     @property
     def near(self) -> Mapping[str, Any]:
         """Where a class that has moved is looked up by its name: in the annotation, and in the function's module."""
-        named = {kind.__name__: kind for kind in classes_in(self.annotation)}
-        return ChainMap(named, getattr(unwrap(self._function), "__globals__", {}))
+        return ChainMap(self._annotated_classes, getattr(unwrap(self._function), "__globals__", {}))
 
-    def stored(self, value: Any, *, exact: bool = True) -> tuple[Any, Shape]:
-        """The JSON form of a value, and its shape, or None if `rebuilt` needs none. Raises NoBodyError."""
-        form, shape, _ = self.stored_with_kind(value, exact=exact)
-        return form, shape
-
-    def stored_with_kind(self, value: Any, *, exact: bool = True) -> StoredValue:
-        """The same, with the digest by which `recovered` notices an annotation that gives the JSON another type."""
+    def stored(self, value: Any, *, exact: bool = True) -> StoredValue:
+        """The value for the log. Its shape is None if the annotation alone rebuilds it. Raises NoBodyError."""
         if type(value) is self.annotation and type(value) in _PLAIN:
             return StoredValue(value, None, "")
         try:
             form, shape = _packed(value)
         except RecursionError:
             raise NoBodyError(value, "it is nested too deep") from None
-        if not _has(shape, _BYTES) and _is_same(self._validated(form, form), value):
-            return StoredValue(form, None, _kind_of(shape))
-        if exact and _has(shape, _TYPED) and not _is_same(self.rebuilt(form, shape), value):
+        if not _has(shape, _BYTES):
+            validated = self._validated(form, form)
+            if _is_same(validated, value):
+                return StoredValue(form, None, "" if shape is None else kind_of(validated))
+        if not exact or not _has(shape, _TYPED):
+            return StoredValue(form, shape or _JSON, "")
+        rebuilt = self.rebuilt(form, shape)
+        if not _is_same(rebuilt, value):
             with suppress(NoBodyError, RecursionError):  # a model's own serializer may be its only way to JSON
                 whole = _packed(value, exact=True)
                 if whole != (form, shape):
-                    return StoredValue(form, [shape, *whole], "")
-        return StoredValue(form, shape or _JSON, "")
+                    return StoredValue(form, [shape, *whole], _kind_of_exact(*whole))
+        return StoredValue(form, shape, kind_of(rebuilt))
 
     def is_exact(self, value: Any, form: Any, shape: Shape) -> bool:
         """Whether `rebuilt` gives the value again."""
@@ -316,6 +319,14 @@ class Form:
         form, shape, kind = stored
         if shape is None and form is None:
             return None
+        value = self._with_the_stored_json(form, shape)
+        is_kind_known = kind is not None and (kind != "" or shape is None)
+        if is_kind_known and not is_of_kind(value, kind or "", self._annotated_classes):
+            raise ValueChangedError("today's code gives it another type, or another member of an enum")
+        return value
+
+    def _with_the_stored_json(self, form: Any, shape: Shape) -> Any:
+        """Today's value for a stored form. Raises ValueChangedError if that value has another JSON."""
         if shape is None:
             value = self._validated(form, form)
         elif not isinstance(shape, list) and _has(shape, _TYPED) and _has(shape, _BYTES):
@@ -325,16 +336,24 @@ class Form:
         if value is _NOT_ACCEPTED:
             raise ValueChangedError("today's annotation does not accept it")
         try:
-            form_today, shape_today = _packed(value)
+            form_today, _ = _packed(value)
         except NoBodyError:
             raise ValueChangedError(f"today's code {Difference.OTHER_FORM.value}") from None
         found = set(differences(form, form_today, value)) - {Difference.ADDED_NONE}
-        if shape is None and kind is not None and kind != _kind_of(shape_today):
-            found.add(Difference.OTHER_FORM)
         for difference in Difference:
             if difference in found:
                 raise ValueChangedError(f"today's code {difference.value}")
         return value
+
+    def converted(self, form: Any) -> Any:
+        """The JSON that today's annotation makes of a stored form. A form that it does not accept stays as it is."""
+        value = self._validated(form, form)
+        if value is _NOT_ACCEPTED:
+            return form
+        try:
+            return _packed(value)[0]
+        except NoBodyError:
+            return form
 
     def _validated(self, value: Any, form: Any) -> Any:
         """What the annotation makes of a value, or else of its JSON `form`. _NOT_ACCEPTED if it refuses both."""
@@ -350,8 +369,12 @@ class Form:
         return _NOT_ACCEPTED
 
 
-def _kind_of(shape: Shape) -> str:
-    return "" if shape is None else f"{zlib.crc32(json.dumps(shape, sort_keys=True).encode()):08x}"
+def _kind_of_exact(form: Any, shape: Shape) -> str:
+    """The kind that an exact form has when it is rebuilt. Empty if no process can rebuild it."""
+    try:
+        return kind_of(_unpacked(form, shape))
+    except ValueChangedError:
+        return ""
 
 
 def json_form(form: Any, shape: Shape) -> Any:

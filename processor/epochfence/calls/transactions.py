@@ -23,6 +23,7 @@ from epochfence.calls.runs import Run, RunningCall
 from epochfence.calls.taking_back import NotUndone
 from epochfence.calls.tools import Tool
 from epochfence.clients import call_ids
+from epochfence.clients.handlers import AbortedError
 from epochfence.clients.outcomes import Committed, Compensated, Compensating, Escalated, Failed
 from epochfence.errors import ClusterError
 from epochfence.logger import Log
@@ -31,10 +32,6 @@ from epochfence.protocol.events import MAX_CALL_ID_BYTES
 from epochfence.system.asyncio_compat import timeout
 
 log = Log()
-
-
-class BlockEndedError(Exception):
-    """The block of a transaction was cancelled or interrupted."""
 
 
 @dataclass(eq=False)
@@ -130,7 +127,7 @@ class Transaction:
         self._begun.set_result(call.run)
         error = await self._block
         if error is not None:
-            raise error if isinstance(error, Exception) else BlockEndedError(type(error).__name__)
+            raise AbortedError(error)
         return b"{}"
 
     # ---- the calls of the block -------------------------------------------------------------------------------------

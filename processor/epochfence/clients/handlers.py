@@ -28,6 +28,14 @@ _HIDDEN = "__hidden_from_the_log__"
 _threads = Threads("epochfence-tool")
 
 
+class AbortedError(Exception):
+    """A function wants its call undone because of the error `reason`. Its caller has that error: no warning is due."""
+
+    def __init__(self, reason: BaseException) -> None:
+        super().__init__()
+        self.reason = reason
+
+
 class NoEffect(PortableError):  # noqa: N818 - an answer, not a fault of the program
     """Raised by a tool's function that had no effect, and whose work cannot have an effect later.
 
@@ -79,9 +87,14 @@ async def run_tool(function: ToolFunction, run: ToolRun, *, messages: bool = Fal
         return FunctionOutcome(Outcome.FAILURE, end.error.payload)
     if end.error is None:
         return FunctionOutcome(Outcome.SUCCESS, end.payload or b"")
-    why = warn_of_outcome("a tool", run.tool, run.call_id, end.error)
+    if isinstance(end.error, AbortedError):
+        error = end.error.reason
+        why = f"{ERROR}{type(error).__name__}"
+    else:
+        error = end.error
+        why = warn_of_outcome("a tool", run.tool, run.call_id, error)
     if messages:
-        why = with_message(why, end.error)
+        why = with_message(why, error)
     return FunctionOutcome(Outcome.UNKNOWN, None, why)
 
 

@@ -23,7 +23,7 @@ from dataclasses import dataclass
 from datetime import date
 from decimal import Decimal
 from enum import Enum
-from typing import Any
+from typing import Any, NamedTuple
 from pydantic import BaseModel, SecretStr, field_validator
 """
 
@@ -77,6 +77,19 @@ def plain(more=""):
     return invoice(more, "@dataclass\nclass Invoice:")
 
 
+def row(more=""):
+    return invoice(more, "class Invoice(NamedTuple):")
+
+
+def roles(names):
+    """An enum whose members are numbered in their order."""
+    return f"Role = Enum('Role', '{names}', module=__name__)\n"
+
+
+READER, GUEST_AND_READER = roles("READER ADMIN"), roles("GUEST READER ADMIN")
+REFUND = invoice(kind="class Refund(BaseModel):")
+
+
 # ---- the undo --------------------------------------------------------------------------------------------------------
 
 
@@ -95,6 +108,10 @@ def plain(more=""):
             "m=None",
         ),
         (source("a: list", plain()), "[Invoice(1)]", source("a: list", plain("m: Any = None")), "number=1, m=None"),
+        (source("a: Invoice", row()), "Invoice(1)", source("a: Invoice", row("m: Any = None")), "number=1, m=None"),
+        (source("a: Invoice", invoice()), "Invoice(number=1)", source("a: Refund", REFUND), "Refund(number=1)"),
+        (source("a: Role", READER), "Role.ADMIN", source("a: Role", roles("READER ADMIN OWNER")), "ADMIN"),
+        (source("a", READER), "Role.ADMIN", source("a", roles("READER ADMIN OWNER")), "ADMIN"),
     ],
 )
 @scene
@@ -129,6 +146,25 @@ SWALLOWS = "def quiet(undo):\n    try:\n        undone.append(undo.args['a'])\n 
         (source("a: Invoice", invoice("tax: int")), "Invoice(number=1, tax=7)", source("a: Invoice", invoice())),
         (source("a: list", plain()), "[Invoice(1)]", source("a: list", plain("tax: int = 19"))),
         (source("a: list", plain()), "[Invoice(1)]", source("a: list")),
+        (source("a: Role", READER), "Role.ADMIN", source("a: Role", GUEST_AND_READER)),
+        (source("a", READER), "Role.ADMIN", source("a", GUEST_AND_READER)),
+        (source("a: Role = Role.ADMIN", READER), "", source("a: Role = Role.READER", GUEST_AND_READER)),
+        (
+            source("a: Invoice", READER + invoice("role: Role")),
+            "Invoice(number=1, role=Role.ADMIN)",
+            source("a: Invoice", GUEST_AND_READER + invoice("role: Role")),
+        ),
+        (
+            source("a: Invoice", invoice("net: str")),
+            "Invoice(number=1, net='1.50')",
+            source("a: Invoice", invoice("net: Decimal")),
+        ),
+        (source("a: Invoice", invoice()), "Invoice(number=1)", source("a: Refund | Invoice", f"{REFUND}\n{invoice()}")),
+        (
+            source("a: Invoice", row("tax: int")),
+            "Invoice(1, 7)",
+            source("a: Invoice", invoice(kind="class Invoice(NamedTuple):\n    tax: int")),
+        ),
     ],
 )
 @scene
@@ -147,6 +183,18 @@ async def test_an_undo_that_reads_no_changed_value_runs(shop):
     undo = "undone.append((undo.args['b'], undo.args.get('new', 'north')))"
     await roll_back(shop, source("a: int, b: int, new: str = 'south'", undo=undo))
     assert shop.undone == [(7, "north")]
+
+
+@scene
+async def test_a_model_that_is_made_of_all_values_does_not_take_a_changed_one_for_none(shop):
+    await call(shop, source("number: str"), "tool('0042')")
+    optional = "class Invoice(BaseModel):\n    number: int | None"
+    code = source("number: int", optional, undo="undone.append(Invoice.model_validate(undo.args))")
+    async with release(shop, code) as (fence, _):
+        undoing = asyncio.create_task(fence.rollback("trip"))
+        await asyncio.sleep(600)
+        undoing.cancel()
+    assert (shop.undone, bool(shop.for_a_person())) == ([], True)
 
 
 def with_old_state(kind):
@@ -212,6 +260,7 @@ async def test_keywords_stand_under_their_own_names_and_may_be_unlogged(shop):
 # ---- a repeated step -------------------------------------------------------------------------------------------------
 
 ONE = "tool(Invoice(number=1))"
+DUMPED = "tool(Invoice(number=1).model_dump())"
 BY_INVOICE, BY_ALL = "key=lambda args: args['a']", "key=lambda args: args"
 THREE_MORE = "b: int = 1\n    c: int = 2\n    d: int = 3\n    e: Any = None"
 
@@ -224,6 +273,7 @@ THREE_MORE = "b: int = 1\n    c: int = 2\n    d: int = 3\n    e: Any = None"
         (source("a: list[Invoice]", plain()), source("a: list[Invoice]", plain("tax: int = 19")), "tool([Invoice(1)])"),
         (source("a: list", plain()), source("a: list", plain()), "tool([Invoice(1)])"),
         (source("a: list", plain()), source("a: list", plain("tax: int = 19")), "tool([Invoice(1)])"),
+        (source("a: Invoice", row()), source("a: Invoice", row("tax: int = 19")), "tool(Invoice(1))"),
         (source("a: int"), source("a: int, b: int = 2"), "tool(1)"),
         (source("a: int, b: int = 1"), source("a: int, b: int = 2"), "tool(1)"),
         (source("a: int, b: int = 1"), source("a: int, b: int = 2"), "tool(1, 1)"),
@@ -250,6 +300,11 @@ async def test_a_change_that_keeps_the_meaning_keeps_the_call(shop, before, afte
         (source("a: list", plain("t: int = 7")), "tool([Invoice(1)])", source("a: list", plain("t: int = 9")), None),
         (source("a: str"), "tool('4242')", source("a: str", options="unlogged='a'"), "tool('4242')"),
         (source("a: int", options="name='old'"), "tool(1)", source("b: int"), "tool(1)"),
+        (source("a: Invoice", invoice()), ONE, source("a: Invoice", invoice(TIMES_100)), ONE),
+        (source("a: Role", READER), "tool(Role.ADMIN)", source("a: Role", GUEST_AND_READER), None),
+        (source("a", row()), "tool(Invoice(1))", source("a", row("tax: int = 19")), None),
+        (source("a: dict", invoice()), DUMPED, source("a: dict", invoice("memo: Any = None")), DUMPED),
+        (source("a: dict", invoice()), DUMPED, source("a: dict", invoice("tax: int = 19")), DUMPED),
     ],
 )
 @scene
@@ -271,7 +326,9 @@ TAXED = source("a: Invoice", invoice("tax: int = 7\n    day: date | None = None"
         (source("a: list", plain()), "tool([Invoice(Decimal(1))])", None, "tool([Invoice(Decimal(2))])"),
         (TAXED, "tool(Invoice(number=1, tax=19))", None, ONE),
         (TAXED, "tool(Invoice(number=1, day='2026-01-01'))", None, "tool(Invoice(number=1, day='2026-01-02'))"),
-        (source("a"), "tool({'x': 1})", None, "tool({'x': 1, 'y': None})"),
+        (source("a"), "tool({'x': 1})", None, "tool({'x': 2, 'y': None})"),
+        (source("a"), "tool({'x': 1})", None, "tool({'y': 1})"),
+        (source("a: Invoice", invoice(TIMES_100)), ONE, None, "tool(Invoice(number=2))"),
         (source("a: int, b: int = 1"), "tool(1)", None, "tool(1, 2)"),
     ],
 )
@@ -311,6 +368,13 @@ async def test_a_repeated_caller_gets_no_other_answer_and_a_model_reads_the_stor
     assert isinstance(await call(shop, paying(more), "tool()"), ToolChangedError)
     assert repr(await call(shop, paying("memo: Any = None"), "tool()")) == "Invoice(number=5, memo=None)"
     assert (await as_model(shop, paying(more), {}), len(shop.started)) == ({"number": 5}, 1)
+
+
+@scene
+async def test_a_repeated_caller_gets_no_other_member_of_an_enum(shop):
+    await call(shop, source("", READER, answer="Role", returns="Role.ADMIN"), "tool()")
+    renumbered = source("", GUEST_AND_READER, answer="Role", returns="Role.ADMIN")
+    assert isinstance(await call(shop, renumbered, "tool()"), ToolChangedError)
 
 
 # ---- earlier names ---------------------------------------------------------------------------------------------------
@@ -403,6 +467,36 @@ async def test_the_check_reads_the_old_states_and_leaves_other_agents_alone(shop
     assert "problem: tool: the value of before=" in str(await checked(shop, with_old_state("int")))
 
 
+@pytest.mark.parametrize(
+    ("before", "after", "is_run_again"),
+    [
+        ("", BY_INVOICE, True),
+        (BY_INVOICE, "", True),
+        (BY_INVOICE, "key=lambda args: ('invoice', args['a'])", True),
+        (BY_INVOICE, "key=lambda args: str(args['a'])", False),
+        (BY_INVOICE, f"{BY_INVOICE}, name='new', was='tool'", False),
+        ("key=lambda args: 'x' * 600", "key=lambda args: 'x' * 600", False),
+        (f"{BY_INVOICE}, unlogged='a'", f"{BY_INVOICE}, unlogged='a'", False),
+    ],
+)
+@scene
+async def test_the_check_names_the_calls_that_a_new_key_would_run_again(shop, before, after, is_run_again):
+    await call(shop, source("a: int = 0", options=before), "tool(1)")
+    check = await checked(shop, source("a: int = 0", options=after))
+    await call(shop, source("a: int = 0", options=after), "tool(1)")
+    assert ("runs the tool again" in str(check), len(shop.started)) == (is_run_again, 1 + is_run_again)
+
+
+@scene
+async def test_a_check_that_has_found_nothing_to_check_says_so(shop):
+    with pytest.warns(UserWarning, match="has no call of this agent"):
+        assert (await checked(shop, source("a: int"))).log_is_empty
+    fence = await shop.open(add := shop.tool(), name="shop")
+    await shop.ask(fence, add, "a")
+    with pytest.raises(UsageError, match="name='shop'"):
+        check_tools([add], shop.cluster)
+
+
 # ---- any change ------------------------------------------------------------------------------------------------------
 
 LITERALS = {
@@ -412,12 +506,13 @@ LITERALS = {
     "bool": ["True", "False"],
     "Decimal": ["Decimal('1.50')", "Decimal(12)"],
     "date": ["date(2026, 1, 2)"],
+    "Role": ["Role.ADMIN", "Role.READER"],
     "Item": ["Item()"],
     "list": ["[Item()]", "[1, 'a']"],
     "list[Item]": ["[Item(), Item()]"],
     "Any": ["Item()", "'0042'", "Decimal(12)", "(1, 2)"],
 }
-OF_A_FIELD = ["str", "int", "float", "bool"]
+OF_A_FIELD = ["str", "int", "float", "bool", "Decimal", "Role"]
 
 
 @dataclass(frozen=True)
@@ -457,9 +552,9 @@ def changed(chance, parameters, annotations):
     )
 
 
-def program(parameters, fields, is_model):
+def program(parameters, fields, is_model, members=READER):
     head = "class Item(BaseModel):" if is_model else "@dataclass(kw_only=True)\nclass Item:"
-    classes = "\n    ".join([head, *map(str, fields)])
+    classes = members + "\n    ".join([head, *map(str, fields)])
 
     def given(some):
         return ", ".join(f"{one.name}={one.given}" for one in some if one.given is not None)
@@ -480,7 +575,7 @@ def as_plain(value, *, exact):
         return [as_plain(item, exact=exact) for item in value]
     if type(value) in (str, int, float, bool, type(None)):
         return value
-    return repr(value) if exact else str(value)
+    return repr(value) if exact and type(value).__name__ != "Role" else str(value)
 
 
 @pytest.mark.parametrize("first_seed", [0, 1000])
@@ -498,7 +593,7 @@ async def test_any_change_gives_the_right_value_a_refusal_or_a_person(shop, firs
                 parameters = changed(chance, parameters, list(LITERALS))
             else:
                 fields = changed(chance, fields, OF_A_FIELD)
-        code, text = program(parameters, fields, is_model)
+        code, text = program(parameters, fields, is_model, chance.choice([READER, READER, GUEST_AND_READER]))
         module = chance.choice(["app", "moved"])
         try:
             second = await call(shop, code, text, module=module)

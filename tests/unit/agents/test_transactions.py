@@ -2,6 +2,7 @@
 
 import asyncio
 import contextvars
+import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, suppress
 
@@ -154,6 +155,20 @@ async def test_a_task_that_outlives_a_block_may_open_a_step_only_if_the_block_ha
 
 
 @scene
+async def test_a_task_that_outlives_a_repeated_block_may_open_a_step_too(shop):
+    fence = await shop.open(book := booking(shop))
+
+    async def later(hotel):
+        await asyncio.sleep(5)
+        return await shop.ask(fence, book, hotel, conversation="other")
+
+    for hotel in "ab":
+        async with fence.transaction("trip"):
+            task = asyncio.create_task(later(hotel))
+        assert await task == hotel
+
+
+@scene
 async def test_a_failed_transaction_is_over_at_its_end(shop, caplog):
     fence = await shop.open(book := booking(shop))
     with suppress(KeyError):
@@ -163,7 +178,7 @@ async def test_a_failed_transaction_is_over_at_its_end(shop, caplog):
     await asyncio.sleep(1)
     decided = len(shop.cluster.decisions())
     await asyncio.sleep(600)
-    assert (len(shop.cluster.decisions()), "another replica" in caplog.text) == (decided, False)
+    assert (len(shop.cluster.decisions()), caplog.text) == (decided, "")
 
 
 # ---- generators ------------------------------------------------------------------------------------------------------
@@ -175,14 +190,29 @@ async def wrapped(fence):
         yield
 
 
-@pytest.mark.parametrize("is_wrapped", [False, True])
+class UnitOfWork:
+    def __init__(self, fence):
+        self._block = fence.transaction("trip", timeout=20)
+
+    async def __aenter__(self):
+        await self._block.__aenter__()
+
+    async def __aexit__(self, *how):
+        await self._block.__aexit__(*how)
+
+
+def unwrapped(fence):
+    return fence.transaction("trip", timeout=20)
+
+
+@pytest.mark.parametrize("block", [unwrapped, wrapped, UnitOfWork])
 @pytest.mark.parametrize("reader", ["keeps the generator", "drops it", "drops it and waits"])
 @scene
-async def test_an_abandoned_generator_s_transaction_takes_no_call_of_its_reader(shop, reader, is_wrapped):
+async def test_an_abandoned_generator_s_transaction_takes_no_call_of_its_reader(shop, reader, block):
     fence = await shop.open(book := keyed(shop))
 
     async def progress():
-        async with wrapped(fence) if is_wrapped else fence.transaction("trip", timeout=20):
+        async with block(fence):
             yield await book("flight")
             yield await book("hotel")
 
@@ -319,9 +349,17 @@ async def test_a_keyed_call_that_a_pool_makes_outside_is_warned_of_and_the_note_
     assert caplog.text.count("carry(function)") == 1
 
 
+def in_threads(function, *values):
+    for value in values:
+        thread = threading.Thread(target=function, args=[value])
+        thread.start()
+        thread.join()
+
+
+@pytest.mark.parametrize("in_pool", [in_pool, in_threads])
 @pytest.mark.parametrize("is_carried", [False, True])
 @scene
-async def test_a_tool_is_carried_into_a_pool_or_warned_of(shop, caplog, is_carried):
+async def test_a_tool_is_carried_into_a_pool_or_warned_of(shop, caplog, is_carried, in_pool):
     ship = shipping(shop, key=lambda args: args["parcel"])
 
     @fenced(undo=lambda undo: None)
