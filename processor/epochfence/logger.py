@@ -114,7 +114,7 @@ class _StandardError:
             sys.stderr.write(text)
 
     def flush(self) -> None:
-        """See `write`."""
+        """Flush standard error, if it is open."""
         with suppress(AttributeError, ValueError, OSError):
             sys.stderr.flush()
 

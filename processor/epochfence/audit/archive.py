@@ -88,12 +88,12 @@ class ClusterArchive:
         self.lookup: SchemaLookup = TopicSchemaLookup(settings, bootstrap, self._admin)
 
     def partition(self, number: int) -> History:
-        """See Archive."""
+        """The committed records of one partition, read from the cluster."""
         return KafkaHistory(number, self._admin, self._reader, self._stop)
 
     @property
     def archive_folder(self) -> Path | None:
-        """The place of its archived records, if it has lost decisions. See export_reading.py."""
+        """The folder with its archived records, or None if no decision was archived."""
         is_cut = any(self.partition(number).bounds(self.facts.decisions_topic).earliest for number in self.partitions)
         if not is_cut:
             return None
@@ -112,14 +112,14 @@ class FileArchive:
         self.partitions: Mapping[int, Extent] = {number: self._extent(number) for number in all_partitions(self.facts)}
         folder = self._log.noted(FOLDER_NOTE)
         self.archive_folder = None if folder is None else Path(folder)
-        """The place of its archived records. See export_reading.py."""
+        """The folder with its archived records, or None if it has no archive."""
 
     def _extent(self, number: int) -> Extent:
         noted = self._log.noted(checkpoint_note(number))
         return Extent(None if noted is None else OutputDecoder(self.lookup).checkpoint(bytes.fromhex(noted)))
 
     def partition(self, number: int) -> History:
-        """See Archive."""
+        """The records of one partition, read from the file."""
         return FileHistory(number, self._log)
 
 
@@ -146,7 +146,7 @@ def read_sealed(archive: Archive, number: int, bounds: Bounds) -> SealedRange:
 
 
 def read_to_checkpoint(archive: Archive, number: int, start: int) -> Iterator[LoggedDecision]:
-    """See DecisionReader."""
+    """The decisions of a partition from the offset `start` on, up to the end of their transaction."""
     return decision_reader(archive, number).read_to_checkpoint(start)
 
 
@@ -287,7 +287,10 @@ def read_decisions(archive: Archive, partition: int, within: TimeRange = ALL_TIM
 
 
 def read_decisions_in(archive: Archive, partition: int, bounds: Bounds) -> Iterator[Decided]:
-    """The same for a range of offsets."""
+    """The decisions of a partition that count, in a range of offsets and in the order of seq.
+
+    Raises LogError if a decision cannot be read or is missing, and UsageError for newer rules.
+    """
     topic = archive.facts.decisions_topic
     ends = known_ends(archive, partition, bounds)
     previous = None if ends.first is None else ends.first - 1
@@ -334,8 +337,8 @@ def believed(logged: LoggedDecision, topic: str, partition: int) -> Decision:
 def read_inputs(archive: Archive, partition: int, within: TimeRange = ALL_TIME) -> Iterator[Said]:
     """All events of a partition in the order of the broker's time, with or without a decision.
 
-    For equal times the order is that of the topics. `seq` has the order of the decisions. Holds one record of each
-    topic in memory.
+    Events with equal times come in the order of their topics, which may differ from the order of their decisions.
+    Holds one record of each topic in memory.
 
     Raises ClusterError if the cluster does not answer.
     """
@@ -346,6 +349,7 @@ def read_inputs(archive: Archive, partition: int, within: TimeRange = ALL_TIME) 
 
 
 def _said(archive: Archive, partition: int, topic: str, decoder: EventDecoder, within: TimeRange) -> Iterator[Said]:
+    """The records of one input topic in a range of time, each with its decoded event."""
     history = archive.partition(partition)
     for record in history.read(topic, *bounds_in(history, topic, within)):
         event = decoder(record.key, record.value)
@@ -375,10 +379,9 @@ def lacking(archive: Archive, partitions: Iterable[int], within: TimeRange = ALL
         absent = absent_partitions(archive)
     begun = _in_words(n for n in numbers if extents[n].begins_after is not None or log_starts[n] > 0)
     ended = _in_words(n for n in numbers if not extents[n].has_table)
+    words = []
     if absent:
-        words = [f"partitions {absent} are missing"]
-    else:
-        words = []
+        words.append(f"partitions {absent} are missing")
     if begun and within.since_ms is None:
         words.append(f"the first decisions of partitions {begun} are missing")
     if ended and within.until_ms is None:
@@ -391,7 +394,10 @@ def _in_words(numbers: Iterable[int]) -> str:
     words: list[str] = []
     for _, run in groupby(enumerate(numbers), lambda pair: pair[1] - pair[0]):
         first, *rest = (number for _, number in run)
-        words += [f"{first} to {rest[-1]}"] if len(rest) > 1 else map(str, (first, *rest))
+        if len(rest) > 1:
+            words.append(f"{first} to {rest[-1]}")
+        else:
+            words += map(str, (first, *rest))
     return ", ".join(words)
 
 

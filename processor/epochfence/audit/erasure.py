@@ -71,6 +71,7 @@ def marked(record: LogRecord, decoder: OutputDecoder) -> LogRecord:
 
 
 def _encoded(record: LogRecord, decision: Decision) -> LogRecord:
+    """The record with this decision as its value, and its call_id as its key."""
     encoder = _encoder()
     body = encoder.body(replace(decision, decided_at_ms=0, checkpoint=None))
     value = encoder.value(body, encoder.tail(decision.decided_at_ms, decision.checkpoint))
@@ -85,7 +86,7 @@ class _Ends(NamedTuple):
 
 
 class WithoutBodies:
-    """An archive whose transactions before a time are erased. See archive.Archive."""
+    """An `Archive` that reads like `whole`, but with its transactions before `before_ms` erased."""
 
     def __init__(self, whole: Archive, before_ms: int) -> None:
         self._whole = whole
@@ -98,9 +99,10 @@ class WithoutBodies:
         self.erases_any = any(ends.offsets for ends in self._ends.values())
 
     def _ends_of(self, number: int, before_ms: int) -> _Ends:
+        """Where the last transaction of a partition before this time ends, in `decisions` and in each input."""
         history = self._whole.partition(number)
         topic = self.facts.decisions_topic
-        (begin, end) = history.bounds(topic)
+        begin, end = history.bounds(topic)
         offsets = dict[str, int]()
         for run in decision_reader(self._whole, number).runs(Bounds(begin, offset_at(history, topic, before_ms))):
             last = run.decisions[-1]
@@ -110,7 +112,7 @@ class WithoutBodies:
         return _Ends(offsets, offsets.get(topic, begin) == end)
 
     def partition(self, number: int) -> History:
-        """See Archive."""
+        """The records of one partition. The old ones are erased as they are read."""
         return _ErasedHistory(self._whole, number, self._ends[number].offsets)
 
 
@@ -128,8 +130,10 @@ class _ErasedHistory:
         for record in self._whole.read(topic, start, end):
             if record.offset >= self._ends.get(topic, 0):
                 yield record
+            elif topic in self._decoders:
+                yield self._input(topic, record)
             else:
-                yield self._input(topic, record) if topic in self._decoders else self._decision(record)
+                yield self._decision(record)
 
     def _input(self, topic: str, record: LogRecord) -> LogRecord:
         event = self._decoders[topic](record.key, record.value)

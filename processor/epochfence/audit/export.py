@@ -79,13 +79,13 @@ def export(
         files.write(SCHEMAS, 0, history.bounds(topic), history.read(topic, *history.bounds(topic)))
         manifest = Manifest(
             program_version=__version__,
-            rules_version=max((one.rules_version for one in partitions), default=RULES_VERSION),
+            rules_version=max((exported.rules_version for exported in partitions), default=RULES_VERSION),
             prefix=archive.prefix,
             partition_count=archive.facts.partition_count,
             topic_ids=_topic_ids(archive.facts),
             asked=asked,
             registry_schemas=lookup.registered,
-            partitions=[one.described for one in partitions],
+            partitions=[exported.described for exported in partitions],
             files=files.written,
         )
         write_manifest(directory, manifest)
@@ -177,10 +177,16 @@ class _PartitionExport:
     @property
     def described(self) -> ExportedPartition:
         """The beginning and the end of the partition."""
+        begins_after = None
+        if self._begins_after is not None:
+            begins_after = standing_of(self._begins_after)
+        ends_at = None
+        if self._last is not None and can_be_noted(self._last, self._facts):
+            ends_at = head_of(self._last)
         return ExportedPartition(
             number=self._number,
-            begins_after=None if self._begins_after is None else standing_of(self._begins_after),
-            ends_at=None if self._last is None or not can_be_noted(self._last, self._facts) else head_of(self._last),
+            begins_after=begins_after,
+            ends_at=ends_at,
             table_seq=self._table_seq,
         )
 

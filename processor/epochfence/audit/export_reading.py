@@ -42,7 +42,7 @@ Own = TypeVar("Own", FileHistory, KafkaHistory)
 
 
 class DirectoryArchive:
-    """An export in a directory. See archive.Archive."""
+    """An `Archive` that reads one export from its directory."""
 
     def __init__(self, directory: Path) -> None:
         """Raises UsageError if this version cannot read the export, LogError if a file is incomplete."""
@@ -51,7 +51,7 @@ class DirectoryArchive:
         self.facts = manifest.facts()
         self.partitions: Mapping[int, Extent] = {
             partition.number: manifest.extent(partition)
-            for partition in sorted(manifest.partitions, key=lambda one: one.number)
+            for partition in sorted(manifest.partitions, key=lambda partition: partition.number)
         }
         self._files = {(file.topic, file.partition): _File(directory, file) for file in manifest.files}
         registered = {int(number): text for number, text in manifest.registry_schemas.items()}
@@ -63,7 +63,7 @@ class DirectoryArchive:
             file.check()
 
     def partition(self, number: int) -> History:
-        """See Archive. Raises UsageError for a partition that was not exported."""
+        """The exported records of one partition. Raises UsageError for a partition that was not exported."""
         if number not in self.partitions:
             there = ", ".join(map(str, self.partitions))
             raise UsageError(f"partition {number} is not in the export, which has {there or 'none'}")
@@ -82,14 +82,14 @@ class _PartitionFiles:
         return self._files.get((topic.removeprefix(self._prefix), self._number))
 
     def bounds(self, topic: str) -> Bounds:
-        """See History. A topic that was not exported is empty."""
+        """The offsets that the export has of a topic. A topic that was not exported is empty."""
         file = self._file(topic)
         if file is None:
             return _NOTHING
         return file.bounds
 
     def read(self, topic: str, start: int, end: int) -> Iterator[LogRecord]:
-        """See History. Raises LogError if the file differs from the manifest."""
+        """The records from offset `start` to before `end`. Raises LogError if the file differs from the manifest."""
         file = self._file(topic)
         if file is None:
             return iter(())
@@ -135,7 +135,7 @@ class _File:
                 new = True
                 for record in decoder.records(block):
                     if new:
-                        self._met(record.offset, block.position)
+                        self._remember_block(record.offset, block.position)
                         new = False
                     if not max(previous + 1, self.bounds.earliest) <= record.offset < self.bounds.high_watermark:
                         raise LogError(
@@ -153,7 +153,8 @@ class _File:
         if first_block and count != self._manifest.records:
             raise LogError(f"{self._path} has {count} records, and the manifest says {self._manifest.records}")
 
-    def _met(self, offset: int, position: int) -> None:
+    def _remember_block(self, offset: int, position: int) -> None:
+        """Remember where a block begins, so that a later read can start there."""
         if not self._blocks or position > self._blocks[-1][1]:
             self._blocks.append((offset, position))
 
@@ -176,7 +177,7 @@ class _File:
 
 
 class _ExportedSchemas:
-    """Finds other writers' schemas in the files. See wire.codec.SchemaLookup."""
+    """A `SchemaLookup` that finds other writers' schemas in the files of an export."""
 
     def __init__(self, file: _File, registered: Mapping[int, str]) -> None:
         self._file = file
@@ -232,7 +233,10 @@ def outdated_segments_in(folder: Path) -> set[Path]:
 
 
 class ArchiveFolder:
-    """The segments of a folder, without their log. See archive.Archive. Raises the errors of DirectoryArchive."""
+    """An `Archive` that reads the segments of a folder as one chain, without their log.
+
+    Raises UsageError if this version cannot read a segment, and LogError if a file is incomplete.
+    """
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
@@ -250,7 +254,7 @@ class ArchiveFolder:
         self.first = first
 
     def partition(self, number: int) -> History:
-        """See Archive."""
+        """The records of one partition, from the oldest segment to the newest."""
         return _Segments(self, number)
 
     def segments(self) -> Iterator[tuple[Path, DirectoryArchive]]:
@@ -272,7 +276,9 @@ class _Segments:
     def earliest(self, topic: str) -> int:
         """A retention may have deleted events before they were archived. Then the topic begins after the last gap."""
         earliest, end = self._folder.first.partition(self._number).bounds(topic)
-        for _, segment in self._folder.segments() if topic in self._folder.facts.input_topics else ():
+        if topic not in self._folder.facts.input_topics:
+            return earliest
+        for _, segment in self._folder.segments():
             first, after = segment.partition(self._number).bounds(topic)
             if first > end:
                 earliest = first
@@ -284,7 +290,7 @@ class _Segments:
         return Bounds(self.earliest(topic), last.partition(self._number).bounds(topic).high_watermark)
 
     def offset_at(self, topic: str, timestamp_ms: int) -> int:
-        """See TimedHistory. It goes back to the newest segment that begins before the time."""
+        """The offset of the first record at or after a time. It searches the newest segment that begins before it."""
         for _, segment in reversed(list(self._folder.segments())):
             history = segment.partition(self._number)
             first = next(history.read(topic, *history.bounds(topic)), None)
@@ -295,7 +301,9 @@ class _Segments:
     def read(self, topic: str, start: int, end: int, *, to_the_end: bool = False) -> Iterator[LogRecord]:
         """Raises LogError if a segment is missing. With `to_the_end` the segments must reach `end`."""
         start = max(start, self.earliest(topic))
-        for path, segment in self._folder.segments() if start < end else ():
+        if start >= end:
+            return
+        for path, segment in self._folder.segments():
             history = segment.partition(self._number)
             first, after = history.bounds(topic)
             if first > start:
@@ -305,12 +313,12 @@ class _Segments:
                 start = after
             if start >= end:
                 return
-        if to_the_end and start < end:
+        if to_the_end:
             raise LogError(f"the newest segments of the archive are missing: they have {topic}[{self._number}]@{start}")
 
 
 class LogWithArchive:
-    """A log with its archived records before its own. See archive.Archive."""
+    """An `Archive` that reads the archived records of a log, and then the records that the log still has."""
 
     def __init__(self, log: Archive, folder: ArchiveFolder) -> None:
         self._log = log
@@ -323,7 +331,7 @@ class LogWithArchive:
         }
 
     def partition(self, number: int) -> History:
-        """See Archive."""
+        """The records of one partition, in the folder and in the log."""
         old = _Segments(self._folder, number)
         own = self._log.partition(number)
         if isinstance(own, FileHistory):
@@ -333,7 +341,7 @@ class LogWithArchive:
 
 
 class _Joined(Generic[Own]):
-    """See History and TimedHistory."""
+    """One partition: its archived records (`old`), followed by the records in the log (`own`)."""
 
     def __init__(self, old: _Segments, own: Own, facts: TopicFacts) -> None:
         self._old = old
@@ -341,6 +349,7 @@ class _Joined(Generic[Own]):
         self._own: Own = own
 
     def _with_old(self, topic: str, own: Bounds) -> Bounds:
+        """The log's own bounds of a topic, with the beginning of the archive if no gap lies between them."""
         if topic not in (self._facts.decisions_topic, *self._facts.input_topics):
             return own
         old = self._old.bounds(topic)
@@ -356,6 +365,7 @@ class _Joined(Generic[Own]):
         return self._old.read(topic, start, end, to_the_end=True)
 
     def _both(self, topic: str, start: int, end: int, own: Callable[[int], Iterator[LogRecord]]) -> Iterator[LogRecord]:
+        """The archived records of a range, and then what `own` reads from the offset at which the log begins."""
         bounds = self._own.bounds(topic)
         begin = bounds.earliest
         if start < begin and self._with_old(topic, bounds).earliest < begin:
@@ -378,14 +388,14 @@ class _Joined(Generic[Own]):
 
 
 class _JoinedCluster(_Joined[KafkaHistory]):
-    """See LiveHistory."""
+    """A joined partition of a cluster. It also says where open transactions begin."""
 
     def stable_end(self, topic: str) -> int:
         return self._own.stable_end(topic)
 
 
 class _JoinedFile(_Joined[FileHistory]):
-    """See SearchableHistory."""
+    """A joined partition of a file. Its searches by key or content return all archived records of their range."""
 
     def __init__(self, old: _Segments, own: FileHistory, log: Archive) -> None:
         super().__init__(old, own, log.facts)
@@ -400,8 +410,10 @@ class _JoinedFile(_Joined[FileHistory]):
                 waiting = next(kept, None)
             if waiting is None or waiting.offset != record.offset:
                 yield record
+            elif waiting.key == record.key:
+                yield waiting
             else:  # only an erased ledger has another key
-                yield waiting if waiting.key == record.key else marked(waiting, self._decoder)
+                yield marked(waiting, self._decoder)
 
     def with_keys(self, topic: str, start: int, end: int, keys: Collection[bytes]) -> Iterator[LogRecord]:
         return self._both(topic, start, end, lambda at: self._own.with_keys(topic, at, end, keys))

@@ -229,7 +229,7 @@ class LateResults:
         return self.by_outcome.total()
 
     def to_json(self) -> dict[str, Any]:
-        """See Report.to_json."""
+        """Its fields in the report as JSON, which docs/audit-formats.md lists."""
         return {
             "count": self.count,
             "by_outcome": _named(self.by_outcome),
@@ -255,7 +255,7 @@ class GhostWrites:
         return self.rejected + self.accepted
 
     def to_json(self) -> dict[str, Any]:
-        """See Report.to_json."""
+        """Its fields in the report as JSON, which docs/audit-formats.md lists."""
         return {
             "count": self.count,
             "rejected_here": self.rejected,
@@ -293,7 +293,7 @@ class Report:
     orphaned_effects: list[Noted] = field(default_factory=list)
     unsettled: list[WaitingCall] = field(default_factory=list)
     escalated: list[WaitingCall] = field(default_factory=list)
-    """Like `unsettled`, `reported` and `flagged`, it begins with the longest wait."""
+    """The longest wait comes first, here and in `unsettled`, `reported` and `flagged`."""
     double_compensations: list[Noted] = field(default_factory=list)
     open_to_commit: Distribution = field(default_factory=Distribution)
     slowest: list[Slow] = field(default_factory=list)

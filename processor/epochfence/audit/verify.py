@@ -11,7 +11,7 @@ decisions are listed and left out. For each decision it checks:
 At the end of each transaction:
 
 5. The chain has the value that the checkpoint states.
-6. If the epoch table has this checkpoint, its records are those of the fold.
+6. If the epoch table has this checkpoint, its records equal the records that the fold has made.
 
 After the last partition it checks the order of the undo calls (verify_undo_order.py).
 
@@ -719,8 +719,9 @@ class _PartitionProof:
         self._erased += decisions
         self._ledgers_from = self._stated_offsets(checkpoint)[INPUT_TOPICS.index("tool-calls")]
         self._table_after = checkpoint.seq
-        for key in [key for key in self._calls if is_ledger_key(key)] if self._has_folded else ():
-            self._calls.drop_ledger(key)
+        if self._has_folded:
+            for key in [key for key in self._calls if is_ledger_key(key)]:
+                self._calls.drop_ledger(key)
         self._has_folded = False
 
     def _untrusted(self, call_id: str) -> bool:
@@ -866,7 +867,7 @@ class _PartitionProof:
 def prove_in(
     workers: int, archive: Archive, open_archive: Callable[[], Archive], partitions: Sequence[int], progress: Progress
 ) -> Proof:
-    """Like `prove` for a log in use, in several processes. `progress` is called for whole partitions.
+    """Verify a log that may be in use, in several processes. `progress` is called for whole partitions.
 
     Each process calls `open_archive`, so it must be a function of a module, or a `partial` of one. Each process needs
     the memory for its partition. Raises the errors of `prove`, and EpochfenceError if a process was killed.

@@ -93,27 +93,32 @@ class FoldedCalls(Mapping[str, CallRecord]):
         return self._db.execute(statement, values)
 
     def recall(self, call_id: str) -> CallRecord | None:
-        """See ClosedCalls."""
+        """The record of a closed call on disk, or None."""
         found = list(self._rows("SELECT value FROM closed WHERE key = ?", call_id.encode()))
         if not found:
             return None
         return self._decoder.record(found[0][0])
 
     def due(self, before_ms: int) -> list[tuple[int, str]]:
-        """See ClosedCalls."""
+        """The calls on disk that were closed before a time, as (closed_at_ms, call_id), oldest first."""
         rows = self._rows("SELECT closed_at_ms, key FROM closed WHERE closed_at_ms < ? ORDER BY 1", before_ms)
         return [(closed_at_ms, key.decode()) for closed_at_ms, key in rows]
 
     def commit(self, ended: Ended) -> None:
         """Commit the partition's transaction."""
-        for call_id in (*ended.forgotten, *ended.changed) if self._db is not None else ():
+        if self._db is not None:
+            self._store(ended)
+        self._partition.commit()
+
+    def _store(self, ended: Ended) -> None:
+        """Write the calls that a transaction has closed to disk, and delete those that it has opened or forgotten."""
+        for call_id in (*ended.forgotten, *ended.changed):
             record = ended.changed.get(call_id)
             if record is None or record.closed_at_ms is None:
                 self._delete(call_id)
             else:
                 row = call_id.encode(), record.closed_at_ms, encode_record(record)
                 self._rows("INSERT OR REPLACE INTO closed VALUES (?, ?, ?)", *row)
-        self._partition.commit()
 
     def _delete(self, call_id: str) -> None:
         self._rows("DELETE FROM closed WHERE key = ?", call_id.encode())
@@ -124,7 +129,7 @@ class FoldedCalls(Mapping[str, CallRecord]):
         self._delete(call_id)
 
     def drop_ledger(self, key: str) -> None:
-        """See Partition."""
+        """Remove a ledger between two transactions, from memory and from disk."""
         self._partition.drop_ledger(key)
         self._delete(key)
 

@@ -401,8 +401,9 @@ class _Comparison:
             self._computed = _begun_after(begins_after)
             self._computed.parameters = self._change.of_parameters(self._computed.parameters)
             inputs.begin_at([position.next_offset for position in begins_after.inputs])
-        for transaction in () if first is None else chain((first,), transactions):
-            self._transaction(transaction)
+        if first is not None:
+            for transaction in chain((first,), transactions):
+                self._transaction(transaction)
         if self._unseen:
             raise UsageError(
                 f"no decision answers {', '.join(map(str, sorted(self._unseen)))}: there is no such record"
@@ -455,7 +456,7 @@ class _Comparison:
         answered = self._answer(decision)
         change = self._change
         at = decision.input
-        if not self._is_folded(decision, answered):
+        if not self._admit(decision, answered):
             self._unseen.discard(Position(at.topic, at.partition, at.offset))
             return
         assert answered is not None
@@ -474,7 +475,8 @@ class _Comparison:
         else:
             self._compare(decision, self._decide(answered, decision))
 
-    def _is_folded(self, decision: Decision, answered: InputRecord | None) -> bool:
+    def _admit(self, decision: Decision, answered: InputRecord | None) -> bool:
+        """Return whether this event is decided again. A call that cannot be decided again is noted as left out."""
         call_id = decision.call_id
         change = self._change
         if is_about_ledger(decision) or change.call_id not in (None, call_id):
@@ -493,7 +495,7 @@ class _Comparison:
         return False
 
     def _fold_logged(self, decision: Decision, answered: InputRecord) -> None:
-        """Fold the event without the change. The result must be that of the log."""
+        """Fold the event without the change. The result must equal the logged decision."""
         self._logged.seq = decision.seq - 1
         again = answered.fold_again(self._logged, decision)
         if again != decision:

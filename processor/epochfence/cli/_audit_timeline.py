@@ -56,8 +56,8 @@ def timeline(
     key_of(call_id)  # raises UsageError if the id is not UTF-8
     within = time_range(since, until)
     archive = _log_options.open_archive(bootstrap_servers, prefix, from_dir)
-    found = read_timeline(archive, call_id, within)
-    if found is None:
+    history = read_timeline(archive, call_id, within)
+    if history is None:
         if within != ALL_TIME:
             where = " in this range"
         else:
@@ -67,22 +67,22 @@ def timeline(
         raise EpochfenceError(
             f"there is no decision about call {call_id!r}{where}. `epochfence audit find` searches by a part of the id"
         )
-    found = found.shown(log_options(bootstrap_servers, prefix), bodies=not no_bodies)
+    history = history.shown(log_options(bootstrap_servers, prefix), bodies=not no_bodies)
     lines = Lines()
     if html_file is not None:
-        _write(html_file, page(found))
+        _write(html_file, page(history))
         notify(f"wrote {html_file}")
     elif as_json:
-        lines.json(json.dumps(found.to_json(), ensure_ascii=False).encode() + b"\n")
+        lines.json(json.dumps(history.to_json(), ensure_ascii=False).encode() + b"\n")
     elif as_mermaid:
-        lines.text(mermaid_diagram(found).rstrip("\n"))
+        lines.text(mermaid_diagram(history).rstrip("\n"))
     else:
-        for line in timeline_lines(found):
+        for line in timeline_lines(history):
             lines.text(line)
     lines.flush()
-    if found.broken is not None:
+    if history.broken is not None:
         raise EpochfenceError(
-            f"the log lacks decisions about call {call_id!r}: {found.broken}. `epochfence audit verify` shows more"
+            f"the log lacks decisions about call {call_id!r}: {history.broken}. `epochfence audit verify` shows more"
         )
 
 

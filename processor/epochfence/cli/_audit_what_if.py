@@ -90,26 +90,30 @@ def what_if_verb(
         key_of(call)  # raises UsageError if the id is not UTF-8
     symbols = (_symbol(Policy, "--policy", policy), _symbol(Orphans, "--orphans", orphans))
     archive = _log_options.open_archive(bootstrap_servers, prefix, from_dir)
-    found: WhatIf | LastWriterWins
+    result: WhatIf | LastWriterWins
     if last_writer:
-        found = last_writer_wins(archive, call_id=call)
+        result = last_writer_wins(archive, call_id=call)
     else:
         positions = tuple(parse_position(text, archive) for text in without or ())
         moved = None
         if move is not None:
             moved = parse_move(move, archive)
-        found = what_if(archive, Change(*symbols, max_epochs, retention_ms, positions, moved, call))
-    if call is not None and not found.decisions:
+        result = what_if(archive, Change(*symbols, max_epochs, retention_ms, positions, moved, call))
+    if call is not None and not result.decisions:
         raise EpochfenceError(f"there is no decision about call {call!r} that can be made again")
-    _show(found, as_json)
+    _show(result, as_json)
 
 
-def _show(found: WhatIf | LastWriterWins, as_json: bool) -> None:
+def _show(result: WhatIf | LastWriterWins, as_json: bool) -> None:
     lines = Lines()
     if as_json:
-        lines.json(json.dumps(found.to_json(), ensure_ascii=False).encode() + b"\n")
+        lines.json(json.dumps(result.to_json(), ensure_ascii=False).encode() + b"\n")
         return
-    for part in last_writer_parts(found) if isinstance(found, LastWriterWins) else what_if_parts(found):
+    if isinstance(result, LastWriterWins):
+        parts = last_writer_parts(result)
+    else:
+        parts = what_if_parts(result)
+    for part in parts:
         if isinstance(part, str):
             lines.text(part)
         else:
@@ -133,61 +137,62 @@ _SHOWN_CALLS = 20
 _ID_CELLS = 40
 
 
-def what_if_parts(found: WhatIf) -> Iterator[Table | str]:
+def what_if_parts(result: WhatIf) -> Iterator[Table | str]:
     """The totals, the differences of each call, and the limits of the comparison."""
-    yield from _wrapped(f"{found.prefix}*: what if {found.change.words()}?")
+    yield from _wrapped(f"{result.prefix}*: what if {result.change.words()}?")
     left_out = ""
-    if found.not_folded:
-        left_out = f"; {found.not_folded:,} calls could not be decided again"
+    if result.not_folded:
+        left_out = f"; {result.not_folded:,} calls could not be decided again"
+    other_ends = sum(call.ends_otherwise for call in result.differing)
     yield from _wrapped(
-        f"{found.differing_decisions:,} of {found.decisions:,} decisions differ, in {len(found.differing):,} of "
-        f"{found.calls:,} calls; {sum(call.ends_otherwise for call in found.differing):,} calls have another "
+        f"{result.differing_decisions:,} of {result.decisions:,} decisions differ, in {len(result.differing):,} of "
+        f"{result.calls:,} calls; {other_ends:,} calls have another "
         f"end{left_out}"
     )
-    yield from _in_part(found.lacks)
+    yield from _in_part(result.lacks)
     yield ""
-    yield _totals(found)
-    for call in found.differing[:_SHOWN_CALLS]:
+    yield _totals(result)
+    for call in result.differing[:_SHOWN_CALLS]:
         yield ""
         yield from _call(call)
-    yield from _more(len(found.differing))
+    yield from _more(len(result.differing))
     yield ""
     yield from _wrapped(LIMIT)
 
 
-def last_writer_parts(found: LastWriterWins) -> Iterator[Table | str]:
+def last_writer_parts(result: LastWriterWins) -> Iterator[Table | str]:
     """The ghost writes of each call."""
-    yield from _wrapped(f"{found.prefix}*: what if the last writer wins?")
+    yield from _wrapped(f"{result.prefix}*: what if the last writer wins?")
     yield from _wrapped(
-        f"{found.decisions:,} decisions of {found.calls:,} calls; ghost writes: {found.ghost_writes:,} (rejected here: "
-        f"{found.rejected:,}, accepted here in a live epoch: {found.accepted:,}); calls with another end "
-        f"than here: {sum(call.ends_otherwise for call in found.differing):,}"
+        f"{result.decisions:,} decisions of {result.calls:,} calls; ghost writes: {result.ghost_writes:,} "
+        f"(rejected here: {result.rejected:,}, accepted here in a live epoch: {result.accepted:,}); "
+        f"calls with another end than here: {sum(call.ends_otherwise for call in result.differing):,}"
     )
-    yield from _in_part(found.lacks)
-    for call in found.differing[:_SHOWN_CALLS]:
+    yield from _in_part(result.lacks)
+    for call in result.differing[:_SHOWN_CALLS]:
         yield ""
         yield from _last_writer_call(call)
-    yield from _more(len(found.differing))
+    yield from _more(len(result.differing))
     yield ""
     yield from _wrapped(LIMIT)
 
 
-def _totals(found: WhatIf) -> Table:
+def _totals(result: WhatIf) -> Table:
     table = Table(box=box.SIMPLE_HEAD, show_edge=False, pad_edge=False)
     table.add_column("")
     for name in ("LOGGED", "WHAT IF", "CHANGE"):
         table.add_column(name, justify="right")
-    for name in sorted({*found.logged, *found.computed}):
-        logged = found.logged[name]
-        computed = found.computed[name]
+    for name in sorted({*result.logged, *result.computed}):
+        logged = result.logged[name]
+        computed = result.computed[name]
         table.add_row(name, f"{logged:,}", f"{computed:,}", f"{computed - logged:+,}" if computed != logged else "")
     return table
 
 
 def _call(call: CallDifference) -> Iterator[str]:
     yield f"call {cropped(call.call_id, _ID_CELLS)}, partition {call.partition}, differs in {call.count:,}:"
-    for one in call.differing:
-        yield from _differing(one)
+    for differing in call.differing:
+        yield from _differing(differing)
     if call.count > len(call.differing):
         yield f"  and {call.count - len(call.differing):,} more"
     if call.ends_otherwise:
@@ -196,14 +201,14 @@ def _call(call: CallDifference) -> Iterator[str]:
         yield from _labelled("what if", _end(call.computed_end))
 
 
-def _differing(one: Differing) -> Iterator[str]:
-    said = " ".join(str(word) for word in (one.event, one.said) if word is not None)
+def _differing(differing: Differing) -> Iterator[str]:
+    said = " ".join(str(word) for word in (differing.event, differing.said) if word is not None)
     epoch = ""
-    if one.epoch is not None:
-        epoch = f" of epoch {one.epoch}"
-    yield f"  seq {one.seq}  {said}{epoch}  ({cropped(str(one.position), _ID_CELLS)})"
-    yield from _labelled("logged", _judgement(one.logged))
-    yield from _labelled("what if", "not decided" if one.computed is None else _judgement(one.computed))
+    if differing.epoch is not None:
+        epoch = f" of epoch {differing.epoch}"
+    yield f"  seq {differing.seq}  {said}{epoch}  ({cropped(str(differing.position), _ID_CELLS)})"
+    yield from _labelled("logged", _judgement(differing.logged))
+    yield from _labelled("what if", "not decided" if differing.computed is None else _judgement(differing.computed))
 
 
 def _judgement(judgement: Judgement) -> str:
@@ -230,9 +235,10 @@ def _end(end: LoggedEnd | None) -> str:
 
 def _last_writer_call(call: LastWriterCall) -> Iterator[str]:
     yield f"call {cropped(call.call_id, _ID_CELLS)}, partition {call.partition}, ghost writes: {call.count:,}"
-    for one in call.ghosts:
-        decided = verdict_and_reason(one.verdict, one.reason)
-        yield f"  seq {one.seq}  {cropped(str(one.position), _ID_CELLS)}  here {decided} at {moment(one.timestamp_ms)}"
+    for ghost in call.ghosts:
+        decided = verdict_and_reason(ghost.verdict, ghost.reason)
+        position = cropped(str(ghost.position), _ID_CELLS)
+        yield f"  seq {ghost.seq}  {position}  here {decided} at {moment(ghost.timestamp_ms)}"
     if call.count > len(call.ghosts):
         yield f"  and {call.count - len(call.ghosts):,} more"
     if call.ends_otherwise:

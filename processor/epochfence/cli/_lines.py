@@ -94,7 +94,10 @@ class Lines:
             sys.stdout.write(f"{text}\n")
             return
         line = Text(text) if isinstance(text, str) else text
-        for part in [line] if line.no_wrap else broken(line, self._console.width):
+        if line.no_wrap:
+            self._console.print(line)
+            return
+        for part in broken(line, self._console.width):
             self._console.print(part)
 
     def table(self, table: Table) -> None:

@@ -1,4 +1,4 @@
-"""The options that choose the data of an audit: an archive and a range of time."""
+"""The options that choose what a verb reads: a log or an export, and a range of time."""
 
 import logging
 import os
@@ -59,9 +59,12 @@ def _time_ms(option: str, text: str | None) -> int | None:
 
 def log_options(bootstrap_servers: str | None, prefix: str | None) -> str:
     """The options that let a printed command use the same log. --config and --log reach a verb as variables."""
+    log_file = None
+    if bootstrap_servers is None:
+        log_file = os.environ.get("EPOCHFENCE_LOG") or None
     options = {
         "--config": os.environ.get(CONFIG_VARIABLE) or None,
-        "--log": (os.environ.get("EPOCHFENCE_LOG") or None) if bootstrap_servers is None else None,
+        "--log": log_file,
         "--bootstrap-servers": bootstrap_servers,
         "--prefix": prefix,
     }
@@ -69,7 +72,7 @@ def log_options(bootstrap_servers: str | None, prefix: str | None) -> str:
 
 
 def log_options_for_any_folder(bootstrap_servers: str | None, prefix: str | None) -> str:
-    """The same for a person who types the command in another shell, such as the reader of an alarm."""
+    """The options that name the log in any shell and folder, for example for the reader of an alarm."""
     settings = load_settings(bootstrap_servers=bootstrap_servers, topic_prefix=prefix)
     config = at_home(Path(os.environ.get(CONFIG_VARIABLE) or "epochfence.toml"))
     address = find_log(settings)
@@ -78,7 +81,10 @@ def log_options_for_any_folder(bootstrap_servers: str | None, prefix: str | None
         return place
     is_overruled = bootstrap_servers or prefix or any(map(os.environ.get, _VARIABLES_OF_THE_PLACE))
     needs_place = is_overruled or is_file(address)  # a relative path in the config depends on the folder
-    return f"--config {shell_word(str(config.absolute()))}{f' {place}' if needs_place else ''}"
+    config_option = f"--config {shell_word(str(config.absolute()))}"
+    if needs_place:
+        return f"{config_option} {place}"
+    return config_option
 
 
 def require_tool(name: str, seen: Collection[str], bootstrap_servers: str | None, prefix: str | None) -> None:
@@ -117,7 +123,7 @@ def without_undo(records: Iterable[CallRecord], bootstrap_servers: str | None, p
 
 
 def without_undo_at(calls: list[tuple[str, str, int]], bootstrap_servers: str | None, prefix: str | None) -> set[str]:
-    """The same for calls without their records: (tool, call_id, a time in its life)."""
+    """The tools without an undo among these calls, each given as (tool, call_id, a time in its life)."""
     try:
         return tools_without_undo(open_cluster(bootstrap_servers, prefix), calls)
     except EpochfenceError:

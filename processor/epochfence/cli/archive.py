@@ -76,7 +76,9 @@ def archive(
         if not path.is_file():
             raise UsageError(f"there is no journal at {path}")
     with ExitStack() as stack:
-        journals = [stack.enter_context(FileJournal(path)) for path in (journal or () if apply else ())]
+        journals = []
+        if apply:
+            journals = [stack.enter_context(FileJournal(path)) for path in journal or ()]
         progress = stack.enter_context(progress_shown())
         if is_file(address):
             path = path_of(address)
@@ -93,8 +95,8 @@ def archive(
                 done = cluster.run(now_ms, progress, without_bodies=without_bodies)
             else:
                 done = cluster.plan(now_ms)
-        for each in journals:
-            each.erase_bodies(done.before_ms)
+        for opened in journals:
+            opened.erase_bodies(done.before_ms)
     lines = [*_summary(done, directory, is_applied=apply, without_bodies=without_bodies)]
     for line in (*lines, *_why_later_calls_stay(done, now_ms - older_than_ms, on_a_file=is_file(address))):
         typer.echo(printable(line))
@@ -104,7 +106,10 @@ def archive(
 
 def _summary(done: Archived, directory: Path, *, is_applied: bool, without_bodies: bool) -> Iterator[str]:
     what = f"{done.decisions:,} decisions and their events from before {when(max(0, done.before_ms))} in {directory}"
-    yield f"archived {what}" if is_applied else f"--apply would archive {what}. The log forgets their calls and keys"
+    if is_applied:
+        yield f"archived {what}"
+    else:
+        yield f"--apply would archive {what}. The log forgets their calls and keys"
     if without_bodies:
         if is_applied:
             erased = "erased"

@@ -86,7 +86,8 @@ def status(directory: Directory = None, as_json: Json = False) -> None:
 
 def _print(running: RunningBroker, as_json: bool) -> None:
     facts = {"bootstrap_servers": running.bootstrap_servers, "pid": running.pid, "directory": str(running.directory)}
-    facts |= {} if running.clients is None else {"clients": str(running.clients)}
+    if running.clients is not None:
+        facts["clients"] = str(running.clients)
     if as_json:
         typer.echo(json.dumps({"running": True, **facts}))
     else:

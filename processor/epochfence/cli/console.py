@@ -64,7 +64,8 @@ def console(
         stopping = StopFlag()  # the server passes a signal on after its end, and this keeps the exit code at 0
 
         def when_ready() -> None:
-            print(f"http://{f'[{host}]' if ':' in host else host}:{listener.getsockname()[1]}/", flush=True)
+            name = f"[{host}]" if ":" in host else host
+            print(f"http://{name}:{listener.getsockname()[1]}/", flush=True)
             live.begin_counting()
 
         served.serve(listener, stopping, when_ready)

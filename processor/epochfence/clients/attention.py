@@ -161,10 +161,12 @@ class Attention:
             self._queue(committed)
 
     def _note_alarm(self, call_id: str) -> None:
+        """Remember that a person may have got an alarm for this call, so that it gets an all-clear."""
         if self._gives_all_clear:
             self._alarmed.add(call_id)
 
     def _queue(self, committed: CommittedDecision) -> None:
+        """Keep a decision until the user's function has been told of its call. It replaces an older one of the call."""
         if self._function is not None:
             self._untold[committed.decision.call_id] = committed
             self._untried.add(committed.decision.call_id)
@@ -259,6 +261,7 @@ class Attention:
 
 
 def _gives_up(decision: Decision) -> bool:
+    """Whether this decision releases the first undo of its call."""
     dispatch = decision.dispatch
     return dispatch is not None and dispatch.action is Action.COMPENSATE and dispatch.attempt == 1
 

@@ -57,7 +57,7 @@ def as_bytes(body: Body) -> bytes:
 
 
 def as_payload(body: Body) -> bytes | None:
-    """Like `as_bytes`, but None stays None. No payload and an empty payload differ in the log."""
+    """The bytes of a payload, or None for None: no payload and an empty payload differ in the log."""
     if body is None:
         return None
     return as_bytes(body)
@@ -135,6 +135,7 @@ def _sets_in_order(value: Any, dumped: Any) -> Any:
 
 
 def _attribute(value: Any, name: str) -> Any:
+    """A model's field, or None if the dump has a name that the model lacks."""
     return getattr(value, name, None)
 
 

@@ -318,6 +318,7 @@ class Compensator(DispatchLoop):
         return self._handler(tool) is not None
 
     def _handler(self, tool: str) -> CompensationFunction | None:
+        """The function that undoes a tool, or None. A registered function comes before those of `handlers`."""
         if tool in self._registered:
             return self._registered[tool]
         if isinstance(self._handlers, Mapping):
@@ -383,6 +384,7 @@ class Compensator(DispatchLoop):
         await self._answer(opened, execution_id, outcome, payload, why)
 
     def _log_once_as_failing(self, run: CompensationRun, key: str, why: str) -> None:
+        """Log an error for an undo that keeps failing, once for each key."""
         if key in self._failing:
             return
         self._failing[key] = None
@@ -423,10 +425,12 @@ class Compensator(DispatchLoop):
             await self._send_without_payload(event)
 
     async def _send_without_payload(self, event: Compensation) -> None:
+        """Send the answer again under a new event_id, without its payload, which was too large."""
         self._unread.pop(event.event_id, None)
         await self._send(replace(event, event_id=new_id(), payload=None))
 
     def _take(self, batch: Batch) -> None:
+        """Take a batch of decisions. When all are read, begin to tell the calls that need a person."""
         super()._take(batch)
         if batch.caught_up:
             self._attention.tell()

@@ -337,6 +337,7 @@ class DispatchLoop(ABC):
             heapify(self._queue)
 
     def _enqueue(self, opened: OpenDispatch) -> None:
+        """Put a dispatch into the queue, behind the pause that `_wait_s` asks for."""
         self._turns += 1
         not_before_s = asyncio.get_running_loop().time() + self._wait_s(opened)
         heappush(self._queue, _Turn(not_before_s, self._turns, opened.call_id, opened.token))
@@ -375,11 +376,13 @@ class DispatchLoop(ABC):
         self._wake.set()
 
     def _wake_at(self, when_s: float) -> None:
+        """Set the one timer, which wakes the loop at this time of the loop's clock."""
         if self._timer is not None:
             self._timer.cancel()
         self._timer = asyncio.get_running_loop().call_at(when_s, self._wake.set)
 
     def _start(self, opened: OpenDispatch) -> None:
+        """Act on a dispatch in a task, which takes one of the `concurrency` slots."""
         task = self._spawned(self._act_on(opened))
         self._running[task] = opened.call_id
         task.add_done_callback(self._free_slot)

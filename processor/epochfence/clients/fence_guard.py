@@ -171,7 +171,7 @@ class FenceGuard:
             _watch(core.engine)
 
     async def check_async(self, connection: AsyncConnection | AsyncSession, call_id: str, token: FenceToken) -> None:
-        """`check`, for asyncio."""
+        """Store the token over a connection of asyncio. Raises FencedOffError if the table has a higher one."""
         await connection.run_sync(self.check, call_id, token)
 
     def highest(self, connection: Connection | Session, call_id: str) -> FenceToken | None:
@@ -196,12 +196,12 @@ class FenceGuard:
         return _core(connection).execute(statement).rowcount
 
     async def forget_async(self, connection: AsyncConnection | AsyncSession, older_than_ms: int) -> int:
-        """`forget`, for asyncio."""
+        """Delete old tokens over a connection of asyncio. Returns their number."""
         return await connection.run_sync(self.forget, older_than_ms)
 
 
 def _core(connection: Connection | Session) -> Connection:
-    """The Core connection of a Session or a Connection. Raises UsageError for those of asyncio."""
+    """The Core connection of a Session or a Connection. Raises UsageError if it is made for asyncio."""
     given: Any = connection
     if isinstance(given, AsyncConnection | AsyncSession):
         raise UsageError("this is a connection of asyncio: await check_async, or connection.run_sync(guard.highest, …)")

@@ -142,6 +142,7 @@ class ToolGateway(DispatchLoop):
                 self._answer_unknown(start)
 
     def _answer_unknown(self, start: Start) -> None:
+        """Answer UNKNOWN, in a task, for a start whose tool may have run before a crash."""
         log.warning("a tool was started and never answered, so its outcome is unknown", call_id=start.call_id)
         self._start_task(self._answer(start, Outcome.UNKNOWN, None, _NEVER_ANSWERED))
 
@@ -244,6 +245,7 @@ class ToolGateway(DispatchLoop):
     # ---- an answer ------------------------------------------------------------------------------------------------
 
     def _record_answers(self, answers: Sequence[tuple[Start, RecordedAnswer]]) -> list[None]:
+        """Write a group of answers to the journal. `Grouped` expects one value for each."""
         self._starts.answer(answers)
         return [None] * len(answers)
 
@@ -308,4 +310,5 @@ class ToolGateway(DispatchLoop):
 
 
 async def _no_such_tool(run: ToolRun) -> None:
+    """Stands in for a tool that this gateway lacks, if `unknown_tools` is "fail"."""
     raise NoEffect(f"no such tool: {run.tool}")

@@ -85,8 +85,9 @@ class OpenDispatches:
 
     def drop_before(self, offsets: Mapping[int, int]) -> None:
         """End the dispatches before these offsets. The decisions that have ended them were archived unread."""
-        for opened in [one for one in self if one.offset < offsets.get(one.partition, 0)]:
-            self._drop(opened)
+        for opened in list(self):
+            if opened.offset < offsets.get(opened.partition, 0):
+                self._drop(opened)
 
     def leave(self, call_id: str, token: FenceToken) -> None:
         """End a dispatch that gets no answer."""

@@ -293,14 +293,17 @@ def _waits_since_ms(record: CallRecord) -> int:
 
 
 def _may_have_reported_effect(decision: Decision) -> bool:
+    """Whether the call has ended without a success. A late success may then have been reported since."""
     return decision.status is Status.COMMITTED and decision.committed_outcome is not Outcome.SUCCESS
 
 
 def _is_closed(decision: Decision) -> bool:
+    """Whether this decision has accepted an answer, and nothing is left for a person."""
     return decision.verdict in (Verdict.COMMIT, Verdict.SETTLE) and not waits_for_a_person(decision)
 
 
 def _nothing_to_resolve(decision: Decision) -> NothingToResolveError:
+    """The error for a call that needs no person. It says how the call has ended, as far as one decision shows."""
     if decision.status is not Status.COMMITTED:
         outcome = _OPEN.get(decision.status, "failed")
     elif decision.committed_by is CommittedBy.COMPENSATION:

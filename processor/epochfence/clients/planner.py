@@ -237,7 +237,7 @@ class Planner:
 
     @_in_connection_loop
     async def wait(self, permit: Permit) -> CallOutcome:
-        """Wait for the call's end, whoever runs it. At the permit's deadline, ask for the fence."""
+        """Wait for the call's end, wherever its tool runs. At the permit's deadline, ask for the fence."""
         with self._history(permit.call_id) as history:
             answer = await history.ask(self._question(permit.call_id), self._answer_timeout_ms)
             if not isinstance(answer, Permit):

@@ -233,6 +233,7 @@ class _Savepoints:
         context.handle_dbapi_exception = partial(self._failed, context)
 
     def _failed(self, context: Any, error: Exception) -> None:
+        """Note the error of the latest statement, so that `undo_failed` rolls that statement back."""
         # An earlier statement may also fail, while its rows are fetched. Undoing it would undo the later statements
         # too, so the transaction stays aborted.
         if context is self._latest:

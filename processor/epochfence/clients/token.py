@@ -173,6 +173,7 @@ def _required_header(headers: Mapping[str, str], name: str) -> str:
 
 
 def _checked(call_id: str, token: FenceToken, idempotency_key: str) -> Carried:
+    """The three values together. Raises TokenMalformedError if one is out of range or too long."""
     token.text()
     _check_text("call_id", call_id, MAX_CALL_ID_BYTES)
     _check_text("idempotency key", idempotency_key, MAX_KEY_BYTES)
@@ -180,6 +181,7 @@ def _checked(call_id: str, token: FenceToken, idempotency_key: str) -> Carried:
 
 
 def _check_text(what: str, text: str, max_bytes: int) -> None:
+    """Raise TokenMalformedError unless the text has 1 to `max_bytes` bytes of UTF-8."""
     try:
         size = len(text.encode())
     except UnicodeEncodeError:
@@ -212,4 +214,5 @@ def _unstructured(name: str, value: str) -> str:
 
 
 def _excerpt(text: str) -> str:
+    """The beginning of a sender's text in ASCII, for a message."""
     return ascii(text if len(text) <= 40 else f"{text[:40]}…")

@@ -1,4 +1,4 @@
-"""Who may read the console's pages. They show arguments and answers.
+"""Decides which requests may read the console's pages, which show arguments and answers.
 
 With a token, each request must have it. Without one, the console listens only on this machine. A web page in the user's
 browser can still send requests there:
@@ -55,6 +55,7 @@ class AccessRules:
 
 
 def _name_in(host: str) -> str:
+    """The name in a Host header, without its port. Empty if the header is not valid."""
     try:
         if "@" in host:
             return ""
@@ -64,6 +65,7 @@ def _name_in(host: str) -> str:
 
 
 def _token_in(headers: Mapping[str, str]) -> bytes:
+    """The token in the Authorization header: the password of Basic, or the text after any other scheme."""
     scheme, _, given = headers.get("authorization", "").partition(" ")
     try:
         if scheme.lower() == "basic":

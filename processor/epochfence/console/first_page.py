@@ -88,6 +88,7 @@ class LogFollower:
         return FirstPage(self._waiting, self._counts, f"The log cannot be read: {errors[0]}" if errors else "")
 
     def _run_until_closed(self, work: Callable[[], None]) -> None:
+        """Run `work` again after each error. The page shows the error until `work` has read the log again."""
         while not self._over.is_set():
             try:
                 work()
@@ -99,6 +100,7 @@ class LogFollower:
                 self._over.wait(5 * _LOOK_EVERY_S)
 
     def _follow_waiting(self) -> None:
+        """Read the calls that need a person once a second, until the follower is closed."""
         waiting = CallsNeedingAPerson(self._open_archive())
         while True:
             waiting.refresh()
@@ -110,6 +112,7 @@ class LogFollower:
                 return
 
     def _follow_counts(self) -> None:
+        """Count the calls of the window by outcome, and count again when new decisions come or old ones drop out."""
         archive = self._open_archive()
         since_ms = max(0, wall_clock_ms() - self.window_ms)
         topic = archive.facts.decisions_topic

@@ -41,9 +41,12 @@ class Pages:
     def first(self, query: Query) -> str:
         """What needs a person, then the counts."""
         view = self._live.view()
-        self._with_commands(view.waiting[:_FIRST_PAGE_STORIES])
+        self._set_log_options(view.waiting[:_FIRST_PAGE_STORIES])
         tools = Counter[str | None](story.tool for story in view.waiting if not story.is_only_flagged)
         without_undo = {story.tool for story in view.waiting if not story.has_undo}
+        charts = []
+        if view.counts is not None:
+            charts = list(outcome_charts(view.counts.over_time, view.counts.width_ms))
         return make_page(
             "console",
             served=True,
@@ -53,7 +56,7 @@ class Pages:
             steps=advice(tools, without_undo, self._log_options),
             window_ms=self._live.window_ms,
             since_ms=_whole_minute(wall_clock_ms() - self._live.window_ms),
-            charts=[] if view.counts is None else list(outcome_charts(view.counts.over_time, view.counts.width_ms)),
+            charts=charts,
         )
 
     def waiting(self, query: Query) -> str:
@@ -73,11 +76,13 @@ class Pages:
         if not text and wanted == Wanted() and not since:
             raise UsageError("give a text, or choose calls by tool, outcome or time")
         found = find(archive, text, wanted, within, anywhere=bool(query.get("anywhere")))
-        is_cut = found.calls > len(found.stories)
+        notes = []
+        if found.calls > len(found.stories):
+            notes.append(f"These are the newest {len(found.stories):,} of {found.calls:,} calls.")
         return self._list(
             f"Calls with {text}" if text else "Calls",
             found.stories,
-            [f"These are the newest {len(found.stories):,} of {found.calls:,} calls."] if is_cut else [],
+            notes,
             asked=query,
             is_search=True,
             within_words=found.within_words,
@@ -104,22 +109,26 @@ class Pages:
         return self._page(text[:1].upper() + text[1:], [], [], asked=query, is_search=is_search)
 
     def _list(self, heading: str, stories: Sequence[Story], notes: Sequence[str] = (), **values: Any) -> str:
+        """A page with these stories and their count by state. A long list is cut."""
         notes = [*notes, f"{counted(Counter(story.state for story in stories))}."]
         if len(stories) > _MOST_STORIES:
             notes.append(f"The page shows the first {_MOST_STORIES}. `epochfence audit` prints all.")
-        return self._page(heading, self._with_commands(stories[:_MOST_STORIES]), notes, **values)
+        shown = stories[:_MOST_STORIES]
+        self._set_log_options(shown)
+        return self._page(heading, shown, notes, **values)
 
     def _page(self, heading: str, stories: Sequence[Story], notes: Sequence[str], **values: Any) -> str:
         values = {"is_search": False, "is_conversation": False, "within_words": 0} | values
         return make_page("calls", served=True, heading=heading, stories=stories, notes=notes, **values)
 
-    def _with_commands(self, stories: Sequence[Story]) -> Sequence[Story]:
+    def _set_log_options(self, stories: Sequence[Story]) -> None:
+        """Let the commands of these stories name the console's log."""
         for story in stories:
             story.log_options = self._log_options
-        return stories
 
 
 def _groups(waiting: Sequence[Story]) -> list[Group]:
+    """The calls that need a person, by tool and reason. The largest group comes first."""
     examples: dict[tuple[str, str], list[str]] = {}
     for story in waiting:
         examples.setdefault((story.tool, reason_of(story)), []).append(story.call_id)
@@ -128,7 +137,7 @@ def _groups(waiting: Sequence[Story]) -> list[Group]:
 
 
 def _whole_minute(time_ms: int) -> int:
-    """So that the page stays the same while nothing happens. Times before 2001 are written as 0."""
+    """A time without its seconds, so that the page stays the same while nothing happens. Before 2001 it is 0."""
     if time_ms >= 10**12:
         return time_ms - time_ms % 60_000
     return 0

@@ -48,11 +48,11 @@ class Console:
     async def _answer(self, request: Request) -> Response:
         refusal = self._access.refusal(request.headers)
         if refusal is not None:
-            if refusal[0] is HTTPStatus.UNAUTHORIZED:
-                asks = _ASKS_FOR_TOKEN
-            else:
-                asks = {}
-            return PlainTextResponse(f"{refusal[1]}\n", refusal[0], _HEADERS | asks)
+            status, why = refusal
+            headers = _HEADERS
+            if status is HTTPStatus.UNAUTHORIZED:
+                headers = _HEADERS | _ASKS_FOR_TOKEN
+            return PlainTextResponse(f"{why}\n", status, headers)
         path = f"/{request.path_params['path']}"
         query = dict(request.query_params)
         try:
@@ -62,6 +62,7 @@ class Console:
             return HTMLResponse(page, _status_of(error), _HEADERS)
 
     async def _page(self, path: str, query: Query) -> str:
+        """The HTML of a page. A page that reads the log is made in a reading thread."""
         if path in self._of_memory:
             return self._of_memory[path](query)
         if path not in self._of_log:
@@ -75,6 +76,7 @@ class Console:
             self._readings -= 1
 
     def _read(self, path: str, query: Query) -> str:
+        """Make a page from the log, with the archive of the current thread."""
         if not hasattr(self._of_thread, "archive"):
             self._of_thread.archive = self._open_archive()
         return self._of_log[path](self._of_thread.archive, query)
@@ -82,7 +84,7 @@ class Console:
     def serve(self, listener: socket.socket, stopping: Callable[[], bool], when_ready: Callable[[], None]) -> None:
         """Answer until Ctrl-C or SIGTERM. Requests are not logged, because a search may name a customer."""
 
-        class Server(uvicorn.Server):
+        class ReadyServer(uvicorn.Server):
             async def main_loop(self) -> None:
                 when_ready()
                 if not stopping():  # a signal may come before the server has set its own handlers
@@ -91,7 +93,7 @@ class Console:
         config = uvicorn.Config(self.app, lifespan="off", ws="none", log_level="warning", access_log=False)
         config.timeout_graceful_shutdown = 2
         try:
-            Server(config).run([listener])
+            ReadyServer(config).run([listener])
         finally:
             self._readers.shutdown(wait=False, cancel_futures=True)
 

@@ -16,7 +16,7 @@ NAME_ONE = "set EPOCHFENCE_BOOTSTRAP_SERVERS, or bootstrap_servers in epochfence
 
 
 def find_cluster(settings: Settings) -> str:
-    """The bootstrap servers in `settings`, otherwise those of the running local broker.
+    """The bootstrap servers in `settings`, otherwise the address of the running local broker.
 
     Without either it raises a ClusterError that says what to do. Raises UsageError if the local broker needs a user and
     the settings have none.

@@ -99,10 +99,10 @@ class SearchableHistory(Protocol):
     """
 
     def with_keys(self, topic: str, start: int, end: int, keys: Collection[bytes]) -> Iterator[LogRecord]:
-        """Like `History.read`, for the records with one of these keys."""
+        """The records from offset `start` to before `end` that have one of these keys."""
 
     def containing(self, topic: str, start: int, end: int, parts: Collection[bytes]) -> Iterator[LogRecord]:
-        """Like `History.read`, for the records whose value contains one of these parts."""
+        """The records from offset `start` to before `end` whose value contains one of these parts."""
 
     def unfinished(self) -> Iterator[LogRecord]:
         """The records of `epoch-table`, apart from those of closed calls without a late effect."""

@@ -137,6 +137,7 @@ class Alarms:
         return {alarm for queue in self._queues for alarm in queue.uncleared.values()}
 
     def _look_again_at(self, call_id: str) -> None:
+        """A call or its undo has a new decision, so its alarms may have ended."""
         self._seen_open -= {alarm for alarm in self._seen_open if call_id in (alarm.call_id, undo_id(alarm.call_id))}
 
     def _find_ended(self, waiting: Mapping[_Alarm, Story]) -> None:
@@ -160,11 +161,13 @@ class Alarms:
                 self._ended[alarm] = story
 
     def _drop(self, alarm: _Alarm) -> None:
+        """Forget an alarm whose call is no longer in the log, and say so."""
         self._notify(f"call {alarm.call_id!r} gets no all-clear: its decisions are not in the log any more")
         for queue in self._queues:
             queue.uncleared.pop(alarm.call, None)
 
     def _give(self, queue: _Queue, due: Mapping[_Alarm, Story], stopping: Callable[[], bool]) -> None:
+        """Give the due messages to one receiver. After a failure, its pause until the next turn doubles."""
         queue.failed = {alarm: at_s for alarm, at_s in queue.failed.items() if alarm in due}
         in_a_row = 0
         taken = 0
@@ -208,6 +211,7 @@ def _as_json(memory: _Memory) -> dict[str, list[str]]:
 
 
 def _read(path: Path) -> _Memory:
+    """The content of the state file. A missing file is empty. Raises UsageError for any other content."""
     if path.exists() and not path.is_file():
         raise UsageError(f"{path} is no plain file: name another one with --state")
     try:

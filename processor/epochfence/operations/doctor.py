@@ -36,7 +36,12 @@ from epochfence.operations.doctor_cluster_health import (
 )
 from epochfence.operations.doctor_cluster_needs import examine_needs
 from epochfence.operations.doctor_findings import Diagnosis, DiagnosisKind, Examination, Severity
-from epochfence.operations.doctor_open_transactions import examine_held_back, examine_transactions, open_transactions
+from epochfence.operations.doctor_open_transactions import (
+    OpenTransaction,
+    examine_held_back,
+    examine_transactions,
+    open_transactions,
+)
 from epochfence.operations.doctor_waiting_calls import examine_waiting_calls
 from epochfence.operations.processors_group import (
     InputPlace,
@@ -85,13 +90,14 @@ def examine(settings: Settings, bootstrap: str, *, whole_file: bool = False) -> 
             sentence = "its brokers show no obstacle for a processor. The other checks need the topics"
             examination.add([Diagnosis(Severity.NOTE, DiagnosisKind.NOT_EXAMINED, "cluster", sentence)])
         return examination
-    _examine_in_time(admin, settings, bootstrap, count, examination)
+    _examine_twice(admin, settings, bootstrap, count, examination)
     return examination
 
 
-def _examine_in_time(
+def _examine_twice(
     admin: AdminClient, settings: Settings, bootstrap: str, partition_count: int, examination: Examination
 ) -> None:
+    """Look at offsets and transactions twice, and examine the processors' group, the lag and the waiting calls."""
     group = f"{settings.topic_prefix}processor"
     prefix = settings.topic_prefix
     inputs = input_places(partition_count, prefix)
@@ -101,10 +107,9 @@ def _examine_in_time(
     open_before, why_not = open_transactions(settings, bootstrap, places)
     time.sleep(apart_s)  # to see whether anything moves meanwhile
     after = offsets_of(admin, group, inputs)
+    open_after: list[OpenTransaction] = []
     if why_not is None:
         open_after, why_not = open_transactions(settings, bootstrap, places)
-    else:
-        open_after = []
     described = describe_group(admin, group)
     examination.facts["group"] = {
         "name": group,
@@ -115,7 +120,7 @@ def _examine_in_time(
         },
     }
     examination.facts["lag"] = [_lag_json(place, offsets) for place, offsets in sorted(after.items())]
-    examination.facts["transactions"] = [one._asdict() for one in open_after]
+    examination.facts["transactions"] = [transaction._asdict() for transaction in open_after]
     examination.add(examine_members(group, described, inputs))
     examination.add(examine_deleted(after))
     if described.members:
@@ -139,6 +144,8 @@ def _lag_json(place: InputPlace, offsets: Offsets) -> dict[str, Any]:
 
 
 def _record_finder(admin: AdminClient, settings: Settings, bootstrap: str) -> Any:
+    """A function that says whether a range of offsets has a committed record."""
+
     def has_record(topic: str, number: int, start: int, end: int) -> bool:
         history = KafkaHistory(number, admin, reader_config(settings, bootstrap))
         return next(iter(history.read(topic, start, end)), None) is not None
@@ -187,7 +194,9 @@ def _not_ready(settings: Settings, slots: set[str]) -> Iterator[Diagnosis]:
         if port == 0:
             return  # each worker has chosen a free port, which is not known here
         about = f"slot {settings.slot}-{worker} at {host}:{port}"
-        sentence, throttled = _ready_says(f"http://{f'[{host}]' if ':' in host else host}:{port}/ready")
+        if ":" in host:
+            host = f"[{host}]"  # IPv6
+        sentence, throttled = _ready_says(f"http://{host}:{port}/ready")
         if sentence is not None:
             yield Diagnosis(Severity.CRITICAL, DiagnosisKind.NOT_READY, about, sentence)
         for client in throttled:
@@ -241,6 +250,7 @@ def _examine_file(settings: Settings, path: Path, examination: Examination, whol
 
 
 def _place(path: Path, free_bytes: int) -> Iterator[Diagnosis]:
+    """Check the file's place: its kind of file system, and the room on its disk."""
     try:
         refuse_unfit(path)
     except UsageError as error:

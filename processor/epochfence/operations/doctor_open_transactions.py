@@ -139,7 +139,7 @@ class TransactionWitness:
     def open_on(self, places: Iterable[TopicPartition]) -> list[OpenTransaction]:
         """The transactions that are now open on these partitions.
 
-        Raises AccessError if even those of the processors are hidden.
+        Raises AccessError if even the transactions of the processors are hidden.
         """
         asked = [self._kafka.TopicPartition(place.topic, place.partition) for place in places]
         try:
@@ -217,6 +217,10 @@ class TransactionWitness:
 def _open(
     place: Any, producer: Any, named: dict[int, str], described: dict[str, Any], sees_all: bool
 ) -> OpenTransaction:
+    """An open transaction, from what a partition says about its producer and a coordinator about its id.
+
+    `named`: producer id -> transactional id. `sees_all`: the cluster hides no transactional id from this client.
+    """
     transactional_id = named.get(producer.producer_id)
     transaction = None
     if transactional_id is not None:
@@ -266,66 +270,75 @@ def examine_transactions(
     before: list[OpenTransaction], after: list[OpenTransaction], offsets: dict[InputPlace, Offsets]
 ) -> Iterator[Diagnosis]:
     """Find transactions that were open at both looks for a long time, or that hang."""
-    seen = {(one.topic, one.partition, one.producer_id, one.start_offset) for one in before if one.hanging}
+    seen = {
+        (transaction.topic, transaction.partition, transaction.producer_id, transaction.start_offset)
+        for transaction in before
+        if transaction.hanging
+    }
     now_ms = wall_clock_ms()
-    for one in after:
-        age_s = (now_ms - one.since_ms) / 1000
-        identity = (one.topic, one.partition, one.producer_id, one.start_offset)
-        about = f"{one.topic}[{one.partition}]"
-        description = _description(one, age_s, offsets.get((one.topic, one.partition)))
-        if one.hanging and identity in seen:
+    for transaction in after:
+        age_s = (now_ms - transaction.since_ms) / 1000
+        identity = (transaction.topic, transaction.partition, transaction.producer_id, transaction.start_offset)
+        about = f"{transaction.topic}[{transaction.partition}]"
+        description = _description(transaction, age_s, offsets.get((transaction.topic, transaction.partition)))
+        if transaction.hanging and identity in seen:
             yield Diagnosis(
-                Severity.CRITICAL, DiagnosisKind.HANGING_TRANSACTION, about, f"{description}; {_way_out(one, age_s)}"
+                Severity.CRITICAL,
+                DiagnosisKind.HANGING_TRANSACTION,
+                about,
+                f"{description}; {_way_out(transaction, age_s)}",
             )
-        elif one.timeout_ms is None and not one.hanging and age_s > _LONG_OPEN_S:
+        elif transaction.timeout_ms is None and not transaction.hanging and age_s > _LONG_OPEN_S:
             sentence = f"{description}; to see its owner, use a user with DESCRIBE on all transactional ids"
             yield Diagnosis(Severity.WARNING, DiagnosisKind.OPEN_TRANSACTION, about, sentence)
-        elif not one.hanging and age_s > _LONG_OPEN_S:
-            timeout_s = (one.timeout_ms or 0) / 1000
-            late = age_s > timeout_s + _PAST_TIMEOUT_S
-            sentence = (
-                f"{description}; its timeout of {timeout_s:.0f} s {'should have ended' if late else 'will end'} it: "
-            )
-            sentence += "check the broker that coordinates it" if late else "check whether its process is alive"
-            severity = Severity.CRITICAL if late else Severity.WARNING
+        elif not transaction.hanging and age_s > _LONG_OPEN_S:
+            timeout_s = (transaction.timeout_ms or 0) / 1000
+            if age_s > timeout_s + _PAST_TIMEOUT_S:
+                severity = Severity.CRITICAL
+                advice = "should have ended it: check the broker that coordinates it"
+            else:
+                severity = Severity.WARNING
+                advice = "will end it: check whether its process is alive"
+            sentence = f"{description}; its timeout of {timeout_s:.0f} s {advice}"
             yield Diagnosis(severity, DiagnosisKind.OPEN_TRANSACTION, about, sentence)
 
 
-def _way_out(one: OpenTransaction, age_s: float) -> str:
+def _way_out(opened: OpenTransaction, age_s: float) -> str:
     """The advice for a transaction that hangs. An abort discards its records, which may be committed."""
-    if one.transactional_id is None and age_s <= _LONGEST_S:
+    if opened.transactional_id is None and age_s <= _LONGEST_S:
         return (
             "no coordinator knows it now. Do not abort it yet, because it may still commit. Run `epochfence doctor` "
             f"again when it is {_LONGEST_S / 60:.0f} minutes old"
         )
-    where = f"--topic {one.topic} --partition {one.partition} --start-offset {one.start_offset}"
+    where = f"--topic {opened.topic} --partition {opened.partition} --start-offset {opened.start_offset}"
     abort = f"`kafka-transactions.sh abort {where}`"
-    if one.state in _ABORTED:
+    if opened.state in _ABORTED:
         return f"its coordinator has aborted it, but the partition does not know that. End it with {abort}"
-    if one.transactional_id is None:
+    if opened.transactional_id is None:
         return (
             "no coordinator will end it, and none remembers its result. If its producer was told of a commit, save "
             f"its records first with a read_uncommitted consumer. {abort} discards them and frees the partition"
         )
     return (
-        f"its coordinator has ended it ({one.state or 'with an unknown result'}), but the partition does not know how. "
-        "Do not abort it, because committed records could be lost. On the local broker, `epochfence broker stop` and "
-        "`epochfence broker start` end it correctly. On other clusters, the topic __transaction_state has its result"
+        f"its coordinator has ended it ({opened.state or 'with an unknown result'}), but the partition does not "
+        "know how. Do not abort it, because committed records could be lost. On the local broker, "
+        "`epochfence broker stop` and `epochfence broker start` end it correctly. On other clusters, the topic "
+        "__transaction_state has its result"
     )
 
 
-def _description(one: OpenTransaction, age_s: float, offsets: Offsets | None) -> str:
-    since = datetime.fromtimestamp(one.since_ms / 1000, UTC).isoformat(timespec="seconds")
-    if one.transactional_id is None:
+def _description(opened: OpenTransaction, age_s: float, offsets: Offsets | None) -> str:
+    since = datetime.fromtimestamp(opened.since_ms / 1000, UTC).isoformat(timespec="seconds")
+    if opened.transactional_id is None:
         name = "an unknown transactional id"
     else:
-        name = f"transactional id {one.transactional_id}"
+        name = f"transactional id {opened.transactional_id}"
     ends = ""
     if offsets is not None:
         ends = f", last stable offset {offsets.stable}, high watermark {offsets.high_watermark}"
     return (
-        f"producer {one.producer_id} ({name}) has had a transaction open since {since} ({age_s:.0f} s) from offset "
-        f"{one.start_offset}{ends}, and the records behind it wait"
+        f"producer {opened.producer_id} ({name}) has had a transaction open since {since} ({age_s:.0f} s) "
+        f"from offset {opened.start_offset}{ends}, and the records behind it wait"
     )
 
 

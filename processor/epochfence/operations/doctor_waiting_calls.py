@@ -122,8 +122,11 @@ def _standing(settings: Settings, bootstrap: str, calls: list[_Call], topic: str
         topic,
         alarm(tools, flagged, _without_undo(settings, bootstrap, calls), options_of(settings, bootstrap)),
     )
-    for one in () if report is None else report.not_final:
-        yield Diagnosis(Severity.WARNING, DiagnosisKind.NOT_FINAL, f"tool {one.tool}", was_not_final(*one))
+    if report is None:
+        return
+    for calls_of_tool in report.not_final:
+        sentence = was_not_final(*calls_of_tool)
+        yield Diagnosis(Severity.WARNING, DiagnosisKind.NOT_FINAL, f"tool {calls_of_tool.tool}", sentence)
 
 
 def _without_undo(settings: Settings, bootstrap: str, calls: Iterable[_Call]) -> set[str]:

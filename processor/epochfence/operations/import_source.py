@@ -53,7 +53,7 @@ class ImportSource:
         )
         if proof.contradiction is not None:
             raise LogError(f"{directory} is damaged: {proof.contradiction}. Nothing was written")
-        self._refuse_a_part(directory, [one for one in proof.unverified if NOT_RECOMPUTED not in one])
+        self._refuse_a_part(directory, [part for part in proof.unverified if NOT_RECOMPUTED not in part])
         self.calls = proof.counts["calls"]
         self.retention_ms = 0
         """The longest retention that the old log had at its end."""
@@ -85,8 +85,8 @@ class ImportSource:
                 at_ms = max(at_ms, record.timestamp_ms)
         start = history.bounds(self._archive.prefix + "timeouts").high_watermark
         return [
-            LogRecord(offset, at_ms + 1, one.call_id.encode(), encode_event(_timeout(one, at_ms + 1)))
-            for offset, one in enumerate(running.values(), start)
+            LogRecord(offset, at_ms + 1, running_call.call_id.encode(), encode_event(_timeout(running_call, at_ms + 1)))
+            for offset, running_call in enumerate(running.values(), start)
         ]
 
     def _sealed(self, number: int) -> Iterator[LogRecord]:
@@ -121,6 +121,7 @@ class ImportSource:
         return {key: value for key, value in found.items() if key is not None and value is not None}
 
     def _decision(self, value: bytes, facts: TopicFacts) -> bytes:
+        """The bytes of a decision, with the topic ids of the new log in its checkpoint."""
         checkpoint = self.decoder.glance(value).checkpoint
         if checkpoint is None:
             return value
@@ -136,6 +137,7 @@ class ImportSource:
 
 
 def _moved(checkpoint: Checkpoint, facts: TopicFacts) -> Checkpoint:
+    """The checkpoint with the topic ids of the new log."""
     old_id = checkpoint.topic_ids(facts.decisions_topic)[facts.decisions_topic]
     inputs = zip(checkpoint.inputs, facts.input_topic_ids, strict=True)
     return replace(

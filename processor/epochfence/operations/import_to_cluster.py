@@ -63,6 +63,7 @@ class ClusterImport:
             raise UsageError("a processor runs on these topics: stop it and all clients. Nothing was written")
 
     def _was_begun(self) -> bool:
+        """Whether an earlier import was killed: it has left the timestamp type CreateTime on a topic."""
         asked = [ConfigResource(ResourceType.TOPIC, self._prefix + topic) for topic in _TIMED]
         for topic, future in self._admin.describe_configs(asked, request_timeout=ANSWER_TIMEOUT_S).items():
             needs = f"DESCRIBE_CONFIGS on the topic {topic.name}"
@@ -124,7 +125,7 @@ class ClusterImport:
         wait_for_every_broker(self._admin, list(brokers), {name: {_TYPE: value} for name in names})
 
     def _write(self, producer: Producer, topic: str, number: int, records: Iterable[LogRecord]) -> None:
-        """Write records, and check that those of `_TIMED` get their offsets and times."""
+        """Write records, and check that the events and decisions get their old offsets and times."""
         name = self._prefix + topic
         failures = list[Exception]()
 

@@ -184,10 +184,11 @@ class RepairPlanner:
                 sink.table(plan.number, key, None)
             sink.table(plan.number, CHECKPOINT_KEY, None)
             yield before
-        for transaction in table_transactions(rewrite) if rewrite is not None else ():
-            for key, value in transaction:
-                sink.table(plan.number, key, value)
-            yield before
+        if rewrite is not None:
+            for transaction in table_transactions(rewrite):
+                for key, value in transaction:
+                    sink.table(plan.number, key, value)
+                yield before
         if not plan.gaps:
             return
         # Keep the current parameters, because only the offsets change.
@@ -335,11 +336,13 @@ class Repairer:
         sink = ProducerSink(transactions, self._facts)
         try:
             for plan in plans:
+                if not plan.needed:
+                    continue
                 last = ""
                 if plan.recovered is not None:
                     last = str(plan.recovered.state.head)
                 steps = self._planner.transactions(plan, self._history(plan.number), wall_clock_ms(), sink)
-                for next_offsets in steps if plan.needed else ():
+                for next_offsets in steps:
                     pairs = zip(self._facts.input_topics, next_offsets, strict=True)
                     offsets = [TopicPartition(topic, plan.number, offset, last) for topic, offset in pairs]
                     transactions.commit(offsets, membership)

@@ -21,7 +21,10 @@ _NO_GROUP = (0,) * len(INPUT_TOPICS)
 
 
 class FileRepairer:
-    """See Repairer. Raises UsageError if there is no log at `path`, LogError if it cannot be opened."""
+    """Plans and makes the repair of a log in a file.
+
+    Raises UsageError if there is no log at `path`, and LogError if it cannot be opened.
+    """
 
     def __init__(self, settings: Settings, path: Path) -> None:
         self._path = path
@@ -35,7 +38,7 @@ class FileRepairer:
         self._planner = RepairPlanner(self._facts, configured, event_decoders(lookup), self._decoder)
 
     def plans(self, partition: int | None = None) -> list[Plan]:
-        """See Repairer."""
+        """What a repair would do to one partition, or to each. This writes nothing."""
         with LogFile(self._path, prefix=self._prefix) as log:
             return self._plans(log, partition)
 
@@ -44,7 +47,10 @@ class FileRepairer:
         return [self._planner.plan(number, FileHistory(number, log), _NO_GROUP) for number in numbers]
 
     def repair(self, partition: int | None, notify: Callable[[str], None]) -> list[Plan]:
-        """See Repairer."""
+        """Repair one partition or all, and return the plans that were made.
+
+        Raises UsageError if a processor runs, and LogError if a partition cannot be repaired. Nothing is written then.
+        """
         lock = ProcessorLock.take(self._path)
         if lock is None:
             process = processor_at(self._path)
@@ -72,7 +78,7 @@ class FileRepairer:
 
 
 class _Sink:
-    """See Sink. It collects the writes of a step."""
+    """Collects the decisions and table records of one step of a repair, until `write` stores them."""
 
     def __init__(self, log: LogFile, decoder: OutputDecoder) -> None:
         self._log = log
@@ -81,11 +87,11 @@ class _Sink:
         self._table: dict[bytes, bytes | None] = {}
 
     def decision(self, partition: int, key: bytes, value: bytes) -> None:
-        """See Sink."""
+        """Add a record of `decisions`."""
         self._decisions.append((key, value))
 
     def table(self, partition: int, key: bytes, value: bytes | None) -> None:
-        """See Sink."""
+        """Set a record of the table. None deletes it."""
         self._table.pop(key, None)
         self._table[key] = value
 

@@ -22,7 +22,7 @@ _NAMES_A_THING = re.compile(r"(.*_)?(id|order|invoice|booking|ticket|issue|path)
 """The names of arguments that say which thing a call is about."""
 _NAME_CHARACTERS = 200
 _SUBJECT_CHARACTERS = 60
-_OWN_PARTS = re.compile(r"\b(?=\w*[0-9])\w{4,}(?:-\w+)*")
+_LONG_NUMBERS = re.compile(r"\b(?=\w*[0-9])\w{4,}(?:-\w+)*")
 _CALL_IN_BRACKETS = re.compile(r" \(\S*/\S*\)(?= was not undone)")
 _LATE = {Outcome.SUCCESS: "succeeded", Outcome.FAILURE: "failed without an effect"}
 _OF_OUTER = {
@@ -74,7 +74,7 @@ def is_named(tool: str, name: str) -> bool:
 
 
 def headline_of(story: CallView) -> str:
-    """The state, and who has brought it about if that may be a fence or a person."""
+    """The state in a few words. For a kept or finished call, it also names the fence or the person."""
     if story.kept_by is not None:
         return _KEPT[story.kept_by]
     if story.state is State.DONE and story.is_finished:
@@ -120,12 +120,13 @@ def reason_of(story: CallView) -> str:
     if story.state is State.FAILED and not story.is_answered:
         return "cancelled before it began"
     if story.state is State.FAILED:
-        return _OWN_PARTS.sub("#", story.tool_error or "no effect")
+        return _LONG_NUMBERS.sub("#", story.tool_error or "no effect")
     words = filter(None, (_why_given_up(story), _trouble_with_undo(story)))
-    return _OWN_PARTS.sub("#", "; ".join(words))
+    return _LONG_NUMBERS.sub("#", "; ".join(words))
 
 
 def _how_finished(story: CallView) -> str:
+    """How a fence got the answer of a call in doubt, for a group of calls. Empty if the call was never in doubt."""
     if story.finished_by is None:
         return ""
     if story.state is State.DONE:
@@ -136,6 +137,7 @@ def _how_finished(story: CallView) -> str:
 
 
 def _why_given_up(story: CallView) -> str:
+    """Why the call was given up, in a few words for a group of calls."""
     if story.given_up_by == "request" or is_undo(story.call_id) or block_of(story.call_id, story.tool) == ROLLBACK:
         return _GIVEN_UP["request"]
     if story.given_up_by == "error":
@@ -148,6 +150,7 @@ def _why_given_up(story: CallView) -> str:
 
 
 def _trouble_with_undo(story: CallView) -> str:
+    """What is wrong with the undo, in a few words for a group of calls. Empty if nothing is."""
     if not story.has_undo and story.state is not State.UNDONE:
         return "the tool has no undo"
     if story.refusal and story.state.is_open:
@@ -181,14 +184,19 @@ def labels_of(story: CallView) -> str:
 
 
 def _name(story: CallView) -> str:
+    """The subject of the first sentence: the name of the tool."""
     return printable(function_name(story.tool)[:_NAME_CHARACTERS]) or "The call"
 
 
 def _events(story: CallView) -> str:
-    return " ".join(filter(None, (_of_tool(story), _of_undo(story), _of_effect(story), _of_others(story))))
+    """The four parts of the story, beginning with the verb of its first sentence."""
+    return " ".join(
+        filter(None, (_about_tool(story), _about_undo(story), _about_effect(story), _about_other_calls(story)))
+    )
 
 
-def _ended(text: str, detail: str | None = None) -> str:
+def _with_full_stop(text: str, detail: str | None = None) -> str:
+    """A text and its optional detail, with one mark at the end."""
     whole = f"{text}: {detail}" if detail else text
     if whole.endswith((".", "!", "?", "…")):
         return whole
@@ -196,12 +204,14 @@ def _ended(text: str, detail: str | None = None) -> str:
 
 
 def _after(story: CallView, at_ms: int | None) -> str:
+    """The time from the opening of the call to `at_ms`, such as ` after 1.5 s`. Empty if a time is not known."""
     if at_ms is None or story.opened_at_ms is None:
         return ""
     return f" after {duration(at_ms - story.opened_at_ms)}"
 
 
-def _of_tool(story: CallView) -> str:
+def _about_tool(story: CallView) -> str:
+    """The first sentence without its subject: what the tool did."""
     if story.given_up_by == "request" or is_undo(story.call_id):
         return "succeeded, and its undo was asked for later."
     if block_of(story.call_id, story.tool) == ROLLBACK:
@@ -215,21 +225,23 @@ def _of_tool(story: CallView) -> str:
     if story.state is State.FAILED:
         if not story.is_answered:
             return "was cancelled before it began."
-        return _ended("failed without an effect", story.tool_error)
+        return _with_full_stop("failed without an effect", story.tool_error)
     if story.given_up_by == "error" and story.tool_outcome is not Outcome.SUCCESS:
-        return _ended(f"ended with an error{_after(story, story.given_up_at_ms)}", story.tool_error)
+        return _with_full_stop(f"ended with an error{_after(story, story.given_up_at_ms)}", story.tool_error)
     if story.did_not_start:
         return f"{_given_up(story)} and did not start."
-    return _ended(_given_up(story) + _late_answer(story), story.tool_error)
+    return _with_full_stop(_given_up(story) + _late_answer(story), story.tool_error)
 
 
 def _in_doubt(story: CallView) -> str:
+    """How a call that the fence has kept came into doubt."""
     if story.given_up_by == "error":
         return f"ended with an error{_after(story, story.given_up_at_ms)}"
     return _given_up(story)
 
 
 def _given_up(story: CallView) -> str:
+    """How and when the call was given up, as the verb of a sentence."""
     after = _after(story, story.given_up_at_ms)
     if story.given_up_by == "timeout":
         return f"timed out{after}"
@@ -241,6 +253,7 @@ def _given_up(story: CallView) -> str:
 
 
 def _late_answer(story: CallView) -> str:
+    """What the tool did after its call was given up, as the end of a sentence."""
     if story.answered_at_ms is None:
         if story.opened_at_ms is None or not story.has_tool:
             return ""
@@ -251,35 +264,39 @@ def _late_answer(story: CallView) -> str:
     return f" and {_LATE.get(story.tool_outcome or Outcome.UNKNOWN, 'ended with an error')} {later}later"
 
 
-def _of_undo(story: CallView) -> str:
+def _about_undo(story: CallView) -> str:
+    """A sentence about an undo that fails, is missing or came too early. Empty if there is nothing to say."""
     if story.kept_by is Closer.FENCE or story.is_under_way:
         return ""
     if not story.has_undo:
-        is_in_question = story.state in (State.NEEDS_A_PERSON, State.KEPT) or story.resolved_by is not None
-        if not is_in_question:
-            return ""
-        return "The tool has no undo."
+        if story.state in (State.NEEDS_A_PERSON, State.KEPT) or story.resolved_by is not None:
+            return "The tool has no undo."
+        return ""
     if story.is_reported and story.given_up_by is not None:
-        return f"The {'success' if story.tool_outcome is Outcome.SUCCESS else 'error'} came after the undo."
+        if story.tool_outcome is Outcome.SUCCESS:
+            return "The success came after the undo."
+        return "The error came after the undo."
     if not story.undo_failures:
-        is_silent = story.state is State.NEEDS_A_PERSON and story.given_up_by is not None
-        if not is_silent:
-            return ""
-        return "No undo has succeeded since."
+        if story.state is State.NEEDS_A_PERSON and story.given_up_by is not None:
+            return "No undo has succeeded since."
+        return ""
     if story.refusal is not None:
-        return _ended("The undo was refused", story.refusal)
+        return _with_full_stop("The undo was refused", story.refusal)
     if story.undo_failures == 1:
         times = "once"
     else:
         times = f"{story.undo_failures:,} times"
-    return _ended(f"The undo {'has failed' if story.state.is_open else 'failed'} {times}", story.undo_error)
+    if story.state.is_open:
+        return _with_full_stop(f"The undo has failed {times}", story.undo_error)
+    return _with_full_stop(f"The undo failed {times}", story.undo_error)
 
 
-def _of_effect(story: CallView) -> str:
-    return _of_fence(story) or _of_person(story) or _of_world(story)
+def _about_effect(story: CallView) -> str:
+    """A sentence about the effect. A fence or a person knows more than the answers do, so they come first."""
+    return _kept_or_finished_by_fence(story) or _closed_by_person(story) or _effect_by_the_answers(story)
 
 
-def _of_fence(story: CallView) -> str:
+def _kept_or_finished_by_fence(story: CallView) -> str:
     """What a fence that finishes the call has done."""
     if story.is_under_way:
         return "The fence waits for its outcome."
@@ -290,21 +307,21 @@ def _of_fence(story: CallView) -> str:
     return f"The fence kept it{_after(story, story.changed_at_ms)}, with {_FINISHED[story.finished_by]}."
 
 
-def _of_person(story: CallView) -> str:
+def _closed_by_person(story: CallView) -> str:
     """What a person has recorded."""
     person = printable(story.resolved_by or "A person")
     if person.startswith("operator "):
         person = f"O{person[1:]}"
     if story.state is State.KEPT:
-        return _ended(f"{person} decided that the effect stays", story.note)
+        return _with_full_stop(f"{person} decided that the effect stays", story.note)
     if story.state is not State.UNDONE or story.resolved_by is None:
         return ""
     if story.tool_outcome is Outcome.SUCCESS or not story.has_tool:
-        return _ended(f"{person} recorded that the effect is gone", story.note)
-    return _ended(f"{person} recorded that no effect stands", story.note)
+        return _with_full_stop(f"{person} recorded that the effect is gone", story.note)
+    return _with_full_stop(f"{person} recorded that no effect stands", story.note)
 
 
-def _of_world(story: CallView) -> str:
+def _effect_by_the_answers(story: CallView) -> str:
     """What the answers of the tool and of the undo say about the effect."""
     if story.state is not State.DONE and block_of(story.call_id, story.tool) is not None:
         return _OF_BLOCK.get(story.state, "")
@@ -333,11 +350,14 @@ def _of_world(story: CallView) -> str:
 
 
 def _silence(story: CallView) -> str:
-    has_raised = story.tool_outcome is Outcome.UNKNOWN
-    return f"the tool never {'said whether it had an effect' if has_raised else 'answered'}"
+    """Why the log does not know whether the tool had an effect."""
+    if story.tool_outcome is Outcome.UNKNOWN:
+        return "the tool never said whether it had an effect"
+    return "the tool never answered"
 
 
-def _of_others(story: CallView) -> str:
+def _about_other_calls(story: CallView) -> str:
+    """A sentence about the outer call, or about earlier calls that wait for this one. Mostly empty."""
     if story.is_success and story.outer_state is not None:
         return _OF_OUTER[story.outer_state]
     is_stuck = story.state.is_open and story.undo_failures and story.refusal is None and story.has_undo

@@ -37,7 +37,7 @@ _client_threads = Threads("epochfence-client")
 
 
 async def in_thread(work: Callable[Parameters, Value], *args: Parameters.args, **named: Parameters.kwargs) -> Value:
-    """Like `asyncio.to_thread`, in a thread of the clients. Raises ClusterError if the system gives none."""
+    """Run a function in a thread of the clients. Raises ClusterError if the system gives none."""
     call = partial(copy_context().run, work, *args, **named)
     with starting_a_thread():
         running = asyncio.get_running_loop().run_in_executor(_client_threads.pool, call)

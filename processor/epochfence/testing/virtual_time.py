@@ -21,7 +21,7 @@ class NothingWillComeError(RuntimeError):
 
 
 class VirtualTimeLoop(asyncio.SelectorEventLoop):
-    """See the module. `time()` begins at 0, in seconds."""
+    """An event loop whose clock jumps to the next timer when every task waits. `time()` begins at 0, in seconds."""
 
     def __init__(self) -> None:
         self._virtual_s = 0.0
@@ -46,14 +46,14 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
     def run_in_executor(  # type: ignore[override]
         self, executor: Executor | None, func: Any, *args: Any
     ) -> "asyncio.Future[Any]":
-        """See asyncio. The clock stands still until the work has ended."""
+        """Run a function in a thread. The clock stands still until the work has ended."""
         self._in_threads += 1
         future = super().run_in_executor(executor, func, *args)
         future.add_done_callback(self._thread_ended)
         return future
 
     async def shutdown_default_executor(self, *args: Any) -> None:
-        """See asyncio. It waits for a thread of its own."""
+        """End the default executor. This waits for a thread of its own."""
         self._in_threads += 1
         try:
             await super().shutdown_default_executor(*args)

@@ -267,7 +267,10 @@ class _File:
             )
 
     def _wait_until_saved(self) -> None:
-        """Another process may have the newest records in deleted files. Without them a tool could run twice."""
+        """Wait while another process still uses deleted files of this journal.
+
+        These files may have the newest records, and without them a tool could run twice.
+        """
         path = Path(self._path)
         deadline = time.monotonic() + BUSY_TIMEOUT_S
         if self._path == ":memory:" or not path.exists() or _is_over_a_network(path):
@@ -332,6 +335,7 @@ class _File:
         self._create_or_check_tables()
 
     def _use_write_ahead_log(self) -> None:
+        """Switch the file to a write-ahead log. While another process does the same, wait for it."""
         # If several processes open a new file, one of them sets the mode. SQLite does not let the others wait.
         deadline = time.monotonic() + BUSY_TIMEOUT_S
         while True:
@@ -345,6 +349,7 @@ class _File:
                 return
 
     def _create_or_check_tables(self) -> None:
+        """Create the tables of a new journal. Raises UsageError for a journal of another format."""
         with self.transaction() as execute:
             if not self._refuse_other_database(execute):
                 for statement in TABLES:
@@ -440,13 +445,19 @@ def _absolute(path: str) -> str:
 
 
 def _create_for_owner(path: str) -> None:
-    """A journal holds keys and answers. SQLite gives the files beside it the same rights."""
+    """Create the file, if it is missing, so that only its owner can read its keys and answers.
+
+    SQLite gives the files beside it the same rights.
+    """
     with suppress(OSError):  # it exists, or SQLite reports the cause
         os.close(os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600))
 
 
 def _keep_from_others(path: str) -> None:
-    """Earlier versions made journals with the usual rights. A group that may write shares the journal, and stays."""
+    """Take away the rights of users who can only read the journal, which earlier versions gave them.
+
+    Users who may write share the journal on purpose, so they keep their rights.
+    """
     for file in (Path(path + ending) for ending in ("", "-wal", "-shm")):
         with suppress(OSError):  # it is missing, or another user's
             mode = stat.S_IMODE(file.stat().st_mode)

@@ -62,7 +62,8 @@ class Decisions:
         async def main():
             async with connect() as connection, Planner(connection, "agent") as planner:
                 await planner.run(lambda run: "seat 12", tool="reserve")
-                verdicts = [found.decision.verdict async for found in Decisions(connection).read(follow=False)]
+                decisions = Decisions(connection).read(follow=False)
+                verdicts = [committed.decision.verdict async for committed in decisions]
             assert verdicts == ["OPEN", "COMMIT"]
 
         asyncio.run(main())
@@ -75,7 +76,7 @@ class Decisions:
     async def read(
         self, start: Mapping[int, int] | None = None, *, follow: bool = True
     ) -> AsyncIterator[CommittedDecision]:
-        """Yield the decisions from the offsets in `start` on. Those of a partition are in the order of `seq`.
+        """Yield the decisions from the offsets in `start` on. Each partition keeps the order of `seq`.
 
         The default for a partition is its beginning. With `follow` this does not end, otherwise it ends with the
         decisions that are committed when it begins. Raises ClusterError if the cluster refuses, and LogError if
@@ -152,6 +153,7 @@ class Decisions:
 
 @asynccontextmanager
 async def _reading(connection: Connection, start: Mapping[int, int]) -> AsyncIterator[AsyncIterator[Batch]]:
+    """The batches of a connection from `start` on. Its reading is closed at the end of the block."""
     batches = connection.read(start)
     try:
         yield batches

@@ -71,13 +71,13 @@ class SharedReading(CommittedReading):
             begin = self._positions_of(numbers)
             self._sealed = SealedRecords(self._topic, self._decoder, begin)
             self._paused = set()
-            consumer.assign([self._a_little_earlier(consumer, n, begin.get(n, 0)) for n in numbers])
+            consumer.assign([self._start_before(consumer, n, begin.get(n, 0)) for n in numbers])
         except Exception as error:  # noqa: BLE001 - librdkafka calls this, and cannot pass an exception on
             self._failure = error
             with suppress(KafkaException):
                 consumer.assign([])  # otherwise librdkafka reads from the group's offsets, which are not used
 
-    def _a_little_earlier(self, consumer: LastingConsumer, number: int, offset: int) -> TopicPartition:
+    def _start_before(self, consumer: LastingConsumer, number: int, offset: int) -> TopicPartition:
         """Where to begin a partition, so that the reader sees the checkpoint before `offset`."""
         if offset <= 0:
             return TopicPartition(self._topic, number, OFFSET_BEGINNING)
@@ -101,6 +101,7 @@ class SharedReading(CommittedReading):
         consumer.unassign()
 
     def _fetch(self) -> Fetched:
+        """The next records that a checkpoint has sealed. Raises the error of a rebalance, if there was one."""
         fetched = super()._fetch()
         if self._failure is not None:
             raise self._failure

@@ -1,4 +1,4 @@
-"""Reads committed decisions.
+"""Lists committed decisions for `epochfence decisions`, without an event loop.
 
 A client may act only on a committed decision that it has read. So the topic `decisions` is the outbox: only a
 committed decision releases a send.
@@ -68,7 +68,7 @@ def list_decisions(
 ) -> Iterator[CommittedDecision]:
     """Yield every decision up to the present end, or with `follow` until `stop` returns true.
 
-    Those of a partition are in the order of `seq`. The partitions are merged by the broker's timestamps.
+    Each partition keeps the order of `seq`. The partitions are merged by the broker's timestamps.
 
     - `call_id`: only decisions about this call, from the partition of its key. An event in a wrong partition was
       decided there, as MISROUTED.

@@ -183,6 +183,7 @@ class ViewPositions:
             raise
 
     def _handle(self, connection: Connection, fresh: Sequence[CommittedDecision]) -> None:
+        """Call the handler for each wanted decision, with savepoints if an earlier batch has needed them."""
         for committed in fresh:
             if self._wanted.fits(committed.decision):
                 with statements_apart(connection) if self._savepoints else nullcontext():
@@ -223,12 +224,14 @@ class ViewPositions:
         return _Position(row.next_offset, row.seq)
 
     def _key(self, number: int) -> Mapping[str, object]:
+        """The primary key of a partition's position."""
         return {"view_name": self.name, "topic": self._topic, "partition_number": number}
 
     def _where(self, number: int) -> list[ColumnElement[bool]]:
         return [self._table.c[name] == value for name, value in self._key(number).items()]
 
     def _require_gapless(self, number: int, fresh: Sequence[CommittedDecision]) -> None:
+        """Raise LogError unless these decisions continue the view's position without a missing seq."""
         at = self._at[number]
         for expected, committed in enumerate(fresh, at.seq + 1):
             if committed.decision.seq != expected:

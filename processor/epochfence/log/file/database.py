@@ -424,11 +424,11 @@ class LogFile:
     def of_keys(
         self, topic: str, number: int, start: int, end: int, keys: Collection[bytes], *, whole: bool = True
     ) -> Iterator[Row]:
-        """Like `rows`, only those with one of these keys."""
+        """The rows from offset `start` to before `end` that have one of these keys."""
         return self._named(self._records.rows(topic, number, start, end, keys=keys, whole=whole))
 
     def containing(self, topic: str, number: int, start: int, end: int, parts: Collection[bytes]) -> Iterator[Row]:
-        """Like `rows`, with `whole`, only those with one of these parts in their value."""
+        """The whole rows from offset `start` to before `end` that have one of these parts in their value."""
         return self._named(self._records.rows(topic, number, start, end, parts=parts, whole=True))
 
     def _named(self, rows: Iterator[Row]) -> Iterator[Row]:
@@ -441,7 +441,7 @@ class LogFile:
         return (self._whole(number, row) for row in self._stream_rows(statement, start, most))
 
     def unfinished_rows(self, number: int) -> Iterator[Row]:
-        """Like `table_rows`, without the closed calls that have no late effect. Two indexes find them."""
+        """The rows of the table, without the closed calls that have no late effect. Two indexes find them."""
         rows = f'SELECT * FROM "epoch-table-{number}"'
         found = self._stream_rows(f"{rows} WHERE closed_at_ms IS NULL UNION ALL {rows} WHERE is_late")
         return (self._whole(number, row) for row in found)

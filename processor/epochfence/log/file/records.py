@@ -271,7 +271,7 @@ class Records:
         return rows
 
     def _lender(self, number: int) -> Callable[[Loan], bytes]:
-        """Like `event_of`, for the many loans of one round."""
+        """A function that gives the event of a loan. It is made for the many loans of one round."""
         values: dict[int, dict[int, bytes]] = {}
 
         def event_of(loan: Loan) -> bytes:

@@ -107,7 +107,7 @@ class CommittedReader:
         return records
 
     def fetch(self, most: int = _BATCH, patience_s: float = _PATIENCE_S) -> Fetched:
-        """Like `take`, with how far each partition was read."""
+        """The next records, and how far each partition was read."""
         records = [committed_record(message) for message in self.take(most, patience_s)]
         next_offsets = {record.partition: record.offset + 1 for record in records}
         at_end = {number for number, end in self.ends.items() if next_offsets.get(number, 0) <= end}

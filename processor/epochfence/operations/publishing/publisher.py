@@ -109,11 +109,14 @@ class _EventHistory:
         self._history = history
 
     def bounds(self, topic: str) -> Bounds:
-        """See History."""
+        """The first offset of a topic, and the offset after its last record."""
         return self._history.bounds(topic)
 
     def read(self, topic: str, start: int, end: int) -> Iterator[LogRecord]:
-        """See History. A missing right makes the publisher wait, because its records would lack the labels."""
+        """The records from offset `start` to before `end`.
+
+        A missing right makes the publisher wait, because its records would lack the labels.
+        """
         try:
             yield from self._history.read(topic, start, end)
         except AccessError as error:
@@ -134,7 +137,7 @@ class _Events:
         self.lookup = TopicSchemaLookup(settings, bootstrap, admin)
 
     def partition(self, number: int) -> History:
-        """See Archive."""
+        """The committed records of one partition."""
         return _EventHistory(KafkaHistory(number, self._admin, self._config, self._stop, readers=self._readers))
 
     def close(self) -> None:
