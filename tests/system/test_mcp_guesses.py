@@ -232,6 +232,14 @@ def test_an_answer_that_names_old_things_proves_nothing_and_they_stay(tmp_path: 
     assert not store.check()[call[0]].has_undo
 
 
+def test_a_probe_does_not_remove_an_old_thing_whose_id_is_a_number(tmp_path: Path) -> None:
+    store = Store(tmp_path, "contacts", "known-contacts", "numbers")
+    store.file.write_text(json.dumps({"7": "Ada"}))
+    with pytest.raises(EpochfenceError, match="It was not sent"):
+        store.probe("create_contact", text="Ada")
+    assert store.state["7"] == "Ada"
+
+
 def test_a_write_back_that_would_lose_an_expiry_does_not_become_active(tmp_path: Path) -> None:
     proven = Store(tmp_path, "expiry").probe("put", key="new", value="v")
     assert (proven.undo, proven.undo_new) == (None, "delete")

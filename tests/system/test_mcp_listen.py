@@ -202,3 +202,25 @@ def test_half_a_character_passes_and_a_crossed_answer_is_given_again(tmp_path: P
         assert first["structuredContent"]["order"] == "half \ud83c"
         client.post({"jsonrpc": "2.0", "method": "notifications/cancelled", "params": {"requestId": 2}})
         assert (book(3)["structuredContent"], fence.held()) == (first["structuredContent"], ["1"])
+
+
+def test_a_retry_after_a_dropped_connection_makes_no_second_effect(tmp_path: Path, monkeypatch) -> None:
+    with (
+        Fence(tmp_path, 'other_tools = "finish"\n', **log_in_file(tmp_path)) as fence,
+        in_this_process(fence, monkeypatch) as url,
+    ):
+        for seat, is_new_session in (("1", False), ("2", True)):
+            client = HttpClient(url, has_session=True)
+            params = {"name": "book", "arguments": {"seat": seat, "take_when": seat}}
+            call = {"jsonrpc": "2.0", "id": 1, "method": "tools/call", "params": params}
+            with httpx.stream("POST", url, json=call, headers=client.headers, timeout=60):
+                until(lambda seat=seat: f"begin {seat}" in fence.done(), "the call")
+            client.words("free_seat", seat="0")  # the proxy has seen the drop by now
+            fence.let(seat)
+            until(lambda seat=seat: f"book {seat}" in fence.done(), "the seat to be taken")
+            if is_new_session:
+                with httpx.stream("GET", url, headers=client.headers, timeout=60):
+                    pass
+                client = HttpClient(url, has_session=True)
+            assert "The tool has run once" in words(messages_in(client.post(call))[-1]["result"])
+        assert fence.held() == ["1", "2"]

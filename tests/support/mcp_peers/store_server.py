@@ -8,6 +8,7 @@
 - `no-delete`: nothing removes a key. `no-rows`: nothing reads the rows.
 - `tags`: it has tags, and `add_tags` answers with the new ones. With `all-tags`, it answers with all.
 - `contacts`: it has contacts. With `known-contacts`, `create_contact` answers with a contact that exists.
+  With `numbers`, the ids are numbers, and `create_contact` counts its calls in the store.
 - `expiry`: it has a tool `expire`.
 """
 
@@ -101,11 +102,14 @@ def create_contact(store: Store, text: str, mode: str = "new") -> dict:
     known = [key for key in store if store[key] == text and "known-contacts" in HABITS]
     key = known[0] if known else f"contact-{len(store)}"
     store[key] = text
+    if "numbers" in HABITS:
+        store["calls"] = "x" + store.get("calls", "")
+        return {"id": int(key)}
     return {"id": key}
 
 
 def delete_contact(store: Store, id: str) -> str:
-    return delete(store, id)
+    return delete(store, str(id))
 
 
 def list_contacts(store: Store) -> str:

@@ -8,6 +8,7 @@ import pytest
 
 from epochfence.mcp_proxy.fence.cancellations import CancellationStep, CancelledCall, is_timeout, next_step
 from epochfence.mcp_proxy.transport.messages import to_line
+from epochfence.mcp_proxy.transport.presence import presence_notice, stream_notice
 from epochfence.mcp_proxy.transport.session import Account
 from epochfence.protocol.conventions.closings import KEPT_EXECUTION_ID
 from epochfence.protocol.vocabulary import Status
@@ -185,6 +186,83 @@ async def test_another_live_client_is_not_told_and_its_equal_call_runs(world):
 
 
 @scene
+async def test_a_client_that_was_there_before_does_not_take_the_note_of_a_dead_one(world):
+    async with world.held() as fence:
+        dying, bystander = world.client(fence), world.client(fence)
+        await dying.begin("add", **SLOW)
+        await asyncio.sleep(1)
+        dying.die()
+        await asyncio.sleep(10)
+        assert await bystander.read("entries") == ["a"]
+        assert ((await world.client(fence).read("add", **SLOW))[0], world.journal) == ("entry 1", ["a"])
+
+
+@pytest.mark.parametrize(("waits_s", "journal"), [(0, ["a", "a"]), (3, ["a"])])
+@scene
+async def test_a_client_that_ends_its_input_has_given_up_unless_it_is_a_pipeline(world, waits_s, journal):
+    async with world.held() as fence:
+        client = world.client(fence)
+        number = await client.begin("add", **SLOW)
+        await asyncio.sleep(waits_s)
+        await client.session.finish(20)
+        assert await client.texts(number) == ["entry 1"]
+        client.die()
+        await world.client(fence).read("add", **SLOW)
+        assert world.journal == journal
+
+
+@pytest.mark.parametrize("is_new_session", [False, True])
+@pytest.mark.parametrize(("breaks_s", "again_s"), [(0, 0), (0.1, 0.1), (0.1, 10), (6, 0)])
+@scene
+async def test_a_call_whose_stream_broke_is_repeated_without_a_second_effect(world, breaks_s, again_s, is_new_session):
+    async with world.held() as fence:
+        client = world.client(fence)
+        number = await client.begin("add", **SLOW)
+        await asyncio.sleep(breaks_s)
+        await client.session.from_client(to_line(stream_notice(number, is_open=False)))
+        await asyncio.sleep(again_s)
+        if is_new_session:
+            await client.session.from_client(to_line(presence_notice(is_away=True)))
+            client = world.client(fence)
+        assert ((await client.read("add", **SLOW))[0], await client.read("entries")) == ("entry 1", ["a"])
+
+
+@pytest.mark.parametrize("resumes_s", [1, 10])
+@scene
+async def test_a_client_that_resumes_a_stream_is_told_by_that(world, resumes_s):
+    async with world.held() as fence:
+        client = world.client(fence)
+        number = await client.begin("add", **SLOW)
+        await client.session.from_client(to_line(stream_notice(number, is_open=False)))
+        await asyncio.sleep(resumes_s)
+        await client.session.from_client(to_line(stream_notice(number, is_open=True)))
+        assert (await client.texts(number), await client.read("add", **SLOW)) == (["entry 1"], ["entry 2"])
+
+
+@scene
+async def test_a_note_leaves_the_data_of_an_answer_without_text_readable(world):
+    """Some clients show `structuredContent` only if there is no text."""
+
+    async def get(server, params):
+        return {"result": {"content": [], "structuredContent": {"value": "é"}}}
+
+    async with world.held() as fence:
+        client = ImpatientClient(fence, StoreServer({}, get=get))
+        await client.give_up("put", TIMEOUT, key="k", **SLOW)
+        await asyncio.sleep(10)
+        data, note = await client.read("get", key="k")
+        assert (data, "has succeeded" in note) == ('{"value": "é"}', True)
+
+
+@pytest.mark.parametrize("tool", ["mark_read", "get_and_increment", "find_or_register"])
+@scene
+async def test_a_name_that_only_begins_like_a_reading_is_finished(world, tool):
+    async with world.held() as fence:
+        await world.client(fence).read(tool, value="a")
+        assert [record.tool for record in world.cluster.records()] == [f"store/{tool}"]
+
+
+@scene
 async def test_a_cancellation_that_crosses_the_answer_leaves_the_call_untold(world):
     async with world.held() as fence:
         client = world.client(fence)
@@ -272,9 +350,35 @@ async def test_a_timeout_that_a_bridge_passes_on_is_not_recorded_as_a_failure(wo
         return text("Error calling tool put: MCP error -32001: Request timed out", isError=True)
 
     async with world.held() as fence:
-        (said,) = await ImpatientClient(fence, StoreServer({}, put=put)).read("put", key="k")
+        said, note = await ImpatientClient(fence, StoreServer({}, put=put)).read("put", key="k")
         await asyncio.sleep(10)
-        assert ("It is not known" in said, "-32001" in said, world.open_calls) == (True, True, [Status.ESCALATED])
+        assert (said[:13], "has not said whether" in note) == ("Error calling", True)
+        assert world.open_calls == [Status.ESCALATED]
+
+
+@scene
+async def test_an_error_that_leaves_a_doubt_reaches_the_client_and_its_retry_is_warned(world):
+    error = {"code": -32603, "message": "fetch failed"}
+
+    async def put(server, params):
+        return {"error": error}
+
+    async with world.held() as fence:
+        client = ImpatientClient(fence, StoreServer({}, put=put))
+        assert (await client.ask("tools/call", name="put", arguments={}))["error"] == error
+        assert "was not run again" in await client.call("put")
+        assert (await client.ask("tools/call", name="put", arguments={}))["error"] == error
+
+
+@scene
+async def test_an_error_with_half_a_character_needs_no_person(world):
+    async def put(server, params):
+        return text("too long: \ud83c", isError=True)
+
+    async with world.held() as fence:
+        assert await ImpatientClient(fence, StoreServer({}, put=put)).read("put") == ["too long: \ud83c"]
+        await asyncio.sleep(10)
+        assert world.open_calls == []
 
 
 @scene
@@ -310,6 +414,16 @@ async def test_a_resource_is_free_when_the_server_has_answered_or_stays_silent(w
         await client.read("add", file="f", value="b")
         assert (world.journal[-1], now_s() - began_s) == ("b", pytest.approx(waits_s, abs=0.7))
         world.server.end()
+
+
+@scene
+async def test_an_equal_call_repeats_a_call_that_still_waits_for_its_resource(world):
+    async with world.held(ON_A_FILE) as fence:
+        client = world.client(fence)
+        for value in ("a", "b", "b"):
+            number = await client.begin("add", file="f", value=value, after_s=10)
+            await asyncio.sleep(3)
+        assert ((await client.texts(number))[0], world.journal) == ("entry 2", ["a", "b"])
 
 
 @scene

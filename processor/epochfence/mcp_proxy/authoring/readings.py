@@ -105,9 +105,33 @@ def single_values(whole: Any) -> list[Any]:
     return [part for part in parts_of(whole) if not isinstance(part, dict | list)]
 
 
+def names_an_old_thing(value: Any, given: list[Any], before: State, after: State) -> bool:
+    """Whether a value in a call's answer names a thing that was there before. `given`: the values of its arguments.
+
+    A value that the call was given may only say where, as the name of a list does. A number stands in many readings by
+    chance, but that of a new thing stands there more often after the call.
+    """
+    word = str(value)
+    times_before = _count_word(" ".join(before.values()), word)
+    if not value or not times_before:
+        return False
+    if after == before:
+        return True
+    if value in given or isinstance(value, bool):
+        return False
+    if word.isdigit():
+        return _count_word(" ".join(after.values()), word) == times_before
+    return isinstance(value, str)
+
+
+def _count_word(text: str, word: str) -> int:
+    """How often `word` stands in the text, and not only as a part of a longer name."""
+    return len(re.findall(rf"(?<![\w.-]){re.escape(word)}(?![\w-])", text))
+
+
 def has_word(text: str, word: str) -> bool:
     """Whether `word` stands in the text, and not only as a part of a longer name."""
-    return re.search(rf"(?<![\w.-]){re.escape(word)}(?![\w-])", text) is not None
+    return _count_word(text, word) > 0
 
 
 # ---- the server's wording -------------------------------------------------------------------------------------------

@@ -232,11 +232,7 @@ class Trial:
         return values
 
     def _require_only_new_things(self, values: Values, before: State, after: State) -> None:
-        """Raise WrongUndoError before an undo from the answer removes a thing that was there before the call.
-
-        A number stands in many readings by chance, and so does a text of the call, such as the name of a list. These
-        count only if the call has changed nothing.
-        """
+        """Raise WrongUndoError before an undo from the answer removes a thing that was there before the call."""
         paths = [path for path in paths_in(self.fenced.undo_arguments) if uses(path, "result")]
         if not paths or not self._has_an_undo(values):
             return
@@ -244,11 +240,10 @@ class Trial:
         taken = [request.arguments[name] for name, one in self.fenced.undo_arguments.items() if uses(one, "result")]
         given = readings.single_values(values["arguments"])
         for value in readings.single_values(taken):
-            is_telling = isinstance(value, str) and value not in given and not value.isdigit()
-            if (is_telling or after == before) and value and readings.has_word(" ".join(before.values()), str(value)):
+            if readings.names_an_old_thing(value, given, before, after):
                 advice = "The call changed nothing" if after == before else f"Undo this call of {self._name} yourself"
                 raise WrongUndoError(
-                    f"the undo is WRONG: {request.tool} would get {value!r}, which was there before the call. "
+                    f"the undo is WRONG: {request.tool} would get {value!r}, which a reading showed before. "
                     f"It was not sent. {advice}"
                 )
 

@@ -105,7 +105,7 @@ class FencedCall(ABC):
             self._end_waiting()
         error = replies.error_of(self.answer)
         if self.had_no_effect:
-            raise NoEffect(error)
+            raise NoEffect(error and error.encode(errors="replace").decode())  # the log holds no half of a character
         if error is not None:
             may_still_land = "error" in self.answer.message or matches(self.tool.doubtful, error, if_slow=True)
             self.sent.has_ended = not may_still_land

@@ -5,8 +5,8 @@
 3. A call that is equal to an untold call is a *repeat*. It gets the first call's answer, and the tool does not run.
    If the first call had no effect, the repeat runs. If nobody knows, the model is told so, and its next call runs.
 
-Some clients give up without a cancellation. So a call is also a repeat if an equal call of its client has been running
-for a second. Equal calls that a model makes in one turn come sooner, and both run.
+Some clients give up without a cancellation. So a call is also a repeat if an equal call has lost its connection, or
+came from the same client a second or more before. The equal calls of one turn come sooner, and both run.
 """
 
 import asyncio
@@ -24,9 +24,6 @@ from epochfence.mcp_proxy.transport.session import Session
 
 log = Log()
 
-_ONE_TURN_S = 1.0
-"""Equal calls that come within this time are meant as two."""
-
 Core = asyncio.Future[Ended]
 """The core's work on a call. Its result is the call's outcome in the log."""
 
@@ -37,34 +34,32 @@ class Finishing:
     def __init__(self, untold: UntoldCalls, read_body: ReadBody) -> None:
         self.untold = untold
         self._read_body = read_body
-        self._running: dict[str, FinishingCall] = {}
-        """The calls that their servers have got and that have no fate yet, by their call_ids."""
+        self._running: dict[CallNews, FinishingCall] = {}
+        """The calls that are no repeats and have no fate yet, by their news. Some still wait for their start."""
 
     # ---- a repeat ---------------------------------------------------------------------------------------------------
 
     async def answer_if_repeat(self, call: FinishingCall) -> None:
         """If the call repeats an earlier one, wait for that call and tell its end. Any other call gets no reply."""
         while not call.reply.done() and (news := self._repeated_by(call)) is not None:
-            first = self._running.get(news.call_id)
+            first = self._running.get(news)
             if first is not None:
                 await self._wait_for(first, call)
+                if first.concluded.done() and not first.started.done():
+                    continue
             if not call.reply.done():
                 self._answer_repeat(call, news, first)
 
     def _repeated_by(self, call: FinishingCall) -> CallNews | None:
         """The earlier call that this call repeats. Of several, one that no other repeat waits for comes first."""
         candidates = self.untold.equal_to(call.session, call.name, call.arguments)
-        if not call.session.has_many_clients:
-            began_s = asyncio.get_running_loop().time() - _ONE_TURN_S
-            for other in self._running.values():
-                is_waited_for = other.session is call.session and not other.reply.done()
-                is_older = other.started.result() <= began_s
-                if is_waited_for and is_older and other.news.is_equal_to(call.name, call.arguments):
-                    candidates.append(other.news)
+        for other in self._running.values():
+            if other.seems_given_up_for(call) and other.news.is_equal_to(call.name, call.arguments):
+                candidates.append(other.news)
         return min(candidates, key=self._count_repeats, default=None)
 
     def _count_repeats(self, news: CallNews) -> int:
-        first = self._running.get(news.call_id)
+        first = self._running.get(news)
         return 0 if first is None else len(first.repeats)
 
     async def _wait_for(self, first: FinishingCall, repeat: FinishingCall) -> None:
@@ -105,25 +100,25 @@ class Finishing:
     def _tell(self, call: FinishingCall, news: CallNews, reply: bytes | str) -> None:
         """Answer a call with the news about itself, or about the call that it repeats."""
         call.tell(reply)
-        self.untold.note_told(news, call.session, call.request["id"])
+        self.untold.note_sent(news, call.session, call.request["id"])
 
     # ---- a call that runs -------------------------------------------------------------------------------------------
 
     async def follow(self, call: FinishingCall, core: Core) -> None:
         """Follow a call that the core is opening to its end. Raises the core's error if the tool has not started."""
         first_of: list[asyncio.Future[Any]] = [core, call.started]
-        await asyncio.wait(first_of, return_when=asyncio.FIRST_COMPLETED)
-        if not call.started.done():
-            call.tell(call.reply_for(core.result(), self._read_body))
-            return
-        self._running[call.news.call_id] = call
+        self._running[call.news] = call
         try:
+            await asyncio.wait(first_of, return_when=asyncio.FIRST_COMPLETED)
+            if not call.started.done():
+                call.tell(call.reply_for(core.result(), self._read_body))
+                return
             await self._wait_for_server(call)
             lookup_s = call.settle_s if call.tool.lookup else 0
             await asyncio.wait([core], timeout=DECISION_S + lookup_s)
             self._conclude(call, _outcome_of(core))
         finally:
-            del self._running[call.news.call_id]
+            del self._running[call.news]
             call.concluded.set_result(None)
 
     async def _wait_for_server(self, call: FinishingCall) -> None:
@@ -140,14 +135,16 @@ class Finishing:
     def note_left(self, call: FinishingCall) -> None:
         """The client of a call has got no answer, and waits no longer. From now on an equal call is a repeat."""
         if call.started.done() and not call.concluded.done() and not call.has_task_handle:
-            self._running[call.news.call_id] = call  # `follow` may not have woken yet
             self.untold.add(call.news)
 
     def _conclude(self, call: FinishingCall, ended: Ended | None) -> None:
         """Set the call's fate, and tell its client if that still waits. `ended` is None if the log has not answered."""
         news = call.news
         news.fate, news.answer = self._fate_of(call, ended)
-        if not call.reply.done():
+        if not call.reply.done() and news.fate is Fate.NOT_KNOWN and call.has_only_a_doubtful_error:
+            self.untold.add(news)  # the doubt is a note, in this answer if it can take one
+            call.tell(call.servers_line())
+        elif not call.reply.done():
             reply = self._reply_for(call, ended)
             if news.fate is Fate.FAILED:
                 call.tell(reply)
@@ -188,14 +185,14 @@ class Finishing:
 
     def add_notes(self, session: Session, request_id: object, line: bytes) -> bytes:
         """Returns a tool's answer with notes on the untold calls that have ended. These calls are told by that."""
-        if not self.untold or not session.has_client:
+        if not self.untold or not session.has_client or not session.presence.reads(request_id):
             return line
         ended = self.untold.ended_for(session)
         answer = message_in(line) if ended else None
         if answer is None or not replies.can_take_notes(answer):
             return line
         for news in ended:
-            self.untold.note_told(news, session, request_id)
+            self.untold.note_sent(news, session, request_id)
         return to_line(replies.with_notes(answer, [news.note for news in ended]))
 
 

@@ -5,6 +5,7 @@ has the rules for such a call, and this module follows them.
 """
 
 import asyncio
+import time
 from collections.abc import Callable
 from weakref import ref
 
@@ -19,6 +20,7 @@ from epochfence.mcp_proxy.fence.core_terms import FINISH_S, settle_s_of
 from epochfence.mcp_proxy.fence.fenced_call import FencedCall
 from epochfence.mcp_proxy.fence.untold_calls import CallNews
 from epochfence.mcp_proxy.transport.messages import Message, ServerAnswer, is_id, to_line
+from epochfence.mcp_proxy.transport.presence import ONE_TURN_S
 from epochfence.mcp_proxy.transport.session import Session
 from epochfence.mcp_proxy.transport.tasks import ServerTask, is_handle
 
@@ -47,12 +49,16 @@ class FinishingCall(FencedCall):
         self.settle_s = settle_s_of(server, tool)
         self._is_blocking = is_blocking
         self.place_in_line = place_in_line
-        self.news = CallNews("", self.name, self.arguments, session.account.environment, session=ref(session))
+        self.came_s = asyncio.get_running_loop().time()
+        environment = session.account.environment
+        self.news = CallNews(
+            "", self.name, self.arguments, environment, session=ref(session), called_ns=time.monotonic_ns()
+        )
         """Its call_id is set when the server gets the request."""
-        self.started: asyncio.Future[float] = asyncio.get_running_loop().create_future()
-        """The time of the event loop at which the server has got the request."""
+        self.started: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        """Done when the server has got the request."""
         self.concluded: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        """Done when `news` has a fate other than RUNNING."""
+        """Done when `news` has a fate other than RUNNING, or when the call will never start."""
         self.repeats: list[FinishingCall] = []
         """The equal calls that wait for this call's answer."""
         self.is_repeat = False
@@ -86,7 +92,7 @@ class FinishingCall(FencedCall):
     async def _ask_server(self, run: Run) -> ServerAnswer:
         """Send the request, and follow a task to its end. Raises ServerGoneError."""
         self.news.call_id = run.call_id
-        self.started.set_result(asyncio.get_running_loop().time())
+        self.started.set_result(None)
         token = self.meta.get("progressToken")
         if is_id(token):
             self.session.on_progress[token] = self._show_progress_to_repeats
@@ -124,7 +130,23 @@ class FinishingCall(FencedCall):
             return False
         return super().had_no_effect
 
+    @property
+    def has_only_a_doubtful_error(self) -> bool:
+        """Whether the server itself has answered with an error that leaves the effect in doubt, and no undo follows."""
+        if self.answer is None or self.answer.is_lost or self.tool.has_undo:
+            return False
+        return not self.has_succeeded and not self.had_no_effect
+
     # ---- a client that waits no longer ------------------------------------------------------------------------------
+
+    def seems_given_up_for(self, later: "FinishingCall") -> bool:
+        """Whether a later call shows that the client has given this one up, although it has sent no cancellation."""
+        if self.reply.done() or not self.news.may_be_repeated_in(later.session):
+            return False
+        if not self.session.presence.reads(self.request["id"]):
+            return True
+        is_same_client = later.session is self.session and not self.session.has_many_clients
+        return is_same_client and later.came_s - self.came_s >= ONE_TURN_S
 
     def cancel(self, cancellation: Message | None) -> None:
         """The client waits no longer. A call that has not started never will, and any other runs on."""

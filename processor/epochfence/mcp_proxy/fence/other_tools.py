@@ -35,6 +35,7 @@ class OtherTools:
         with suppress(OSError, ValueError, TypeError):
             self.names = [str(name) for name in json.loads(file.read_bytes())]
         self._listings: WeakKeyDictionary[Session, asyncio.Task[None]] = WeakKeyDictionary()
+        self._turns: WeakKeyDictionary[Session, asyncio.Lock] = WeakKeyDictionary()
 
     def add(self, name: str) -> None:
         """Store the name of a tool before its first call opens. Raises OSError."""
@@ -43,12 +44,16 @@ class OtherTools:
         self.names = names
 
     async def learn_of(self, session: Session, name: str) -> None:
-        """Ask a session's server once for its tools, if its client calls a tool that it has not listed."""
-        if name in session.tools:
-            return
-        if session not in self._listings:
-            self._listings[session] = asyncio.create_task(_list_tools(session))
-        await asyncio.shield(self._listings[session])
+        """Ask a session's server once for its tools, if its client calls a tool that it has not listed.
+
+        Callers return in the order in which they came. Otherwise a repeat could overtake the call that it repeats.
+        """
+        async with self._turns.setdefault(session, asyncio.Lock()):
+            if name in session.tools:
+                return
+            if session not in self._listings:
+                self._listings[session] = asyncio.create_task(_list_tools(session))
+            await asyncio.shield(self._listings[session])
 
 
 async def _list_tools(session: Session) -> None:

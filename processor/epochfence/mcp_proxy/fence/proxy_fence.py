@@ -324,6 +324,13 @@ class ProxyFence:
         if isinstance(call, FinishingCall):
             self._finishing.note_left(call)
 
+    def note_reading(self, session: Session, request_id: object, *, reads: bool) -> None:
+        """The stream of a request has broken off, or was resumed. Its answer may be sent already."""
+        if reads:
+            self._finishing.untold.note_fetched_answer(session, request_id)
+        else:
+            self._finishing.untold.note_dropped_answer(session, request_id)
+
     def add_notes(self, session: Session, request_id: object, line: bytes) -> bytes:
         """Returns a tool's answer, with notes on the finished calls whose ends the model has not read."""
         return self._finishing.add_notes(session, request_id, line)

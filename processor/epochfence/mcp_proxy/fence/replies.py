@@ -1,6 +1,7 @@
 """The texts for the model about a fenced call, made from the decision. If a call may have had an effect, the text does
 not invite the model to repeat it."""
 
+import json
 import re
 from typing import Any
 
@@ -81,9 +82,9 @@ def under_way(tool: str) -> str:
 
 
 def not_repeated(tool: str) -> str:
-    """The model has repeated a given-up call whose effect is not known."""
+    """The model has repeated a call whose effect is not known."""
     return (
-        f"{tool} was not run again: an equal call was given up, and the server has not said whether it took effect. "
+        f"{tool} was not run again: the server has not said whether an equal, earlier call took effect. "
         "Check whether its effect is there. If it is missing, call the tool again, and that call will run."
     )
 
@@ -110,18 +111,22 @@ def failed_note(call: str, error: str) -> str:
 
 
 def not_known_note(call: str) -> str:
-    """The note about a given-up call that has no answer."""
-    return (
-        f"[epochfence] The earlier call {call} was given up, and the server has not said whether it took effect. "
-        "Check that before you repeat it."
-    )
+    """The note about a call that has no answer, or an error that leaves its effect in doubt."""
+    return f"[epochfence] The server has not said whether the call {call} took effect. Check that before you repeat it."
 
 
 def with_notes(answer: Message, notes: list[str]) -> Message:
-    """A copy of a tool's answer, with a text part for each note after its own parts."""
+    """A copy of a tool's answer, with a text part for each note after its own parts.
+
+    Some clients show `structuredContent` only if an answer has no parts. Such an answer gets its data as a text first.
+    """
     result = answer["result"]
-    parts = [{"type": "text", "text": note} for note in notes]
-    return answer | {"result": result | {"content": [*result.get("content", []), *parts]}}
+    own_parts = result.get("content", [])
+    texts = notes
+    if not own_parts and "structuredContent" in result:
+        texts = [json.dumps(result["structuredContent"], ensure_ascii=False), *notes]
+    new_parts = [{"type": "text", "text": text} for text in texts]
+    return answer | {"result": result | {"content": [*own_parts, *new_parts]}}
 
 
 def can_take_notes(answer: Message) -> bool:

@@ -1,7 +1,8 @@
 """The calls whose ends the model has not read, because their client has given up or died.
 
 The model reads such an end once: as the answer to an equal call, or as a note in the answer to any other call. A call
-belongs to its client's session. After that client has gone, it belongs to every client of the same account.
+belongs to its client's session. If that client has gone or is away, any client of the same account may repeat the call.
+The note only goes to a client that has connected since the call, because only that may be the same one again.
 
 A keeper ends soon after its last client, so each ended call is also stored in a file until it is told.
 """
@@ -51,6 +52,7 @@ class CallNews:
 
     `environment` names the account of its client. `answer` is the server's message, if the call has succeeded or
     failed. `session` gives the client's session, or None if that is gone. `since_s` is in seconds since 1970.
+    `called_ns` is on the clock of `Session.began_ns`, and 0 for the call of an earlier keeper.
     """
 
     call_id: str
@@ -61,13 +63,21 @@ class CallNews:
     answer: Message = field(default_factory=dict)
     since_s: float = field(default_factory=time.time)
     session: Callable[[], Session | None] = lambda: None
+    called_ns: int = 0
+    unread_in: str | None = None
+    """The id of the request whose answer has this news, if the client may still fetch that answer."""
+
+    def may_be_repeated_in(self, session: Session) -> bool:
+        """Whether an equal call of this session is a repeat."""
+        own = self.session()
+        if own is not None and own.has_client and not own.presence.is_away:
+            return own is session
+        return own is session or self.environment == session.account.environment
 
     def is_for(self, session: Session) -> bool:
-        """Whether the model of this session is the one to be told."""
-        own = self.session()
-        if own is not None and own.has_client:
-            return own is session
-        return self.environment == session.account.environment
+        """Whether the model of this session is the one to read the note."""
+        may_be_its_client = self.session() is session or session.began_ns >= self.called_ns
+        return may_be_its_client and self.may_be_repeated_in(session)
 
     def is_equal_to(self, tool: str, arguments: dict[str, Any]) -> bool:
         """Whether a call has the same tool and arguments. Python's own comparison would take `true` for 1."""
@@ -128,20 +138,26 @@ class UntoldCalls:
 
     def equal_to(self, session: Session, tool: str, arguments: dict[str, Any]) -> list[CallNews]:
         """The untold calls that a new call of this session repeats."""
-        return [news for news in self._for(session) if news.is_equal_to(tool, arguments)]
+        return [
+            news for news in self._recent() if news.may_be_repeated_in(session) and news.is_equal_to(tool, arguments)
+        ]
 
     def ended_for(self, session: Session) -> list[CallNews]:
         """The untold calls that the next answer in this session should have notes on."""
-        return [news for news in self._for(session) if news.fate is not Fate.RUNNING][:_NOTES_IN_AN_ANSWER]
+        ended = [news for news in self._recent() if news.fate is not Fate.RUNNING and news.is_for(session)]
+        return ended[:_NOTES_IN_AN_ANSWER]
 
-    def _for(self, session: Session) -> list[CallNews]:
+    def _recent(self) -> list[CallNews]:
         oldest_s = time.time() - _KEEP_S
-        return [news for news in self._calls.values() if news.since_s > oldest_s and news.is_for(session)]
+        return [news for news in self._calls.values() if news.since_s > oldest_s]
 
-    def note_told(self, news: CallNews, session: Session, request_id: object) -> None:
-        """The answer to this request tells the model of a call."""
-        self.remove(news)
+    def note_sent(self, news: CallNews, session: Session, request_id: object) -> None:
+        """The answer to this request has the news of a call. That tells the model, if its client reads the answer."""
         news.session = ref(session)
+        if not session.presence.reads(request_id):
+            self._keep_unread(news, request_id)
+            return
+        self.remove(news)
         key = session, id_text(request_id)
         if key not in self._just_told:
             told = self._just_told[key] = []
@@ -157,9 +173,19 @@ class UntoldCalls:
         self._just_told.pop((session, id_text(request_id)), None)
 
     def note_dropped_answer(self, session: Session, request_id: object) -> None:
-        """The client has cancelled a request that was just answered. What that answer told is untold again."""
+        """The client has left a request that was just answered. What that answer told is untold again."""
         for news in self._just_told.pop((session, id_text(request_id)), []):
-            self.add(news)
+            self._keep_unread(news, request_id)
+
+    def note_fetched_answer(self, session: Session, request_id: object) -> None:
+        """The client has resumed the stream of a request. So it reads the answer that it had missed."""
+        for news in self._recent():
+            if news.session() is session and news.unread_in == id_text(request_id):
+                self.note_sent(news, session, request_id)
+
+    def _keep_unread(self, news: CallNews, request_id: object) -> None:
+        news.unread_in = id_text(request_id)
+        self.add(news)
 
     def _drop_old_calls(self) -> None:
         oldest_s = time.time() - _KEEP_S

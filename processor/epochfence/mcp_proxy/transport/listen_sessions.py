@@ -6,8 +6,9 @@ Each session has its own connection to the keeper, and so its own server. Needs 
 import asyncio
 import secrets
 import time
-from collections import deque
-from contextlib import suppress
+from collections import Counter, deque
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
 from itertools import count
 from typing import Any, Final, NamedTuple
 
@@ -32,6 +33,7 @@ from epochfence.mcp_proxy.transport.open_requests import (
     progress_token_of,
     remove_request_key,
 )
+from epochfence.mcp_proxy.transport.presence import presence_notice, stream_notice
 from epochfence.system.asyncio_compat import timeout
 
 with extra("mcp"):
@@ -159,6 +161,10 @@ class _Session:
         self._first: dict[str, asyncio.Future[Message]] = {}
         """The first message for each request whose response is being sent."""
         self._turn = asyncio.Condition()
+        self._readers: Counter[str] = Counter()
+        """The number of connections that read each stream, by the client's id of its request."""
+        self._is_away = False
+        """What the keeper was told last about the client."""
 
     @property
     def idle_s(self) -> float:
@@ -209,6 +215,7 @@ class _Session:
         self._served += 1
         send = _without_masks(send)
         try:
+            await self._tell_presence()
             if self.why is not None:
                 await refusal(200, TRANSPORT_ERROR, self.why, body.get("id"))(request.scope, request.receive, send)
             elif "method" in body and "id" in body:
@@ -218,10 +225,36 @@ class _Session:
                 await self._resume(request, send)
             else:
                 await self.transport.handle_request(request.scope, request.receive, send)
-                self.has_left = request.method == "GET"
+                if body.get("method") != "notifications/cancelled":  # a client may send this while it leaves
+                    self.has_left = request.method == "GET"
         finally:
             self._served -= 1
             self._active_s = time.monotonic()
+            await self._tell_presence()
+
+    async def _tell_presence(self) -> None:
+        """Tell the keeper if the client has dropped all its connections, or is back."""
+        is_away = not self._served and (self.has_left or bool(self._open))
+        if is_away != self._is_away and self._link is not None:
+            self._is_away = is_away
+            await self._link.send(presence_notice(is_away=is_away))
+
+    @asynccontextmanager
+    async def _reading(self, stream: str) -> AsyncIterator[None]:
+        """Count a connection that reads a stream. If the last one ends before the answer, tell the keeper."""
+        self._readers[stream] += 1
+        try:
+            yield
+        finally:
+            self._readers -= Counter([stream])
+            if stream not in self._readers:
+                await self._tell_of_stream(stream, list(self._open), is_open=False)
+
+    async def _tell_of_stream(self, stream: str, requests: list[RenamedRequest], *, is_open: bool) -> None:
+        """Tell the keeper whether the client reads a stream, if that belongs to one of these requests."""
+        numbers = [request.number for request in requests if str(request.client_number) == stream]
+        if numbers and self._link is not None:
+            await self._link.send(stream_notice(numbers[-1], is_open=is_open))
 
     async def _answer(self, request: Request, send: Send, number: str, challenge: Challenge | None) -> None:
         """The transport finds answers by their ids, so a request waits while its id is in use."""
@@ -232,7 +265,8 @@ class _Session:
             self._events.forget(number)
             head_s = _HEAD_S if self._greeting else _GREETING_S
             held = send if challenge is None else _held_back(request, send, first, challenge, head_s)
-            await self.transport.handle_request(request.scope, request.receive, held)
+            async with self._reading(number):
+                await self.transport.handle_request(request.scope, request.receive, held)
         finally:
             del self._first[number]
             async with self._turn:
@@ -251,7 +285,9 @@ class _Session:
                 await self._turn.wait_for(lambda: stream.name not in self._first)
         # With a version, the SDK sends an empty event after the replay, and loses an event that comes meanwhile.
         headers = [one for one in request.scope["headers"] if one[0] != MCP_PROTOCOL_VERSION_HEADER.encode()]
-        await self.transport.handle_request({**request.scope, "headers": headers}, request.receive, send)
+        async with self._reading(stream.name):
+            await self._tell_of_stream(stream.name, [*self._answered, *self._open], is_open=True)
+            await self.transport.handle_request({**request.scope, "headers": headers}, request.receive, send)
         self.has_left = not stream.is_over
 
     async def run(self) -> None:

@@ -1,6 +1,7 @@
 """Connects one client with its real server. The fence gets the calls of fenced tools, and all else passes through."""
 
 import asyncio
+import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
@@ -33,6 +34,7 @@ from epochfence.mcp_proxy.transport.messages import (
     to_line,
 )
 from epochfence.mcp_proxy.transport.open_requests import OpenRequest, OpenRequests, progress_token_of
+from epochfence.mcp_proxy.transport.presence import ONE_TURN_S, PRESENCE_NOTICE, STREAM_NOTICE, Presence
 from epochfence.mcp_proxy.transport.tool_list import ListedTool, tool_of
 from epochfence.system.asyncio_compat import timeout
 
@@ -93,6 +95,9 @@ class FencedCalls(Protocol):
     def cancel(self, session: "Session", request_id: object, cancellation: Message | None) -> None:
         """The client has sent this cancellation for a request, which may be answered already. None: it has gone."""
 
+    def note_reading(self, session: "Session", request_id: object, *, reads: bool) -> None:
+        """The stream of a request has broken off, or was resumed. Its answer may be sent already."""
+
     def add_notes(self, session: "Session", request_id: object, line: bytes) -> bytes:
         """Returns the answer to a call of any tool, with notes on the calls whose ends the model has not read."""
 
@@ -134,6 +139,9 @@ class NoFence:
 
     def cancel(self, session: "Session", request_id: object, cancellation: Message | None) -> None:
         """There is no call to cancel."""
+
+    def note_reading(self, session: "Session", request_id: object, *, reads: bool) -> None:
+        """Nothing depends on it."""
 
     def add_notes(self, session: "Session", request_id: object, line: bytes) -> bytes:
         """There are no notes."""
@@ -200,6 +208,10 @@ class Session:
         self._questions = _ServerQuestions()
         self._own_requests = 0
         self._background: set[asyncio.Task[None]] = set()
+        self._last_call_s = 0.0
+        """The time of the event loop at which the fence has got the client's newest call."""
+        self.began_ns = time.monotonic_ns()
+        self.presence = Presence()
         self.is_alive = True
         """False when the server has ended."""
         self.is_over_http = False
@@ -253,10 +265,23 @@ class Session:
             parsed = None  # let the server answer
         if isinstance(parsed, list):
             await self._from_batch(parsed, line)
+        elif isinstance(parsed, dict) and parsed.get("method") in (STREAM_NOTICE, PRESENCE_NOTICE):
+            self._take_notice(parsed)
         elif isinstance(parsed, dict) and self._is_for_fence(parsed):
             await self._give_to_fence(parsed, line)
         else:
             await self.pass_on(parsed, line)
+
+    def _take_notice(self, notice: Message) -> None:
+        """Note what `--listen` says about the client's connections."""
+        params = object_in(notice, "params")
+        if notice["method"] == PRESENCE_NOTICE:
+            self.presence.is_away = params.get("is_away") is True
+            return
+        number = params.get("requestId")
+        reads = params.get("is_open") is True
+        self.presence.note_reading(number, reads=reads)
+        self._fenced.note_reading(self, number, reads=reads)
 
     async def _from_batch(self, batch: list[Any], line: bytes) -> None:
         """Split a batch (protocol 2025-03-26), so that its fenced calls go to the fence."""
@@ -368,6 +393,7 @@ class Session:
         elif message["method"] in _ABOUT_A_TASK:
             self._answering[number] = asyncio.create_task(self._answer_for_task(message, line))
         else:
+            self._last_call_s = asyncio.get_running_loop().time()
             self._answering[number] = asyncio.create_task(self._answer_call(message, line))
             await asyncio.sleep(0)  # the fence must know the call before the next line, which may cancel it
 
@@ -628,10 +654,16 @@ class Session:
     async def finish(self, within_s: float) -> None:
         """The client has ended its input, and may still read.
 
+        A pipeline ends its input right after its last call, and reads on. A client that has waited first has given up.
+
         Many servers end with their input, even if a tool runs. So their input stays open for up to `within_s`, until
         the answers of the abandoned calls have come. The undo needs these answers.
         """
         self._questions.close()
+        self.presence.is_away = True
+        if asyncio.get_running_loop().time() - self._last_call_s >= ONE_TURN_S:
+            for number in self._answering:
+                self.presence.note_reading(number, reads=False)
         while self._answering:
             await asyncio.wait(self._answering.values())
         self.cancel_all()

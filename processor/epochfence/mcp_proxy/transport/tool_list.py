@@ -14,6 +14,8 @@ _READING = (
 _READS: Final = frozenset(_READING.split())
 _ONLY_READS: Final = frozenset(["describe", "find", "get", "list", "read", "search", "show", "view"])
 """Unlike `open` or `resolve`, these verbs have no second meaning."""
+_MAY_DO_MORE: Final = frozenset(["and", "mark", "or"])
+"""With these words, a name such as `get_and_lock` or `mark_read` only looks like a reading."""
 _WRITING = (
     "add append clear create del delete edit insert move pop push put remove rename replace send set update write"
 )
@@ -63,9 +65,11 @@ class ListedTool:
 
     @property
     def is_safe_to_call(self) -> bool:
-        """Whether `probe` may call the tool unasked, to read the state."""
+        """Whether the tool certainly only reads. Then `probe` may call it unasked, and no config needs to fence it."""
         if self.is_read_only is not None:
             return self.is_read_only
+        if _MAY_DO_MORE.intersection(_words_as_written(self.name)):
+            return False
         reads = _ONLY_READS.intersection(self.words[:1]) or {"get", "read"}.intersection(self.words[:2])
         return bool(reads) and not self._names_a_change
 

@@ -128,6 +128,7 @@ class Access:
             auth=self._auth,
             verify=certificates(),
             timeout=httpx2.Timeout(_CONNECT_S, read=None),  # the server may ask a person before it answers
+            limits=httpx2.Limits(max_connections=None),  # a cancelled call may keep its connection for ever
             event_hooks={"request": [_note_request], "response": [_note_response, self._note_missing_scopes]},
         )
 
