@@ -245,13 +245,13 @@ class _PartitionExport:
         """The last checkpoint before an offset that seals a run, and the offset of its decision."""
         back = _LOOK_BACK
         while before > earliest:
-            found = None
+            newest = None
             for run in decision_reader(self._archive, self._number).runs(Bounds(max(earliest, before - back), before)):
                 last = run.decisions[-1]
                 if run.counts and last.decision is not None and last.decision.checkpoint:
-                    found = (last.offset, last.decision.checkpoint)
-            if found is not None or before - back <= earliest:
-                return found
+                    newest = (last.offset, last.decision.checkpoint)
+            if newest is not None or before - back <= earliest:
+                return newest
             back *= 8
         return None
 

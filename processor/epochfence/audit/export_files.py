@@ -255,7 +255,9 @@ class RecordEncoder:
         if value is None or (self._is_input and is_oversize(record.key, value)):
             return value, _NULL, b""
         # If the header names one of this program's schemas, use that; otherwise the first one that fits.
-        for branch, schema, header, decoder in sorted(self._schemas, key=lambda one: not value.startswith(one[2])):
+        for branch, schema, header, decoder in sorted(
+            self._schemas, key=lambda candidate: not value.startswith(candidate[2])
+        ):
             try:
                 body = encode_body(schema, decoder.decode(value))
             except DecodeError:

@@ -131,14 +131,15 @@ class Manifest(_Strict):
 
     def extent(self, partition: ExportedPartition) -> Extent:
         """The beginning and the end of a partition."""
-        begins = partition.begins_after
-        ends = partition.ends_at
-        return Extent(
-            None if begins is None else self._checkpoint(begins),
-            None if ends is None else ChainHead(partition.number, ends.seq, ends.decisions, ends.inputs),
-            any((file.topic, file.partition) == (EPOCH_TABLE, partition.number) for file in self.files),
-            partition.table_seq or 0,
-        )
+        begins_after = None
+        if partition.begins_after is not None:
+            begins_after = self._checkpoint(partition.begins_after)
+        ends_at = None
+        if partition.ends_at is not None:
+            head = partition.ends_at
+            ends_at = ChainHead(partition.number, head.seq, head.decisions, head.inputs)
+        has_table = any((file.topic, file.partition) == (EPOCH_TABLE, partition.number) for file in self.files)
+        return Extent(begins_after, ends_at, has_table, partition.table_seq or 0)
 
     def _checkpoint(self, standing: StatedCheckpoint) -> Checkpoint:
         facts = self.facts()
@@ -204,8 +205,10 @@ def read_manifest(directory: Path) -> Manifest:
             f"{directory} has no {NAME}: it is no export, or one that was not finished. `epochfence audit export` "
             "writes the manifest last"
         ) from None
-    except (OSError, TextError) as error:
-        raise UsageError(f"cannot read {path}: {error.strerror if isinstance(error, OSError) else error}") from None
+    except OSError as error:
+        raise UsageError(f"cannot read {path}: {error.strerror}") from None
+    except TextError as error:
+        raise UsageError(f"cannot read {path}: {error}") from None
     version = _version(path, text)
     if version != FORMAT_VERSION:
         raise UsageError(

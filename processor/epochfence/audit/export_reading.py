@@ -377,14 +377,14 @@ class _Joined(Generic[Own]):
 
     def offset_at(self, topic: str, timestamp_ms: int) -> int:
         own = self._own.bounds(topic)
-        found = self._own.offset_at(topic, timestamp_ms)
+        in_log = self._own.offset_at(topic, timestamp_ms)
         earliest = self._with_old(topic, own).earliest
-        if earliest == own.earliest or found > own.earliest:
-            return found
+        if earliest == own.earliest or in_log > own.earliest:
+            return in_log
         old = self._old.offset_at(topic, timestamp_ms)
         if old < own.earliest:
             return max(earliest, old)
-        return found
+        return in_log
 
 
 class _JoinedCluster(_Joined[KafkaHistory]):

@@ -99,7 +99,7 @@ class LastWriterWins:
                     "partition": call.partition,
                     "call_id": call.call_id,
                     "ghost_writes": call.count,
-                    "ghosts": [{**one._asdict(), "position": one.position._asdict()} for one in call.ghosts],
+                    "ghosts": [{**ghost._asdict(), "position": ghost.position._asdict()} for ghost in call.ghosts],
                     "last_writer_end": call.naive_end,
                     "committed_end": call.committed_end,
                 }
@@ -122,11 +122,11 @@ def last_writer_wins(
     numbers = tuple(archive.partitions if partitions is None else partitions)
     if call_id is not None:
         numbers = (partition_of(call_id.encode(), archive.facts.partition_count),)
-    found = LastWriterWins(archive.prefix, numbers, lacking(archive, numbers, within))
+    result = LastWriterWins(archive.prefix, numbers, lacking(archive, numbers, within))
     for number in numbers:
-        _PartitionRun(number, found, call_id).run(read_decisions(archive, number, within))
-    found.differing.sort(key=lambda call: (call.first_seq, call.partition))
-    return found
+        _PartitionRun(number, result, call_id).run(read_decisions(archive, number, within))
+    result.differing.sort(key=lambda call: (call.first_seq, call.partition))
+    return result
 
 
 class _PartitionRun:

@@ -330,12 +330,12 @@ class Report:
     def may_stand(self) -> list[WaitingCall]:
         """The calls of the four lists, each once: their effects may still exist."""
         lists = (self.unsettled, self.escalated, self.reported, self.flagged)
-        return list({one.call: one for calls in lists for one in calls}.values())
+        return list({call.call: call for calls in lists for call in calls}.values())
 
     @property
     def may_stand_by_tool(self) -> Counter[str | None]:
         """The number of these calls for each tool. None stands for an unknown tool."""
-        return Counter(one.call.tool for one in self.may_stand)
+        return Counter(call.call.tool for call in self.may_stand)
 
     def named(self, most: int) -> Iterator[CallName]:
         """The calls of all lists, at most `most` of each list, each call_id once."""
@@ -352,10 +352,10 @@ class Report:
         )
         seen = set()
         for calls in lists:
-            for one, _ in zip(calls, range(most), strict=False):
-                if (one.call.partition, one.call.call_id) not in seen:
-                    seen.add((one.call.partition, one.call.call_id))
-                    yield one.call
+            for call, _ in zip(calls, range(most), strict=False):
+                if (call.call.partition, call.call.call_id) not in seen:
+                    seen.add((call.call.partition, call.call.call_id))
+                    yield call.call
 
     def to_json(self) -> dict[str, Any]:
         """All of it. Times are milliseconds since 1970 by the broker's clock, durations milliseconds."""
@@ -374,7 +374,9 @@ class Report:
             "outcomes": [{"tool": tool, "by_outcome": _all_states(counts)} for tool, counts in self.outcomes.items()],
             "groups": list(map(_group, self.groups)),
             "may_still_stand": _by_tool(self.may_stand_by_tool),
-            "declared_final_and_not": [{**one._asdict(), "sources": list(one.sources)} for one in self.not_final],
+            "declared_final_and_not": [
+                {**of_tool._asdict(), "sources": list(of_tool.sources)} for of_tool in self.not_final
+            ],
             "decisions": self.decisions,
             "by_verdict_and_reason": _counts(self.decided),
             "over_time": {
@@ -411,7 +413,7 @@ class Report:
 
 def times(noted: Iterable[Noted]) -> int:
     """The sum over all these calls."""
-    return sum(one.times for one in noted)
+    return sum(call.times for call in noted)
 
 
 def _all_states(counts: Counter[State]) -> dict[str, int]:
@@ -445,7 +447,7 @@ def _named(counts: Counter[Any]) -> dict[str, int]:
 
 
 def _rows(rows: Iterable[Noted | Late | WaitingCall | Slow]) -> list[dict[str, Any]]:
-    return [{**one.call._asdict(), **{k: v for k, v in one._asdict().items() if k != "call"}} for one in rows]
+    return [{**row.call._asdict(), **{k: v for k, v in row._asdict().items() if k != "call"}} for row in rows]
 
 
 # ---- making a report --------------------------------------------------------------------------------------------
@@ -486,7 +488,7 @@ def make_report(
     for tally in tallies:
         tally.end()
     report.not_final = _not_final(archive, tallies)
-    waiting = ((one.call.tool, one.call.call_id, one.since_ms) for one in report.may_stand)
+    waiting = ((call.call.tool, call.call.call_id, call.since_ms) for call in report.may_stand)
     report.without_undo = tools_without_undo(archive, waiting)
     _order(report)
     return report

@@ -33,7 +33,7 @@ def read_stories(archive: Archive, call_ids: Collection[str], since_ms: int | No
     call needs a decision from that time on; its story is whole all the same. Raises ClusterError if the cluster does
     not answer, and LogError if one of the decisions cannot be read.
     """
-    stories = _read(archive, {*call_ids, *(undo_id(one) for one in call_ids if not is_undo(one))}, since_ms)
+    stories = _read(archive, {*call_ids, *(undo_id(call_id) for call_id in call_ids if not is_undo(call_id))}, since_ms)
     read = {story.call_id for story in stories}
     stories += _read(archive, {story.undoes for story in stories if story.undoes is not None} - read, None)
     return _with_outer_states(archive, with_undos(stories))
@@ -100,7 +100,7 @@ def _read(archive: Archive, call_ids: Collection[str], since_ms: int | None) -> 
     for number in keys.keys() & archive.partitions.keys():
         decisions = list(_decisions(archive, number, keys[number], since_ms))
         begun = {decision.incarnation for decision in decisions if decision.call_seq == 1}
-        earlier = {one.incarnation for one in decisions if one.incarnation is not None} - begun
+        earlier = {decided.incarnation for decided in decisions if decided.incarnation is not None} - begun
         if earlier and since_ms is not None:
             known = {(decision.call_id, decision.incarnation) for decision in decisions}
             again = _decisions(archive, number, keys[number], _opened_ms(archive, number, min(earlier)))

@@ -225,11 +225,11 @@ def read_timelines(
     questions, are left out."""
     history = archive.partition(number)
     keys = {call_id.encode(): call_id for call_id in call_ids}
-    found, gap = _decisions(archive, number, keys, within)
-    inputs = _inputs(archive, history, [decision for _, decision in found])
+    decisions, gap = _decisions(archive, number, keys, within)
+    inputs = _inputs(archive, history, [decision for _, decision in decisions])
     decoders = dict(zip(archive.facts.input_topics, event_decoders(archive.lookup), strict=True))
     moments: dict[str, list[Moment]] = {}
-    for record, decision in found:
+    for record, decision in decisions:
         at = decision.input
         answered = inputs.get((at.topic, at.offset))
         event = None
@@ -276,7 +276,11 @@ def _newest_story(moments: Iterable[Moment]) -> Story | None:
 
 def _with_undos(archive: Archive, timelines: dict[str, Timeline]) -> dict[str, Timeline]:
     """The timelines, with the stories of succeeded calls that were taken back since, alone or with an outer call."""
-    done = {one.call_id: one.story for one in timelines.values() if one.story and one.story.is_success}
+    done = {
+        timeline.call_id: timeline.story
+        for timeline in timelines.values()
+        if timeline.story and timeline.story.is_success
+    }
     since_ms = max(0, min((story.changed_at_ms for story in done.values()), default=0) - CLOCKS_DIFFER_MS)
     asked = [undo_id(call_id) if story.outer is None else call_id for call_id, story in done.items()]
     for story in read_stories(archive, asked, since_ms):
@@ -303,13 +307,13 @@ def _decisions(
     decoder = OutputDecoder(archive.lookup)
     last_gap = LastGap(archive, number, bounds)
     sealed = read_sealed(archive, number, bounds)
-    found = []
+    decisions = []
     for record in sealed:
         last_gap.see(record)
         if record.key in keys:
-            found.append((record, believed(logged_decision(record, decoder), topic, number)))
+            decisions.append((record, believed(logged_decision(record, decoder), topic, number)))
     last_gap.end(sealed.cut_off)
-    return found, last_gap.found
+    return decisions, last_gap.found
 
 
 def _inputs(archive: Archive, history: History, decisions: Iterable[Decision]) -> dict[tuple[str, int], LogRecord]:

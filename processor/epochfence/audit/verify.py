@@ -877,9 +877,9 @@ def prove_in(
     try:
         # Use spawn, because librdkafka's threads do not survive a fork.
         with ProcessPoolExecutor(processes, get_context("spawn")) as pool:
-            for count, one in enumerate(pool.map(partial(_prove_one, open_archive), partitions)):
+            for count, partial_proof in enumerate(pool.map(partial(_prove_one, open_archive), partitions)):
                 progress(partitions[count], count + 1, len(partitions))
-                proof.add_all(one)
+                proof.add_all(partial_proof)
     except BrokenProcessPool:
         raise EpochfenceError(
             f"one of {processes} worker processes was killed, so nothing is verified. The usual reason is too little "

@@ -94,10 +94,10 @@ class FoldedCalls(Mapping[str, CallRecord]):
 
     def recall(self, call_id: str) -> CallRecord | None:
         """The record of a closed call on disk, or None."""
-        found = list(self._rows("SELECT value FROM closed WHERE key = ?", call_id.encode()))
-        if not found:
+        rows = list(self._rows("SELECT value FROM closed WHERE key = ?", call_id.encode()))
+        if not rows:
             return None
-        return self._decoder.record(found[0][0])
+        return self._decoder.record(rows[0][0])
 
     def due(self, before_ms: int) -> list[tuple[int, str]]:
         """The calls on disk that were closed before a time, as (closed_at_ms, call_id), oldest first."""

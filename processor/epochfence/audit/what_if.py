@@ -84,7 +84,7 @@ class Change:
         """Return the change itself. Raises UsageError if it has no field, several, or a value that the protocol does
         not allow."""
         given = (self.policy, self.orphans, self.max_epochs, self.retention_ms, self.without or None, self.move)
-        if sum(one is not None for one in given) != 1:
+        if sum(value is not None for value in given) != 1:
             raise UsageError("a what-if makes exactly one change, so that every difference comes from it")
         if self.max_epochs is not None and not MIN_MAX_EPOCHS <= self.max_epochs <= MAX_MAX_EPOCHS:
             raise UsageError(f"max_epochs is from {MIN_MAX_EPOCHS} to {MAX_MAX_EPOCHS}, not {self.max_epochs}")
@@ -299,15 +299,15 @@ def _call_json(call: CallDifference) -> dict[str, Any]:
         "differing_decisions": call.count,
         "decisions": [
             {
-                "seq": one.seq,
-                "input": one.position._asdict(),
-                "event": one.event,
-                "epoch": one.epoch,
-                "said": one.said,
-                "logged": one.logged._asdict(),
-                "computed": None if one.computed is None else one.computed._asdict(),
+                "seq": differing.seq,
+                "input": differing.position._asdict(),
+                "event": differing.event,
+                "epoch": differing.epoch,
+                "said": differing.said,
+                "logged": differing.logged._asdict(),
+                "computed": None if differing.computed is None else differing.computed._asdict(),
             }
-            for one in call.differing
+            for differing in call.differing
         ],
         "logged_end": None if call.logged_end is None else call.logged_end._asdict(),
         "computed_end": None if call.computed_end is None else call.computed_end._asdict(),
@@ -325,11 +325,11 @@ def what_if(archive: Archive, change: Change) -> WhatIf:
     if change.call_id is not None:
         concerned.add(partition_of(change.call_id.encode(), archive.facts.partition_count))
     numbers = tuple(sorted(concerned or archive.partitions))
-    found = WhatIf(archive.prefix, change, numbers, lacking(archive, numbers))
-    for number in found.partitions:
-        _Comparison(archive, number, change, found).run()
-    found.differing.sort(key=lambda call: (call.first_seq, call.partition))
-    return found
+    result = WhatIf(archive.prefix, change, numbers, lacking(archive, numbers))
+    for number in result.partitions:
+        _Comparison(archive, number, change, result).run()
+    result.differing.sort(key=lambda call: (call.first_seq, call.partition))
+    return result
 
 
 class _Transaction(NamedTuple):

@@ -71,13 +71,13 @@ def find(
             "give a text, or choose calls by --tool, --outcome, --unanswered, --finished, --since or --until"
         )
     archive = _log_options.open_archive(bootstrap_servers, prefix, from_dir)
-    found = search.find(archive, (text or "").strip(), wanted, within, most=limit, anywhere=anywhere)
-    print_stories(found.stories, log_options(bootstrap_servers, prefix), as_json=as_json)
-    if found.within_words:
-        notify(f"{found.within_words:,} more with the text inside a longer word or number: --anywhere includes them")
-    if found.calls > len(found.stories):
-        notify(f"these are the newest {len(found.stories):,} of {found.calls:,} calls: --limit prints more")
-    _end(archive, within, found.stories, "no call fits")
+    result = search.find(archive, (text or "").strip(), wanted, within, most=limit, anywhere=anywhere)
+    print_stories(result.stories, log_options(bootstrap_servers, prefix), as_json=as_json)
+    if result.within_words:
+        notify(f"{result.within_words:,} more with the text inside a longer word or number: --anywhere includes them")
+    if result.calls > len(result.stories):
+        notify(f"these are the newest {len(result.stories):,} of {result.calls:,} calls: --limit prints more")
+    _end(archive, within, result.stories, "no call fits")
 
 
 def conversation(

@@ -96,10 +96,10 @@ def report(proof: Proof, as_json: bool) -> None:
         )
     if not proof.complete:
         if proof.counts["decisions"]:
-            found = "nothing is wrong"
+            verdict = "nothing is wrong"
         else:
-            found = _NOTHING
-        raise EpochfenceError(f"{found}, but a part could not be verified: {'; '.join(proof.unverified)}")
+            verdict = _NOTHING
+        raise EpochfenceError(f"{verdict}, but a part could not be verified: {'; '.join(proof.unverified)}")
 
 
 def _first(finding: Finding) -> str:

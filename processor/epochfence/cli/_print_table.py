@@ -85,10 +85,10 @@ def summary(standings: Counter[Standing], stands_at: list[str]) -> list[str]:
     unsettled = sum(n for standing, n in standings.items() if standing.unsettled)
     total = standings.total()
     parts = ", ".join(f"{count:,} {status}" for status, count in by_status.items() if count)
-    return [
-        f"{total:,} call{'' if total == 1 else 's'}" + (f": {parts}" if parts else "") + f"; {unsettled:,} unsettled",
-        f"seq by partition: {', '.join(stands_at)}",
-    ]
+    calls = "1 call" if total == 1 else f"{total:,} calls"
+    if parts:
+        calls += f": {parts}"
+    return [f"{calls}; {unsettled:,} unsettled", f"seq by partition: {', '.join(stands_at)}"]
 
 
 def header() -> list[Cell]:

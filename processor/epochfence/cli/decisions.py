@@ -110,7 +110,7 @@ def decisions(
             _require_tool(tool, bootstrap_servers, prefix)
         except UsageError as error:  # its first call may still come
             notify(str(error))
-    found = list_decisions(
+    listed = list_decisions(
         settings,
         bootstrap,
         call_id=call,
@@ -122,7 +122,7 @@ def decisions(
         stop=stopping,
         notify=notify,
     )
-    if _show(islice(_of_tool(found, tool), limit), as_json, follow, position) or follow:
+    if _show(islice(_of_tool(listed, tool), limit), as_json, follow, position) or follow:
         return
     if tool is not None:
         _require_tool(tool, bootstrap_servers, prefix)
@@ -150,18 +150,18 @@ def _offsets(since: str | None, bootstrap_servers: str | None, prefix: str | Non
     return {n: offset_at(archive.partition(n), archive.facts.decisions_topic, since_ms) for n in archive.partitions}
 
 
-def _of_tool(found: Iterable[CommittedDecision], tool: str | None) -> Iterator[CommittedDecision]:
-    for one in found:
-        dispatch = one.decision.dispatch  # release 0.1.0 named the tool only there
-        if tool is None or is_named(one.decision.tool or (dispatch.tool if dispatch else ""), tool):
-            yield one
+def _of_tool(listed: Iterable[CommittedDecision], tool: str | None) -> Iterator[CommittedDecision]:
+    for committed in listed:
+        dispatch = committed.decision.dispatch  # release 0.1.0 named the tool only there
+        if tool is None or is_named(committed.decision.tool or (dispatch.tool if dispatch else ""), tool):
+            yield committed
 
 
-def _show(found: Iterable[CommittedDecision], as_json: bool, flush: bool, position: ReaderPosition | None) -> bool:
+def _show(listed: Iterable[CommittedDecision], as_json: bool, flush: bool, position: ReaderPosition | None) -> bool:
     """Print the decisions. With `flush`, each appears at once. Returns whether there was any."""
     lines = Lines()
     count = 0
-    for count, committed in enumerate(found, 1):
+    for count, committed in enumerate(listed, 1):
         if as_json:
             line = write_decision(committed.decision)
             lines.json(line if position is None else line[:-2] + f', "position": "{position}"}}\n'.encode())

@@ -137,41 +137,41 @@ def _settings(
 
 
 def _two_calls(settings: ExplorationSettings, steps: int | None, states: int, as_one_json: bool) -> None:
-    found = explore_two(settings, steps, states)
+    result = explore_two(settings, steps, states)
     if as_one_json:
-        typer.echo(json.dumps({**asdict(found), "seconds": round(found.seconds, 3)}))
+        typer.echo(json.dumps({**asdict(result), "seconds": round(result.seconds, 3)}))
     else:
-        if found.complete:
+        if result.complete:
             end = "every state within the bounds"
         else:
             end = "cut off by a bound"
         typer.echo(
             "\n".join(
                 (
-                    f"EXPLORE two calls, states={found.states} depth={found.depth}: {end}",
-                    f"pairs of the states of one call={found.expected} time={found.seconds:.1f} s",
+                    f"EXPLORE two calls, states={result.states} depth={result.depth}: {end}",
+                    f"pairs of the states of one call={result.expected} time={result.seconds:.1f} s",
                     "PROPERTY OK: neither call touches the other"
-                    if found.broken is None
-                    else f"PROPERTY FAIL: {found.broken}",
+                    if result.broken is None
+                    else f"PROPERTY FAIL: {result.broken}",
                 )
             )
         )
-    raise typer.Exit(found.broken is not None)
+    raise typer.Exit(result.broken is not None)
 
 
 def _seal(most: int, as_one_json: bool) -> NoReturn:
-    found = explore_seal(most)
+    result = explore_seal(most)
     if as_one_json:
-        typer.echo(json.dumps(found._asdict()))
+        typer.echo(json.dumps(result._asdict()))
     else:
-        if found.complete:
+        if result.complete:
             end = "every order"
         else:
             end = "cut off by a bound"
-        typer.echo(f"EXPLORE seal, orders={found.orders} races={found.races}: {end}")
-        failed = [f"PROPERTY FAIL: {why} ({count} times)" for why, count in found.broken.items()]
+        typer.echo(f"EXPLORE seal, orders={result.orders} races={result.races}: {end}")
+        failed = [f"PROPERTY FAIL: {why} ({count} times)" for why, count in result.broken.items()]
         typer.echo("\n".join(failed) or "PROPERTY OK: readers act on exactly one decision for each input")
-    raise typer.Exit(bool(found.broken))
+    raise typer.Exit(bool(result.broken))
 
 
 def _write(path: Path | None, content: bytes) -> None:

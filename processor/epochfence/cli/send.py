@@ -84,4 +84,7 @@ def _print_summary(sending: LineSending, prefix: str) -> None:
     topics = sorted(sending.acknowledged.items())
     parts = ", ".join(f"{count:,} {topic.removeprefix(prefix)}" for topic, count in topics)
     total = sending.acknowledged.total()
-    print(f"acknowledged {total:,} event{'' if total == 1 else 's'}" + (f": {parts}" if parts else ""))
+    events = "1 event" if total == 1 else f"{total:,} events"
+    if parts:
+        events += f": {parts}"
+    print(f"acknowledged {events}")

@@ -111,7 +111,7 @@ def _print_policies(seed: int, calls: int, as_one_json: bool) -> None:
         typer.echo(f"seed={seed} calls={calls}")  # printed first, so that an interrupted run can be repeated
     measured = side_by_side(seed, calls)
     if as_one_json:
-        data = {"seed": seed, "calls": calls, "policies": [one._asdict() for one in measured]}
+        data = {"seed": seed, "calls": calls, "policies": [run._asdict() for run in measured]}
         typer.echo(json.dumps(data))
         return
     lines = [*table(measured), *LEGEND]

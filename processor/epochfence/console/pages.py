@@ -75,17 +75,17 @@ class Pages:
             within = ALL_TIME
         if not text and wanted == Wanted() and not since:
             raise UsageError("give a text, or choose calls by tool, outcome or time")
-        found = find(archive, text, wanted, within, anywhere=bool(query.get("anywhere")))
+        result = find(archive, text, wanted, within, anywhere=bool(query.get("anywhere")))
         notes = []
-        if found.calls > len(found.stories):
-            notes.append(f"These are the newest {len(found.stories):,} of {found.calls:,} calls.")
+        if result.calls > len(result.stories):
+            notes.append(f"These are the newest {len(result.stories):,} of {result.calls:,} calls.")
         return self._list(
             f"Calls with {text}" if text else "Calls",
-            found.stories,
+            result.stories,
             notes,
             asked=query,
             is_search=True,
-            within_words=found.within_words,
+            within_words=result.within_words,
         )
 
     def conversation(self, archive: Archive, query: Query) -> str:
@@ -99,10 +99,10 @@ class Pages:
     def call(self, archive: Archive, query: Query) -> str:
         """The timeline of one call. Raises NotFoundError."""
         call_id = query.get("id", "")
-        found = read_timeline(archive, call_id)
-        if found is None:
+        history = read_timeline(archive, call_id)
+        if history is None:
             raise NotFoundError(f"there is no decision about call {call_id!r:.300}")
-        return timeline.page(found.shown(self._log_options), served=True)
+        return timeline.page(history.shown(self._log_options), served=True)
 
     def message(self, text: str, query: Query, *, is_search: bool) -> str:
         """A page that says why there is no result."""

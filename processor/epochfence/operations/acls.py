@@ -64,11 +64,11 @@ def principals_of(roles: Sequence[Role], named: Sequence[str]) -> dict[Role, lis
 
     With only one role the principal is enough. Raises UsageError.
     """
-    found: dict[Role, list[str]] = {role: [] for role in roles}
+    by_role: dict[Role, list[str]] = {role: [] for role in roles}
     for text in named:
         role, equals, principal = text.partition("=")
         if equals and role in ROLES:
-            if role not in found:
+            if role not in by_role:
                 raise UsageError(f"{text!r} names a role that --role leaves out")
         elif len(roles) == 1:
             role = roles[0]
@@ -77,8 +77,8 @@ def principals_of(roles: Sequence[Role], named: Sequence[str]) -> dict[Role, lis
             raise UsageError(f"{text!r} needs a role: write ROLE=PRINCIPAL. Roles: {', '.join(ROLES)}")
         if not principal.strip():
             raise UsageError(f"{text!r} names no principal")
-        found[role].append(principal if ":" in principal else f"User:{principal}")
-    return {role: principals or [f"User:{role}"] for role, principals in found.items()}
+        by_role[role].append(principal if ":" in principal else f"User:{principal}")
+    return {role: principals or [f"User:{role}"] for role, principals in by_role.items()}
 
 
 def grants_of(principals: Mapping[Role, Sequence[str]], prefix: str) -> list[Grant]:

@@ -131,7 +131,9 @@ def _missing_schemas(missing: Sequence[TopicDifference]) -> Iterator[Diagnosis]:
 def _clocks(admin: AdminClient, metadata: ClusterMetadata, prefix: str) -> Iterator[Diagnosis]:
     """Check the brokers' clocks by their newest records. A clock that is ahead shows there. One that is behind does
     not, because the record may simply be old."""
-    topics = [name for name in (topic_name(prefix, one) for one in INPUT_TOPICS) if name in metadata.topics]
+    topics = [
+        name for name in (topic_name(prefix, short_name) for short_name in INPUT_TOPICS) if name in metadata.topics
+    ]
     asked = {
         TopicPartition(topic, number): _NEWEST
         for topic in topics

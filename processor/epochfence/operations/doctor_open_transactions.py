@@ -147,20 +147,20 @@ class TransactionWitness:
             if not self._may_see(f"{self._prefix}doctor"):
                 needs = f"DESCRIBE on the transactional id {self._prefix}*"
                 raise AccessError(f"the processors' transactions cannot be seen: the right {needs} is missing")
-            found = [
+            open_producers = [
                 (place, producer)
                 for place, state in producers.items()
                 for producer in state.active_producers
                 if producer.current_transaction_start_offset >= 0
             ]
-            if not found:
+            if not open_producers:
                 return []
             named = {
                 listed.producer_id: listed.transactional_id
                 for of_broker in self._admin.list_transactions().values()
                 for listed in of_broker
             }
-            wanted = {named[producer.producer_id] for _, producer in found if producer.producer_id in named}
+            wanted = {named[producer.producer_id] for _, producer in open_producers if producer.producer_id in named}
             if wanted:
                 described = self._admin.describe_transactions(wanted)
             else:
@@ -168,7 +168,7 @@ class TransactionWitness:
             sees_all = self._may_see(f"{uuid.uuid4()}")
         except (self._error, OSError) as error:
             raise CannotAskError(_short(error)) from None
-        return [_open(place, producer, named, described, sees_all) for place, producer in found]
+        return [_open(place, producer, named, described, sees_all) for place, producer in open_producers]
 
     def newest_requests(self, broker: int) -> dict[int, int]:
         """The highest version of each request that a broker knows, by the request's key."""

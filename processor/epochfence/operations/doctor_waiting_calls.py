@@ -106,7 +106,7 @@ def _standing(settings: Settings, bootstrap: str, calls: list[_Call], topic: str
         report = _report(settings, bootstrap, late)
     if report is not None:
         # The record does not show whether a flagged effect came before the OK or after it. The log does.
-        stands = {(one.call.partition, one.call.call_id) for one in report.may_stand}
+        stands = {(waiting.call.partition, waiting.call.call_id) for waiting in report.may_stand}
         calls = [call for call in calls if not call.is_flagged or (call.partition, call.call_id) in stands]
     if not calls:
         return

@@ -117,8 +117,8 @@ class ImportSource:
 
     def schemas(self) -> dict[bytes, bytes]:
         """The schemas of all writers, by their keys."""
-        found = {record.key: record.value for record in self._records(SCHEMAS, 0, self.facts)}
-        return {key: value for key, value in found.items() if key is not None and value is not None}
+        newest = {record.key: record.value for record in self._records(SCHEMAS, 0, self.facts)}
+        return {key: value for key, value in newest.items() if key is not None and value is not None}
 
     def _decision(self, value: bytes, facts: TopicFacts) -> bytes:
         """The bytes of a decision, with the topic ids of the new log in its checkpoint."""

@@ -194,7 +194,9 @@ def test_the_top_level_has_no_loose_helper() -> None:
     assert {path.stem for path in PACKAGE.glob("*.py")} == wanted
 
 
-@pytest.mark.parametrize("name", ["Answer", "Fence", "FencedTool", "read_decisions"])
+@pytest.mark.parametrize(
+    "name", ["Answer", "Decision", "Fence", "FencedTool", "Finding", "Settings", "Story", "Trace", "read_decisions"]
+)
 def test_a_central_name_has_one_meaning(name: str) -> None:
     """A second name for a definition, as a release had it, does not count."""
 

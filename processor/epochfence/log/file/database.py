@@ -236,10 +236,10 @@ class LogFile:
 
     def noted(self, name: str) -> str | None:
         """A fact that `note` has stored."""
-        found = self._query_rows("SELECT value FROM about WHERE name = ?", name)
-        if not found:
+        selected = self._query_rows("SELECT value FROM about WHERE name = ?", name)
+        if not selected:
             return None
-        return str(found[0][0])
+        return str(selected[0][0])
 
     def _query_value(self, statement: str, *values: object) -> Any:
         with sqlite_use:
@@ -255,10 +255,10 @@ class LogFile:
             cursor = self._db.execute(statement, values)
         while True:
             with sqlite_use:
-                found = cursor.fetchmany(_MOST_AT_ONCE)
-            if not found:
+                batch = cursor.fetchmany(_MOST_AT_ONCE)
+            if not batch:
                 return
-            yield from found
+            yield from batch
 
     # ---- writing ----------------------------------------------------------------------------------------------------
 
@@ -369,7 +369,7 @@ class LogFile:
 
     def delete_kept(self, topic: str, number: int, offsets: Iterable[int]) -> None:
         """Delete records from before the beginning of a partition."""
-        self._db.executemany(f'DELETE FROM "{topic}-{number}" WHERE "offset" = ?', ((one,) for one in offsets))
+        self._db.executemany(f'DELETE FROM "{topic}-{number}" WHERE "offset" = ?', ((offset,) for offset in offsets))
 
     def shrink(self) -> bool:
         """Give some free pages back to the file system, outside of a transaction. Returns whether more are left."""
@@ -389,10 +389,10 @@ class LogFile:
     def closed_at_ms(self, number: int, place: int) -> int | None:
         """The closing time of the row at this place in the order of closing, or None if fewer rows have one."""
         rows = f'SELECT closed_at_ms FROM "epoch-table-{number}" WHERE closed_at_ms IS NOT NULL'
-        found = self._query_rows(f"{rows} ORDER BY 1 LIMIT 1 OFFSET ?", place)
-        if not found:
+        selected = self._query_rows(f"{rows} ORDER BY 1 LIMIT 1 OFFSET ?", place)
+        if not selected:
             return None
-        return int(found[0][0])
+        return int(selected[0][0])
 
     def kept_decisions(self, number: int, start: int) -> list[Row]:
         """The kept decisions about the calls in `epoch-table`, from the offset `start` on, all from the same moment."""
@@ -443,13 +443,13 @@ class LogFile:
     def unfinished_rows(self, number: int) -> Iterator[Row]:
         """The rows of the table, without the closed calls that have no late effect. Two indexes find them."""
         rows = f'SELECT * FROM "epoch-table-{number}"'
-        found = self._stream_rows(f"{rows} WHERE closed_at_ms IS NULL UNION ALL {rows} WHERE is_late")
-        return (self._whole(number, row) for row in found)
+        selected = self._stream_rows(f"{rows} WHERE closed_at_ms IS NULL UNION ALL {rows} WHERE is_late")
+        return (self._whole(number, row) for row in selected)
 
     def in_table(self, number: int, condition: str, *values: object) -> list[tuple[bytes, bytes, int | None]]:
         """(key, value, closed_at_ms) of the rows of `epoch-table` that meet an SQL condition."""
-        found = self._query_rows(f'SELECT * FROM "epoch-table-{number}" WHERE {condition}', *values)
-        return [(row[2], self._whole(number, row)[3], row[4]) for row in found]
+        selected = self._query_rows(f'SELECT * FROM "epoch-table-{number}" WHERE {condition}', *values)
+        return [(row[2], self._whole(number, row)[3], row[4]) for row in selected]
 
     def _whole(self, number: int, row: tuple[Any, ...]) -> Row:
         """The record in a row of `epoch-table`. If its loan is lost, the value is empty, and its reader reports it."""
@@ -501,10 +501,10 @@ class LogFile:
 
     def damage(self) -> str:
         """The damage that SQLite finds in the file, or an empty text."""
-        found = [str(row[0]) for row in self._query_rows("PRAGMA quick_check(3)")]
-        if found == ["ok"]:
+        complaints = [str(row[0]) for row in self._query_rows("PRAGMA quick_check(3)")]
+        if complaints == ["ok"]:
             return ""
-        return "; ".join(found)
+        return "; ".join(complaints)
 
 
 @contextmanager
@@ -574,7 +574,7 @@ def _too_many_open(path: Path) -> ClusterError:
 def _may_open(path: Path) -> bool:
     """Whether the rights allow to open the file and those that SQLite has beside it."""
     beside = [path.with_name(f"{path.name}{end}") for end in ("-wal", "-shm")]
-    return os.access(path, os.R_OK) and all(os.access(one, os.R_OK) for one in beside if one.exists())
+    return os.access(path, os.R_OK) and all(os.access(file, os.R_OK) for file in beside if file.exists())
 
 
 def _open(path: Path, writable: bool) -> sqlite3.Connection:

@@ -113,10 +113,10 @@ def _born(path: Path) -> str | None:
         statx = ctypes.CDLL(None).statx
     except AttributeError:  # an old C library
         return None
-    found = ctypes.create_string_buffer(_STATX_BYTES)
-    failed = statx(_AT_FDCWD, os.fsencode(path), 0, _STATX_BTIME, found)
-    (known,) = struct.unpack_from("I", found)
+    buffer = ctypes.create_string_buffer(_STATX_BYTES)
+    failed = statx(_AT_FDCWD, os.fsencode(path), 0, _STATX_BTIME, buffer)
+    (known,) = struct.unpack_from("I", buffer)
     if failed or not known & _STATX_BTIME:
         return None
-    seconds, nanoseconds = struct.unpack_from("qI", found, _BTIME_AT)
+    seconds, nanoseconds = struct.unpack_from("qI", buffer, _BTIME_AT)
     return f"{seconds}.{nanoseconds:09}"

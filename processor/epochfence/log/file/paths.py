@@ -84,7 +84,9 @@ def is_same_file(path: Path, opened: int) -> bool:
 def socket_path(path: Path) -> Path:
     """The socket of the processor for the log at `path`. If the log has a long name, the socket gets a short one."""
     name = os.fsencode(path.name)
-    return path.with_name(f"{path.name if len(name) <= _NAME_BYTES else sha256(name).hexdigest()[:16]}-socket")
+    if len(name) <= _NAME_BYTES:
+        return path.with_name(f"{path.name}-socket")
+    return path.with_name(f"{sha256(name).hexdigest()[:16]}-socket")
 
 
 def reach(path: Path, use: Callable[[str], None]) -> None:

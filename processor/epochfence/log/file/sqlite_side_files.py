@@ -80,8 +80,8 @@ class SideFiles:
         status = _status(wal)
         if status is None or status.st_size == 0:
             return False
-        found = ((name, _status(name)) for name in (wal, shm) if name in self._inodes)
-        return any(now is not None and now.st_ino != self._inodes[name] for name, now in found)
+        statuses = ((name, _status(name)) for name in (wal, shm) if name in self._inodes)
+        return any(now is not None and now.st_ino != self._inodes[name] for name, now in statuses)
 
 
 def has_unsaved_user(path: Path, *endings: str) -> bool:

@@ -73,7 +73,7 @@ def list_offsets(
 ) -> dict[TopicPartition, int]:
     """The offset of each place; -1 if the request was for a time and no record is as late. Raises the errors of
     `wait`."""
-    return {place: int(found.offset) for place, found in look_up(what, admin, asked, level, timeout_s).items()}
+    return {place: int(answer.offset) for place, answer in look_up(what, admin, asked, level, timeout_s).items()}
 
 
 def look_up(

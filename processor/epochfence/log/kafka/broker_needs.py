@@ -32,7 +32,10 @@ def broker_settings(admin: AdminClient) -> BrokerSettings:
     nodes = wait("describe the cluster", admin.describe_cluster(request_timeout=ANSWER_TIMEOUT_S)).nodes
     resources = {node.id: ConfigResource(ResourceType.BROKER, str(node.id)) for node in nodes}
     # A request may name only one broker.
-    asked = {n: admin.describe_configs([one], request_timeout=_SHOWN_WITHIN_S)[one] for n, one in resources.items()}
+    asked = {
+        n: admin.describe_configs([resource], request_timeout=_SHOWN_WITHIN_S)[resource]
+        for n, resource in resources.items()
+    }
     shown: dict[int, dict[str, str]] = {number: {} for number in asked}
     for number, answer in asked.items():
         with suppress(EpochfenceError):

@@ -170,15 +170,15 @@ def _refuse_other_protocol(config: Mapping[str, Any]) -> None:
     """Raise AccessError if the cluster speaks another security protocol than the settings name."""
     said = str(config.get("security.protocol", "PLAINTEXT")).upper()
     for host, port in _addresses(config):
-        found = ask_listener(host, port)
-        if found is None:
+        listener = ask_listener(host, port)
+        if listener is None:
             continue
-        if found.protocol != said:
+        if listener.protocol != said:
             mechanisms = ""
-            if found.mechanisms:
-                mechanisms = f" with sasl.mechanism {' or '.join(found.mechanisms)}"
+            if listener.mechanisms:
+                mechanisms = f" with sasl.mechanism {' or '.join(listener.mechanisms)}"
             raise AccessError(
-                f"{host}:{port} speaks {found.protocol}{mechanisms}, and security.protocol under [kafka] is {said}"
+                f"{host}:{port} speaks {listener.protocol}{mechanisms}, and security.protocol under [kafka] is {said}"
             )
         return
 

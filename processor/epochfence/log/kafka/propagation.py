@@ -33,7 +33,9 @@ def wait_for_every_broker(
     resources = [ConfigResource(ResourceType.TOPIC, topic) for topic in topics]
 
     def all_know() -> bool:
-        asked = [admin.describe_configs(resources, broker=one, request_timeout=ANSWER_TIMEOUT_S) for one in brokers]
+        asked = [
+            admin.describe_configs(resources, broker=broker, request_timeout=ANSWER_TIMEOUT_S) for broker in brokers
+        ]
         wanted = {answer: topics[topic.name] for answers in asked for topic, answer in answers.items()}
         answered, _ = futures.wait(wanted, ANSWER_TIMEOUT_S + 1)
         return not any(_is_old(answer, wanted[answer]) for answer in answered)

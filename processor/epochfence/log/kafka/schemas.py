@@ -99,10 +99,10 @@ class TopicSchemaLookup:
         registry = self._registry
         if registry is None or schema_id in self._unknown_ids:
             return None
-        found = self._patiently(lambda: registry.schema_by_id(schema_id))
-        if found is None:
+        registered = self._patiently(lambda: registry.schema_by_id(schema_id))
+        if registered is None:
             self._unknown_ids.add(schema_id)
-        return found
+        return registered
 
     def _patiently(self, ask: Callable[[], Returned]) -> Returned:
         """Ask within a time limit. After a failure, further lookups raise ClusterError at once for a while."""
@@ -134,11 +134,11 @@ def read_schemas(admin: AdminClient, reader_config: Mapping[str, Any], topic: st
 
 
 def _newest(records: Iterable[LogRecord]) -> dict[str, str]:
-    found: dict[str, str] = {}
+    texts: dict[str, str] = {}
     for record in records:
         key = (record.key or b"").decode("utf-8", "replace")
         if record.value is None:
-            found.pop(key, None)
+            texts.pop(key, None)
         else:
-            found[key] = record.value.decode("utf-8", "replace")
-    return found
+            texts[key] = record.value.decode("utf-8", "replace")
+    return texts

@@ -209,10 +209,10 @@ class _Publisher:
         with closing(reader.consumer), closing(EventProducer(sender_config(self._settings, self._bootstrap))) as out:
             reader.begin({number: look_back_from(at, bounds[number].earliest) for number, at in positions.items()})
             while not self._stopping():
-                found = sealed.of(reader.fetch())
-                if found.next_offsets:
-                    self._store.take(list(self._with_events(found.records, decoder)), found.next_offsets)
-                behind -= {number for number, at in found.read_to.items() if at >= bounds[number].high_watermark}
+                batch = sealed.of(reader.fetch())
+                if batch.next_offsets:
+                    self._store.take(list(self._with_events(batch.records, decoder)), batch.next_offsets)
+                behind -= {number for number, at in batch.read_to.items() if at >= bounds[number].high_watermark}
                 if not behind:
                     self._write_due(out)
                     if not self._follow:

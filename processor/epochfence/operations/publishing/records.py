@@ -51,7 +51,7 @@ def _is_portable(value: Any, levels: int = _DEPTH) -> bool:
     if isinstance(value, dict):
         return all(len(name) <= _NAME_CHARACTERS for name in value) and _is_portable(list(value.values()), levels)
     if isinstance(value, list):
-        return levels > 0 and all(_is_portable(one, levels - 1) for one in value)
+        return levels > 0 and all(_is_portable(item, levels - 1) for item in value)
     return not isinstance(value, int) or value.bit_length() <= _INTEGER_BITS
 
 

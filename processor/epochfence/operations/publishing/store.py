@@ -151,8 +151,8 @@ class OutcomeStore:
             self._database.execute("REPLACE INTO due VALUES (?)", (call_id.encode(),))
 
     def _row(self, call_id: str) -> tuple[bytes, bytes | None] | None:
-        found = self._database.execute("SELECT story, answer FROM stories WHERE call_id = ?", (call_id.encode(),))
-        row: tuple[bytes, bytes | None] | None = found.fetchone()
+        cursor = self._database.execute("SELECT story, answer FROM stories WHERE call_id = ?", (call_id.encode(),))
+        row: tuple[bytes, bytes | None] | None = cursor.fetchone()
         return row
 
     def _story(self, call_id: str) -> Story | None:
@@ -177,7 +177,7 @@ class OutcomeStore:
             return None
         if undo is None:
             return story
-        return next(one for one in with_undos([story, undo]) if one.call_id == call_id)
+        return next(joined for joined in with_undos([story, undo]) if joined.call_id == call_id)
 
     def published(self, call_ids: Iterable[str]) -> None:
         """The cluster has acknowledged the records of these calls."""
