@@ -14,14 +14,16 @@ Example:
         app = apps.App(name="trips", root_agent=Agent(name="clerk", tools=[book]), plugins=[FencePlugin(fence)])
 """
 
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from inspect import isawaitable
 from typing import Any
 
 from epochfence.agents import Fence, NotDone, history_rules, restoring
 from epochfence.agents.adapter import CallIdentity, MissedCall, ModelCall, current_model_call
+from epochfence.agents.declared import tool_of
 from epochfence.agents.history_rules import Kind, Message
+from epochfence.agents.ready_made import Question, adk_tool_behind, unknown_tool
 from epochfence.agents.restoring import BOOKMARK, History, Restore, Restored
 from epochfence.errors import extra
 
@@ -32,6 +34,7 @@ with extra("google-adk"):
     from google.adk.plugins import BasePlugin
     from google.adk.sessions import Session
     from google.adk.tools import BaseTool
+    from google.adk.tools.base_toolset import BaseToolset
     from google.genai.types import Content, FunctionCall, FunctionResponse, Part
 
 _ABORTED = "INVOCATION_ABORTED"
@@ -93,6 +96,37 @@ class FencePlugin(BasePlugin):
             context.state[BOOKMARK] = found.bookmark
 
 
+class FencedToolset(BaseToolset):
+    """The result of `fenced(name=…)(toolset)`: all tools of the toolset, with the named one behind the fence."""
+
+    def __init__(self, wrapped: BaseToolset, tool_name: str, request: Callable[..., Awaitable[Any]]) -> None:
+        super().__init__(disable_invocation_cache=True)  # the wrapped toolset has its own
+        self._wrapped = wrapped
+        self._tool_name = tool_name
+        self._request = request
+        self.__fenced__ = tool_of(request)
+
+    async def get_tools(self, readonly_context: Any = None) -> list[BaseTool]:
+        """The tools, with their prefix. Raises UsageError if none has the name of the fenced tool."""
+        tools = {tool.name: tool for tool in await self._wrapped.get_tools_with_prefix(readonly_context)}
+        if self._tool_name not in tools:
+            raise unknown_tool(self._tool_name, tools)
+        tools[self._tool_name] = adk_tool_behind(self._request, tools[self._tool_name])
+        return list(tools.values())
+
+    async def process_llm_request(self, *, tool_context: Context, llm_request: LlmRequest) -> None:
+        """Let the wrapped toolset add to the request."""
+        await self._wrapped.process_llm_request(tool_context=tool_context, llm_request=llm_request)
+
+    def get_auth_config(self) -> Any:
+        """The sign-in that the wrapped toolset needs."""
+        return self._wrapped.get_auth_config()
+
+    async def close(self) -> None:
+        """Close the wrapped toolset."""
+        await self._wrapped.close()
+
+
 async def rewind(fence: Fence, runner: Runner, *, user_id: str, session_id: str, before_invocation_id: str) -> Any:
     """`runner.rewind_async`, which also takes back the calls that it cuts off, and reports them."""
     await runner.rewind_async(user_id=user_id, session_id=session_id, rewind_before_invocation_id=before_invocation_id)
@@ -114,7 +148,8 @@ async def _run_in_the_fence(tool: BaseTool, run: Any, *, args: dict[str, Any], t
     if fence is None:  # a runner without the plugin has the same tool
         return await handler()
     identity = partial(_identity_of, tool_context, (tool.name, args))
-    call = ModelCall(identity, tool.name, tool_context.function_call_id or "", args, tool=fence.tool_of(tool))
+    tool_call_id = tool_context.function_call_id or ""
+    call = ModelCall(identity, tool.name, tool_call_id, args, tool=fence.tool_of(tool), asks=(Question,))
     try:
         return await fence.around(call, handler)
     except NotDone as error:

@@ -35,7 +35,7 @@ from epochfence.agents.declared import FencedTool, tool_of
 from epochfence.agents.fence import Fence
 from epochfence.agents.history_rules import Kind
 from epochfence.agents.model_messages import NotDone
-from epochfence.agents.ready_made import FENCED_AS, requested
+from epochfence.agents.ready_made import FENCED_AS, requested, unknown_tool
 from epochfence.agents.restoring import BOOKMARK, History, Restore, Restored
 from epochfence.calls.taking_back import TakenBack
 from epochfence.errors import UsageError, extra
@@ -179,10 +179,10 @@ class FencedToolset(WrapperToolset[Any]):
         return tool_of(self.request)
 
     async def get_tools(self, ctx: RunContext[Any]) -> dict[str, ToolsetTool[Any]]:
-        """Mark the fenced tool. Raises UsageError if there is none, because a wrong name would leave it unfenced."""
+        """Mark the fenced tool. Raises UsageError if there is none."""
         tools = dict(await self.wrapped.get_tools(ctx))
         if self.tool_name not in tools:
-            raise UsageError(f"fenced(name={self.tool_name!r}) names no tool of its toolset: {', '.join(tools):.300}")
+            raise unknown_tool(self.tool_name, tools)
         tool = tools[self.tool_name]
         metadata = {**(tool.tool_def.metadata or {}), FENCED_AS: self.tool_name}
         tools[self.tool_name] = replace(tool, tool_def=replace(tool.tool_def, metadata=metadata))

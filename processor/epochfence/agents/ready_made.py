@@ -10,14 +10,16 @@ import copy
 import inspect
 import json
 import traceback
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable, Iterator
+from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, replace
 from functools import partial, wraps
 from importlib import import_module
 from typing import Any
 
-from epochfence.agents.declared import tool_of
+from epochfence.agents.declared import FencedTool, Undo, tool_of
+from epochfence.clients.handlers import call_function
 from epochfence.errors import UsageError
 
 FENCED_AS = "epochfence_tool"
@@ -32,8 +34,19 @@ _IS_MCP_ERROR: ContextVar[bool] = ContextVar("epochfence_is_mcp_error")
 """Whether the newest answer that OpenAI Agents got from an MCP server in this task had `isError`."""
 
 
-class ArgumentsRefusedError(Exception):
-    """The framework has refused the arguments, and has not started the tool."""
+_ERROR_ANSWERS = {
+    ("fastmcp", "ToolError"),
+    ("httpx", "HTTPStatusError"),
+    ("httpx2", "HTTPStatusError"),
+    ("langchain_core", "ToolException"),
+    ("pydantic_ai", "ModelRetry"),
+    ("pydantic_ai", "ToolFailed"),
+}
+"""The exceptions into which frameworks turn a server's error answer, each with its top package."""
+
+
+class ToolRefusedError(Exception):
+    """The tool had no effect: the framework has refused the arguments, or `refused` knows the server's error."""
 
 
 class ToolReportedError(Exception):
@@ -41,12 +54,37 @@ class ToolReportedError(Exception):
 
 
 @dataclass(frozen=True)
-class Options:
-    """The parts of a call of `fenced` that matter here. `fence` puts a function behind the fence with all options."""
+class Question:
+    """The answer with which a tool of ADK asks a person, or reports the person's refusal. The tool had no effect."""
 
-    fence: Callable[[Callable[..., Any]], Any]
-    name: str | None
-    refused: Callable[[Any], object] | None
+    answer: Any
+
+
+@dataclass(frozen=True)
+class Options:
+    """The options of one call of `fenced`, in `declared`. `wrap` makes the fenced function of a declared tool."""
+
+    declared: FencedTool
+    wrap: Callable[[FencedTool], Any]
+
+    def fence(self, function: Callable[..., Any]) -> Any:
+        """The function behind the fence, with all options."""
+        no_effect = (*self.declared.no_effect, ToolRefusedError)
+        return self.wrap(replace(self.declared, function=function, no_effect=no_effect, fences=[], warned=set()))
+
+    def with_answers_of_lookup(self, as_answer: Callable[[Any], Any]) -> "Options":
+        """The options for a tool whose answers have a fixed form. `as_answer` gives that form to a lookup's value."""
+        own_lookup = self.declared.lookup
+        if own_lookup is None:
+            return self
+
+        async def lookup(call: Undo) -> Any:
+            found = await call_function(own_lookup, call)
+            if found is None:
+                return None
+            return as_answer(found)
+
+        return replace(self, declared=replace(self.declared, lookup=lookup))
 
 
 def is_tool_object(given: object) -> bool:
@@ -54,43 +92,86 @@ def is_tool_object(given: object) -> bool:
     return _copier_of(given) is not None
 
 
+def has_many_tools(given: object) -> bool:
+    """Whether an object is a list of tools, a toolkit, or a server or client of MCP."""
+    return isinstance(given, list | tuple) or hasattr(given, "get_tools") or hasattr(given, "list_tools")
+
+
 def fenced_copy(given: Any, options: Options) -> Any:
     """A copy of a framework's tool, behind the fence. Raises UsageError if the tool is fenced already."""
     copier = _copier_of(given)
     assert copier is not None
-    if copier is not _of_toolset and tool_of(given) is not None:
+    if not has_many_tools(given) and tool_of(given) is not None:
         raise UsageError(f"{given.name} is fenced already: fence the tool or its function, and not both")
     return copier(given, options)
 
 
 def _copier_of(given: object) -> Callable[[Any, Options], Any] | None:
-    kinds = ((kind.__module__.partition(".")[0], kind.__name__) for kind in type(given).__mro__)
-    return next((_COPIERS[kind] for kind in kinds if kind in _COPIERS), None)
+    return next((_COPIERS[kind] for kind in _classes_of(given) if kind in _COPIERS), None)
+
+
+def _classes_of(given: object) -> list[tuple[str, str]]:
+    """The top package and the name of the object's class, and of each base class."""
+    return [(kind.__module__.partition(".")[0], kind.__name__) for kind in type(given).__mro__]
+
+
+# ---- error answers --------------------------------------------------------------------------------------------------
+
+
+def _is_refusal(answer: Any, declared: FencedTool) -> bool:
+    return declared.refused is not None and bool(declared.refused(answer))
+
+
+def _raise_unless_refused(error_answer: Any, declared: FencedTool) -> None:
+    """For a framework that returns a server's error like a success."""
+    if not _is_refusal(error_answer, declared):
+        raise ToolReportedError
+
+
+@contextmanager
+def _noticing_refusals(options: Options) -> Iterator[None]:
+    """For a framework that raises a server's error. `refused` gets the text of the exception."""
+    try:
+        yield
+    except Exception as error:
+        if _is_error_answer(error) and _is_refusal(str(error), options.declared):
+            raise ToolRefusedError(str(error)) from error
+        raise
+
+
+def _is_error_answer(error: BaseException) -> bool:
+    """The first cause decides, because frameworks raise the same classes for a broken connection."""
+    if error.__cause__ is not None:
+        return _is_error_answer(error.__cause__)
+    return not _ERROR_ANSWERS.isdisjoint(_classes_of(error))
 
 
 # ---- functions ------------------------------------------------------------------------------------------------------
 
 
-def _named(function: Callable[..., Any], name: str) -> Callable[..., Any]:
-    """The function under the tool's name, which is also its name in the log."""
+def _fenced_function(function: Callable[..., Any], name: str, options: Options) -> Any:
+    """A tool's function behind the fence. It gets the tool's name, which is also its name in the log."""
 
     async def awaited(*args: Any, **named: Any) -> Any:
-        return await function(*args, **named)
+        with _noticing_refusals(options):
+            return await function(*args, **named)
 
     def plain(*args: Any, **named: Any) -> Any:
-        return function(*args, **named)
+        with _noticing_refusals(options):
+            return function(*args, **named)
 
     is_async = inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(type(function).__call__)
     renamed = wraps(function)(awaited if is_async else plain)
     renamed.__name__ = name
-    return renamed
+    return options.fence(renamed)
 
 
-def fenced_request(name: str, options: Options, returns: type | None = None) -> Callable[..., Awaitable[Any]]:
+def _fenced_request(name: str, options: Options, returns: type | None = None) -> Callable[..., Awaitable[Any]]:
     """The fenced function of a tool that has no Python function. Call it through `requested`."""
 
     async def request(**arguments):  # type: ignore[no-untyped-def]  # an annotation would claim to rebuild each value
-        return await _SEND.get()(arguments)
+        with _noticing_refusals(options):
+            return await _SEND.get()(arguments)
 
     request.__name__ = name
     if returns is not None:
@@ -99,7 +180,7 @@ def fenced_request(name: str, options: Options, returns: type | None = None) -> 
 
 
 async def requested(request: Callable[..., Awaitable[Any]], arguments: dict[str, Any], send: Send) -> Any:
-    """Call a function of `fenced_request`. It calls `send` at most once, when the fence allows it."""
+    """Call a function of `_fenced_request`. It calls `send` each time that the fence starts the tool."""
     token = _SEND.set(send)
     try:
         return await request(**arguments)
@@ -122,6 +203,8 @@ def _blocking(function: Callable[..., Any]) -> Callable[..., Any]:
 
 def _of_langchain(tool: Any, options: Options) -> Any:
     made = tool.model_copy()
+    if tool.response_format == "content_and_artifact":
+        options = options.with_answers_of_lookup(_with_artifact)
     if getattr(tool, "coroutine", None) or getattr(tool, "func", None):
         of_async, of_plain = "coroutine", "func"
         is_async = tool.coroutine is not None
@@ -129,12 +212,18 @@ def _of_langchain(tool: Any, options: Options) -> Any:
         of_async, of_plain = "_arun", "_run"
         is_async = not type(tool)._arun.__module__.startswith("langchain_core.")
     if not is_async:
-        vars(made)[of_plain] = options.fence(_named(getattr(tool, of_plain), tool.name))
+        vars(made)[of_plain] = _fenced_function(getattr(tool, of_plain), tool.name, options)
         return made
-    vars(made)[of_async] = options.fence(_named(getattr(tool, of_async), tool.name))
+    vars(made)[of_async] = _fenced_function(getattr(tool, of_async), tool.name, options)
     if getattr(tool, of_plain) is not None:
         vars(made)[of_plain] = _blocking(getattr(made, of_async))
     return made
+
+
+def _with_artifact(found: Any) -> tuple[Any, Any]:
+    if isinstance(found, tuple) and len(found) == 2:
+        return found
+    return found, None
 
 
 # ---- OpenAI Agents --------------------------------------------------------------------------------------------------
@@ -154,8 +243,11 @@ def _of_openai_agents(tool: Any, options: Options) -> Any:
     made = copy.copy(tool)
     holder, attribute = invoker_of(made)
     invoke = getattr(holder, attribute)
-    request = fenced_request(tool.name, options)
-    _watch_server_of(tool)
+    request = _fenced_request(tool.name, options)
+    server = None if tool._mcp_server_ref is None else tool._mcp_server_ref()
+    if server is not None:
+        _refuse_retries(server, tool.name, options)
+        _watch_errors(server)
 
     async def send(context: Any, text: str, arguments: dict[str, Any]) -> Any:
         _IS_MCP_ERROR.set(False)
@@ -163,10 +255,10 @@ def _of_openai_agents(tool: Any, options: Options) -> Any:
             answer = await invoke(context, text)
         except Exception as error:
             if not tool._is_agent_tool and _is_refusal_of_arguments(error):
-                raise ArgumentsRefusedError(str(error)) from error
+                raise ToolRefusedError(str(error)) from error
             raise
-        if tool._mcp_server_ref is not None and _IS_MCP_ERROR.get():
-            _raise_unless_refused(answer, options)
+        if server is not None and _IS_MCP_ERROR.get():
+            _raise_unless_refused(answer, options.declared)
         return answer
 
     async def invoke_in_the_fence(context: Any, text: str) -> Any:
@@ -189,10 +281,17 @@ class _ErrorWatcher:
         return None if self.own is None else self.own(result)
 
 
-def _watch_server_of(tool: Any) -> None:
+def _refuse_retries(server: Any, name: str, options: Options) -> None:
+    if getattr(server, "max_retry_attempts", 0) and not options.declared.idempotent:
+        raise UsageError(
+            f"the client of {name} would send a lost request again, and the fence would not see that: leave out "
+            "max_retry_attempts, or write idempotent=True if a second request has no second effect"
+        )
+
+
+def _watch_errors(server: Any) -> None:
     """The framework returns an MCP error like a success. Only the server's `custom_data_extractor` sees the flag."""
-    server = None if tool._mcp_server_ref is None else tool._mcp_server_ref()
-    if server is not None and not isinstance(server.custom_data_extractor, _ErrorWatcher):
+    if not isinstance(server.custom_data_extractor, _ErrorWatcher):
         server.custom_data_extractor = _ErrorWatcher(server.custom_data_extractor)
 
 
@@ -208,40 +307,67 @@ def _is_refusal_of_arguments(error: Exception) -> bool:
 
 def _of_pydantic_ai(tool: Any, options: Options) -> Any:
     made = copy.copy(tool)
-    made.function = options.fence(_named(tool.function, tool.name))
+    made.function = _fenced_function(tool.function, tool.name, options)
     made.function_schema = replace(tool.function_schema, function=made.function)
     return made
 
 
-def _of_toolset(toolset: Any, options: Options) -> Any:
-    if options.name is None:
+# ---- toolsets -------------------------------------------------------------------------------------------------------
+
+
+def _of_toolset(adapter: str, toolset: Any, options: Options) -> Any:
+    """A toolset makes its tools anew for each run. So the adapter wraps it, and finds the tool by its name."""
+    name = options.declared.given_name
+    if name is None:
         raise UsageError('a toolset has many tools: say which one to fence, with fenced(name="…", undo=…)(toolset)')
-    adapter = import_module("epochfence.agents.pydantic_ai")
-    return adapter.FencedToolset(toolset, options.name, fenced_request(options.name, options))
+    wrapper = import_module(f"epochfence.agents.{adapter}").FencedToolset
+    return wrapper(toolset, name, _fenced_request(name, options))
+
+
+def unknown_tool(name: str, known: Iterable[str]) -> UsageError:
+    """The error for a name that a toolset does not have. In silence, a wrong name would leave the tool unfenced."""
+    return UsageError(f"fenced(name={name!r}) names no tool of its toolset: {', '.join(known):.300}")
 
 
 # ---- Google ADK -----------------------------------------------------------------------------------------------------
 
 
 def _of_google_adk(tool: Any, options: Options) -> Any:
-    made = copy.copy(tool)
-    vars(made).pop("run_async", None)  # the plugin's wrapper of the original
-    if callable(getattr(tool, "func", None)):
-        made.func = options.fence(_named(tool.func, tool.name))
-        return made
-    request = fenced_request(tool.name, options)
+    if not callable(getattr(tool, "func", None)):
+        return adk_tool_behind(_fenced_request(tool.name, options), tool)
+    made = _copy_of_adk_tool(tool)
+    made.func = _fenced_function(tool.func, tool.name, options)
+    return made
+
+
+def adk_tool_behind(request: Callable[..., Awaitable[Any]], tool: Any) -> Any:
+    """A copy of a tool of ADK, which runs through a function of `_fenced_request`."""
+    made = _copy_of_adk_tool(tool)
+    declared = tool_of(request)
+    assert declared is not None
 
     async def send(context: Any, arguments: dict[str, Any]) -> Any:
         answer = await type(tool).run_async(made, args=arguments, tool_context=context)
-        if _reports_an_error(answer) and not _is_with_a_person(context):
-            _raise_unless_refused(answer, options)
+        if _asks_a_person(context):
+            return Question(answer)
+        if _reports_an_error(answer):
+            if _is_refused_by_a_person(context):
+                return Question(answer)
+            _raise_unless_refused(answer, declared)
         return answer
 
     async def run_async(*, args: dict[str, Any], tool_context: Any) -> Any:
-        return await requested(request, args, partial(send, tool_context))
+        answer = await requested(request, args, partial(send, tool_context))
+        return answer.answer if isinstance(answer, Question) else answer
 
     made.run_async = run_async
-    made.__fenced__ = tool_of(request)
+    made.__fenced__ = declared
+    return made
+
+
+def _copy_of_adk_tool(tool: Any) -> Any:
+    made = copy.copy(tool)
+    vars(made).pop("run_async", None)  # the plugin's wrapper of the original
     return made
 
 
@@ -252,16 +378,12 @@ def _reports_an_error(answer: Any) -> bool:
     return answer.keys() == {"error"} or answer.get("isError") is True or answer.get("is_error") is True
 
 
-def _is_with_a_person(context: Any) -> bool:
-    """Whether the tool has asked a person, or the person has refused. ADK words both as errors."""
-    if context.actions.requested_tool_confirmations or context.actions.requested_auth_configs:
-        return True
+def _asks_a_person(context: Any) -> bool:
+    return bool(context.actions.requested_tool_confirmations or context.actions.requested_auth_configs)
+
+
+def _is_refused_by_a_person(context: Any) -> bool:
     return context.tool_confirmation is not None and not context.tool_confirmation.confirmed
-
-
-def _raise_unless_refused(answer: Any, options: Options) -> None:
-    if options.refused is None or not options.refused(answer):
-        raise ToolReportedError
 
 
 # ---- FastMCP --------------------------------------------------------------------------------------------------------
@@ -270,14 +392,21 @@ def _raise_unless_refused(answer: Any, options: Options) -> None:
 def _of_fastmcp(tool: Any, options: Options) -> Any:
     made = tool.model_copy()
     if callable(getattr(tool, "fn", None)):
-        vars(made)["fn"] = options.fence(_named(tool.fn, tool.name))
+        vars(made)["fn"] = _fenced_function(tool.fn, tool.name, options)
         return made
-    request = fenced_request(tool.name, options, import_module("fastmcp.tools").ToolResult)
+    tool_result = import_module("fastmcp.tools").ToolResult
+
+    def as_result(found: Any) -> Any:
+        if isinstance(found, tool_result):
+            return found
+        return tool_result(content=found, structured_content=found if isinstance(found, dict) else {"result": found})
+
+    request = _fenced_request(tool.name, options.with_answers_of_lookup(as_result), tool_result)
 
     async def send(arguments: dict[str, Any]) -> Any:
         answer = await tool.run(arguments)
         if answer.is_error:
-            _raise_unless_refused(answer, options)
+            _raise_unless_refused(answer, options.declared)
         return answer
 
     async def run(arguments: dict[str, Any]) -> Any:
@@ -292,8 +421,9 @@ _COPIERS: dict[tuple[str, str], Callable[[Any, Options], Any]] = {
     ("agents", "FunctionTool"): _of_openai_agents,
     ("fastmcp", "Tool"): _of_fastmcp,
     ("google", "BaseTool"): _of_google_adk,
+    ("google", "BaseToolset"): partial(_of_toolset, "google_adk"),
     ("langchain_core", "BaseTool"): _of_langchain,
-    ("pydantic_ai", "AbstractToolset"): _of_toolset,
+    ("pydantic_ai", "AbstractToolset"): partial(_of_toolset, "pydantic_ai"),
     ("pydantic_ai", "Tool"): _of_pydantic_ai,
 }
 """The top package and the name of a base class -> the function that copies its objects."""

@@ -179,20 +179,12 @@ def _refuse_unfit(undo: Any, lookup: Any, of_arguments: dict[str, Any], name: st
             raise UsageError(f"{option} is called with one argument, {what}: {error}") from None
 
 
-def _copy_behind_the_fence(tool: FencedTool) -> Any:
-    """`tool.function` is a framework's tool object. The options go to the function that its copy runs."""
-
-    def fence(function: Callable[..., Any]) -> Any:
-        no_effect = (*tool.no_effect, ready_made.ArgumentsRefusedError)
-        return _behind_the_fence(replace(tool, function=function, no_effect=no_effect, fences=[], warned=set()))
-
-    return ready_made.fenced_copy(tool.function, ready_made.Options(fence, tool.given_name, tool.refused))
-
-
 def _behind_the_fence(tool: FencedTool) -> Any:
     if ready_made.is_tool_object(tool.function):
-        return _copy_behind_the_fence(tool)
+        return ready_made.fenced_copy(tool.function, ready_made.Options(tool, _behind_the_fence))
     function = tool.function
+    if ready_made.has_many_tools(function):
+        raise UsageError(f"a {type(function).__name__} has many tools: load them, and fence each that has an effect")
     if not inspect.isroutine(function):
         raise UsageError(f"{function!r:.60} is not a function: write @fenced below the framework's own decorator")
     unknown = [name for name in tool.unlogged if not tool.parameters.takes(name)]

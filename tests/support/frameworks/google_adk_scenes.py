@@ -1,25 +1,36 @@
-"""The tests of the adapter for Google's Agent Development Kit. tests/system/test_google_adk.py runs them."""
+"""The tests of the adapter for Google's Agent Development Kit. tests/system/test_google_adk.py runs them.
+
+Their environment also has langchain-mcp-adapters, so the page's example for that package is here.
+"""
 
 import asyncio
 import json
-import os
-import threading
-from http.server import BaseHTTPRequestHandler, HTTPServer
 from itertools import cycle
 from typing import Any
-from unittest.mock import patch
 
+import httpx
 import pytest
+from google.adk import Agent
 from google.adk.agents import ParallelAgent
-from google.adk.tools import FunctionTool, ToolContext
+from google.adk.apps import App
+from google.adk.runners import InMemoryRunner
+from google.adk.tools import BaseTool, FunctionTool, ToolContext
+from google.adk.tools.mcp_tool import McpToolset, StdioConnectionParams
 from google.adk.tools.openapi_tool import OpenAPIToolset
 from google.genai.types import FunctionResponse, Part
+from langchain.agents import create_agent
+from langchain_mcp_adapters.client import MultiServerMCPClient
+from mcp import StdioServerParameters
 
 from epochfence.agents import Fence, fenced
-from epochfence.testing import MemoryCluster
+from epochfence.agents.google_adk import FencePlugin
+from epochfence.agents.langchain import FenceMiddleware
+from epochfence.errors import UsageError
 from epochfence.testing.adapter_scenes import SCENES, Ask, Script, play
+from tests.support.frameworks import on_langchain
 from tests.support.frameworks.conversation import Seats, books, in_a_fence
-from tests.support.frameworks.on_google_adk import Drives, agent_with
+from tests.support.frameworks.on_google_adk import Drives, Follows, agent_with
+from tests.support.frameworks.ready_made_page import Page
 from tests.support.logs.file_log import address, end_processors
 from tests.support.processes.docstring_examples import run_example
 from tests.support.providers.clients import CLIENTS_OF_ADK, through
@@ -40,7 +51,7 @@ def test_the_adapter_passes_the_scene(scene: str) -> None:
     play(scene, Drives)
 
 
-@pytest.mark.parametrize(("scene", "client"), zip(SCENES, cycle(CLIENTS_OF_ADK)))
+@pytest.mark.parametrize(("scene", "client"), list(zip(SCENES, cycle(CLIENTS_OF_ADK))))
 def test_the_adapter_passes_the_scene_with_a_real_client(scene: str, client: str) -> None:
     with through("google_adk", client):
         play(scene, Drives)
@@ -149,45 +160,117 @@ def test_a_note_leaves_the_request_in_the_turn_of_an_agent_without_a_history() -
         assert (script.times_read("please"), script.times_read("taken back")) == (1, 1)
 
 
-@pytest.mark.parametrize("kind", ["function", "OpenAPI"])
+# ---- ready-made tools -----------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("kind", ["function", "OpenAPI tool", "OpenAPI toolset"])
 def test_a_tool_object_is_fenced_with_its_arguments_by_name(kind: str) -> None:
     starts, undone = [], []
 
-    def book(seat: int) -> dict[str, str]:
+    async def book(seat: int) -> dict[str, str]:
         """Book a seat."""
         starts.append(seat)
         if seat == 2:
             raise ConnectionResetError
         return {"text": f"seat {seat} is yours"}
 
-    class Shop(BaseHTTPRequestHandler):
-        def do_POST(self) -> None:
-            try:
-                status, body = 200, book(**json.loads(self.rfile.read(int(self.headers["content-length"]))))
-            except ConnectionResetError:
-                status, body = 500, {}
-            self.send_response(status)
-            self.end_headers()
-            self.wfile.write(json.dumps(body).encode())
-
-    async def scene(url: str) -> None:
-        schema = {"type": "object", "properties": {"seat": {"type": "integer"}}}
-        post = {"operationId": "book", "requestBody": {"content": {"application/json": {"schema": schema}}}}
-        spec = {"openapi": "3.0.0", "servers": [{"url": url}], "paths": {"/seats": {"post": post}}}
-        original = FunctionTool(book) if kind == "function" else OpenAPIToolset(spec_dict=spec).get_tool("book")
-        made = fenced(undo=lambda undo: undone.append(undo.args["seat"]), key=lambda args: args["seat"], settle=0)(
-            original
-        )
-        assert made._get_declaration() == original._get_declaration()
-        script = Script(*(Ask("book", {"seat": seat}, f"call_{at}") for at, seat in enumerate((1, 1, 2))))
-        async with Fence.open([made], connection=MemoryCluster().connect()) as fence:
-            await Drives("trip-7").turn(fence, {"book": made}, script)
-        assert (script.times_read("seat 1 is yours"), script.times_read("book was not done")) == (2, 1)
-
-    with HTTPServer(("127.0.0.1", 0), Shop) as server, patch.dict(os.environ, NO_PROXY="127.0.0.1"):
-        threading.Thread(target=server.serve_forever, daemon=True).start()
+    async def answer(request: httpx.Request) -> httpx.Response:
         try:
-            asyncio.run(scene(f"http://127.0.0.1:{server.server_port}"))
-        finally:
-            server.shutdown()
+            return httpx.Response(200, json=await book(**json.loads(request.content)))
+        except ConnectionResetError:
+            return httpx.Response(500)
+
+    schema = {"type": "object", "properties": {"seat": {"type": "integer"}}}
+    post = {"operationId": "book", "requestBody": {"content": {"application/json": {"schema": schema}}}}
+    toolset = OpenAPIToolset(
+        spec_dict={"openapi": "3.0.0", "servers": [{"url": "http://127.0.0.1"}], "paths": {"/seats": {"post": post}}},
+        httpx_client_factory=lambda: httpx.AsyncClient(transport=httpx.MockTransport(answer)),
+        allow_private_network_access=True,  # ADK's option for a transport of one's own
+    )
+    original = {"function": FunctionTool(book), "OpenAPI tool": toolset.get_tool("book"), "OpenAPI toolset": toolset}
+    options = {"undo": lambda undo: undone.append(undo.args["seat"]), "key": lambda args: args["seat"], "name": "book"}
+    made = fenced(**options)(original[kind])
+    script = Script(*(Ask("book", {"seat": seat}, f"call_{at}") for at, seat in enumerate((1, 1, 2))))
+
+    @in_a_fence(made)
+    async def _(fence: Fence) -> None:
+        agent = Agent(name="clerk", model=Follows(script=script), tools=[made])
+        await Drives("trip-7").run(fence, agent)
+        assert (script.times_read("seat 1 is yours"), script.times_read("book was not done")) == (2, 1)
+        await Drives("trip-7").run(fence, agent)
+        assert script.times_read("seat 1 is yours") == 1
+        (tool,) = await agent.canonical_tools()
+        assert tool._get_declaration() == original.get(kind.removesuffix("set"))._get_declaration()
+
     assert (starts, set(undone)) == ([1, 2], {2})
+
+
+def test_a_wrong_name_does_not_leave_the_tool_of_a_toolset_unfenced() -> None:
+    spec = {"openapi": "3.0.0", "paths": {"/seats": {"post": {"operationId": "book"}}}}
+    made = fenced(undo=None, name="bock")(OpenAPIToolset(spec_dict=spec))
+    with pytest.raises(UsageError, match="names no tool of its toolset: book"):
+        asyncio.run(made.get_tools())
+
+
+@pytest.mark.parametrize("is_confirmed", [True, False])
+@pytest.mark.parametrize("kind", ["object", "function"])
+def test_a_question_to_a_person_is_neither_the_answer_of_a_key_nor_an_effect(kind: str, is_confirmed: bool) -> None:
+    seats, script, driver = Seats(), Script(books(1)), Drives("trip-7")
+
+    async def book(seat: int, tool_context: ToolContext) -> Any:
+        """Book a seat."""
+        if tool_context.tool_confirmation is None:
+            tool_context.request_confirmation(hint="sure?")
+            return {"error": "not confirmed"}
+        if not tool_context.tool_confirmation.confirmed:
+            return {"error": "not confirmed"}
+        return await seats.take(seat, 0, fails=False)
+
+    class Book(BaseTool):
+        """Asks as the tool of an MCP server does."""
+
+        def _get_declaration(self) -> Any:
+            return FunctionTool(book)._get_declaration()
+
+        async def run_async(self, *, args: dict[str, Any], tool_context: ToolContext) -> Any:
+            return await book(**args, tool_context=tool_context)
+
+    options = {"undo": seats.free, "key": lambda args: args["seat"]}
+    if kind == "object":
+        made = fenced(**options)(Book(name="book", description="Book a seat."))
+    else:
+        made = fenced(**options, refused=lambda answer: "not confirmed" in str(answer))(book)
+
+    @in_a_fence(made)
+    async def _(fence: Fence) -> None:
+        agent = agent_with({"book": made}, script)
+        *_, question = [call for event in await driver.run(fence, agent) for call in event.get_function_calls()]
+        reply = FunctionResponse(id=question.id, name=question.name, response={"confirmed": is_confirmed})
+        await driver.run(fence, agent, Part(function_response=reply))
+        report = await fence.rollback(driver.conversation)
+        assert (len(seats.starts), len(report.undone)) == (is_confirmed, is_confirmed)
+
+
+def test_the_example_of_the_page_for_adk(tmp_path) -> None:
+    page = Page(tmp_path)
+
+    async def scene() -> None:
+        server = StdioConnectionParams(server_params=StdioServerParameters(**page.mail_server), timeout=120)
+        toolset = McpToolset(connection_params=server)
+        names = {"Agent": Agent, "App": App, "InMemoryRunner": InMemoryRunner, "FencePlugin": FencePlugin}
+        try:
+            await page.run("Google ADK", toolset=toolset, model=Follows(script=page.script), **names)
+        finally:
+            await toolset.close()
+
+    asyncio.run(scene())
+    page.expect_one_mail()
+
+
+def test_the_example_of_the_page_for_langchain_mcp_adapters(tmp_path) -> None:
+    page = Page(tmp_path)
+    client = MultiServerMCPClient({"mail": {"transport": "stdio", **page.mail_server}})
+    model = on_langchain.Follows(script=page.script)
+    names = {"create_agent": create_agent, "FenceMiddleware": FenceMiddleware}
+    asyncio.run(page.run("LangChain", client=client, model=model, **names))
+    page.expect_one_mail()

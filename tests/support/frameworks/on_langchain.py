@@ -12,7 +12,6 @@ from langchain_core.outputs import ChatGeneration, ChatResult
 from langchain_core.tools import tool
 from langgraph.checkpoint.base import BaseCheckpointSaver
 from langgraph.checkpoint.memory import InMemorySaver
-from langgraph.checkpoint.sqlite.aio import AsyncSqliteSaver
 from langgraph.types import Command, interrupt
 
 from epochfence.agents import Fence, fenced
@@ -49,6 +48,8 @@ class OnLangChain(Conversation):
         if self.folder is None:
             yield
             return
+        from langgraph.checkpoint.sqlite.aio import AsyncSqliteSaver  # the environment of ADK lacks it
+
         async with AsyncSqliteSaver.from_conn_string(str(self.folder / "langchain.sqlite")) as self.saver:
             yield
 

@@ -1,0 +1,55 @@
+"""Runs the examples of ready-made tools in docs/frameworks.md, with a mail server and a model that asks twice."""
+
+import ast
+import re
+import sys
+from functools import partial
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+from epochfence.agents import Fence, fenced
+from epochfence.testing import MemoryCluster
+from epochfence.testing.adapter_scenes import Ask, Script
+
+_TEXT = (Path(__file__).parents[3] / "docs" / "frameworks.md").read_text("utf-8")
+_SERVER = """
+import sys
+
+try:
+    from mcp.server.mcpserver import MCPServer
+except ImportError:  # version 1
+    from mcp.server.fastmcp import FastMCP as MCPServer
+
+server = MCPServer("mail")
+
+@server.tool()
+def send_ticket(order: int) -> str:
+    with open(sys.argv[1], "a") as outbox:
+        print(order, file=outbox)
+    return f"mail for order {order}"
+
+server.run()
+"""
+
+
+def _block_after(words: str) -> str:
+    return re.search(r"```python\n(.*?)```", _TEXT[_TEXT.index(words) :], re.DOTALL)[1]
+
+
+class Page:
+    def __init__(self, folder: Path) -> None:
+        self.outbox = folder / "outbox"
+        self.mail_server = {"command": sys.executable, "args": ["-c", _SERVER, str(self.outbox)]}
+        self.script = Script(*(Ask("send_ticket", {"order": 4711}, call) for call in ("call_1", "call_2")))
+
+    async def run(self, framework: str, **names: Any) -> None:
+        """`names`: all that the example uses and does not define."""
+        source = _block_after("## Ready-made tools") + _block_after(f"**{framework}.**")
+        in_memory = SimpleNamespace(open=partial(Fence.open, connection=MemoryCluster().connect()))
+        code = compile(source, "docs/frameworks.md", "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
+        await eval(code, {"Fence": in_memory, "fenced": fenced, **names})
+
+    def expect_one_mail(self) -> None:
+        assert self.outbox.read_text() == "4711\n"
+        assert ["mail for order 4711" in answer for answer in self.script.answers] == [True, True]
