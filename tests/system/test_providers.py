@@ -4,19 +4,22 @@ The scenes take turns with the clients. EPOCHFENCE_TEST_PROVIDER_SEEDS=20 plays 
 many random conversations.
 """
 
+import json
 from importlib import import_module
 
 import pytest
 
-from epochfence.testing.adapter_scenes import SCENES, play
+from epochfence.testing.adapter_scenes import SCENES, Script, play
 from tests.support.frameworks import require
+from tests.support.frameworks.conversation import Seats, books, in_a_fence
 from tests.support.providers import rules
 from tests.support.providers.clients import CLIENTS, through
 from tests.support.providers.conversations import SEEDS, talk_at_random
 from tests.support.providers.rules import Call, Said
 
 FRAMEWORKS = ("langchain", "pydantic_ai", "openai_agents")
-DRIVERS = [*((framework, "Drives") for framework in FRAMEWORKS), ("openai_agents", "DrivesWithoutSession")]
+DRIVERS = [(framework, "Drives") for framework in FRAMEWORKS]
+DRIVERS += [("langchain", "DrivesOwnGraph"), ("openai_agents", "DrivesWithoutSession")]
 PLAYED = [
     (scene, framework, client)
     for number, scene in enumerate(SCENES)
@@ -71,3 +74,80 @@ ASKS = Said("model", calls=[Call("a", "book", {})])
 )
 def test_each_rule_of_the_mock_refuses_something(rule, accepted, refused):
     assert (rule(accepted), bool(rule(refused))) == (None, True)
+
+
+# ---- histories from public reports ----------------------------------------------------------------------------------
+
+
+def play_report(framework, client, scene, name="Drives"):
+    """`scene(driver, turn, fence)` begins after a turn that has booked seat 1. Returns the text of the last request."""
+    driver, book = driver_of(framework, name)("trip-7"), Seats().booking()
+    with through(framework, client) as provider:
+
+        @in_a_fence(book)
+        async def _(fence):
+            async def turn(*asks):
+                await driver.turn(fence, {"book": book}, Script(*asks))
+
+            await turn(books(1))
+            await scene(driver, turn, fence)
+
+    return "\n".join(said.text for said in provider.requests[-1])
+
+
+@pytest.mark.parametrize("name", ["Drives", "DrivesOwnGraph"])
+def test_a_call_with_broken_json_gets_an_answer_in_langchain(name):
+    """github.com/langchain-ai/langchain/issues/33504"""
+
+    async def scene(driver, turn, fence):
+        from langchain_core.messages import AIMessage
+
+        broken = {"name": "book", "args": '{"seat": 2,}', "id": "call_2", "error": "no JSON"}
+        said = {"messages": ["seat 2", AIMessage("", invalid_tool_calls=[broken])]}
+        await driver.agent.aupdate_state(driver.thread, said, as_node="model")
+        await turn()
+        await turn()
+
+    assert play_report("langchain", "openai responses", scene, name).count("yours") == 1
+
+
+@pytest.mark.parametrize("limit", range(1, 7))
+def test_the_limit_of_a_session_may_cut_through_the_additions(limit):
+    """github.com/openai/openai-agents-python/issues/4322"""
+
+    async def scene(driver, turn, fence):
+        saved = await driver.save()
+        await fence.rollback("trip-7")
+        await turn(books(2))
+        await driver.load(saved)
+        await turn()
+        driver.settings.limit = limit
+        driver.says = "the newest request"
+        await turn()
+
+    assert "the newest request" in play_report("openai_agents", "openai", scene)
+
+
+@pytest.mark.parametrize("lost", ["function_call", "function_call_output"])
+def test_a_session_that_has_stored_half_of_a_call_gets_the_whole_call(lost):
+    """github.com/openai/openai-agents-python/issues/4827 and /4615"""
+
+    async def scene(driver, turn, fence):
+        items = await driver.save()
+        await driver.load([items[0], *(item for item in items if item.get("call_id") and item["type"] != lost)])
+        await turn()
+        await turn()
+
+    assert play_report("openai_agents", "openai responses", scene).count("seat 1 is yours") == 1
+
+
+def test_a_note_follows_a_run_of_pydantic_ai_that_ended_with_the_answer_of_a_tool():
+    """github.com/pydantic/pydantic-ai/issues/1210"""
+
+    async def scene(driver, turn, fence):
+        driver.kept = json.dumps(json.loads(driver.kept)[:-1])
+        await fence.rollback("trip-7")
+        await turn()
+        await turn()
+
+    assert play_report("pydantic_ai", "mistral", scene).count("taken back") == 1

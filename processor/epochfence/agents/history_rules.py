@@ -192,12 +192,22 @@ def kind_of_text(kind: Kind, text: str) -> Kind:
 
 
 def restored_id(call_id: str) -> str:
-    """The new tool_call_id of a restored call. It is the same in each process."""
+    """The new tool_call_id of a call that is restored with an error. It is the same in each process."""
     return f"R{sha256(call_id.encode()).hexdigest()[:8]}"
 
 
+def id_of_success(call_id: str) -> str:
+    """The new tool_call_id of a restored success. A history that has it needs no news that the call has ended."""
+    return restored_id(f"the end of {call_id}")
+
+
+def new_ids(call_id: str) -> tuple[str, str]:
+    """The tool_call_ids under which a history may have a restored call."""
+    return restored_id(call_id), id_of_success(call_id)
+
+
 def is_restored_id(tool_call_id: str | None) -> bool:
-    """Whether `restored_id` has made this id."""
+    """Whether this is the new id of a restored call."""
     return _RESTORED_ID.fullmatch(tool_call_id or "") is not None
 
 

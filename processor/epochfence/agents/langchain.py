@@ -38,7 +38,7 @@ from epochfence.agents import langchain_history, recorded, restoring
 from epochfence.agents.adapter import CallIdentity, ErrorAnswer, MissedCall, ModelCall
 from epochfence.agents.declared import FencedTool
 from epochfence.agents.fence import Fence
-from epochfence.agents.langchain_history import ANSWERED, Request, history_of, messages_of, with_bookmark
+from epochfence.agents.langchain_history import ANSWERED, Request, history_of, messages_of, with_bookmark, with_repairs
 from epochfence.agents.model_messages import FenceAwayError, NotDone
 from epochfence.agents.restoring import BOOKMARK, Restore
 from epochfence.calls.taking_back import TakenBack
@@ -148,7 +148,7 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
     ) -> ExtendedModelResponse[Any]:
         """Restore the history, and ask the model. A run that resumes at the model's node would skip `before_model`."""
         tools = _tools_of(request)
-        ours = self._request(request.state, ensure_config(), tools)
+        ours = self._request(with_repairs(request.state, request.messages), ensure_config(), tools)
         if ours is None:
             return ExtendedModelResponse(await handler(request))
         with _ending_the_run():
@@ -168,7 +168,7 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
     ) -> ExtendedModelResponse[Any]:
         """Restore the history, and ask the model, for `invoke`."""
         tools = _tools_of(request)
-        ours = self._request(request.state, ensure_config(), tools)
+        ours = self._request(with_repairs(request.state, request.messages), ensure_config(), tools)
         if ours is None:
             return ExtendedModelResponse(handler(request))
         with _ending_the_run():

@@ -40,7 +40,8 @@ ANSWERED = "epochfence_answered"
 """Marks a tool's message that has come through the fence."""
 
 _CARRIED = "epochfence_restored"
-"""Marks a carrier. Its value has, for each tool_call_id, the call's `note` and whether it is answered `in_place`."""
+"""Marks a carrier. Its value has, for each tool_call_id, the call's `note`, whether it is answered `in_place`, and its
+call_id as `success` if it has an answer."""
 
 _MOST_AGENTS = 1024
 
@@ -70,13 +71,12 @@ class Request:
 
         A call is sent once. Its answer is left out if it comes back without one, or if its tool would end the run.
         """
-        if self._agent in self._on_their_way:
-            return None
-        lost = [*self.found.in_place, *self.found.calls]
+        sent = self._on_their_way.get(self._agent, {})
+        lost = [call for call in (*self.found.in_place, *self.found.calls) if call.tool_call_id not in sent]
         calls = [call for call in lost if call.error is None and call.name not in ending_the_run]
         if not calls:
             return None
-        self._on_their_way[self._agent] = {call.tool_call_id: call for call in calls}
+        self._on_their_way[self._agent] = sent | {call.tool_call_id: call for call in calls}
         if len(self._on_their_way) > _MOST_AGENTS:
             self._on_their_way.popitem(last=False)
         return _carrier_of(calls, self.found.in_place)
@@ -158,7 +158,10 @@ def carried_call(fence: Fence, config: RunnableConfig, tool_call_id: str | None)
 def _carrier_of(calls: Sequence[MissedCall], in_place: Sequence[MissedCall]) -> AIMessage:
     in_place_ids = {call.call_id for call in in_place}
     asked = [{"name": call.name, "args": call.arguments, "id": call.tool_call_id} for call in calls]
-    carried = {call.tool_call_id: {"note": call.note, "in_place": call.call_id in in_place_ids} for call in calls}
+    carried = {}
+    for call in calls:
+        success = call.call_id if call.error is None else None
+        carried[call.tool_call_id] = {"note": call.note, "in_place": call.call_id in in_place_ids, "success": success}
     return AIMessage("", tool_calls=asked, response_metadata={_CARRIED: carried})
 
 
@@ -193,6 +196,24 @@ def messages_of(state: Any) -> Sequence[Any]:
     return state.get("messages", ()) if isinstance(state, Mapping) else state.messages
 
 
+def with_repairs(state: Mapping[str, Any], requested: Sequence[BaseMessage]) -> Mapping[str, Any]:
+    """The state as `create_agent` will store it. It has answered the calls with broken JSON only in its request."""
+    stored = messages_of(state)
+    answered = {message.tool_call_id for message in stored if isinstance(message, ToolMessage)}
+    answers = [message for message in requested if isinstance(message, ToolMessage)]
+    repairs = {answer.tool_call_id: answer for answer in answers if answer.tool_call_id not in answered}
+    if not repairs:
+        return state
+    messages = []
+    for message in stored:
+        messages.append(message)
+        for call in getattr(message, "invalid_tool_calls", ()):
+            if repair := repairs.pop(call["id"], None):
+                repair.id = repair.id or str(uuid4())
+                messages.append(repair)
+    return {**state, "messages": messages}
+
+
 def _translated(messages: Sequence[BaseMessage]) -> list[Translated]:
     translated: list[Translated] = []
     carried: Mapping[str, Any] = {}
@@ -216,6 +237,7 @@ def _plain(message: BaseMessage) -> Translated:
     text = message.content if isinstance(message.content, str) else ""
     if isinstance(message, AIMessage):
         calls = [AskedCall(call["id"], call["name"], call["args"]) for call in message.tool_calls if call["id"]]
+        calls += [AskedCall(call["id"], call["name"] or "", {}) for call in message.invalid_tool_calls if call["id"]]
         return Message(history_rules.kind_of_text(Kind.MODEL, text), message, calls)
     if not isinstance(message, HumanMessage):
         return Message(Kind.OTHER, message)
@@ -266,7 +288,8 @@ def _item_of(message: Translated) -> Any:
 
 def history_of(state: Any, config: RunnableConfig, tools: Collection[str] | None = None) -> History:
     """The bookmark is in the state, and on the model's message. A subgraph or a client may keep only the messages."""
-    translated = _translated(convert_to_messages(messages_of(state)))
+    stored = convert_to_messages(messages_of(state))
+    translated = _translated(stored)
     messages = [message.item for message in translated]
     marks = [(at, mark) for at, message in enumerate(messages) if (mark := message.response_metadata.get(BOOKMARK))]
     bookmark = state.get(BOOKMARK) if isinstance(state, Mapping) else None
@@ -285,7 +308,19 @@ def history_of(state: Any, config: RunnableConfig, tools: Collection[str] | None
 
     said = [message.text for message in messages if isinstance(message, HumanMessage | ToolMessage)]
     ids = {call["id"] for message in messages for call in getattr(message, "tool_calls", ())}
-    return History(thread_of(config), bookmark, answered, said, ids, tools, history_rules.unanswered(translated))
+    unanswered = history_rules.unanswered(translated)
+    successes = _restored_successes(stored, {tool_call_id for tool_call_id, _ in answered})
+    return History(thread_of(config), bookmark, answered, said, ids, tools, unanswered, successes=successes)
+
+
+def _restored_successes(stored: Sequence[BaseMessage], answered_ids: Collection[str]) -> set[str]:
+    """The call_ids of the successes that a carrier has brought into the history."""
+    successes = set()
+    for message in stored:
+        for tool_call_id, facts in message.response_metadata.get(_CARRIED, {}).items():
+            if facts["success"] and tool_call_id in answered_ids:
+                successes.add(facts["success"])
+    return successes
 
 
 def _is_closed_by_the_program(messages: Sequence[BaseMessage], at: int) -> bool:

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 from epochfence.agents.calls import value_of
 from epochfence.agents.declared import FencedTool
-from epochfence.agents.history_rules import restored_id, without_texts
+from epochfence.agents.history_rules import new_ids, without_texts
 from epochfence.agents.model_messages import NotDone, end_of_call, given_up, taken_back
 from epochfence.agents.places import Place, short
 from epochfence.calls import TAKEN_BACK, Calls
@@ -232,7 +232,7 @@ def _test_for_lost(around: Path, is_known: IsKnown, of_this_try: Container[str])
         place, tool_call_id, name = path[depth]
         model_call = place or entry["call"]
         if model_call not in known:
-            is_restored = is_known(restored_id(entry["call"]), name)
+            is_restored = any(is_known(new_id, name) for new_id in new_ids(entry["call"]))
             known[model_call] = is_restored or is_known(tool_call_id, name) or place in of_this_try
         return not known[model_call]
 

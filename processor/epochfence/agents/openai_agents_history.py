@@ -97,8 +97,11 @@ class Restorer:
         if added:
             additions.append(Addition(self._digests[-1], added))
         self._remember(found.bookmark, additions)
-        bridge = _translated(_BRIDGE)
-        return [_item_of(message) for message in history_rules.arranged(map(_translated, whole + added), bridge)]
+        items = whole + added
+        if self._session is not None:  # without a session, the provider may keep the calls
+            items = _without_orphans(items)
+        arranged = history_rules.arranged(map(_translated, items), _translated(_BRIDGE))
+        return [_item_of(message) for message in arranged]
 
     def _takes_over(self, last: _Request) -> bool:
         """Whether this agent goes on with the user's request of `last`. A filter is not told which run it is in."""
@@ -271,6 +274,12 @@ def _text_of(item: Item) -> str:
     if isinstance(content, list):
         return "".join(str(part.get("text", "")) for part in content if isinstance(part, dict))
     return content if isinstance(content, str) else ""
+
+
+def _without_orphans(items: Sequence[Item]) -> list[Item]:
+    """A session may have stored an answer and not its call. A provider would refuse each later request."""
+    asked = {item["call_id"] for item in items if item.get("type") == "function_call"}
+    return [item for item in items if item.get("type") != "function_call_output" or item["call_id"] in asked]
 
 
 def _newest_user_text(items: Sequence[Item]) -> str | None:

@@ -46,6 +46,7 @@ class History:
     - `tools`: the names of the model's tools. A call of another tool is restored as a note. None: any tool.
     - `unanswered`: the calls that have no answer. A lost one among them is answered in place.
     - `keeps_ids`: False gives each restored call a new id, by which `history_rules.is_restored_id` knows it.
+    - `successes`: the call_ids of the successes that were restored after the bookmark, under the model's own ids.
     """
 
     conversation: str | None
@@ -56,6 +57,7 @@ class History:
     tools: Collection[str] | None = None
     unanswered: Sequence[AskedCall] = ()
     keeps_ids: bool = True
+    successes: Collection[str] = ()
 
 
 @dataclass(frozen=True)
@@ -203,8 +205,10 @@ def _additions(missed: Missed, history: History, restore: Restore) -> Restored:
 
     for news in missed.news:
         tool_call_id = _id_in_history(news, history)
-        answer_id = history_rules.restored_id(f"the end of {news.call_id}")
-        if news.note in said or answer_id in used_ids or not _is_for(news, said, has_call=tool_call_id is not None):
+        answer_id = history_rules.id_of_success(news.call_id)
+        if news.note in said or not _is_for(news, said, has_call=tool_call_id is not None):
+            continue
+        if news.answered is not None and (answer_id in used_ids or news.call_id in history.successes):
             continue
         if news.answered is not None and restore == "calls" and _has_tool_of(history, news.answered):
             found.calls.append(replace(news.answered, tool_call_id=answer_id))
@@ -224,16 +228,16 @@ def _first_equal(unanswered: Sequence[AskedCall], call: MissedCall) -> AskedCall
 
 def _unused_id(call: MissedCall, used_ids: Collection[str], *, keeps_id: bool) -> str | None:
     """None if the call was restored before. Then news about it needs a note."""
-    restored_id = history_rules.restored_id(call.call_id)
-    if restored_id in used_ids:
+    id_of_error, id_of_success = history_rules.new_ids(call.call_id)
+    if id_of_error in used_ids or id_of_success in used_ids:
         return None
     if keeps_id and call.tool_call_id and call.tool_call_id not in used_ids:
         return call.tool_call_id
-    return restored_id
+    return id_of_success if call.error is None else id_of_error
 
 
 def _id_in_history(news: News, history: History) -> str | None:
-    ids = (history_rules.restored_id(news.call_id), news.tool_call_id)
+    ids = (*history_rules.new_ids(news.call_id), news.tool_call_id)
     return next((tool_call_id for tool_call_id in ids if tool_call_id in history.tool_call_ids), None)
 
 

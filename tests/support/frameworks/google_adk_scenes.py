@@ -29,7 +29,7 @@ from epochfence.errors import UsageError
 from epochfence.testing.adapter_scenes import SCENES, Ask, Script, play
 from tests.support.frameworks import on_langchain
 from tests.support.frameworks.conversation import Seats, books, in_a_fence
-from tests.support.frameworks.on_google_adk import Drives, Follows, agent_with
+from tests.support.frameworks.on_google_adk import Drives, DrivesTwoAgents, Follows, agent_with
 from tests.support.frameworks.ready_made_page import Page
 from tests.support.logs.file_log import address, end_processors
 from tests.support.processes.docstring_examples import run_example
@@ -59,9 +59,10 @@ def test_the_adapter_passes_the_scene_with_a_real_client(scene: str, client: str
 
 @pytest.mark.parametrize("seed", range(SEEDS))
 @pytest.mark.parametrize("client", CLIENTS_OF_ADK)
-def test_a_provider_accepts_each_request_of_a_conversation_with_accidents(client: str, seed: int) -> None:
+@pytest.mark.parametrize("driver", [Drives, DrivesTwoAgents])
+def test_a_provider_accepts_each_request_of_a_conversation_with_accidents(driver: Any, client: str, seed: int) -> None:
     with through("google_adk", client) as provider:
-        talk_at_random(Drives, provider, seed * len(CLIENTS_OF_ADK) + CLIENTS_OF_ADK.index(client))
+        talk_at_random(driver, provider, seed * len(CLIENTS_OF_ADK) + CLIENTS_OF_ADK.index(client))
 
 
 def test_a_tool_that_asks_for_a_confirmation_has_its_effect_afterwards() -> None:

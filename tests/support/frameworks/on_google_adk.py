@@ -89,3 +89,13 @@ class Drives(StreamingDriver):
     async def rewind(self, fence: Fence, saved: Any) -> None:
         first_later = (await self.save())[len(saved)]
         await rewind(fence, self.runner, **self.ids, before_invocation_id=first_later.invocation_id)
+
+
+class DrivesTwoAgents(Drives):
+    """The clerk may hand the rest of a turn to a second agent. The next turn begins with the clerk again."""
+
+    handoff = Ask("transfer_to_agent", {"agent_name": "second"}, "call_over")
+
+    async def turn(self, fence: Fence, tools: Mapping[str, Any], script: Script) -> None:
+        second = agent_with(tools, script, "second", disallow_transfer_to_parent=True)
+        await self.run(fence, agent_with(tools, script, sub_agents=[second]))

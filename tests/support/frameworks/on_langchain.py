@@ -12,6 +12,8 @@ from langchain_core.outputs import ChatGeneration, ChatResult
 from langchain_core.tools import tool
 from langgraph.checkpoint.base import BaseCheckpointSaver
 from langgraph.checkpoint.memory import InMemorySaver
+from langgraph.graph import START, MessagesState, StateGraph
+from langgraph.prebuilt import ToolNode, tools_condition
 from langgraph.types import Command, interrupt
 
 from epochfence.agents import Fence, fenced
@@ -173,3 +175,17 @@ class Drives(StreamingDriver):
     async def rewind(self, fence: Fence, saved: Any) -> None:
         await rollback_to(fence, saved)
         await self.load(saved)
+
+
+class DrivesOwnGraph(Drives):
+    """The graph of docs/frameworks.md, in place of `create_agent`."""
+
+    def agent_for(self, fence: Fence, tools: Mapping[str, Any], script: Script) -> Any:
+        made = [tool(name)(function) for name, function in tools.items()]
+        model = real_model(script, tools) or Follows(script=script)
+        guard = FenceMiddleware(fence)
+        graph = StateGraph(MessagesState)
+        graph.add_node("model", guard.model_node(model.bind_tools(made)))
+        graph.add_node("tools", ToolNode(made, awrap_tool_call=guard.awrap_tool_call))
+        graph.add_edge(START, "model").add_conditional_edges("model", tools_condition).add_edge("tools", "model")
+        return graph.compile(checkpointer=self.saver)

@@ -19,6 +19,14 @@ def _text(content: Any) -> str:
     return content or ""
 
 
+def _arguments(sent: str | dict) -> dict:
+    """A provider takes back the broken JSON that its model has written."""
+    try:
+        return json.loads(sent) if isinstance(sent, str) else sent
+    except ValueError:
+        return {}
+
+
 def _with_tokens(history: list[Said]) -> list[Said]:
     for said in history:
         found = _TOKEN.search(said.text)
@@ -38,14 +46,10 @@ class ChatCompletions:
         for message in request["messages"]:
             role = {"assistant": "model"}.get(message["role"], message["role"])
             functions = [(call["id"], call["function"]) for call in message.get("tool_calls") or ()]
-            calls = [Call(id_, function["name"], self._arguments(function)) for id_, function in functions]
+            calls = [Call(id_, function["name"], _arguments(function["arguments"])) for id_, function in functions]
             if role not in ("system", "developer"):
                 history.append(Said(role, _text(message.get("content")), calls, message.get("tool_call_id") or ""))
         return _with_tokens(history)
-
-    def _arguments(self, function: dict) -> dict:
-        arguments = function["arguments"]
-        return json.loads(arguments) if isinstance(arguments, str) else arguments
 
     def reply(self, request: dict, said: Said, *, streams: bool) -> dict | list:
         message: dict = {"role": "assistant", "content": said.text}
@@ -73,7 +77,7 @@ class Responses:
             if item.get("type") == "function_call":
                 if not history or history[-1].role != "model":
                     history.append(Said("model"))
-                history[-1].calls.append(Call(item["call_id"], item["name"], json.loads(item["arguments"])))
+                history[-1].calls.append(Call(item["call_id"], item["name"], _arguments(item["arguments"])))
             elif item.get("type") == "function_call_output":
                 history.append(Said("tool", _text(item["output"]), answers=item["call_id"]))
             elif item.get("role") in ("user", "assistant"):

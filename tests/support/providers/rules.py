@@ -6,6 +6,8 @@ from dataclasses import dataclass, field
 from itertools import pairwise
 from typing import Any
 
+from epochfence.agents.history_rules import HEADING
+
 
 @dataclass(frozen=True)
 class Call:
@@ -100,11 +102,20 @@ def changed_before_a_reply(history: Sequence[Said], answered: dict[str, list[Sai
     `answered`: the history of each reply, by its token.
     """
     for at, said in enumerate(history):
-        if said.token in answered and at and list(history[:at]) != answered[said.token][-at:]:
+        if said.token in answered and at and not _is_end_of(answered[said.token], history[:at]):
             pairs = zip(reversed(answered[said.token]), reversed(history[:at]), strict=False)
             was, now = next(((was, now) for was, now in pairs if was != now), (None, history[0]))
             return f"before {said.token} the model has read {was}, and reads now {now}, in {history}"
     return None
+
+
+def _is_end_of(whole: Sequence[Said], end: Sequence[Said]) -> bool:
+    """A trim may also cut between a message and the note that it carries."""
+    if len(end) > len(whole):
+        return False
+    was, *rest = whole[-len(end) :]
+    is_cut_note = end[0].text.startswith(HEADING) and was.text.endswith(end[0].text)
+    return rest == list(end[1:]) and (was == end[0] or is_cut_note)
 
 
 RULES: dict[str, list[Rule]] = {

@@ -3,6 +3,7 @@
 import asyncio
 import json
 import operator
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Annotated, Any, TypedDict
 
@@ -10,6 +11,7 @@ import pytest
 
 from epochfence.agents import Fence, fenced
 from epochfence.agents.history_rules import BRIDGE
+from epochfence.testing import MemoryCluster, run
 from epochfence.testing.adapter_scenes import Ask, Script
 from tests.support.frameworks.conversation import Seats, books, in_a_fence
 
@@ -324,3 +326,53 @@ def test_answers_that_are_too_large_for_one_entry_are_stored_one_by_one():
             agent = on_openai_agents.agent_with(fence, {"book": book}, script)
             await agents.Runner.run(agent, "please", run_config=fenced_run(fence, "trip-7"))
             assert [(answer[0], len(answer)) for answer in script.answers] == [(seat, 100_000) for seat in "123"]
+
+
+# ---- every framework ------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("framework", [on_langchain, on_pydantic_ai, on_openai_agents])
+@pytest.mark.parametrize("loss", ["the history", "the answer"])
+def test_a_call_that_was_under_way_is_restored_once_and_its_undo_is_told(framework, loss):
+    seats, script, driver = Seats(), Script(), framework.Drives("trip-7")
+    book = seats.booking(in_doubt="finish", max_timeout=10)
+
+    async def turn_of_a_new_process(cluster):
+        async with Fence.open([book], connection=cluster.connect()) as fence:
+            await driver.turn(fence, {"book": book}, script)
+
+    async def scene():
+        cluster = MemoryCluster()
+        async with Fence.open([book], connection=cluster.connect()) as fence:
+            await driver.turn(fence, {"book": book}, Script())
+            saved = await driver.save()
+            with suppress(TimeoutError):
+                turn = driver.turn(fence, {"book": book}, Script(books(1, wait=20)))
+                await asyncio.wait_for(turn, 2 if loss == "the answer" else None)
+            await asyncio.sleep(60)
+        if loss == "the history":
+            await driver.load(saved)
+        for _ in range(2):
+            await turn_of_a_new_process(cluster)
+            assert (script.times_read("seat 1 is yours"), script.times_read("is done now")) == (1, 0)
+        async with Fence.open([book], connection=cluster.connect()) as fence:
+            await fence.rollback("trip-7")
+        await turn_of_a_new_process(cluster)
+        assert script.times_read("taken back") == 1
+
+    run(scene())
+
+
+@pytest.mark.parametrize("framework", [on_langchain, on_pydantic_ai, on_openai_agents])
+def test_the_undo_of_a_call_is_told_after_its_late_answer(framework):
+    script, driver = Script(books(1, wait=20)), framework.Drives("trip-7")
+    book = Seats().booking(in_doubt="finish", max_timeout=10)
+
+    @in_a_fence(book)
+    async def _(fence):
+        for _ in range(2):
+            await driver.turn(fence, {"book": book}, script)
+            await asyncio.sleep(60)
+        await fence.rollback("trip-7")
+        await driver.turn(fence, {"book": book}, script)
+        assert [script.times_read(words) for words in ("is still under way", "is yours", "taken back")] == [1, 1, 1]
