@@ -395,9 +395,11 @@ class _RenamesLoader:
         return getattr(self._loader, name)
 
     def exec_module(self, module: ModuleType) -> None:
+        assert module.__spec__ is not None
+        module.__loader__ = module.__spec__.loader = self._loader  # some tools look at the class of a loader
         self._loader.exec_module(module)
         for earlier, today in RENAMED_IN_PLACE[module.__name__.removeprefix(_PACKAGE)].items():
-            vars(module).setdefault(earlier, getattr(module, today))
+            setattr(module, earlier, getattr(module, today))
 
 
 def keep_earlier_names() -> None:

@@ -1,5 +1,6 @@
 """A program that was written for an earlier release finds every module and name that it may import."""
 
+import ast
 import inspect
 import runpy
 import subprocess
@@ -122,4 +123,24 @@ def test_a_module_that_has_stayed_has_its_earlier_names_too(name: str) -> None:
     module = import_module(f"epochfence.{name}")
     for earlier, today in RENAMED_IN_PLACE[name].items():
         assert getattr(module, earlier) is getattr(module, today)
-    assert inspect.getsource(module)
+    names = {node.id for node in ast.walk(ast.parse(inspect.getsource(module))) if isinstance(node, ast.Name)}
+    assert not names & RENAMED_IN_PLACE[name].keys(), "the earlier name would replace a name that the module uses"
+
+
+def test_tools_that_load_modules_get_along_with_earlier_names() -> None:
+    code = """
+import importlib, importlib.machinery, importlib.resources, importlib.util, pickle, sys
+import epochfence
+
+spec = importlib.util.find_spec("epochfence.demo.story")
+spec.loader = importlib.util.LazyLoader(spec.loader)
+story = sys.modules[spec.name] = importlib.util.module_from_spec(spec)
+spec.loader.exec_module(story)
+assert story.Call is story.DemoCall
+assert isinstance(story.__loader__, importlib.machinery.SourceFileLoader)
+assert pickle.loads(b"cepochfence.demo.story\\nCall\\n.") is story.DemoCall
+assert (importlib.resources.files("epochfence.demo") / "story.py").is_file()
+importlib.reload(story)
+assert story.Call is story.DemoCall
+"""
+    subprocess.run([sys.executable, "-c", code], check=True)
