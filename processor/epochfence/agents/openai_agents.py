@@ -126,7 +126,7 @@ def _enclose(
             return f"{made.name} was not done, and had no effect: its arguments are not a JSON object"
         if tool is not None and _filter_of(context) is None:
             _warn_that_nothing_is_restored()
-        identity = partial(_identity_of, context, scope)
+        identity = cache(partial(_identity_of, context, scope))  # a sub-agent's requests change the run's count
         call = ModelCall(identity, context.tool_name, context.tool_call_id, given, tool=tool, undo_if_cancelled=True)
         try:
             return await fence.around(call, lambda: invoke(context, arguments))

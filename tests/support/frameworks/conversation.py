@@ -82,6 +82,7 @@ class StreamingDriver(Driver):
         super().__init__(conversation)
         self.says = "please"
         self.streams = False
+        self.trims_each_turn = False
         self.streamed: list[str] = []
 
 

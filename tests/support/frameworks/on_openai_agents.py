@@ -151,6 +151,7 @@ class Drives(StreamingDriver):
 
     async def trim(self) -> None:
         self.settings = SessionSettings(limit=1)
+        self.trims_each_turn = True
 
     async def rewind(self, fence: Fence, saved: Any) -> None:
         await rollback_to(fence, self.conversation, saved)

@@ -158,6 +158,8 @@ class _Conversation:
         self.judge_the_roles()
         if accident == "none":
             self.judge_the_picture(is_last=is_last)
+        if driver.trims_each_turn:
+            self.trimmed = set(self.seconds)
         return accident
 
     def judge_the_roles(self) -> None:
