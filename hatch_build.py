@@ -90,7 +90,8 @@ class CompiledHotPath(BuildHookInterface[Any]):
 
     def dependencies(self) -> list[str]:
         """What the build needs beside hatchling: the compiler, and what the codecs' makers import."""
-        needs = ["mypy[mypyc]>=2.0", "fastavro>=1.9", "librt>=0.17", "mypy-extensions>=1.0"]
+        # Before 2.2, compiled code never frees the left side of `bytes + bytes` (mypyc/mypyc#1192).
+        needs = ["mypy[mypyc]>=2.2", "fastavro>=1.9", "librt>=0.17", "mypy-extensions>=1.0"]
         return needs if _is_wanted() else []
 
     def initialize(self, version: str, build_data: dict[str, Any]) -> None:
