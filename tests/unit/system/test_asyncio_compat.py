@@ -1,10 +1,14 @@
 """Cleanup code runs in a task that is being cancelled. The clients' timeouts must work there too."""
 
 import asyncio
+from contextlib import suppress
+from functools import partial
+from unittest import mock
 
 import pytest
 
 from epochfence.clients import Planner, Unknown
+from epochfence.system.asyncio_compat import timeout
 from epochfence.testing import MemoryCluster, run
 
 
@@ -38,3 +42,66 @@ def test_a_call_in_the_cleanup_of_a_cancelled_task_gets_its_outcome():
 
 def test_a_second_cancellation_ends_that_call():
     assert outcomes_of_cleanup(1, 1) == []
+
+
+async def end_of_block(limit, takes_s, cancel_after_s=None, earlier_cancellations=0):
+    """(the error or None, the seconds until the end, the task's count of cancellations)."""
+    loop = asyncio.get_running_loop()
+    began_s = loop.time()
+
+    async def block():
+        task = asyncio.current_task()
+        for _ in range(earlier_cancellations):
+            task.cancel()
+            with suppress(asyncio.CancelledError):
+                await asyncio.sleep(0)
+        if cancel_after_s is not None:
+            loop.call_at(began_s + cancel_after_s, task.cancel)
+        error = None
+        try:
+            async with limit():
+                await asyncio.sleep(takes_s)
+        except (TimeoutError, asyncio.CancelledError) as raised:
+            error = type(raised)
+        return error, pytest.approx(loop.time() - began_s, abs=1e-6), task.cancelling()
+
+    return await asyncio.create_task(block())
+
+
+@pytest.mark.parametrize("limit_s", [None, -1, 0, 0.1, 0.25, 0.26, 60])
+@pytest.mark.parametrize("takes_s", [0, 0.01, 0.3, 100])
+@pytest.mark.parametrize("cancel_after_s", [None, 0.2, 60])
+def test_a_block_ends_as_under_the_timeout_of_asyncio(limit_s, takes_s, cancel_after_s):
+    ours = run(end_of_block(partial(timeout, limit_s), takes_s, cancel_after_s))
+    error, took_s, cancellations = run(end_of_block(partial(asyncio.timeout, limit_s), takes_s, cancel_after_s))
+    assert ours == (error, took_s.expected, cancellations)
+
+
+def test_a_limit_expires_in_a_task_that_was_cancelled_before():
+    assert run(end_of_block(partial(timeout, 5), 10, earlier_cancellations=1)) == (TimeoutError, 5, 1)
+
+
+def test_each_of_many_limits_expires_on_time():
+    limits_s = [0.05 * number for number in range(1, 12)]
+
+    async def begun_after(pause_s, limit_s):
+        await asyncio.sleep(pause_s)
+        return await end_of_block(partial(timeout, limit_s), 10)
+
+    async def scene():
+        return await asyncio.gather(*(begun_after(pause_s, limit_s) for pause_s in limits_s for limit_s in limits_s))
+
+    assert run(scene()) == [(TimeoutError, limit_s, 0) for _ in limits_s for limit_s in limits_s]
+
+
+def test_blocks_that_end_soon_share_one_timer_of_the_event_loop():
+    async def scene():
+        loop = asyncio.get_running_loop()
+        with mock.patch.object(loop, "call_at", wraps=loop.call_at) as call_at:
+            for _ in range(100):
+                async with timeout(10):
+                    await asyncio.sleep(0)
+        await asyncio.sleep(20)  # no limit of a block that has ended may cancel this
+        return call_at.call_count
+
+    assert run(scene()) == 1
