@@ -5,7 +5,6 @@ import json
 import os
 import socket
 import weakref
-from collections import deque
 from collections.abc import AsyncIterator, Callable, Mapping
 from functools import partial
 from pathlib import Path
@@ -46,7 +45,6 @@ _ANSWER_S = 10.0
 _TRIES = 5
 _AT_ONCE = 32
 """This many events are sent without waiting for the end of the turn, so that the processor can already decide them."""
-_DECODED_MOST = 512
 _LIVE_MOST = 5_000
 _LIVE_MOST_BYTES = 8 << 20
 """If a reader has more decisions waiting, it reads them from the file instead."""
@@ -89,50 +87,56 @@ class _ProcessorSocket(asyncio.Protocol):
             self.ended.set_result(None)
 
 
+_LiveDecision = tuple[CommittedRecord, CommittedDecision | None]
+"""A record from the socket, and its decision if a watch has needed it. So each record is decoded only once."""
+
+
 class _LiveDecisions:
     """Decisions from the socket that a reader has not taken yet."""
 
     def __init__(self) -> None:
-        self._untaken: deque[DecisionRecord] = deque()
+        self._untaken: list[_LiveDecision] = []
         self._bytes = 0
-        self._changed = asyncio.Event()
+        self._changed: asyncio.Future[None] | None = None
+        """Set while the reader waits."""
         self.has_dropped = False
         """Whether decisions were dropped because there were too many."""
 
-    def offer(self, record: DecisionRecord) -> None:
+    def offer(self, record: CommittedRecord, decoded: CommittedDecision | None) -> None:
         """Add a committed decision."""
-        self._bytes += len(record.value)
+        self._bytes += len(record.value or b"")
         if len(self._untaken) >= _LIVE_MOST or self._bytes > _LIVE_MOST_BYTES:
             self.drop_all()
         elif not self.has_dropped:
-            self._untaken.append(record)
-            self._changed.set()
+            self._untaken.append((record, decoded))
+            self.wake()
 
     def drop_all(self) -> None:
         """Drop the waiting decisions. The reader must read them from the file."""
         self.begin_again()
         self.has_dropped = True
-        self._changed.set()
+        self.wake()
 
     def begin_again(self) -> None:
         """Forget that decisions were dropped, before the file is read."""
-        self._untaken.clear()
+        self._untaken = []
         self._bytes = 0
         self.has_dropped = False
 
-    async def take(self) -> list[DecisionRecord]:
+    async def take(self) -> list[_LiveDecision]:
         """Wait for decisions and take all of them."""
         if not self._untaken and not self.has_dropped:
-            self._changed.clear()
-            await self._changed.wait()
-        records = list(self._untaken)
-        self._untaken.clear()
+            self._changed = asyncio.get_running_loop().create_future()
+            await self._changed
+        untaken = self._untaken
+        self._untaken = []
         self._bytes = 0
-        return records
+        return untaken
 
     def wake(self) -> None:
-        """Wake the reader, because the connection is closed."""
-        self._changed.set()
+        """End the reader's wait."""
+        if self._changed is not None and not self._changed.done():
+            self._changed.set_result(None)
 
 
 class AnotherLogError(LogError):
@@ -156,8 +160,6 @@ class FileConnection(LogConnection):
         self._max_body_bytes = settings.max_body_bytes
         self._decoder = OutputDecoder(FileSchemaLookup(path))
         self._decode_call = EventDecoder("tool-calls", FileSchemaLookup(path))
-        self._decoded: dict[tuple[int, int], CommittedDecision] = {}
-        """Decisions that a watch has got, until a reader takes them. So each is decoded once."""
         self._readers: set[_LiveDecisions] = set()
         self._unacknowledged: dict[int, _Unacknowledged] = {}
         self._number = 0
@@ -355,24 +357,22 @@ class FileConnection(LogConnection):
         elif isinstance(message, bytes) and not self._greeting.done():
             self._greeting.set_result(json.loads(message))
 
-    def _deliver(self, record: DecisionRecord) -> None:
+    def _deliver(self, decided: DecisionRecord) -> None:
         """Give a committed decision to the recent records, to each reader, and to the watches of its call."""
-        self._recent.follow(CommittedRecord(*record))
-        for reader in self._readers:
-            reader.offer(record)
+        record = CommittedRecord(*decided)
+        self._recent.follow(record)
+        committed = None
         if self._watches.wants(record.key):
             try:
-                committed = self._decode(record)
+                committed = decision_of(self._facts.decisions_topic, record, self._decoder)
             except LogError as error:
                 self._watches.fail(error)
-                return
+        for reader in self._readers:
+            reader.offer(record, committed)
+        if committed is not None:
             self._watches.deliver(record.key, committed)
-            if self._readers:
-                if len(self._decoded) >= _DECODED_MOST:
-                    self._decoded.clear()
-                self._decoded[record.partition, record.offset] = committed
 
-    def _decode(self, record: DecisionRecord) -> CommittedDecision:
+    def _decode(self, record: DecisionRecord | CommittedRecord) -> CommittedDecision:
         return decision_of(self._facts.decisions_topic, CommittedRecord(*record), self._decoder)
 
     # ---- appending --------------------------------------------------------------------------------------------------
@@ -387,7 +387,7 @@ class FileConnection(LogConnection):
         topic = self.prefix + name
         key, value = encoded(event, self.prefix)
         self._number += 1
-        partition = partition_of(key, self.partition_count)
+        partition = partition_of(key, self._facts.partition_count)
         message = EventToAppend(self._number, INPUT_TOPICS.index(name), key, value)
         last_written = self._written.get((topic, partition))
         start = self._input_ends[name, partition] if last_written is None else last_written + 1
@@ -423,9 +423,9 @@ class FileConnection(LogConnection):
                     is_behind = any(positions[number] < end for number, end in now_ends.items())
                 while not live.has_dropped:
                     self._refuse_closed()  # `wake` only reaches a waiting reader
-                    records = [record for record in await live.take() if record.offset >= positions[record.partition]]
+                    untaken = await live.take()
                     self._refuse_closed()
-                    yield self._advance(records, positions, ends)
+                    yield self._advance_live(untaken, positions)
         finally:
             self._readers.discard(live)
 
@@ -446,12 +446,18 @@ class FileConnection(LogConnection):
         moved = {record.partition: record.offset + 1 for record in records}
         positions |= moved
         caught_up = all(positions[number] >= end for number, end in ends.items())
-        return Batch([self._take_decoded(record) for record in records], moved, caught_up)
+        return Batch([self._decode(record) for record in records], moved, caught_up)
 
-    def _take_decoded(self, record: DecisionRecord) -> CommittedDecision:
-        """The decision in a record. If a watch has got it already, that object is taken out of `_decoded`."""
-        place = record.partition, record.offset
-        return self._decoded.pop(place) if place in self._decoded else self._decode(record)
+    def _advance_live(self, live: list[_LiveDecision], positions: dict[int, int]) -> Batch:
+        """Like `_advance`, for a reader that has caught up. It leaves out the decisions that came from the file."""
+        decisions = []
+        moved = {}
+        for record, decoded in live:
+            if record.offset >= positions[record.partition]:
+                decisions.append(decoded or self._decode(record))
+                moved[record.partition] = record.offset + 1
+        positions |= moved
+        return Batch(decisions, moved, caught_up=True)
 
     async def _read_file(self, ask: Callable[[LogFile], Returned]) -> Returned:
         """Run a function on the file, in a thread."""

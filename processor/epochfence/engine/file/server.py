@@ -66,6 +66,8 @@ class Server:
         self._alone_since_s = time.monotonic()
         self._looked_at_s = 0.0
         self._asked_at_s = 0.0
+        self._read_buffer = memoryview(bytearray(_READ_BYTES))
+        """`recv` would map and unmap this much memory for each read."""
         self._selector = selectors.DefaultSelector()
         self._listener = open_socket()
         socket_path(path).unlink(missing_ok=True)  # left by a killed processor
@@ -144,7 +146,7 @@ class Server:
         try:
             if client.unsent:
                 self._send(client, b"")
-            piece = client.connection.recv(_READ_BYTES)
+            piece = self._read_buffer[: client.connection.recv_into(self._read_buffer)]
             if not piece:
                 self._hang_up(client)
             for message in client.messages.of(piece):

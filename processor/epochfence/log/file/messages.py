@@ -107,7 +107,7 @@ class Messages:
     def __init__(self) -> None:
         self._pieces = bytearray()
 
-    def of(self, piece: bytes) -> Iterator[Message]:
+    def of(self, piece: bytes | memoryview) -> Iterator[Message]:
         """The messages that are complete now. Raises ClusterError for bytes that this program never sends."""
         self._pieces += piece
         held = self._pieces
@@ -131,7 +131,8 @@ def _read(kind: int, content: bytes) -> Message:
     try:
         if kind == SAY:
             number, input, length = _SAY.unpack_from(content)
-            return EventToAppend(number, input, *_split(content, _SAY.size, length))
+            key_end = _SAY.size + length
+            return EventToAppend(number, input, content[_SAY.size : key_end], content[key_end:])
         if kind == TAKEN:
             return Taken(*_TAKEN.unpack(content))
         if kind == REFUSED:
@@ -139,13 +140,10 @@ def _read(kind: int, content: bytes) -> Message:
             return Refused(number, error_of(exit_code, content[_REFUSED.size :].decode("utf-8", "replace")))
         if kind == DECIDED:
             partition, offset, timestamp_ms, length = _DECIDED.unpack_from(content)
-            return DecisionRecord(partition, offset, timestamp_ms, *_split(content, _DECIDED.size, length))
+            key_end = _DECIDED.size + length
+            return DecisionRecord(partition, offset, timestamp_ms, content[_DECIDED.size : key_end], content[key_end:])
         if kind == WELCOME:
             return content
     except struct.error:
         pass
     raise ClusterError("the log's socket has received bytes that are not a message")
-
-
-def _split(content: bytes, start: int, length: int) -> tuple[bytes, bytes]:
-    return content[start : start + length], content[start + length :]
