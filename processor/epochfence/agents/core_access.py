@@ -2,9 +2,9 @@
 
 import asyncio
 from collections import Counter
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Callable, Coroutine
 from concurrent.futures import CancelledError
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
@@ -47,8 +47,10 @@ class Core:
     async def do(self, work: Callable[[], Coroutine[Any, Any, Value]], name: str) -> Value:
         """Await work in the fence's event loop. Raises FenceAwayError with this name if the log does not answer."""
         self.require_this_process()
-        with _away(name):
+        try:
             return await self.home.do(work())
+        except (ClusterError, ConnectionClosedError) as error:
+            raise _report_away(name, error) from error
 
     def wait_for(self, work: Callable[[], Coroutine[Any, Any, Value]], name: str) -> Value:
         """Block until work in the fence's event loop has ended. Raises MisplacedError in that loop itself."""
@@ -59,33 +61,34 @@ class Core:
                 "itself: make it `async def`, or call it in a thread"
             )
         coroutine = work()
-        with _away(name):
-            try:
-                future = asyncio.run_coroutine_threadsafe(coroutine, self.home.loop)
-            except RuntimeError:  # the loop is closed
-                coroutine.close()
-                raise ConnectionClosedError from None
-            try:
-                return future.result()
-            except CancelledError:
-                raise ConnectionClosedError from None
-            except BaseException:
-                future.cancel()
-                raise
+        try:
+            return self._wait_in_thread(coroutine)
+        except (ClusterError, ConnectionClosedError) as error:
+            raise _report_away(name, error) from error
+
+    def _wait_in_thread(self, coroutine: Coroutine[Any, Any, Value]) -> Value:
+        try:
+            future = asyncio.run_coroutine_threadsafe(coroutine, self.home.loop)
+        except RuntimeError:  # the loop is closed
+            coroutine.close()
+            raise ConnectionClosedError from None
+        try:
+            return future.result()
+        except CancelledError:
+            raise ConnectionClosedError from None
+        except BaseException:
+            future.cancel()
+            raise
 
 
-@contextmanager
-def _away(name: str) -> Iterator[None]:
-    """Raise FenceAwayError, and note it for the model's calls around, because a sub-agent may hide it."""
-    try:
-        yield
-    except (ClusterError, ConnectionClosedError) as error:
-        away = FenceAwayError(f"{name}: {'the fence is closed' if isinstance(error, ConnectionClosedError) else error}")
-        place = places.current()
-        if place is not None:
-            for asked in place.asked:
-                asked.away = asked.away or away
-        raise away from error
+def _report_away(name: str, error: ClusterError | ConnectionClosedError) -> FenceAwayError:
+    """Make the error for the caller, and note it for the model's calls around, because a sub-agent may hide it."""
+    away = FenceAwayError(f"{name}: {'the fence is closed' if isinstance(error, ConnectionClosedError) else error}")
+    place = places.current()
+    if place is not None:
+        for asked in place.asked:
+            asked.away = asked.away or away
+    return away
 
 
 def running_loop() -> asyncio.AbstractEventLoop | None:

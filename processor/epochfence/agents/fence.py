@@ -3,14 +3,14 @@
 import asyncio
 import inspect
 import os
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Mapping
 from concurrent.futures import Future
 from contextlib import (
     AbstractAsyncContextManager,
+    AbstractContextManager,
     AsyncExitStack,
     ExitStack,
     asynccontextmanager,
-    contextmanager,
 )
 from functools import partial
 from pathlib import Path
@@ -180,7 +180,6 @@ class Fence(WholeRuns):
 
     # ---- steps and conversations ----------------------------------------------------------------------------------
 
-    @contextmanager
     def step(
         self,
         scope: str,
@@ -189,7 +188,7 @@ class Fence(WholeRuns):
         tool_call_id: str,
         repeats: Literal["same", "new"] = "same",
         on_cancel: Literal["leave", "undo"] = "leave",
-    ) -> Iterator[None]:
+    ) -> AbstractContextManager[None]:
         """Call fenced functions in this block as usual.
 
         `scope`: the conversation or run. `step`: the model's message in it. `tool_call_id`: from the model. A block
@@ -204,8 +203,7 @@ class Fence(WholeRuns):
         if repeats not in ("same", "new"):
             raise UsageError(f'repeats is {repeats!r:.60}: it must be "same" or "new"')
         identity = CallIdentity(scope, str(step), tool_call_id)
-        with places.in_step(self, identity, repeats=repeats == "same", undo_if_cancelled=on_cancel == "undo"):
-            yield
+        return places.in_step(self, identity, repeats=repeats == "same", undo_if_cancelled=on_cancel == "undo")
 
     def transaction(self, name: str, *, timeout: float = 60) -> TransactionBlock:
         """A block for `with` or `async with`. An exception, the deadline or a crash undoes its calls, newest first.

@@ -7,7 +7,7 @@ import inspect
 import sys
 from asyncio import CancelledError
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
 from functools import wraps
@@ -200,14 +200,20 @@ FINDERS: list[Callable[[Door], Place | None]] = []
 """Each gives the place of a function that a framework calls outside of every hook, such as in a worker, or None."""
 
 
-@contextmanager
-def at(place: Place) -> Iterator[None]:
+class _At:
+    def __init__(self, place: Place) -> None:
+        self._place = place
+
+    def __enter__(self) -> None:
+        self._token = CURRENT.set(self._place)
+
+    def __exit__(self, *_: object) -> None:
+        CURRENT.reset(self._token)
+
+
+def at(place: Place) -> AbstractContextManager[None]:
     """Make a place the innermost for a block."""
-    token = CURRENT.set(place)
-    try:
-        yield
-    finally:
-        CURRENT.reset(token)
+    return _At(place)
 
 
 class OpenBlock:
@@ -310,12 +316,10 @@ def carry(function: Function) -> Function:
     return cast(Function, awaited if inspect.iscoroutinefunction(function) else plain)
 
 
-@contextmanager
-def found_for(fence: Door) -> Iterator[None]:
+def found_for(fence: Door) -> AbstractContextManager[None]:
     """Outside of any place, a block in the one that FINDERS know."""
     found = None if current() else next(filter(None, (find(fence) for find in FINDERS)), None)
-    with nullcontext() if found is None else at(found):
-        yield
+    return nullcontext() if found is None else at(found)
 
 
 def _within(

@@ -7,7 +7,7 @@ import asyncio
 import json
 import math
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Mapping
-from contextlib import aclosing, suppress
+from contextlib import aclosing
 from dataclasses import dataclass, replace
 from typing import Any, Generic, NamedTuple
 
@@ -282,10 +282,11 @@ class CallLog:
             raise LedgersUnavailableError(f"{option} cannot be used: {error}") from None
 
     async def _answered(self, request: Awaitable[LedgerHead]) -> LedgerHead | None:
-        with suppress(LedgersUnavailableError):
+        try:
             return self._noted(await request)
-        self._no_ledgers_until_s = asyncio.get_running_loop().time() + _ASK_FOR_LEDGERS_AGAIN_S
-        return None
+        except LedgersUnavailableError:
+            self._no_ledgers_until_s = asyncio.get_running_loop().time() + _ASK_FOR_LEDGERS_AGAIN_S
+            return None
 
     def _noted(self, head: LedgerHead) -> LedgerHead:
         self._no_ledgers_until_s = -math.inf

@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import asynccontextmanager, suppress
+from functools import partial
 from typing import Any, NamedTuple
 
 from epochfence.calls import conversations
@@ -56,6 +57,28 @@ _WEEK_MS = 7 * 24 * 3600 * 1000
 
 async def _nothing_of_its_own(effect: Effect) -> None:
     """The undo of a transaction or a rollback. Their effects are those of other calls."""
+
+
+async def _run_in_span(call: Call) -> Ended:
+    with spans.span("call", call.request.tool.name):
+        ended = await call.run()
+        state = state_of(ended.outcome)
+        spans.note(call_id=ended.outcome.call_id, outcome=state.value, is_error=state is not State.DONE)
+    return ended
+
+
+async def _result_of(task: "asyncio.Task[Ended]") -> Ended:
+    """Await a task that goes on if the waiting task is cancelled. `asyncio.shield` does that with twice the work."""
+    if not task.done():
+        ended = task.get_loop().create_future()
+        task.add_done_callback(partial(_wake, ended))
+        await ended
+    return task.result()
+
+
+def _wake(waiter: "asyncio.Future[None]", _: object) -> None:
+    if not waiter.cancelled():
+        waiter.set_result(None)
 
 
 class Started(NamedTuple):
@@ -206,7 +229,7 @@ class Calls:
     async def wait(self, started: Started) -> Ended:
         """Wait for a request that `start` has begun. A cancellation acts as in `run`."""
         try:
-            return await asyncio.shield(started.task)
+            return await _result_of(started.task)
         except asyncio.CancelledError:
             caller = asyncio.current_task()
             if started.task.cancelled() and caller is not None and not caller.cancelling():
@@ -269,10 +292,10 @@ class Calls:
             if call.request.tool.finishes and not self._has_seen_ledgers:
                 await self.log.ledger(tries(CallRef("", 0))).require_head('in_doubt="finish"')
                 self._has_seen_ledgers = True
-            with spans.span("call", call.request.tool.name):
+            if spans.is_tracing():
+                ended = await _run_in_span(call)
+            else:
                 ended = await call.run()
-                word = state_of(ended.outcome)
-                spans.note(call_id=ended.outcome.call_id, outcome=word.value, is_error=word is not State.DONE)
             if call.request.identity.is_key and call.request.tool.name != self._own_tools[TRANSACTION].name:
                 self._warn_if_keys_are_forgotten(self.log.retention_ms)
             return ended

@@ -205,7 +205,10 @@ class Opening:
         if self.run is None:  # the state is older than the watch
             asked = question(state.call_id, self._calls.source, self._calls.connection.now_ms())
             state = known(await self._history.ask(asked, self._calls.answer_timeout_ms))
-        return await caller.wait(state)
+        outcome = await caller.wait(state)
+        if isinstance(outcome, Committed) and self._request.conversation is not None:
+            self._services.equal_calls.note_success(self._request.conversation, outcome)
+        return outcome
 
     async def _follow_single_try(self, run: Run, permit: Permit) -> Outcome:
         assert self._call_run is not None, "the run was opened"

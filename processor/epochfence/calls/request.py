@@ -79,18 +79,9 @@ class Services:
 
     def spawn(self, work: Coroutine[Any, Any, Any]) -> "asyncio.Task[Any]":
         """Run work that the end of the process waits for. Its error is for the tasks that await it."""
-        task = asyncio.create_task(work)
-        task.add_done_callback(_retrieve_error)
-        self.running.keep(task)
-        return task
+        return self.running.spawn(work)
 
     def record_heartbeat(self, run: Run) -> None:
         """Tell the other replicas that the tool is still at work."""
         heartbeats = self.calls.ledger(ledgers.heartbeats(CallRef(run.call_id, run.incarnation)))
         self.spawn(heartbeats.append(Heartbeat(), keep_ms=run.tool.quiet_ms))
-
-
-def _retrieve_error(ended: "asyncio.Task[Any]") -> None:
-    """Without this, asyncio logs the error of a task that nobody has awaited."""
-    if not ended.cancelled():
-        ended.exception()

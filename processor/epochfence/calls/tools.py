@@ -2,6 +2,7 @@
 
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
+from functools import cached_property
 from typing import Literal, get_args
 
 from epochfence.clients.compensator import CompensationRun, NoAnswer, NotCompensated
@@ -55,7 +56,7 @@ class Effect:
     run: CompensationRun = field(repr=False)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Tool:
     """A tool whose calls are fenced. `name` is its name in the log.
 
@@ -96,12 +97,12 @@ class Tool:
         if not 0 <= self.settle_ms <= MAX_TIMEOUT_MS:
             raise UsageError(f"{self.name}: its settle must be 0 to 30 days")
 
-    @property
+    @cached_property
     def finishes(self) -> bool:
         """Whether a call in doubt is finished, and not undone."""
         return self.in_doubt == "finish"
 
-    @property
+    @cached_property
     def longest_ms(self) -> int:
         """The time from the start to the latest deadline."""
         if self.max_timeout_ms is not None:
@@ -110,13 +111,13 @@ class Tool:
             return min(2 * (self.timeout_ms + self.settle_ms), MAX_TIMEOUT_MS)
         return self.timeout_ms
 
-    @property
+    @cached_property
     def quiet_ms(self) -> int:
         """The time from the start after which no request of a call can land."""
         last_try_ms = self.timeout_ms if self.finishes else 0  # it may begin just before the deadline
         return self.longest_ms + last_try_ms + self.settle_ms
 
-    @property
+    @cached_property
     def timeout_in_log_ms(self) -> int:
         """The time of an epoch for the watchdog. The clients keep the real deadline.
 
@@ -132,7 +133,7 @@ class Tool:
             return timeout_in_log_ms, timeout_in_log_ms
         return self.timeout_ms, self.longest_ms
 
-    @property
+    @cached_property
     def max_epochs(self) -> int:
         """The epochs of a call. A finishing call needs some for its late answer, also without an undo."""
         return EPOCHS_WITHOUT_UNDO if self.undo is None and not self.finishes else _EPOCHS

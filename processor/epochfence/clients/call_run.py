@@ -57,6 +57,8 @@ async def next_until(watch: Watch, until_s: float) -> CommittedDecision | None:
 
 def next_now(watch: Watch) -> CommittedDecision | None:
     """The next decision if it has come already."""
+    if getattr(watch, "would_wait", False):  # a watch of the user's own class cannot tell
+        return None
     coming = watch.next()
     try:
         coming.send(None)
@@ -84,6 +86,18 @@ class RunningTools:
         """Keep a task until it ends. `close` waits for it."""
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
+
+    def spawn(self, work: Coroutine[Any, Any, Any]) -> "asyncio.Task[Any]":
+        """Run work in a task that `close` waits for. Its error is only for the tasks that await it."""
+        task = asyncio.get_running_loop().create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._forget_spawned)
+        return task
+
+    def _forget_spawned(self, task: "asyncio.Task[Any]") -> None:
+        self._tasks.discard(task)
+        if not task.cancelled():
+            task.exception()  # otherwise asyncio logs the error of a task that nobody has awaited
 
     async def _run(self, function: ToolFunction, run: ToolRun, permit: Permit) -> None:
         try:

@@ -99,6 +99,11 @@ class CallHistory:
         """Stop watching the call."""
         self._watch.__exit__(None, None, None)
 
+    @property
+    def would_wait(self) -> bool:
+        """Whether `next` is known to have neither a decision nor an error now."""
+        return getattr(self._watch, "would_wait", False)
+
     async def next(self) -> CommittedDecision:
         """Wait for the next decision about the call."""
         committed = await self._watch.next()
@@ -273,6 +278,8 @@ class CallHistory:
 
     async def from_first_decision(self) -> list[DecisionFacts]:
         """The facts of all decisions about the call. The list is shorter or empty if decisions cannot be read."""
+        if self._newest is not None and self._newest.decision.call_seq == 1:
+            return [_facts(self._newest)]  # the usual case: the call has just opened
         return [_facts(committed) for committed in await self._first_decisions(lambda _: False)]
 
     async def _first_decisions(self, enough: Callable[[CommittedDecision], bool]) -> list[CommittedDecision]:

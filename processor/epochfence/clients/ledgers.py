@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from epochfence.clients.connections.interface import Connection, Watch
+from epochfence.clients.connections.interface import Connection
 from epochfence.clients.connections.log_reader import reader_of
 from epochfence.clients.round_trip import UnansweredError, ask, new_id
 from epochfence.errors import LogError, UsageError, must_be
@@ -132,9 +132,10 @@ class Ledgers:
         now_ms = self._connection.now_ms()
         in_log = name_in_log(name)
         event = ledgers.request(event_id or new_id(), in_log, action, body, expect, keep_ms, self._source, now_ms)
-        with _CachingWatch(self._connection.watch(event.call_id), self._known) as watch:
-            committed = await ask(self._connection, watch, event, self._answer_timeout_ms)
+        with self._connection.watch(event.call_id) as watch:
+            committed = await ask(self._connection, watch, event, self._answer_timeout_ms, skipped=self._known.note)
         answer = _answer_in(committed, len(body or b""))
+        self._known.note_answer(committed, answer)
         ledger = answer.ledger
         return LedgerHead(
             name,
@@ -250,10 +251,14 @@ class _KnownEntries:
 
     def note(self, committed: CommittedDecision) -> _LinkedEntry | None:
         """Keep the entry of a decision and return it. None if the decision has no entry."""
+        linked = self._linked.get((committed.partition, committed.decision.seq))
+        return linked or self.note_answer(committed, ledger_answer(committed.decision))
+
+    def note_answer(self, committed: CommittedDecision, answer: LedgerAnswer | None) -> _LinkedEntry | None:
+        """Like `note`, for a caller that has read the decision's answer."""
         place = committed.partition, committed.decision.seq
         if place in self._linked:
             return self._linked[place]
-        answer = ledger_answer(committed.decision)
         if answer is None or answer.body is None:
             return None
         entry = LedgerEntry(answer.ledger.entries, answer.body, committed.decision.input.timestamp_ms)
@@ -263,22 +268,3 @@ class _KnownEntries:
             _, oldest = self._linked.popitem(last=False)
             self._bytes -= len(oldest.entry.body) + _BYTES_OF_AN_ENTRY
         return linked
-
-
-class _CachingWatch:
-    """A Watch that keeps every entry that it sees, also those of other writers."""
-
-    def __init__(self, watch: Watch, known: _KnownEntries) -> None:
-        self._watch = watch
-        self._known = known
-
-    def __enter__(self) -> "_CachingWatch":
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self._watch.__exit__(None, None, None)
-
-    async def next(self) -> CommittedDecision:
-        committed = await self._watch.next()
-        self._known.note(committed)
-        return committed

@@ -2,7 +2,7 @@
 
 import asyncio
 import os
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 from epochfence.clients import retries
@@ -58,8 +58,15 @@ def new_id(why: str = "") -> str:
     return remarks.event_id(reason, chance, detail)
 
 
-async def ask(connection: Connection, watch: Watch, event: Event, timeout_ms: int) -> CommittedDecision:
-    """Append an event and wait for the decision about it. Other decisions of the watch are skipped.
+async def ask(
+    connection: Connection,
+    watch: Watch,
+    event: Event,
+    timeout_ms: int,
+    *,
+    skipped: Callable[[CommittedDecision], object] | None = None,
+) -> CommittedDecision:
+    """Append an event and wait for the decision about it. Earlier decisions of the watch only go to `skipped`.
 
     Raises UnansweredError if no decision comes within `timeout_ms`, and UsageError if the event cannot be written.
     """
@@ -70,6 +77,8 @@ async def ask(connection: Connection, watch: Watch, event: Event, timeout_ms: in
                 committed = await watch.next()
                 if answers(committed.decision, event):
                     return committed
+                if skipped is not None:
+                    skipped(committed)
     except TimeoutError:
         raise UnansweredError(
             f"no decision about call {event.call_id!r} within {timeout_ms:,} ms. Is a processor running? `epochfence "

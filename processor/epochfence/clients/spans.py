@@ -26,6 +26,11 @@ def _trace() -> Any:
     return module
 
 
+def is_tracing() -> bool:
+    """Whether the program has imported OpenTelemetry."""
+    return _trace() is not None
+
+
 @contextmanager
 def span(what: str, tool: str, *, of_call: Mapping[str, str] | None = None, **attributes: str) -> Iterator[None]:
     """A span named `WHAT TOOL`, which is the current one in the block.

@@ -7,7 +7,6 @@ the call is fenced. At the end of its wait a caller fences the call, and `keeper
 import asyncio
 import math
 from collections.abc import Coroutine
-from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -34,7 +33,7 @@ from epochfence.protocol.conventions.finishing import FinishedBy
 from epochfence.protocol.conventions.tries import Ending
 from epochfence.protocol.events import Timeout, ToolCall
 from epochfence.protocol.vocabulary import Cause
-from epochfence.system.asyncio_compat import timeout_at
+from epochfence.system.asyncio_compat import TimeLimit, timeout_at
 
 _ENDINGS = {Action.CLOSE: Ending.ABSENT, Action.UNDO: Ending.DROPPED}
 
@@ -70,7 +69,7 @@ class Caller:
         self._try_at_ms = 0
         self._has_answer = False
         self._is_cancelled = False
-        self._pause: asyncio.Timeout | None = None
+        self._pause: TimeLimit | None = None
         """The limit of the present wait. `_wake` moves it to now."""
 
     # ---- from outside -----------------------------------------------------------------------------------------------
@@ -96,6 +95,9 @@ class Caller:
             state = await self._after_news(state)
             if not isinstance(state, Permit) and (is_over(state) or isinstance(state, Committed | Failed)):
                 return state
+            if isinstance(state, Permit) and self._has_own_try_in_time:
+                state = await self._after_pause(state, self._run.deadline_s)  # there is no doubt yet
+                continue
             doubt = await self._read_doubt(state)
             action, until_ms = rules.next_step(self._call.means, doubt)
             if action in _ENDINGS and doubt.tries.ending is None:
@@ -111,7 +113,7 @@ class Caller:
             elif action in (Action.RETRY, Action.RERUN):
                 await self._begin_try(is_retry=action is Action.RETRY)
             else:
-                state = await self._after_pause(state, until_ms)
+                state = await self._after_pause(state, self._on_loop_clock_s(until_ms))
 
     # ---- what is known ----------------------------------------------------------------------------------------------
 
@@ -119,18 +121,26 @@ class Caller:
     def _has_own_try(self) -> bool:
         return self._run.task is not None and not self._run.task.done()
 
+    @property
+    def _has_own_try_in_time(self) -> bool:
+        """Whether a try of this caller runs, and neither its deadline nor the end of the wait has come."""
+        return self._has_own_try and not self._run.is_late and self._loop.time() < self._until_s
+
+    def _on_loop_clock_s(self, at_ms: int | None) -> float:
+        """The moment just after a time of the log's clock. None is never."""
+        if at_ms is None:
+            return math.inf
+        return self._loop.time() + (at_ms - self._call.calls.now_ms() + 1) / 1000
+
     async def _after_news(self, state: Standing) -> Standing:
         """The state after the decisions that have come."""
         while (found := next_now(self._history)) is not None:
             state = await self._after_decision(state, found)
         return state
 
-    async def _after_pause(self, state: Standing, until_ms: int | None) -> Standing:
-        """Wait for a decision, for the end of a try in this process, or until this time of the log's clock."""
-        until_s = self._until_s
-        if until_ms is not None:
-            until_s = min(until_s, self._loop.time() + (until_ms - self._call.calls.now_ms() + 1) / 1000)
-        found = await self._unless_woken(self._history.next(), until_s)
+    async def _after_pause(self, state: Standing, until_s: float) -> Standing:
+        """Wait for a decision, for the end of a try in this process, or until this time of the event loop's clock."""
+        found = await self._unless_woken(self._history.next(), min(until_s, self._until_s))
         return state if found is None else await self._after_decision(state, found)
 
     async def _after_decision(self, state: Standing, found: CommittedDecision) -> Standing:
@@ -183,9 +193,9 @@ class Caller:
         if task is not None:
             task.add_done_callback(self._wake)
         try:
-            with suppress(TimeoutError):
-                async with timeout_at(until_s) as self._pause:
-                    return await work
+            async with timeout_at(until_s) as self._pause:
+                return await work
+        except TimeoutError:
             return None
         finally:
             self._pause = None

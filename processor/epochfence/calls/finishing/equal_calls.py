@@ -8,11 +8,13 @@ A model that has no answer often asks again, under a new tool_call_id. The rules
 3. A repeated step does not run a call anew if the conversation has made an equal call after it left the first one.
 
 The entries of the conversation say which calls are equal, which have lost their caller, and which were told. A process
-reads each entry once, so a call without an earlier equal one costs no further request.
+reads each entry once. So a call costs no further request if it has no earlier equal one, or if this process has seen
+that one succeed in time.
 """
 
 import asyncio
 from collections import OrderedDict
+from collections.abc import Iterator
 from contextlib import aclosing
 from dataclasses import dataclass, field
 from hashlib import sha256
@@ -39,17 +41,25 @@ def target_digest(tool: Tool, arguments: bytes) -> str | None:
     return None if target is None else sha256(target).hexdigest()[:32]
 
 
+_Likeness = tuple[str, str | None, str | None]
+"""The tool, the target and the outer call. Equal calls have them in common."""
+
+
 @dataclass(slots=True)
 class Index:
     """The finishing calls of one conversation, as a fold of its entries."""
 
     incarnation: int | None
     entries: int = 0
-    requests: dict[tuple[str, str | None, str | None], list[Numbered[CallRequested]]] = field(default_factory=dict)
-    """By tool, target and outer call, the oldest first."""
+    requests: dict[_Likeness, list[Numbered[CallRequested]]] = field(default_factory=dict)
+    """The equal requests, the oldest first."""
     left_at: dict[str, int] = field(default_factory=dict)
     """call_id -> number of the first entry that says that its caller has left without its end."""
     told: set[str] = field(default_factory=set)
+    first_places: dict[tuple[_Likeness, str], int] = field(default_factory=dict)
+    """For the first call_id of each call: the place of its first request in its list of `requests`."""
+    succeeded: set[str] = field(default_factory=set)
+    """The calls that this process has seen succeed without a fence, since their newest request."""
 
     def take(self, numbered: Numbered[ConversationEntry]) -> None:
         """Take the next entry. An entry that was taken before changes nothing."""
@@ -58,21 +68,22 @@ class Index:
         self.entries = numbered.number
         entry = numbered.entry
         if isinstance(entry, CallRequested) and entry.target is not None:
-            equal = self.requests.setdefault((entry.tool, entry.target, entry.outer), [])
+            likeness = entry.tool, entry.target, entry.outer
+            equal = self.requests.setdefault(likeness, [])
+            self.first_places.setdefault((likeness, entry.first_id), len(equal))
+            self.succeeded.discard(entry.call_id)  # the log may have forgotten the call, and open it anew
             equal.append(Numbered(numbered.number, numbered.at_ms, entry))
         elif isinstance(entry, CallAwaited):
             self.left_at.setdefault(entry.call_id, numbered.number)
         elif isinstance(entry, CallTold):
             self.told.add(entry.call_id)
 
-    def before(self, own: CallRequested) -> list[Numbered[CallRequested]]:
+    def before(self, own: CallRequested) -> Iterator[Numbered[CallRequested]]:
         """The equal calls that were requested before the first request for this one, the newest first."""
-        earlier = []
-        for equal in self.requests.get((own.tool, own.target, own.outer), ()):
-            if equal.entry.first_id == own.first_id:
-                break
-            earlier.append(equal)
-        return earlier[::-1]
+        likeness = own.tool, own.target, own.outer
+        equal = self.requests.get(likeness, [])
+        end = self.first_places.get((likeness, own.first_id), len(equal))
+        return map(equal.__getitem__, reversed(range(end)))
 
     def since_left(self, own: CallRequested, left_call_id: str) -> list[Numbered[CallRequested]]:
         """The equal calls that were requested after the caller of the run `left_call_id` had left, the newest first."""
@@ -94,29 +105,41 @@ class EqualCalls:
     ) -> str | None:
         """The first call_id of the call whose answer `own` gets, or None if `own` is a call of its own.
 
+        `head`: the conversation's state, after the entry of `own` if that is written.
         `replaces`: the run that `own` is to replace, because that run was given up without an effect (rule 3).
         """
-        index = await self._index(conversation, head)
+        index = self._index_of(conversation, head.incarnation)
+        if head.accepted and head.count == index.entries + 1:
+            index.take(Numbered(head.count, head.now_ms, own))  # the only new entry is that of this request
+        else:
+            for numbered in await self._calls.ledger(ledgers.conversation(conversation)).entries(head, index.entries):
+                index.take(numbered)
         if replaces is not None:
             for later in index.since_left(own, replaces):
                 if await self._calls.has_effect(later.entry.call_id):
                     return later.entry.first_id
         for earlier in index.before(own):
+            if earlier.entry.call_id in index.succeeded and earlier.entry.call_id not in index.left_at:
+                return None  # its caller has got the answer (rule 2)
             state = await self._state_after_its_caller(earlier, index, tool)
             if _has_not_started(state):
                 continue
             return earlier.entry.first_id if await self._is_untold(state, index) else None
         return None
 
-    async def _index(self, conversation: str, head: LedgerHead) -> Index:
+    def note_success(self, conversation: str, success: Committed) -> None:
+        """Remember the end of a call that this process has run, so that the next equal call need not ask for it."""
+        index = self._indexes.get(conversation)
+        if index is not None and not isinstance(success, KeptAnswer):
+            index.succeeded.add(success.call_id)
+
+    def _index_of(self, conversation: str, incarnation: int | None) -> Index:
         index = self._indexes.pop(conversation, None)
-        if index is None or index.incarnation != head.incarnation:
-            index = Index(head.incarnation)
+        if index is None or index.incarnation != incarnation:
+            index = Index(incarnation)
         self._indexes[conversation] = index
         if len(self._indexes) > _CONVERSATIONS:
             self._indexes.popitem(last=False)
-        for numbered in await self._calls.ledger(ledgers.conversation(conversation)).entries(head, index.entries):
-            index.take(numbered)
         return index
 
     async def _state_after_its_caller(

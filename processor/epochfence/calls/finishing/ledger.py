@@ -4,7 +4,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import NamedTuple
 
-from epochfence.calls.call_log import KEEP_WHILE_UNDONE_MS, CallLog
+from epochfence.calls.call_log import KEEP_WHILE_UNDONE_MS, CallLog, TypedLedger
 from epochfence.calls.finishing import rules
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import CallRef
@@ -39,7 +39,10 @@ class TriesLedger:
         self._calls = calls
         self._call = call
         self.first = first
-        self._ledger = calls.ledger(tries(call))
+
+    @property
+    def _ledger(self) -> TypedLedger[Tries]:
+        return self._calls.ledger(tries(self._call))
 
     async def read(self) -> Reading:
         """Ask the log for the state."""

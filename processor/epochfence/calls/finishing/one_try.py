@@ -20,6 +20,7 @@ from epochfence.clients.round_trip import again_and_again
 from epochfence.errors import ClusterError
 from epochfence.protocol.conventions.finishing import FinishedBy
 from epochfence.protocol.conventions.tries import Ending, Tries
+from epochfence.system.lazy_timer import LazyTimer
 
 _SHORTEST_LEASE_MS = 2_000
 _LEASES_IN_AN_AGE = 8
@@ -48,7 +49,7 @@ class OneTry:
 
     async def run(self) -> None:
         """Return when the end of the try is in the log."""
-        first_renewal = asyncio.get_running_loop().call_at(self._running.deadline_s, self._begin_renewals)
+        first_renewal = LazyTimer(self._running.deadline_s, self._begin_renewals)
         try:
             await self._run_tool()
         finally:

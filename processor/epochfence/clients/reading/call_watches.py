@@ -44,10 +44,10 @@ class Watches:
 
     def end(self, watch: "CallWatch") -> None:
         """Forget a watch."""
-        others = [other for other in self._of_key.get(watch.key, ()) if other is not watch]
-        if others:
-            self._of_key[watch.key] = others
-        else:
+        watches = self._of_key.get(watch.key, [])
+        if watch in watches:
+            watches.remove(watch)
+        if not watches:
             self._of_key.pop(watch.key, None)
 
 
@@ -67,6 +67,11 @@ class CallWatch:
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
         self._watches.end(self)
+
+    @property
+    def would_wait(self) -> bool:
+        """Whether `next` has neither a decision nor an error now."""
+        return not self._untaken and self._failure is None
 
     async def next(self) -> CommittedDecision:
         """Wait for the next decision about the call. After the last one, this raises the error that has ended the
