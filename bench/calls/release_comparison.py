@@ -1,8 +1,11 @@
-"""A fenced call of this tree beside one of an earlier commit, in one run: the option `--against` of agent_latency.py.
+"""A fenced call of this tree beside one of an earlier commit, in one run.
+
+    python -m bench call                                   # the section of the page
+    python -m bench.calls.agent_latency --against COMMIT   # more kinds of calls, with both trees interpreted
 
 Each kind of call has an agent in a process of its own. The agents take turns after a few calls, so other programs on
-the machine slow all of them alike. Both trees are interpreted. On a file, each agent has its own log and processor. On
-a cluster, all share the processor that runs there.
+the machine slow all of them alike. On a file, each agent has its own log and processor. On a cluster, all
+share the processor that runs there.
 """
 
 import json
@@ -17,12 +20,21 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
-from bench.harness.earlier_release import unpack
+import epochfence
+from bench.harness import machine
+from bench.harness.backlog import WrongRunError
+from bench.harness.earlier_release import RELEASE, compiled_package, unpack
 from bench.harness.processes import ROOT, leave_on_sigterm
-from bench.harness.report import table
+from bench.harness.report import Cell, count, steady, table
 
+WORK = ("function calls", "tasks", "timers")
+"""The counts of timed_agent.py."""
+_NO_SLOWER = 1.1
+"""A tenth is for noise."""
+_SECTION_CALLS = 1_000
+_COUNTED_CALLS = 100
 _TURN = 5
 _WARM_UP = 50
 _IMPORTS = 7
@@ -44,19 +56,26 @@ class Timed:
 
     def call(self, calls: int, counted: bool = True) -> None:
         """Make so many calls. If the agent has ended, its error is on the terminal and this kind has no figure."""
-        assert self.agent.stdin is not None
-        assert self.agent.stdout is not None
         try:
-            os.write(
-                self.agent.stdin.fileno(), f"{json.dumps([self.conversation or uuid.uuid4().hex, calls])}\n".encode()
-            )
-            took_s, cpu_s = json.loads(self.agent.stdout.readline())
+            took_s, cpu_s, _ = self._ask(calls, is_counting=False)
         except (BrokenPipeError, json.JSONDecodeError):
             self.took_s.clear()
             return
         if counted:
             self.took_s += took_s
             self.cpu_s += cpu_s
+
+    def count_work(self, calls: int) -> list[float]:
+        """Make so many calls, and return the WORK of one. Counting is slow, so these calls are not timed."""
+        _, _, counts = self._ask(calls, is_counting=True)
+        return [counts.get(name, 0) / calls for name in WORK]
+
+    def _ask(self, calls: int, *, is_counting: bool) -> Any:
+        assert self.agent.stdin is not None
+        assert self.agent.stdout is not None
+        line = json.dumps([self.conversation or uuid.uuid4().hex, calls, is_counting])
+        os.write(self.agent.stdin.fileno(), f"{line}\n".encode())
+        return json.loads(self.agent.stdout.readline())
 
 
 class Row(NamedTuple):
@@ -88,27 +107,74 @@ def compare(commit: str, calls: int, conversation_calls: int, cluster: Cluster) 
         folder = Path(name)
         earlier = _unpack(commit, folder / "earlier")
 
-        def timed(name: str, tree: Path, with_resource: bool = False, conversation: str | None = None) -> Timed:
-            agent = stack.enter_context(_agent(tree, Path(tempfile.mkdtemp(dir=folder)), cluster, with_resource))
+        def timed(name: str, tree: Path, kind: str = "undo", conversation: str | None = None) -> Timed:
+            agent = stack.enter_context(_agent(tree / "processor", Path(tempfile.mkdtemp(dir=folder)), cluster, kind))
             return Timed(name, agent, conversation)
 
-        released, plain = timed(commit, earlier), timed("this tree", ROOT)
-        long = timed(
-            f"this tree, after {conversation_calls:,} calls in one conversation", ROOT, False, uuid.uuid4().hex
-        )
+        released = timed(commit, earlier)
+        plain = timed("this tree", ROOT)
+        long_name = f"this tree, after {conversation_calls:,} calls in one conversation"
+        long = timed(long_name, ROOT, conversation=uuid.uuid4().hex)
         rows = [
             Row(released),
-            Row(plain, released, 1.25),
-            Row(timed("this tree, with `resource=`", ROOT, True), released, 3.0),
-            Row(long, plain, 1.1),  # no slower, with a tenth for noise
+            Row(plain, released, _NO_SLOWER),
+            Row(timed('this tree, with `in_doubt="finish"`', ROOT, "finish"), released, _NO_SLOWER),
+            Row(timed("this tree, with `resource=`", ROOT, "resource"), released, 3.0),
+            Row(long, plain, _NO_SLOWER),
         ]
         long.call(conversation_calls, counted=False)
-        for row in rows:
-            row.timed.call(_WARM_UP, counted=False)
-        for done in range(0, calls, _TURN):
-            for row in random.sample(rows, len(rows)):  # the place in a turn matters on a busy machine
-                row.timed.call(min(_TURN, calls - done))
+        _take_turns([row.timed for row in rows], calls)
     return rows
+
+
+def _take_turns(kinds: list[Timed], calls: int) -> None:
+    for timed in kinds:
+        timed.call(_WARM_UP, counted=False)
+    for done in range(0, calls, _TURN):
+        for timed in random.sample(kinds, len(kinds)):  # the place in a turn matters on a busy machine
+            timed.call(min(_TURN, calls - done))
+
+
+def section(rounds: int, few: bool) -> str:
+    """For the page: the package that this program has imported, beside the compiled package of the last release."""
+    leave_on_sigterm()
+    calls = _SECTION_CALLS // 20 if few else _SECTION_CALLS
+    this = Path(epochfence.__file__).parents[1]
+    kinds = {
+        RELEASE: (compiled_package(), "undo"),
+        'this version, `in_doubt="undo"`': (this, "undo"),
+        'this version, `in_doubt="finish"`': (this, "finish"),
+    }
+    busy = []
+    measured = []
+    for _ in range(rounds):
+        busy.append(machine.busy_share())
+        measured.append(_round(kinds, calls))
+    is_quiet = machine.was_quiet(busy)
+    rows: list[list[Cell]] = []
+    for name in kinds:
+        p50_ms, *costs = (steady(column) for column in zip(*(figures[name] for figures in measured), strict=True))
+        ratio = steady(figures[name][0] / figures[RELEASE][0] for figures in measured)
+        rows.append([name, p50_ms if is_quiet else None, ratio if is_quiet else None, *costs])
+    head = ["call", "p50, ms", "ratio", "agent's CPU, ms", *WORK]
+    return f"{table(head, rows)}\n{count(rounds, 'round')} of {calls:,} calls. {machine.conditions(busy)}"
+
+
+def _round(kinds: dict[str, tuple[Path, str]], calls: int) -> dict[str, list[float]]:
+    """For each name, with its package and its kind of tool: the p50 in ms, the CPU time in ms, and the WORK."""
+    with tempfile.TemporaryDirectory(prefix="epochfence-bench-") as folder, ExitStack() as stack:
+        agents = [
+            Timed(name, stack.enter_context(_agent(package, Path(tempfile.mkdtemp(dir=folder)), None, kind)))
+            for name, (package, kind) in kinds.items()
+        ]
+        _take_turns(agents, calls)
+        figures = {}
+        for timed in agents:
+            if len(timed.took_s) != calls:
+                raise WrongRunError(f"the agent of {timed.name} has ended early")
+            times_ms = [1000 * statistics.median(timed.took_s), 1000 * timed.cpu_s / calls]
+            figures[timed.name] = [*times_ms, *timed.count_work(_COUNTED_CALLS)]
+    return figures
 
 
 def imports(commit: str) -> str:
@@ -133,10 +199,10 @@ def _unpack(commit: str, folder: Path) -> Path:
 
 
 @contextmanager
-def _agent(tree: Path, folder: Path, cluster: Cluster, with_resource: bool) -> Iterator["subprocess.Popen[str]"]:
+def _agent(package: Path, folder: Path, cluster: Cluster, kind: str) -> Iterator["subprocess.Popen[str]"]:
     connection = cluster or {"log": f"file:{folder}/log"}
-    told = {"connection": connection, "journal": str(folder / "journal.sqlite"), "with_resource": with_resource}
-    environment = {**os.environ, "PYTHONPATH": str(tree / "processor")}
+    told = {"connection": connection, "journal": str(folder / "journal.sqlite"), "kind": kind}
+    environment = {**os.environ, "PYTHONPATH": str(package)}
     command = [sys.executable, "-P", str(_AGENT), json.dumps(told)]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=environment, text=True) as agent:
         try:

@@ -47,11 +47,13 @@ class Peer(NamedTuple):
     module: str
     library: str = ""
     program: str = ""
+    arguments: tuple[str, ...] = ()
 
 
 OURS = Peer("epochfence", "with_epochfence")
 PEERS = [
     OURS,
+    Peer('epochfence, `in_doubt="finish"`', "with_epochfence", arguments=("finish",)),
     Peer("DBOS", "with_dbos", "dbos"),
     Peer("Restate", "with_restate", "restate-sdk", "restate-server"),
     Peer("Temporal", "with_temporal", "temporalio", "temporal"),
@@ -74,7 +76,7 @@ def measure(peer: Peer, window_s: float) -> dict[str, float]:
             "PATH": os.environ["PATH"],
             "PYTHONPATH": os.pathsep.join(map(str, [*packages, ROOT])),
         }
-        command = [*_UNSHARE, python, "-m", f"bench.calls.durable.{peer.module}", str(window_s)]
+        command = [*_UNSHARE, python, "-m", f"bench.calls.durable.{peer.module}", str(window_s), *peer.arguments]
         done = subprocess.run(
             command, cwd=folder, env=environment, capture_output=True, text=True, timeout=_PATIENCE_S, check=False
         )

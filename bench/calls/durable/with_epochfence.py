@@ -1,5 +1,6 @@
-"""A lane of fenced calls, with an undo, a journal and a log in a file."""
+"""A lane of fenced calls, with an undo, a journal and a log in a file. The second argument may be `finish`."""
 
+import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from itertools import count
@@ -14,7 +15,10 @@ async def undo(call: object) -> None:
     raise SystemExit("a call was undone")
 
 
-@fenced(undo=undo, timeout=lanes.STEP_TIMEOUT_S)
+_FINISHES = sys.argv[2:] == ["finish"]
+
+
+@fenced(undo=undo, timeout=lanes.STEP_TIMEOUT_S, in_doubt="finish" if _FINISHES else "undo", idempotent=_FINISHES)
 async def step(lane: str) -> bool:
     """The tool."""
     return await lanes.tool(lane)
