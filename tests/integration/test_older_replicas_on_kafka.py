@@ -1,21 +1,48 @@
-"""Replicas of this version share a cluster with the real programs of 0.2.0 and 0.3.0."""
+"""Replicas of this version share a cluster with the real programs of 0.2.0 and 0.3.0.
+
+Each request costs a commit here, so a scene runs in one direction. tests/system/test_older_replicas.py has both.
+"""
+
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
 
 from tests.support.releases.earlier_version import VERSION_0_2_0, VERSION_0_3_0, unpack_commit
-from tests.support.releases.replicas import Fleet, check_late_effect_is_removed, check_they_work_together
+from tests.support.releases.replicas import (
+    Fleet,
+    check_a_key_is_held,
+    check_a_step_is_shared,
+    check_late_effect_is_removed,
+)
 from tests.support.servers.corner import Corner
 
 
-def test_older_replicas_leave_no_effect_behind(cluster, prefix, tmp_path):
+@pytest.fixture
+def fleet(cluster, prefix, tmp_path):
     where = {"EPOCHFENCE_BOOTSTRAP_SERVERS": cluster.bootstrap_servers, "EPOCHFENCE_TOPIC_PREFIX": prefix}
-    with Corner(cluster, prefix, tmp_path, partitions=2).apply() as corner, Fleet(tmp_path, **where) as fleet:
+    with Corner(cluster, prefix, tmp_path, partitions=1).apply() as corner, Fleet(tmp_path, **where) as fleet:
         processor = corner.processor()
         processor.start()
         processor.wait_ready()
-        new, old = fleet.start(), fleet.start(unpack_commit(VERSION_0_3_0, tmp_path / "0.3.0"))
-        check_they_work_together(fleet, new, old)
-        old.kill()
-        oldest = fleet.start(unpack_commit(VERSION_0_2_0, tmp_path / "0.2.0"))
-        check_late_effect_is_removed(fleet, new)
-        assert new.ask("in_step('chat', book, 'room')") == "booked"
-        assert oldest.ask("in_step('chat', book, 'room')").startswith("CallConflictError")
-        assert fleet.items() == ["room"]
+        yield fleet
+
+
+def new_and_old(fleet, commit, folder):
+    with ThreadPoolExecutor() as pool:
+        return list(pool.map(fleet.start, [None, unpack_commit(commit, folder / commit)]))
+
+
+def test_a_replica_of_0_3_0_works_together_with_this_version(fleet, tmp_path):
+    new, old = new_and_old(fleet, VERSION_0_3_0, tmp_path)
+    check_a_step_is_shared(fleet, new, old, "chat")
+    check_a_key_is_held(fleet, old, new, "trip")
+
+
+def test_a_replica_of_0_2_0_leaves_no_effect_behind_and_confirms_no_call_of_this_version(fleet, tmp_path):
+    new, old = new_and_old(fleet, VERSION_0_2_0, tmp_path)
+    check_late_effect_is_removed(fleet, new)
+    assert new.ask("in_step('chat', book, 'room')") == "booked"
+    assert old.ask("in_step('chat', book, 'room')").startswith("CallConflictError")
+    assert new.ask("in_step('visit', visa, 'visa')") == "granted"
+    assert "was undone" in new.ask("fence.rollback_blocking('visit')")
+    assert (old.ask("in_step('visit again', visa, 'visa')")[:17], fleet.items()) == ("CallConflictError", ["room"])

@@ -4,7 +4,12 @@ import pytest
 
 from tests.support.logs.file_log import address, end_processors, proof_of, until
 from tests.support.releases.earlier_version import VERSION_0_2_0, VERSION_0_3_0, unpack_commit
-from tests.support.releases.replicas import Fleet, check_late_effect_is_removed, check_they_work_together
+from tests.support.releases.replicas import (
+    Fleet,
+    check_a_key_is_held,
+    check_a_step_is_shared,
+    check_late_effect_is_removed,
+)
 
 
 @pytest.fixture(scope="module")
@@ -55,4 +60,7 @@ def test_a_replica_of_0_3_0_leaves_a_finishing_call_to_this_version(fleet, relea
 def test_replicas_of_0_3_0_and_of_this_version_work_together(fleet, releases, is_old_first):
     """The first replica starts the processor."""
     packages = [releases[VERSION_0_3_0], None] if is_old_first else [None, releases[VERSION_0_3_0]]
-    check_they_work_together(fleet, *map(fleet.start, packages))
+    first, second = map(fleet.start, packages)
+    for name, maker, other in (("there", first, second), ("back", second, first)):
+        check_a_step_is_shared(fleet, maker, other, name)
+        check_a_key_is_held(fleet, maker, other, name)

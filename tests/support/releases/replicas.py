@@ -1,5 +1,6 @@
 """Replicas of one agent as processes, each of this version or of a released one. A test sends them Python lines."""
 
+import itertools
 import sqlite3
 import subprocess
 import sys
@@ -96,7 +97,9 @@ class Fleet(ExitStack):
 
     def __init__(self, folder, **variables):
         super().__init__()
-        self._folder, self._variables, self._started = folder, variables, 0
+        self._folder = folder
+        self._variables = variables
+        self._numbers = itertools.count(1)
         (folder / "agent.py").write_text(AGENT)
         self._read("CREATE TABLE rows (key TEXT, item TEXT)")
         self._read("CREATE TABLE landed (item TEXT)")
@@ -107,9 +110,8 @@ class Fleet(ExitStack):
 
     def start(self, package=None):
         """A replica of the version that is unpacked at `package`, or of this one."""
-        self._started += 1
         variables = environment() if package is None else environment_of(package)
-        replica = Replica(self._folder, variables | self._variables, self._started)
+        replica = Replica(self._folder, variables | self._variables, next(self._numbers))
         self.callback(replica.kill)
         return replica
 
@@ -129,18 +131,21 @@ def check_late_effect_is_removed(fleet, new):
     assert "another replica has closed a call" in new.logged()
 
 
-def check_they_work_together(fleet, *replicas):
-    """Each replica repeats, holds and takes back the calls of the other."""
-    for number, (maker, other) in enumerate((replicas, replicas[::-1])):
-        step = f"in_step('chat {number}', book, 'room')"
-        assert (maker.ask(step), other.ask(step), fleet.items()) == ("booked", "booked", ["room"])
-        assert "was undone" in other.ask(f"fence.rollback_blocking('chat {number}')")
-        assert (maker.ask(step)[:7], fleet.items()) == ("NotDone", [])
+def check_a_step_is_shared(fleet, maker, other, chat):
+    """`other` repeats a step of `maker`, and takes it back."""
+    step = f"in_step({chat!r}, book, 'room')"
+    assert (maker.ask(step), other.ask(step), fleet.items()) == ("booked", "booked", ["room"])
+    assert "was undone" in other.ask(f"fence.rollback_blocking({chat!r})")
+    assert (maker.ask(step)[:7], fleet.items()) == ("NotDone", [])
 
-        assert maker.ask(f"in_transaction('first {number}', visa, 'visa')") == "granted"
-        assert other.ask(f"in_transaction('second {number}', visa, 'visa')") == "granted"
-        assert "not undone" in maker.ask(f"fence.rollback_blocking('first {number}')")
-        assert fleet.items() == ["visa"]
-        other.ask(f"fence.rollback_blocking('second {number}')")
-        maker.ask(f"fence.rollback_blocking('first {number}')")  # 0.3.0 knows no last release, so its maker asks again
-        assert fleet.items() == []
+
+def check_a_key_is_held(fleet, maker, other, trip):
+    """A transaction of `other` holds a keyed call of `maker`."""
+    assert maker.ask(f"in_transaction('first {trip}', visa, 'visa')") == "granted"
+    assert other.ask(f"in_transaction('second {trip}', visa, 'visa')") == "granted"
+    assert "not undone" in maker.ask(f"fence.rollback_blocking('first {trip}')")
+    assert fleet.items() == ["visa"]
+    other.ask(f"fence.rollback_blocking('second {trip}')")
+    if fleet.items():
+        maker.ask(f"fence.rollback_blocking('first {trip}')")  # 0.3.0 knows no last release, so the maker asks again
+    assert fleet.items() == []
