@@ -9,6 +9,7 @@ from typing import Any, TypeVar
 
 from epochfence.agents import places
 from epochfence.agents.arguments import Given
+from epochfence.agents.awaited_threads import watch_this_thread
 from epochfence.agents.core_access import Core, running_loop
 from epochfence.agents.declared import NOT_SAID, Door, FencedTool
 from epochfence.agents.hosts import warn_of_unknown_place
@@ -103,6 +104,7 @@ class FencedCall:
         self.is_abandoned = self.has_ended = False
         self._transaction = place.transaction if place is not None and place.outer_fence is fence else None
         self._in_transaction: InnerCall | None = None
+        self._is_thread_forsaken = None if self._transaction is None else watch_this_thread()
         self._is_waiting_in_home = False
         self._key_id = self._identity.first_id if self._identity.is_key else ""
         if self._asked is not None:
@@ -232,6 +234,8 @@ class FencedCall:
         if self._transaction is not None:
             self._in_transaction = InnerCall(self.tool.name, started.task, partial(_take_back, calls, started))
             self._transaction.add(self._in_transaction)
+            if self._is_thread_forsaken is not None:
+                self._transaction.checks_of_callers.add(self._abandon_if_thread_is_forsaken)
         callers[self._key_id] += 1
         self._is_waiting_in_home = True
         try:
@@ -243,7 +247,20 @@ class FencedCall:
                 del callers[self._key_id]
             if not started.task.done():
                 self._abandon_in_transaction()
+            if self._transaction is not None:
+                self._transaction.checks_of_callers.discard(self._abandon_if_thread_is_forsaken)
+                self._abandon_if_thread_is_forsaken()
         return self._started
+
+    def _abandon_if_thread_is_forsaken(self) -> None:
+        """The caller is a thread. If the block has stopped waiting for that thread, it will not get the answer."""
+        if self._is_thread_forsaken is not None and self._is_thread_forsaken():
+            self._abandon_in_transaction()
+
+    @property
+    def _has_other_callers(self) -> bool:
+        """Whether another caller in this process waits for the answer of this call's key."""
+        return bool(self._key_id) and self._core.callers_of_keys[self._key_id] > self._is_waiting_in_home
 
     def _abandon_after_end(self) -> None:
         if self._in_transaction is not None and self._in_transaction.task.done():
@@ -251,11 +268,10 @@ class FencedCall:
 
     def _abandon_in_transaction(self) -> None:
         """Tell the transaction that the caller will not get the answer. Call this in the fence's event loop."""
-        inner, self._in_transaction = self._in_transaction, None
-        if self._transaction is None or inner is None:
+        inner = self._in_transaction
+        self._in_transaction = None
+        if self._transaction is None or inner is None or self._has_other_callers:
             return
-        if self._key_id and self._core.callers_of_keys[self._key_id]:
-            return  # another caller gets the answer of this key
         self._transaction.abandon(inner, may_be_repeated=self.is_direct)
 
     @contextmanager
@@ -305,8 +321,7 @@ class FencedCall:
         self._core.soon(self._give_up)
 
     def _give_up(self) -> None:
-        has_other_callers = bool(self._key_id) and self._core.callers_of_keys[self._key_id] > self._is_waiting_in_home
-        if self._started is not None and not has_other_callers:
+        if self._started is not None and not self._has_other_callers:
             self._core.calls.take_back_later(self._started)
 
     # ---- the function -----------------------------------------------------------------------------------------------

@@ -67,6 +67,8 @@ class Transaction:
         self._tool = replace(tool, timeout_ms=timeout_ms)
         self._inner: list[InnerCall] = []
         self._takings_back: list[asyncio.Task[Ended | None]] = []
+        self.checks_of_callers: set[Callable[[], None]] = set()
+        """For each open call whose caller cannot say that it has left: a function that abandons the call if it has."""
         self.outer: Run | None = None
         """The run for the block's calls, after `begin`."""
         self.is_repeated = False
@@ -134,8 +136,13 @@ class Transaction:
 
     async def until_calls_may_start(self) -> None:
         """Wait until the abandoned calls are durably taken back."""
+        self._check_callers()
         while pending := [task for task in self._takings_back if not task.done()]:
             await asyncio.wait(pending)
+
+    def _check_callers(self) -> None:
+        for check in list(self.checks_of_callers):
+            check()
 
     def add(self, call: InnerCall) -> None:
         """The block has started a request."""
@@ -161,6 +168,8 @@ class Transaction:
     async def _leave_nothing_in_flight(self) -> None:
         """Take the steps 2 and 3. The deadline ends the wait, because it undoes all calls."""
         await asyncio.sleep(0)  # a task that the block's last line has made starts now
+        self._check_callers()
+        self._warn_of_calls_in_flight()
         while not self._whole.done() and not self._block.done():
             awaited: list[asyncio.Future[Any]] = [call.task for call in self._inner if not call.is_abandoned]
             pending = [task for task in (*awaited, *self._takings_back) if not task.done()]
@@ -175,6 +184,17 @@ class Transaction:
                 self._take_back(call)
         for call in self._inner:
             self._check_taken_back(call)
+
+    def _warn_of_calls_in_flight(self) -> None:
+        """The block may have given up on such a call unseen, as `asyncio.wait` and `Future.result` do at a timeout."""
+        tools = [call.tool for call in self._inner if not call.is_abandoned and not call.task.done()]
+        if tools and not self._whole.done():
+            log.warning(
+                "a transaction's block has not waited for some calls. Its end waits for them, and their effects stand",
+                transaction=self.name,
+                tools=", ".join(sorted(set(tools))),
+                what_to_do="wait for each call, or cancel its task if it is not wanted any more",
+            )
 
     def _calls_unknown_to_the_block(self) -> list[InnerCall]:
         """The calls without an answer for the block. One that is given up may be finishing, and would then be kept."""

@@ -6,11 +6,13 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, suppress
 
+import anyio.to_thread
 import pytest
 
-from epochfence.agents import NotDone, carry, fenced, this_call
+from epochfence.agents import Fence, NotDone, carry, fenced, this_call
 from epochfence.agents.adapter import CallIdentity, ModelCall
 from epochfence.errors import UsageError
+from epochfence.testing import MemoryCluster
 from tests.support.logs.shop import scene
 
 
@@ -109,7 +111,7 @@ async def test_a_cancelled_call_of_a_model_is_undone_at_the_end_unless_its_run_w
 
 
 @scene
-async def test_the_end_waits_for_the_tasks_that_the_block_has_not_awaited(shop):
+async def test_the_end_waits_for_the_tasks_that_the_block_has_not_awaited(shop, caplog):
     fence = await shop.open(book := booking(shop))
 
     async def both():
@@ -118,6 +120,7 @@ async def test_the_end_waits_for_the_tasks_that_the_block_has_not_awaited(shop):
     async with fence.transaction("trip"):
         task = asyncio.create_task(both())
     assert (task.result(), shop.changed) == (["a", "b"], {"a": 1, "b": 1})
+    assert caplog.text.count("has not waited for") == 1
 
 
 @pytest.mark.parametrize("deadline", [2, 60])
@@ -370,6 +373,40 @@ async def test_a_tool_is_carried_into_a_pool_or_warned_of(shop, caplog, is_carri
     await shop.ask(await shop.open(ship, ship_all), ship_all)
     await asyncio.sleep(60)
     assert (not shop.changed, "carry(function)" not in caplog.text) == (is_carried, is_carried)
+
+
+@pytest.mark.parametrize("to_thread", [asyncio.to_thread, anyio.to_thread.run_sync])
+@pytest.mark.parametrize("key", [None, lambda args: args["hotel"]], ids=["", "key"])
+@pytest.mark.parametrize("lands", ["within the block", "after the block"])
+def test_a_plain_tool_whose_thread_the_block_stops_waiting_for_is_undone(to_thread, key, lands):
+    rooms, has_started, may_land, has_ended = set(), threading.Event(), threading.Event(), threading.Event()
+
+    @fenced(undo=lambda undo: rooms.discard(undo.args["hotel"]), key=key, settle=0)
+    def book(hotel: str) -> None:
+        if hotel == "slow":
+            has_started.set()
+            may_land.wait(60)
+        rooms.add(hotel)
+
+    def book_slowly():
+        with suppress(NotDone):
+            book("slow")
+        has_ended.set()
+
+    async def trip():
+        async with Fence.open([book], connection=MemoryCluster().connect()) as fence:
+            async with fence.transaction("trip"):
+                slow = asyncio.create_task(to_thread(book_slowly))
+                await asyncio.to_thread(has_started.wait, 60)
+                slow.cancel()
+                if lands == "within the block":
+                    may_land.set()
+                    await asyncio.to_thread(has_ended.wait, 60)
+                await to_thread(book, "other")
+            may_land.set()
+
+    asyncio.run(trip())
+    assert rooms == {"other"}
 
 
 def test_outside_of_any_place_there_is_nothing_to_carry():
