@@ -53,7 +53,10 @@ def _with_outer_states(archive: Archive, stories: list[Story]) -> list[Story]:
         known += _read(archive, new, since_ms)
         newest = {story.call_id: story for story in with_undos(known)}
         further = []
-        for story, outer in ((story, newest[outer]) for story, outer in inner if outer in newest):
+        for story, outer_id in inner:
+            outer = newest.get(outer_id)
+            if outer is None:
+                continue
             if outer.state in (State.BEING_UNDONE, State.NEEDS_A_PERSON):
                 story.outer_state = outer.state
             elif outer.is_success and outer.outer is not None:
@@ -93,6 +96,10 @@ def stories_in(decided: Iterable[tuple[Decision, Event | None]]) -> list[Story]:
 
 
 def _read(archive: Archive, call_ids: Collection[str], since_ms: int | None) -> list[Story]:
+    """The stories of exactly these calls.
+
+    If a call has opened before `since_ms`, its partition is read a second time, from the opening on.
+    """
     keys: dict[int, set[bytes]] = {}
     for key in map(str.encode, call_ids):
         keys.setdefault(partition_of(key, archive.facts.partition_count), set()).add(key)
@@ -110,6 +117,7 @@ def _read(archive: Archive, call_ids: Collection[str], since_ms: int | None) -> 
 
 
 def _decisions(archive: Archive, number: int, keys: set[bytes], since_ms: int | None) -> Iterator[Decision]:
+    """The decisions of a partition that have one of these keys, from a time on."""
     history = archive.partition(number)
     topic = archive.facts.decisions_topic
     bounds = bounds_in(history, topic, TimeRange(since_ms))

@@ -141,26 +141,25 @@ class Timeline:
 
         call_seq has no gaps from 1 in each incarnation. It is 0 if the call has no record.
         """
-        if self._beginning is not None and self.begins_with_log:
-            words = [self._beginning]
-        else:
-            words = []
+        words = []
+        if self._missing_beginning is not None and self.begins_with_log:
+            words.append(self._missing_beginning)
         own = [decision for decision in self.decided if decision.call_seq]
         for before, decision in pairwise(own):
             is_next = decision.call_seq == before.call_seq + 1 and decision.incarnation == before.incarnation
             if decision.seq <= before.seq or (not is_next and decision.call_seq != 1):
                 of = ""
                 if decision.incarnation != before.incarnation:
-                    of = f" of {_life(before)}"
-                words.append(
-                    f"call_seq {decision.call_seq} of {_life(decision)} follows call_seq {before.call_seq}{of}"
-                )
+                    of = f" of {_incarnation_words(before)}"
+                later = f"call_seq {decision.call_seq} of {_incarnation_words(decision)}"
+                words.append(f"{later} follows call_seq {before.call_seq}{of}")
         if self.gap is not None:
             words.append(f"a later decision is missing, which may be about it: {self.gap}")
         return "; ".join(words) or None
 
     @property
-    def _beginning(self) -> str | None:
+    def _missing_beginning(self) -> str | None:
+        """Words for the call's first decisions if they are missing, or None."""
         first = next((decision.call_seq for decision in self.decided if decision.call_seq), 1)
         if first == 1 or self.within.since_ms is not None:
             return None
@@ -169,10 +168,9 @@ class Timeline:
     @property
     def lacks(self) -> str | None:
         """The parts of the call that the archive lacks, in words; or None."""
-        if self._beginning is None or self.begins_with_log:
-            words = []
-        else:
-            words = [self._beginning]
+        words = []
+        if self._missing_beginning is not None and not self.begins_with_log:
+            words.append(self._missing_beginning)
         if self.broken is not None:
             words.append(self.broken)
         if self.ends_early and self.within.until_ms is None:
@@ -186,7 +184,9 @@ class Timeline:
         if self.story is None:
             return self
         story = replace(self.story, log_options=log_options)
-        return replace(self, story=story if bodies else replace(story, arguments=None, answer=None))
+        if not bodies:
+            story = replace(story, arguments=None, answer=None)
+        return replace(self, story=story)
 
     @property
     def standing(self) -> Decision | None:
@@ -233,35 +233,36 @@ def read_timelines(
         at = decision.input
         answered = inputs.get((at.topic, at.offset))
         event = None
-        if answered is not None:
-            event = decoders[at.topic](answered.key, answered.value)
         lost = None
-        if event is None:
-            if answered is not None:
+        if answered is None:
+            lost = "it was deleted"
+        else:
+            event = decoders[at.topic](answered.key, answered.value)
+            if event is None:
                 lost = "it does not decode"
-            else:
-                lost = "it was deleted"
         moment = Moment(decision, record.offset, record.timestamp_ms, event, lost)
         moments.setdefault(keys[record.key or b""], []).append(moment)
     extent = archive.partitions[number]
     log_start = history.bounds(archive.facts.decisions_topic).earliest
-    early = not extent.has_table
-    whole = extent.begins_after is None and log_start == 0
-    timelines = {
-        call_id: Timeline(
+    timelines = {}
+    for call_id, of_call in moments.items():
+        shown = tuple(moment for moment in of_call if not moment.decision.is_question)
+        if not shown:
+            continue
+        later_gap = None
+        if gap is not None and gap.offset > of_call[-1].offset:
+            later_gap = gap.words
+        timelines[call_id] = Timeline(
             call_id,
             number,
-            tuple(moment for moment in of if not moment.decision.is_question),
+            shown,
             within,
-            early,
-            whole,
-            gap.words if gap is not None and gap.offset > of[-1].offset else None,
-            tuple(moment.decision for moment in of),
-            _newest_story(of),
+            ends_early=not extent.has_table,
+            begins_with_log=extent.begins_after is None and log_start == 0,
+            gap=later_gap,
+            decided=tuple(moment.decision for moment in of_call),
+            story=_newest_story(of_call),
         )
-        for call_id, of in moments.items()
-        if not all(moment.decision.is_question for moment in of)
-    }
     if within.until_ms is not None:
         return timelines
     return _with_undos(archive, timelines)
@@ -326,7 +327,7 @@ def _inputs(archive: Archive, history: History, decisions: Iterable[Decision]) -
     }
 
 
-def _life(decision: Decision) -> str:
+def _incarnation_words(decision: Decision) -> str:
     if decision.incarnation is None:
         return "no incarnation"
     return f"incarnation {decision.incarnation}"

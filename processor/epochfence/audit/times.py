@@ -29,12 +29,10 @@ def parse_time_ms(text: str, now: datetime | None = None) -> int:
         return _milliseconds(stripped)
     if now is None:
         now = datetime.now(UTC)
-    is_ago = _DURATION.fullmatch(stripped) is not None
-    if is_ago:
-        when = now
+    if _DURATION.fullmatch(stripped):
+        timestamp_ms = _since_1970_ms(now) - parse_duration_ms(stripped)
     else:
-        when = _by_the_clock(stripped, now) or _iso(stripped)
-    timestamp_ms = (when - _EPOCH) // timedelta(milliseconds=1) - (parse_duration_ms(stripped) if is_ago else 0)
+        timestamp_ms = _since_1970_ms(_by_the_clock(stripped, now) or _iso(stripped))
     if timestamp_ms < 0:
         raise UsageError(f"{text!r} is before 1970")
     return timestamp_ms
@@ -49,7 +47,12 @@ def parse_duration_ms(text: str) -> int:
     return sum(int(number) * _UNITS_MS[unit] for number, unit in re.findall(r"([0-9]+)([smhdw])", stripped))
 
 
+def _since_1970_ms(moment: datetime) -> int:
+    return (moment - _EPOCH) // timedelta(milliseconds=1)
+
+
 def _milliseconds(digits: str) -> int:
+    """A number as milliseconds since 1970. Raises UsageError if its length suggests another unit."""
     if len(digits) == _MILLISECONDS_DIGITS or digits == "0":
         return int(digits)
     what = _OTHER_NUMBERS.get(len(digits), "no time")
@@ -75,6 +78,7 @@ def _by_the_clock(text: str, now: datetime) -> datetime | None:
 
 
 def _iso(text: str) -> datetime:
+    """An ISO 8601 time. Raises UsageError for another text, and for a time without a zone."""
     try:
         when = datetime.fromisoformat(re.sub(r"\s*(?:UTC|GMT|Z)$", "Z", text, flags=re.IGNORECASE))
     except ValueError:

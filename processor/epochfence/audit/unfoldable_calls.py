@@ -87,11 +87,11 @@ class Unverifiable:
         self._new.append(call_id)
         self._calls[call_id] = _Call(may_be_forgotten=True)
 
-    def begins_anew(self, decision: Decision) -> None:
+    def drop_if_forgotten(self, decision: Decision) -> None:
         """Drop a call if the log shows that the processor has forgotten it."""
-        call = None
-        if self.seen or self.opened_before:
-            call = self._calls.get(decision.call_id)
+        if not self.seen and not self.opened_before:
+            return
+        call = self._calls.get(decision.call_id)
         if call is None or not call.may_be_forgotten:
             return
         if decision.call_seq == 1 or decision.reason is Reason.UNKNOWN_CALL:
@@ -119,7 +119,7 @@ class Unverifiable:
             call.closed_at_ms = None
 
     def end_transaction(self, stream_time_ms: int, retention_ms: int) -> tuple[list[str], list[str]]:
-        """(new calls of this kind, calls that the processor forgets now)."""
+        """End a transaction. Returns its new calls of this kind, and the calls that the processor forgets now."""
         new = self._new
         self._new = []
         for call_id in new:

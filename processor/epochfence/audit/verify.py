@@ -775,7 +775,7 @@ class _PartitionProof:
         opened_before = self._opened_before(decision)
         if opened_before:
             self._unverifiable.add_opened_before(decision.call_id)
-        self._unverifiable.begins_anew(decision)
+        self._unverifiable.drop_if_forgotten(decision)
         event = None
         if decision.reason is Reason.REPAIRED:
             self._partition.rules_version = decision.rules_version

@@ -104,7 +104,9 @@ class TableCheck:
             call_id = key.decode("utf-8", "replace")
             if untrusted(call_id):
                 continue
-            compared += self._compare(call_id, value, calls.get(call_id), after_seq) and not is_ledger_row(key)
+            is_compared = self._compare(call_id, value, calls.get(call_id), after_seq)
+            if is_compared and not is_ledger_row(key):
+                compared += 1
         for call_id in calls:
             if call_id.encode() not in self._newest and not untrusted(call_id):
                 self._report(call_id, "the table lacks this call", "call_id", None, call_id)

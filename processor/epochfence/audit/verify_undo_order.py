@@ -29,11 +29,11 @@ class UndoCall:
 
 
 class UndoCalls:
-    """Collects the undo calls of one partition into `found`."""
+    """Collects the undo calls of one partition into `collected`."""
 
-    def __init__(self, partition: int, found: list[UndoCall]) -> None:
+    def __init__(self, partition: int, collected: list[UndoCall]) -> None:
         self._partition = partition
-        self._found = found
+        self._collected = collected
         self._open: dict[str, UndoCall] = {}
 
     def take(self, decision: Decision, event: Event | None, offset: int) -> None:
@@ -46,7 +46,7 @@ class UndoCalls:
             order = order_of(event.labels)
             if order is not None:
                 self._open[call_id] = UndoCall(call_id, self._partition, offset, decision.seq, order, at_ms, at_ms)
-                self._found.append(self._open[call_id])
+                self._collected.append(self._open[call_id])
         elif call_id in self._open:
             self._open[call_id].open_until_ms = at_ms
             if decision.verdict is Verdict.COMMIT or decision.verdict is Verdict.ESCALATE:
@@ -54,7 +54,7 @@ class UndoCalls:
 
 
 def second_undos(undos: Iterable[UndoCall]) -> Iterator[tuple[UndoCall, UndoCall]]:
-    """(an undo call, an earlier one that has taken back the same success)."""
+    """Yield each undo call with an earlier undo call that has taken back the same success."""
     first: dict[tuple[str, int], UndoCall] = {}
     for undo in undos:
         earlier = first.setdefault((undo.call_id, undo.order.incarnation), undo)
@@ -63,7 +63,7 @@ def second_undos(undos: Iterable[UndoCall]) -> Iterator[tuple[UndoCall, UndoCall
 
 
 def early_undos(undos: Iterable[UndoCall]) -> Iterator[tuple[UndoCall, UndoCall]]:
-    """(an undo call, the undo of a later call that it has not waited for)."""
+    """Yield each undo call with the undo of a later call that it has not waited for."""
     groups: dict[str, list[UndoCall]] = defaultdict(list)
     for undo in undos:
         if undo.order.group:
