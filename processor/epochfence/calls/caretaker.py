@@ -2,6 +2,7 @@
 
 Beyond a Compensator, it
 
+- closes a call whose tool has never started
 - fences a call that is still open shortly after its deadline, because a short program ends before the watchdog acts
 - goes on trying an undo after a person has been asked, with growing pauses
 - lets an undo wait until its call has settled, and ends that wait if the process ends.
@@ -18,10 +19,12 @@ from epochfence.calls.call_log import NOBODY, CallLog
 from epochfence.calls.finishing.ledger import TriesLedger, first_try
 from epochfence.calls.finishing.rules import lease_end_ms, quiet_ms
 from epochfence.calls.labels import is_of_agent
+from epochfence.calls.never_started import close_if_never_started
 from epochfence.calls.older_replicas import closed_early, reopen
 from epochfence.calls.runs import HEARTBEATS_APART_MS
 from epochfence.calls.unfinished import Unfinished, UnfinishedCall
 from epochfence.clients.attention import Attention, AttentionFunction
+from epochfence.clients.call_run import may_have_unused_right
 from epochfence.clients.compensator import OTHERS_FIRST_MS, CompensationRun, Compensator, NoAnswer
 from epochfence.clients.connections.interface import Batch
 from epochfence.clients.journal.interfaces import Journal
@@ -151,16 +154,32 @@ class Caretaker(Compensator):
     async def _look_after_calls(self) -> None:
         try:
             while self._unfinished.calls:
+                await self._close_never_started_calls()
                 await self._fence_overdue_calls()
                 await asyncio.sleep(_LOOK_EVERY_S)
         finally:
             self._looking_after = None
 
+    async def _close_never_started_calls(self) -> None:
+        if not self._caught_up:
+            return
+        idle = [call for call in self._unfinished if self._may_never_have_started(call)]
+        for call in idle:
+            call.opening = None
+        await _run_all([close_if_never_started(self._calls, call) for call in idle])
+
+    def _may_never_have_started(self, call: UnfinishedCall) -> bool:
+        """The first half of the timeout is left to a repetition, which takes the right and starts the tool."""
+        if call.opening is None or call.given_up_ms is not None or call.runner != self.name:
+            return False
+        if self._is_made_here(call.call_id) or not may_have_unused_right(call.opening):
+            return False
+        timeout_ms, _ = call.timeouts_ms
+        return self._calls.now_ms() >= (call.opened_ms or 0) + timeout_ms // 2
+
     async def _fence_overdue_calls(self) -> None:
-        due = [call for call in self._unfinished if self._is_due(call)] if self._caught_up else []
-        for ended in await asyncio.gather(*map(self._fence, due), return_exceptions=True):
-            if isinstance(ended, BaseException) and not isinstance(ended, EpochfenceError):
-                raise ended
+        if self._caught_up:
+            await _run_all([self._fence(call) for call in self._unfinished if self._is_due(call)])
 
     def _is_due(self, call: UnfinishedCall) -> bool:
         if call.needs_epoch:
@@ -278,6 +297,7 @@ class Caretaker(Compensator):
     async def _finish_work(self) -> None:
         """Do the undos that are owed. A short program first fences the calls that earlier ones have left open."""
         await self._wait_until(lambda: self._caught_up)
+        await self._close_never_started_calls()
         await self._fence_overdue_calls()
         await super()._finish_work()
 
@@ -309,6 +329,13 @@ class Caretaker(Compensator):
     async def _end(self) -> None:
         await end_tasks([] if self._looking_after is None else [self._looking_after])
         await super()._end()
+
+
+async def _run_all(steps: list[Coroutine[Any, Any, None]]) -> None:
+    """Run the steps side by side. A step that cannot reach the log is dropped, because the watchdog ends each call."""
+    for ended in await asyncio.gather(*steps, return_exceptions=True):
+        if isinstance(ended, BaseException) and not isinstance(ended, EpochfenceError):
+            raise ended
 
 
 def _overdue_ms(call: UnfinishedCall) -> int:

@@ -9,6 +9,7 @@ from hashlib import sha256
 
 from epochfence.calls.runs import Run
 from epochfence.calls.tools import Tool
+from epochfence.clients.call_state import DecisionFacts, facts_of
 from epochfence.clients.token import FenceToken
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.protocol.conventions.finishing import finished_by, opens_finishing_call
@@ -53,6 +54,8 @@ class UnfinishedCall:
     """None if the reading began after the call had opened."""
     finishes: bool = False
     """Whether it is known to be a finishing call."""
+    opening: DecisionFacts | None = None
+    """The decision that has opened it, until this process has checked whether its tool has started."""
     given_up_ms: int | None = None
     is_cancelled: bool = False
     """Whether a caller or a person has said that its effect is not wanted."""
@@ -246,6 +249,7 @@ class Unfinished:
         call.needs_epoch = False
         if is_call:
             call.opened_ms = found.timestamp_ms
+            call.opening = facts_of(found)
             call.finishes = opens_finishing_call(found.decision)
             self._note_equal_call(call, dispatch.arguments, found.timestamp_ms)
         else:

@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Any
 
-from epochfence.clients.call_state import ABANDONED, CallHistory, asking_id, holder
+from epochfence.clients.call_state import ABANDONED, CallHistory, DecisionFacts, asking_id, holder
 from epochfence.clients.compensator import MissingCompensators
 from epochfence.clients.connections.interface import Connection, Watch
 from epochfence.clients.handlers import OfLoop, ToolFunction, ToolRun, records_messages, run_tool
@@ -66,6 +66,26 @@ def next_now(watch: Watch) -> CommittedDecision | None:
         return returned.value  # type: ignore[no-any-return]
     coming.close()
     return None
+
+
+def may_have_unused_right(opening: DecisionFacts) -> bool:
+    """Whether the call was decided too late for its sender, or its sender was a caller here that has left."""
+    holder_id = holder([opening])
+    return holder_id is None or ABANDONED.has(holder_id)
+
+
+async def take_unused_right(connection: Connection, call_id: str, source: str, within_ms: int) -> Permit | None:
+    """Take the right to start the tool of an open call. None if the call is not open, or a planner has the right."""
+    asked = question(call_id, source, connection.now_ms(), asking_id())
+    with CallHistory(connection, call_id) as history:
+        answer = await history.ask(asked, within_ms)
+        if not isinstance(answer, Permit) or answer.epoch != 1:
+            return None
+        facts = await history.from_first_decision()
+    holder_id = holder(facts) if facts else None
+    if holder_id is None:
+        return None
+    return answer if holder_id == asked.event_id or ABANDONED.take(holder_id) else None
 
 
 class RunningTools:

@@ -68,7 +68,8 @@ class DecisionFacts(NamedTuple):
     released: Dispatch | None
 
 
-def _facts(committed: CommittedDecision) -> DecisionFacts:
+def facts_of(committed: CommittedDecision) -> DecisionFacts:
+    """What the decision says about the right to start a tool."""
     event = committed.decision.input
     return DecisionFacts(event.event_id, committed.timestamp_ms - event.timestamp_ms, committed.decision.dispatch)
 
@@ -279,8 +280,8 @@ class CallHistory:
     async def from_first_decision(self) -> list[DecisionFacts]:
         """The facts of all decisions about the call. The list is shorter or empty if decisions cannot be read."""
         if self._newest is not None and self._newest.decision.call_seq == 1:
-            return [_facts(self._newest)]  # the usual case: the call has just opened
-        return [_facts(committed) for committed in await self._first_decisions(lambda _: False)]
+            return [facts_of(self._newest)]  # the usual case: the call has just opened
+        return [facts_of(committed) for committed in await self._first_decisions(lambda _: False)]
 
     async def _first_decisions(self, enough: Callable[[CommittedDecision], bool]) -> list[CommittedDecision]:
         """The decisions about the call, from its first one. If the search fails, only the known ones are returned."""
@@ -384,6 +385,10 @@ class AbandonedRights:
             self._event_ids[event_id] = None
         while len(self._event_ids) > _LEFT_MAX:
             self._event_ids.popitem(last=False)
+
+    def has(self, event_id: str) -> bool:
+        """Whether the event is there."""
+        return event_id in self._event_ids
 
     def take(self, event_id: str) -> bool:
         """Whether the event was there. It is removed, so only one caller gets True."""
