@@ -105,6 +105,10 @@ class Call:
     # ---- 1. to 3. one run -------------------------------------------------------------------------------------------
 
     async def _follow_run(self) -> Ended:
+        """Open the current run of the call, or join it if it exists, and wait for its outcome.
+
+        The outer call, if there is one, is told the outcome unless a late answer may still be kept.
+        """
         try:
             opening, state = await self._reach_run()
             await opening.prepare_to_follow(state)
@@ -176,6 +180,10 @@ class Call:
         return await self._identity.is_ours(self._calls, state)
 
     async def _wait_for_turn(self, call_id: str) -> list[Free] | None:
+        """Wait until the earlier calls in the way are over, and return the resources that are free now.
+
+        A request that will follow an equal call does not wait, because it starts no tool.
+        """
         await self._entering.look_for_equal_call(call_id)
         if self._entering.equal_call is not None:
             return []
@@ -203,6 +211,7 @@ class Call:
                 return end
 
     async def _first_facts(self, outcome: Outcome) -> RunEnd:
+        """What is known about the end of a run before any wait: its undo, and whether the caller wants a new run."""
         is_key = self._identity.is_key
         if isinstance(outcome, Committed):
             if is_key:
@@ -227,6 +236,7 @@ class Call:
             raise TakenBackInPartError(success.call_id, has_undo=True)
 
     async def _wait_for_undo(self, end: RunEnd) -> RunEnd:
+        """Wait until no further undo of the given-up call will come, and return the end with the newest state."""
         state = await self._wait_for_state(end.given_up.call_id, _has_no_undo_to_come)
         if isinstance(state, Committed):  # a late answer was kept
             return await self._first_facts(state)

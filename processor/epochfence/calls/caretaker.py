@@ -110,6 +110,10 @@ class Caretaker(Compensator):
                 self._looking_after = self._spawned(self._look_after_calls())
 
     def _read_back(self, found: CommittedDecision) -> None:
+        """Update the unfinished calls with the next decision.
+
+        A call whose undo has used up its epochs stays open here, so that its undo is tried on, unless no try can help.
+        """
         super()._read_back(found)
         early = closed_early(self._unfinished, found)
         if early is not None:
@@ -243,6 +247,7 @@ class Caretaker(Compensator):
         return max(0, min(whole_ms, call.failed_ms + whole_ms - self._connection.now_ms()))
 
     async def _act_on(self, opened: OpenDispatch) -> None:
+        """Run a compensation. If its call needs a person and its pause is not over, only queue it again."""
         call = self._unfinished.calls.get(opened.call_id)
         # After each failure of any replica, a turn is queued. Only the one after the newest failure is used.
         if call is not None and call.is_escalated and self._closing_ms is None and self._pause_ms(call) > 100:
@@ -317,6 +322,7 @@ class Caretaker(Compensator):
         )
 
     def _log_remaining_work(self) -> None:
+        """Warn at the end if the last undos of some calls are left to another replica or the next start."""
         super()._log_remaining_work()
         left = [call.call_id for call in self._unfinished if call.call_id in self._left]
         if left:

@@ -174,6 +174,10 @@ class _Reading:
         return self._head.now_ms - entry_ms < _OPENS_WITHIN_MS
 
     async def _read_lost(self, request: Numbered[CallRequested]) -> None:
+        """Read how a call has ended that the history lacks, and add it to the news.
+
+        A call that is still open, or may still open, is noted as untold, so that the next reading looks again.
+        """
         calls, call_id = self._calls, request.entry.call_id
         self._undos_of_lost[call_id] = None
         outer = await _unfinished_outer(calls, request.entry.outer, self._within, self._until_s)
@@ -211,6 +215,10 @@ class _Reading:
         return any(lost.call.call_id == call_id for lost in self._unseen.lost)
 
     async def _read_awaited(self, left: Numbered[CallAwaited]) -> None:
+        """Add the end of a call to the news, if the model has only read that the call is not over.
+
+        A call that has still not ended is noted for the next reading.
+        """
         state, undo = await self._calls.with_undo(await self._calls.state(left.entry.call_id))
         if state is None or isinstance(state, Cancelled) or undo is not None:
             return  # the undo of a success has an entry of its own
@@ -221,6 +229,7 @@ class _Reading:
         self._unseen.ends.append(Seen(left.entry.to_fields(), call, state, None))
 
     async def _read_taken_back(self, told: Numbered[CallTakenBack]) -> None:
+        """Add to the news that a success was taken back. If its undo is not over, the next reading tells its end."""
         call_id = told.entry.call_id
         if call_id in self._undos_of_lost:
             undo = self._undos_of_lost[call_id]

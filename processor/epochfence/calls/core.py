@@ -285,6 +285,7 @@ class Calls:
             self._end_if_cancelled(call)
 
     async def _run(self, call: Call) -> Ended:
+        """Take one request to its end, after checking that the log has the rights and the rules that it needs."""
         try:
             await require_right_to_write(self.log.connection, Result)
             if not self._has_waited_for_log:
@@ -322,6 +323,7 @@ class Calls:
                     self._warn_if_keys_are_forgotten(await connection.retention_ms())
 
     def _warn_if_keys_are_forgotten(self, retention_ms: int | None) -> None:
+        """Warn once if the processor forgets closed calls, and so their keys, in less than a week."""
         if not self._has_warned_of_keys and retention_ms is not None and retention_ms < _WEEK_MS:
             self._has_warned_of_keys = True
             log.warning(
@@ -346,6 +348,7 @@ class Calls:
                 run.meets(Happened.GIVEN_UP)
 
     async def _cancel(self, call_id: str) -> None:
+        """Give a call up. While the log does not answer, try again, unless the fence is closing."""
         while True:
             try:
                 state = known(await self.log.planner.cancel(call_id))

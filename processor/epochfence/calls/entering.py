@@ -125,6 +125,10 @@ class Entering:
             raise OuterCallEndedError
 
     async def _enter_conversation(self, call_id: str, name: str) -> None:
+        """Append the call to its conversation's ledger, so that a rollback and a history find it.
+
+        Raises OuterCallEndedError if this agent has begun a rollback of the conversation while the call waited.
+        """
         conversation = self._calls.ledger(ledgers.conversation(name))
         requested = self._requested(call_id)
         head = await conversation.append(requested, keep_ms=self._tool.quiet_ms)
@@ -136,6 +140,7 @@ class Entering:
             await self._find_equal_call(requested, head)
 
     def _requested(self, call_id: str) -> CallRequested:
+        """The entry for this call in its conversation's ledger. A finishing call without a key names its target."""
         request, identity = self._request, self._identity
         is_compared = self._tool.finishes and not identity.is_key
         return CallRequested(
@@ -150,6 +155,7 @@ class Entering:
         )
 
     async def _find_equal_call(self, requested: CallRequested, head: LedgerHead | None) -> None:
+        """Set `equal_call` to the earlier call of the conversation whose answer this request gets, if there is one."""
         conversation = self._request.conversation
         if conversation is None or head is None:
             return

@@ -110,6 +110,11 @@ class Opening:
         return state
 
     async def _send(self, call_run: CallRun, tool_call: ToolCall, run: Run, free: list[Free]) -> Standing:
+        """Send the ToolCall, and return the call's state. A single try starts here if this process has the right to
+        start.
+
+        An idempotent tool without resources also starts if another process has opened the call.
+        """
         services, request = self._services, self._request
         if request.tool.finishes:
             return known(await call_run.open(tool_call, None, idempotent=False))
@@ -125,6 +130,7 @@ class Opening:
         run.is_later_run = run.lineage.call_id != self._identity.first_id
 
     def _tool_call(self, call_id: str) -> ToolCall:
+        """The event that opens this run of the call."""
         tool = self._request.tool
         return ToolCall(
             event_id=opening_id(self._calls.answer_timeout_ms, finishes=tool.finishes),
@@ -144,6 +150,9 @@ class Opening:
         )
 
     def _labels(self) -> dict[str, str]:
+        """The user's labels, and the labels from which an undo or an audit learns the call's conversation, outer call
+        and key.
+        """
         request = self._request
         labels = {**request.labels, **spans.labels()}
         if request.conversation is not None:
@@ -201,6 +210,7 @@ class Opening:
         return outcome
 
     async def _follow_finishing_call(self, caller: Caller, state: Standing) -> Outcome:
+        """Wait for a finishing call, and note its success for the conversation's equal calls."""
         assert self._history is not None, "a caller watches its call"
         if self.run is None:  # the state is older than the watch
             asked = question(state.call_id, self._calls.source, self._calls.connection.now_ms())
@@ -211,6 +221,7 @@ class Opening:
         return outcome
 
     async def _follow_single_try(self, run: Run, permit: Permit) -> Outcome:
+        """Wait until the call commits or is given up. After a giving up, equal calls must wait for its undo."""
         assert self._call_run is not None, "the run was opened"
         unfinished = self._services.unfinished
         outcome = None

@@ -128,6 +128,10 @@ class Resources:
         return self._calls.now_ms() >= free_at_ms or await self._calls.refusal(state) is not None
 
     async def _until_left(self, call_id: str, free_at_ms: float, until_s: float) -> None:
+        """Wait until a call has left its resource, or until `free_at_ms` if that is still to come.
+
+        Raises BusyError if `until_s` comes first.
+        """
         loop = asyncio.get_running_loop()
         free_in_s = (free_at_ms - self._calls.now_ms()) / 1000
         look_until_s = min(until_s, loop.time() + free_in_s + 0.01) if free_in_s > 0 else until_s
@@ -169,6 +173,7 @@ class Resources:
                 return
 
     async def _unchanged(self, name: str, undo: CallRef, call: CallRef, position: Position) -> Free:
+        """Wait until a resource is free for an undo. Raises PersonNeeded if a later call has or may have changed it."""
         own = {undo.call_id, call.call_id, *(outer.call_id for outer in position.under)}
         free = await self.free(name, own, math.inf)
         assert free is not None

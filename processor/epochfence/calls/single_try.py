@@ -56,6 +56,7 @@ async def run_tool(
 
 
 async def _execute(services: Services, request: Request, call: RunningCall, before: bytes | None) -> bytes:
+    """Run the tool, and note in its run how it has ended. A tool without an effect takes its inner calls back first."""
     try:
         answer = await _answer_of_tool_or_lookup(request, call, before)
     except NoEffect as refusal:
@@ -73,6 +74,7 @@ async def _execute(services: Services, request: Request, call: RunningCall, befo
 
 
 async def _answer_of_tool_or_lookup(request: Request, call: RunningCall, before: bytes | None) -> bytes:
+    """The tool's answer. If the tool raises, `lookup` may still find the answer before the deadline."""
     run = call.run
     try:
         return await request.execute(call)
@@ -123,6 +125,10 @@ async def follow_other_request(services: Services, request: Request, permit: Per
 
 
 async def _answer_by_lookup(services: Services, request: Request, permit: Permit) -> None:
+    """Answer another process's open call with what `lookup` finds before its deadline.
+
+    An error of the log is ignored.
+    """
     calls = services.calls
     with suppress(EpochfenceError):
         opening = await calls.tool_call(permit.call_id, permit.incarnation)

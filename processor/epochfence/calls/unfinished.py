@@ -168,6 +168,7 @@ class Unfinished:
         return bool(self._silent) and target_of(tool, arguments) in self._silent
 
     def _note_silence(self, call: UnfinishedCall) -> None:
+        """Remember the target of a call whose tool never answered, because its request may still land."""
         dispatch = None if call.released is None else call.released.decision.dispatch
         target = None if dispatch is None else target_of(call.tool, dispatch.arguments)
         if target is not None and call.heard_ms is None and not is_undo(call.call_id):
@@ -234,6 +235,7 @@ class Unfinished:
     def _released(
         self, call: UnfinishedCall | None, found: CommittedDecision, dispatch: Dispatch
     ) -> UnfinishedCall | None:
+        """Add or update the call of a dispatch, and return it. None if its tool is not one of this agent's."""
         call_id = found.decision.call_id
         token = FenceToken.from_dispatch(dispatch)
         tool = self._tools.get(dispatch.tool)
@@ -273,6 +275,7 @@ def cancels(decision: Decision) -> bool:
 
 
 def _note(call: UnfinishedCall, decision: Decision, at_ms: int) -> None:
+    """Update a call with a decision: the tool's answer, a failed undo, a cancellation or an escalation."""
     call.is_cancelled |= cancels(decision)
     if decision.event is EventType.RESULT:
         call.heard_ms = at_ms

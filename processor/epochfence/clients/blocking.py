@@ -93,6 +93,7 @@ class BlockingConnection:
             raise
 
     def _require_another_thread(self) -> None:
+        """Raise MisplacedError in the connection's own event loop, where a blocking call would wait for ever."""
         with suppress(RuntimeError):  # no event loop runs in this thread
             if asyncio.get_running_loop() is self._loop:
                 raise MisplacedError(

@@ -127,6 +127,7 @@ class RunningTools:
             log.error("a tool's answer did not reach the log", call_id=run.call_id, why=str(error))
 
     async def _run_and_answer(self, function: ToolFunction, run: ToolRun, permit: Permit) -> None:
+        """Run the tool, and send its answer until the log has it. A cancelled tool is answered UNKNOWN."""
         try:
             outcome, payload, why = await run_tool(function, run, messages=records_messages(self._connection))
         except asyncio.CancelledError:
@@ -225,6 +226,7 @@ class CallRun:
         return permit
 
     def _start(self, permit: Permit, attempt: int) -> None:
+        """Take the execution as our own, and start the tool in a task if this object has its function."""
         self._own_ids.add(permit.execution_id)
         if self._to_run is None:
             return

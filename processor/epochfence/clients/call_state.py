@@ -188,6 +188,7 @@ class CallHistory:
         )
 
     async def _committed(self, committed: CommittedDecision) -> Answer:
+        """The outcome of a committed call: kept, compensated, failed or succeeded. It may read earlier decisions."""
         decision = committed.decision
         call_id = decision.call_id
         incarnation = _incarnation(decision)
@@ -338,6 +339,7 @@ def _closes_epoch(epoch: int, committed: CommittedDecision) -> bool:
 
 
 def _about_no_call(decision: Decision, event: Event | None = None) -> Exception:
+    """The error for a decision that has no call: the event was refused, or the call does not exist."""
     what_to_do = _WHAT_TO_DO.get(decision.reason)
     if what_to_do is None:
         return NoSuchCallError(f"there is no call {decision.call_id!r}: it was never opened, or it is forgotten")

@@ -117,6 +117,7 @@ class _FencedTopic(faust.Topic):
         self._refuse_what_does_not_fit()
 
     def _refuse_what_does_not_fit(self) -> None:
+        """Raise UsageError if the app has another partitioner, or acts on dispatches without exactly_once."""
         conf: Any = self.app.conf
         if conf.producer_partitioner is not None:
             raise UsageError(

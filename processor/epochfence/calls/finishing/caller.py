@@ -175,6 +175,7 @@ class Caller:
         return self._lookups.added_to(doubt)
 
     async def _read_ledgers(self) -> None:
+        """Read the call's start and its tries. If the call was cancelled, first record that its finishing has ended."""
         unfinished = self._services.unfinished.calls.get(self._run.call_id)
         if self._is_cancelled or (unfinished is not None and unfinished.is_cancelled):
             await self._call.ledger.end(Ending.TAKEN_BACK)
@@ -209,6 +210,7 @@ class Caller:
     # ---- the steps --------------------------------------------------------------------------------------------------
 
     async def _look(self) -> None:
+        """Ask the tool's `lookup` once, and send the answer or the refusal that it finds."""
         calm_in_s = self._run.deadline_s + self._call.tool.settle_ms / 1000 - self._loop.time()
         if self._has_own_try and calm_in_s > 0:  # a running try is looked up only if it takes unusually long
             self._lookups.begin_at(self._call.calls.now_ms() + math.ceil(calm_in_s * 1000))
@@ -227,6 +229,10 @@ class Caller:
                 await self._call.send_answer(answer, FinishedBy.LOOKUP)
 
     async def _begin_try(self, *, is_retry: bool) -> None:
+        """Start another try, if this caller gets its lease.
+
+        A rollback of the call, or a later call in the way, forbids it.
+        """
         tool, calls = self._call.tool, self._call.calls
         # A rollback closes this ledger when it begins, and cancels the call only after the undos of later calls.
         is_in_rollback = await calls.ledger(ledgers.inner(str(self._run.lineage))).is_closed()
@@ -267,6 +273,7 @@ class Caller:
         self._services.unfinished.note_try(self._run)
 
     async def _first_try(self, free: list[Free], *, is_delayed: bool) -> None:
+        """Store what the tool needs before its start, and run it for the first time. A delayed start needs a lease."""
         if is_delayed and not await self._take_first_lease():
             self._run.meets(Happened.GIVEN_UP)
             return
@@ -292,6 +299,10 @@ class Caller:
         self._try_at_ms = now_ms + pause_ms(self._call.tool, number)
 
     def _running_call(self, number: int) -> RunningCall:
+        """The argument of the tool for the try with this number.
+
+        All tries have epoch 1 and the same idempotency key.
+        """
         opening, ref = self._opening, self._call.ref
         key = opening.idempotency_key or str(ref)
         token = FenceToken(ref.incarnation, 1)

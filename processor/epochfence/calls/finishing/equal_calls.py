@@ -134,6 +134,10 @@ class EqualCalls:
             index.succeeded.add(success.call_id)
 
     def _index_of(self, conversation: str, incarnation: int | None) -> Index:
+        """The index of a conversation.
+
+        It is new if its ledger was created again, and the least recently used one is dropped.
+        """
         index = self._indexes.pop(conversation, None)
         if index is None or index.incarnation != incarnation:
             index = Index(incarnation)

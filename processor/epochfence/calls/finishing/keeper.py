@@ -78,6 +78,7 @@ class Keeper:
             await self._take_step(self._lookups.added_to(doubt), reading, with_before)
 
     async def _take_step(self, doubt: Doubt, reading: Reading, effect: Effect) -> None:
+        """Do what the rules say next: wait, ask `lookup`, ask a person, or record how the finishing has ended."""
         action, until_ms = rules.next_step(self._call.means, doubt)
         quiet_ms = rules.quiet_ms(doubt.tries, self._call.tool.settle_ms)
         if action is Action.WAIT:

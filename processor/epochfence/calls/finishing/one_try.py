@@ -57,6 +57,7 @@ class OneTry:
             await self._end_renewals()
 
     async def _run_tool(self) -> None:
+        """Run the tool, and report its answer, its refusal or its error."""
         run = self._running.run
         try:
             answer, error = await end_of(self._request.execute, self._running)
@@ -81,6 +82,7 @@ class OneTry:
     # ---- the end of the try -----------------------------------------------------------------------------------------
 
     async def _report_answer(self, answer: bytes) -> None:
+        """Send the answer. If the call was in doubt, the answer says how it was finished."""
         run = self._running.run
         run.meets(Happened.RETURNED)
         if self._running.attempt > 1:
@@ -99,6 +101,7 @@ class OneTry:
             await report_refusal(self._services, self._call, self._running, refusal)
 
     async def _report_error(self, remark: str) -> None:
+        """Record that this try has raised, and until when its request can still land."""
         self.error_remark = remark
         await self._end_renewals()
         until_deadline_s = max(self._running.run.deadline_s - asyncio.get_running_loop().time(), 0)

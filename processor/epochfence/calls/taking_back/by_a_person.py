@@ -171,6 +171,10 @@ class PersonsUndo:
         return [_line_of_one_call(own, rows, planning.facts), *(row.line() for row in keyed)]
 
     async def _rows_of(self, steps: list[UndoStep]) -> list[_Row]:
+        """A row for each step, with its outlook.
+
+        An undo that is not over holds up the later steps, and an inner call that stays keeps its outer call.
+        """
         rows = []
         going = set[str]()
         with_calls_left = set[str | None]()

@@ -278,6 +278,10 @@ class Rollbacks:
         return await asyncio.shield(self._running[begun.call_id])
 
     async def _carry_out(self, begun: Begun) -> _Ended:
+        """Undo the calls of a rollback that has begun.
+
+        Returns all results, and the calls that were forgotten too early.
+        """
         scope = await again_and_again(lambda: self.scope_of(begun.chosen, begun.call_id))
         if scope is None:
             everything = [UndoResult(f"conversation {begun.chosen.conversation}", "", _FORGOTTEN)]

@@ -101,6 +101,7 @@ class Undoing:
         await Compensation(self._services, self._caretaker, self._rollbacks, self._functions, run, tool, undone).run()
 
     async def _read_success(self, run: CompensationRun) -> UndoneCall:
+        """The succeeded call that this undo call takes back. Raises PersonNeeded if the log has forgotten it."""
         success = await self._services.taking_back.success_undone_by(CallRef(run.call_id, run.token.incarnation))
         if success is None:
             raise PersonNeeded(WhyNotUndone.FORGOTTEN.value)
@@ -180,6 +181,7 @@ class Compensation:
         await self._wait_before_ok(turns)
 
     def _new_turns(self) -> Turns:
+        """The turns of this undo. If the call has resources, a turn claims them again first."""
         claim_resources = None
         if self._start is not None and self._start.claims:
             compensated = CallRef(self._run.call_id, self._run.token.incarnation)
@@ -198,6 +200,7 @@ class Compensation:
     # ---- 1. to 3. ---------------------------------------------------------------------------------------------------
 
     async def _end_finishing(self) -> Tries:
+        """End the finishing of the call by keeping its late answer or letting its undo begin. Returns its tries."""
         call = self._caretaker.live(self._run)
         ledger = TriesLedger(self._calls, self._undone.ref, first_try(self._opened_ms(call), call.timeouts_ms[0]))
         if is_undo(self._run.call_id):
@@ -245,6 +248,10 @@ class Compensation:
     # ---- 4. the call's own effect -----------------------------------------------------------------------------------
 
     async def _remove_effect(self, turns: Turns) -> None:
+        """Follow the rules until the effect is certainly absent: wait, ask `lookup`, or run a stage of the undo.
+
+        Raises PersonNeeded if an effect may stand and the tool has no undo.
+        """
         done = 0
         while True:
             step = rules.next_step(self._removal(done))
@@ -263,6 +270,10 @@ class Compensation:
                 await self._caretaker.pause(self._run, self._calls.now_ms() + _ASK_AGAIN_MS, math.inf)
 
     def _removal(self, done: int) -> Removal:
+        """The facts from which the rules choose the next step.
+
+        `done` is the last stage of the undo that has succeeded.
+        """
         call, tool = self._caretaker.live(self._run), self._tool
         given_up_ms = call.given_up_ms or 0
         timeout_ms, longest_ms = call.timeouts_ms
@@ -343,6 +354,10 @@ class Compensation:
         return False
 
     async def _run_undo(self, *, is_last: bool) -> None:
+        """Run the tool's undo once, with the answer that `lookup` finds.
+
+        Only the last stage may ask for a person, unless an effect is found that has no undo.
+        """
         tool = self._tool
         effect = replace(self._effect, is_last=is_last)
         with spans.span("undo", tool.name, of_call=self._undone.labels, call_id=effect.call_id):

@@ -121,6 +121,10 @@ class Turns:
         return head is not None and head.count != entries
 
     async def _run_undo(self, call: UnfinishedCall, turn: UndoTurn, entries: int, undo: Work) -> None:
+        """Run the undo within a time limit.
+
+        If it fails, end the turn, and record whether its request may still land.
+        """
         began_ms = self._calls.now_ms()
         # An undo that hangs is tried again. Each try gets twice the time, so that a slow undo ends too.
         most_ms = max(self._lease_ms, _SHORTEST_TRY_MS) << min(call.failures, 10)
@@ -136,6 +140,7 @@ class Turns:
             raise UndoFailedError(error) from None
 
     async def _end_turn(self, call: UnfinishedCall, turn: UndoTurn, entries: int) -> None:
+        """Record the end of a turn. If another process has taken over meanwhile, log that the undo was too slow."""
         if not await again_and_again(partial(self._write, call, turn, entries)):
             log.error(
                 "an undo took longer than timeout + settle, so it may have removed the effect of a later call",
