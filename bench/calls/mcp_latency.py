@@ -20,7 +20,7 @@ from pathlib import Path
 from bench.calls.client_latency import quantiles
 from bench.harness import machine
 from bench.harness.report import count, positive, steady, table
-from epochfence.mcp_proxy.state_directory import Place
+from epochfence.mcp_proxy.state_directory import KeeperFiles
 
 _WARM_UP = 50
 _CONFIG = """[server]
@@ -85,7 +85,7 @@ def measure(calls: int, bootstrap: str | None) -> dict[str, dict[str, float]]:
 def _end_keepers(state_home: Path) -> None:
     """A keeper would wait a minute for the next client."""
     for folder in state_home.glob("epochfence/*/*/"):
-        keeper = Place(folder).running()
+        keeper = KeeperFiles(folder).running()
         if keeper is not None and keeper.is_alive:
             os.kill(keeper.pid, signal.SIGTERM)
 

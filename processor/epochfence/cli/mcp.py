@@ -334,7 +334,10 @@ def _print_statuses(statuses: "list[ConfigStatus]", *, as_json: bool) -> None:
             values = {**one._asdict(), "calls": [call._asdict() for call in one.calls]}
             lines.json(json.dumps(values, ensure_ascii=False).encode() + b"\n")
             continue
-        keeper = "its keeper runs" if one.keeper_runs else "no keeper runs"
+        if one.keeper_runs:
+            keeper = "its keeper runs"
+        else:
+            keeper = "no keeper runs"
         lines.text(f"{printable(one.config)}: {keeper}, open calls: {len(one.calls)}")
         if one.why is not None:
             lines.text(f"  {printable(one.why)}")

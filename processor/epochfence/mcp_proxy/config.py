@@ -264,7 +264,9 @@ class Config(_Table):
     @field_validator("tools")
     @classmethod
     def _with_defaults(cls, tools: dict[str, ToolConfig], known: ValidationInfo) -> dict[str, ToolConfig]:
-        doubtful = known.data["server"].doubtful if "server" in known.data else None
+        doubtful = None
+        if "server" in known.data:
+            doubtful = known.data["server"].doubtful
         return {
             name: tool.model_copy(update={"doubtful": doubtful}) if doubtful and tool.doubtful is None else tool
             for name, tool in tools.items()
@@ -280,9 +282,10 @@ def config_of(text: str, path: Path) -> Config:
     """Read the config in a text. `path` is the file's name for an error."""
     try:
         return Config.model_validate(tomllib.loads(text))
-    except (tomllib.TOMLDecodeError, RecursionError) as error:
-        why = "it is nested too deep" if isinstance(error, RecursionError) else error
-        raise UsageError(f"cannot read {path}: {why}") from None
+    except tomllib.TOMLDecodeError as error:
+        raise UsageError(f"cannot read {path}: {error}") from None
+    except RecursionError:
+        raise UsageError(f"cannot read {path}: it is nested too deep") from None
     except ValidationError as error:
         raise UsageError(f"{path}: " + "; ".join(_misfits(error))) from None
 
@@ -293,14 +296,21 @@ def _misfits(error: ValidationError) -> Iterator[str]:
         place = [str(step) for step in each["loc"]]
         is_oauth = place[:2] == ["server", "oauth"]
         depth = 2 if is_oauth or place[:1] == ["tools"] else 1
-        table, key = place[:depth], ".".join(place[depth:])
+        table = place[:depth]
+        key = ".".join(place[depth:])
         model: type[_Table] = OAuth if is_oauth else ServerConfig if depth == 1 else ToolConfig
         where = f"[{'.'.join(table)}]" if table else "the file"
         if each["type"] == "extra_forbidden":
-            known = Config.model_fields if not key and depth == 1 else model.model_fields
+            if not key and depth == 1:
+                known = Config.model_fields
+            else:
+                known = model.model_fields
             name = key or table[-1]
             alike = get_close_matches(name, known, n=1)
-            hint = f"; did you mean `{alike[0]}`?" if alike else f"; there are {', '.join(known)}"
+            if alike:
+                hint = f"; did you mean `{alike[0]}`?"
+            else:
+                hint = f"; there are {', '.join(known)}"
             yield f"{where if key else 'the file'} has `{name}`, which is not a key{hint}"
         elif each["type"] == "missing" and not key:
             yield f"{where} is missing"

@@ -25,10 +25,10 @@ from epochfence.mcp_proxy.config import Config, read_config
 from epochfence.mcp_proxy.fence.accounts import account_of
 from epochfence.mcp_proxy.fence.undo_sessions import UndoSessions
 from epochfence.mcp_proxy.pipe import END
-from epochfence.mcp_proxy.state_directory import Place, place_of
+from epochfence.mcp_proxy.state_directory import KeeperFiles, place_of
 from epochfence.mcp_proxy.transport.messages import MESSAGE_MAX_BYTES, LongLine, RealServer, lines_of
 from epochfence.mcp_proxy.transport.servers import Greeting, end_left_behind, server_of, with_user
-from epochfence.mcp_proxy.transport.session import FollowedTask, NoFence, Session
+from epochfence.mcp_proxy.transport.session import FollowedTask, PassThrough, Session
 from epochfence.system.asyncio_compat import timeout
 from epochfence.system.locks import try_lock, unlock
 
@@ -44,10 +44,12 @@ _CHUNK_BYTES = 1 << 16
 
 
 class Keeper:
-    """The keeper of one config. See the module."""
+    """Starts a server for each client of one config, and holds the fence for all of them."""
 
-    def __init__(self, path: Path, config: Config, place: Place) -> None:
-        self._path, self._config, self._place = path, config, place
+    def __init__(self, path: Path, config: Config, place: KeeperFiles) -> None:
+        self._path = path
+        self._config = config
+        self._place = place
         self._fence: asyncio.Future[ProxyFence] = asyncio.get_running_loop().create_future()
         self._clients: set[asyncio.Task[None]] = set()
         self._fenced_tasks: dict[str, dict[str, FollowedTask]] = {}
@@ -57,7 +59,10 @@ class Keeper:
 
     async def run(self, door: socket.socket) -> None:
         """Serve clients until there was no work for a minute."""
-        left_behind = list(self._place.servers.iterdir()) if self._place.servers.is_dir() else []
+        if self._place.servers.is_dir():
+            left_behind = list(self._place.servers.iterdir())
+        else:
+            left_behind = []
         ending = asyncio.create_task(end_left_behind(left_behind))
         entering = asyncio.create_task(self._let_in(door))
         fence = await self._load()
@@ -118,7 +123,8 @@ class Keeper:
             link.close()
             return
         reader, writer = await asyncio.open_unix_connection(sock=link, limit=MESSAGE_MAX_BYTES)
-        last, says_why = b"1", False
+        last = b"1"
+        says_why = False
         try:
             said = json.loads(await reader.readline())
             says_why = bool(said.get("says_why"))
@@ -167,7 +173,7 @@ class Keeper:
                 writer.write(line)
                 await writer.drain()
 
-        session = Session(server, NoFence() if observe else fence, to_client)
+        session = Session(server, PassThrough() if observe else fence, to_client)
         if observe:
             session.on_unfenced_answer = partial(note_answer, self._place.observed)
         session.account = account
@@ -235,12 +241,14 @@ def _receive_file(link: socket.socket) -> int:
 
 def main() -> None:
     """`python -m epochfence.mcp_proxy.keeper CONFIG DESCRIPTOR` writes `ready` or an error to DESCRIPTOR."""
-    path, answer = Path(sys.argv[1]), int(sys.argv[2])
+    path = Path(sys.argv[1])
+    answer = int(sys.argv[2])
     configure_logs()
     # Look for the log's settings beside the config, wherever the client was started.
     os.chdir(path.parent)
     try:
-        config, place = read_config(path), place_of(path)
+        config = read_config(path)
+        place = place_of(path)
         door = place.open_socket(path)
         said = "ready"
     except (EpochfenceError, OSError) as error:
@@ -254,7 +262,7 @@ def main() -> None:
         asyncio.run(_run(path, config, place, door))
 
 
-async def _run(path: Path, config: Config, place: Place, door: socket.socket) -> None:
+async def _run(path: Path, config: Config, place: KeeperFiles, door: socket.socket) -> None:
     await Keeper(path, config, place).run(door)
 
 

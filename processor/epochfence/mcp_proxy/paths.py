@@ -22,7 +22,10 @@ from typing import Any, Final
 from epochfence.mcp_proxy.patterns import TooSlowError, find
 
 ROOTS = ("arguments", "meta", "before", "result", "item")
-EACH, MAKE, IN, MATCH = "$each", "$make", "$in", "$match"
+EACH = "$each"
+MAKE = "$make"
+IN = "$in"
+MATCH = "$match"
 
 
 class _Missing:
@@ -53,7 +56,8 @@ def is_optional(value: object) -> bool:
 @lru_cache(maxsize=10_000)
 def steps_of(path: str) -> tuple[str, ...]:
     """The steps of a path. Raises PathError."""
-    steps, at = [], 1
+    steps = []
+    at = 1
     while at < len(path.removesuffix("?")):
         found = _STEP.match(path, at)
         if found is None:
@@ -89,43 +93,60 @@ def fill(template: Any, world: dict[str, Any]) -> Any:
         return _walk(world, steps_of(template))
     if isinstance(template, dict) and EACH in template:
         items = fill(template[EACH], world)
-        return fill_each(template.get(MAKE, "$.item"), items, world) if isinstance(items, list) else MISSING
+        if isinstance(items, list):
+            return fill_each(template.get(MAKE, "$.item"), items, world)
+        return MISSING
     if isinstance(template, dict) and IN in template:
         return _part(fill(template[IN], world), template[MATCH])
     if isinstance(template, dict):
         filled = {name: fill(value, world) for name, value in template.items()}
         filled = {name: one for name, one in filled.items() if one is not MISSING or not is_optional(template[name])}
-        return MISSING if MISSING in filled.values() else filled
+        if MISSING in filled.values():
+            return MISSING
+        return filled
     if isinstance(template, list):
         items = [fill(value, world) for value in template]
-        return MISSING if MISSING in items else items
+        if MISSING in items:
+            return MISSING
+        return items
     return template
 
 
 def fill_each(template: Any, items: list[Any], world: dict[str, Any]) -> Any:
     """Fill the template once for each item."""
     made = [fill(template, {**world, "item": item}) for item in items]
-    return MISSING if MISSING in made else made
+    if MISSING in made:
+        return MISSING
+    return made
 
 
 def _part(text: Any, pattern: str) -> Any:
     try:
-        found = find(pattern, text) if isinstance(text, str) else None
+        found = None
+        if isinstance(text, str):
+            found = find(pattern, text)
     except TooSlowError:
         return MISSING
-    return MISSING if found is None or found[1] is None else found[1]
+    if found is None or found[1] is None:
+        return MISSING
+    return found[1]
 
 
 def _walk(value: Any, steps: Sequence[str]) -> Any:
     if not steps or value is MISSING:
         return value
-    step, rest = steps[0], steps[1:]
+    step = steps[0]
+    rest = steps[1:]
     if isinstance(value, list):
         if step == "*":
             items = [_walk(item, rest) for item in value]
-            return MISSING if MISSING in items else items
+            if MISSING in items:
+                return MISSING
+            return items
         within = step.isdigit() and int(step) < len(value)
-        return _walk(value[int(step)], rest) if within else MISSING
+        if within:
+            return _walk(value[int(step)], rest)
+        return MISSING
     if not isinstance(value, dict):
         return MISSING
     if step not in value and isinstance(value.get("content"), list):
@@ -150,7 +171,9 @@ def _texts(result: dict[str, Any]) -> Iterator[str]:
 
 def step(path: str, name: str) -> str:
     """The path of the value `name` in the object at `path`."""
-    return f"{path}.{name}" if re.fullmatch(r"[^\W\d][\w-]*", name) else f"{path}['{name}']"
+    if re.fullmatch(r"[^\W\d][\w-]*", name):
+        return f"{path}.{name}"
+    return f"{path}['{name}']"
 
 
 def json_in(result: dict[str, Any]) -> Any:

@@ -19,7 +19,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from epochfence.errors import EpochfenceError, UsageError
-from epochfence.mcp_proxy.state_directory import Place, Running, place_of
+from epochfence.mcp_proxy.state_directory import KeeperFiles, Running, place_of
 from epochfence.system.detached import start_module
 from epochfence.system.locks import wait_for_lock
 from epochfence.text.input import CONFIG_VARIABLE
@@ -52,7 +52,7 @@ def attach(config: Path, *, observe: bool = False) -> int:
 
 def link_to_keeper(
     config: Path,
-    place: Place,
+    place: KeeperFiles,
     *,
     observe: bool = False,
     says_why: bool = False,
@@ -109,7 +109,7 @@ def _leave_with_the_reader() -> None:
 # ---- the keeper -------------------------------------------------------------------------------------------------
 
 
-def _keeper(config: Path, place: Place) -> socket.socket:
+def _keeper(config: Path, place: KeeperFiles) -> socket.socket:
     """Connect to the keeper. If several clients start at once, one of them starts the keeper."""
     with place.start_lock.open("w") as lock:
         wait_for_lock(lock)
@@ -131,7 +131,7 @@ def _connection(running: Running) -> socket.socket | None:
     return link
 
 
-def _start(config: Path, place: Place) -> Running:
+def _start(config: Path, place: KeeperFiles) -> Running:
     """Start the keeper, and wait until it accepts clients. Raises its error."""
     told, tell = os.pipe()
     arguments = [str(config.resolve()), str(tell)]

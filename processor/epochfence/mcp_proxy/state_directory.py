@@ -34,7 +34,7 @@ class Running(NamedTuple):
             return link.connect_ex(self.socket) == 0
 
 
-class Place:
+class KeeperFiles:
     """The directory of one config's keeper: `$XDG_STATE_HOME/epochfence/mcp/<digest of the config's path>`."""
 
     def __init__(self, folder: Path) -> None:
@@ -57,7 +57,7 @@ class Place:
         self._state = folder / "keeper.json"
         self._name = folder / "name"
 
-    def make(self) -> "Place":
+    def make(self) -> "KeeperFiles":
         """Create the directory for its owner only, because it may contain results of tools. Raises UsageError."""
         try:
             self.folder.mkdir(parents=True, exist_ok=True, mode=0o700)
@@ -113,17 +113,17 @@ class Place:
             return name
 
 
-def place_of(config: Path) -> Place:
+def place_of(config: Path) -> KeeperFiles:
     """The place of a config. Different paths to the same file give the same place."""
-    return Place(_root() / hashlib.sha256(os.fsencode(config.resolve())).hexdigest()[:16])
+    return KeeperFiles(_root() / hashlib.sha256(os.fsencode(config.resolve())).hexdigest()[:16])
 
 
-def all_places() -> Iterator[Place]:
+def all_places() -> Iterator[KeeperFiles]:
     """The places of all configs that this user has used on this machine."""
     root = _root()
     for folder in sorted(root.iterdir()) if root.is_dir() else []:
         if folder.is_dir():
-            yield Place(folder)
+            yield KeeperFiles(folder)
 
 
 def logins_folder() -> Path:

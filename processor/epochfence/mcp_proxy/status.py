@@ -11,13 +11,15 @@ from epochfence.clients.connections.interface import ListsCalls
 from epochfence.errors import ClusterError, EpochfenceError, UsageError
 from epochfence.mcp_proxy.config import read_config
 from epochfence.mcp_proxy.fence.owed_calls import owed_in
-from epochfence.mcp_proxy.state_directory import Place, all_places, place_of
+from epochfence.mcp_proxy.state_directory import KeeperFiles, all_places, place_of
 from epochfence.protocol.records import CallRecord
 from epochfence.protocol.vocabulary import Status
 from epochfence.system.asyncio_compat import timeout
 
 _LOG_S = 15.0
-RUNS, UNDONE, LOOK = "is running", "is being undone", "a person must look"
+RUNS = "is running"
+UNDONE = "is being undone"
+LOOK = "a person must look"
 _WITHOUT_A_KEEPER = {RUNS: "was cut off", UNDONE: "is not undone yet"}
 _START_A_CLIENT = "its undo waits for the next keeper: start the client that made the call"
 _STATES = {
@@ -55,7 +57,7 @@ async def statuses(config: Path | None) -> list[ConfigStatus]:
     return [await _status_of(path, place) for path, place in _configs(config)]
 
 
-def _configs(config: Path | None) -> Iterator[tuple[Path, Place]]:
+def _configs(config: Path | None) -> Iterator[tuple[Path, KeeperFiles]]:
     if config is not None:
         read_config(config)  # a wrong file raises UsageError
         yield config.resolve(), place_of(config)
@@ -66,7 +68,7 @@ def _configs(config: Path | None) -> Iterator[tuple[Path, Place]]:
             yield Path(running.config), place
 
 
-async def _status_of(path: Path, place: Place) -> ConfigStatus:
+async def _status_of(path: Path, place: KeeperFiles) -> ConfigStatus:
     running = place.running()
     runs = running is not None and running.is_alive
     try:

@@ -1,7 +1,8 @@
 """Seeded calls, cancellations and slow answers go to a server twice: through the proxy without a config, and directly.
 
 Each answer and the final state must be equal, apart from the proxy's notes and the duplicates that it has prevented.
-The direct run leaves out these duplicates. It also leaves out the timeouts, whose calls the proxy lets run on.
+The direct run leaves out these duplicates. It also leaves out the timeouts and the dropped connections, whose calls the
+proxy lets run on.
 """
 
 import asyncio
@@ -10,12 +11,15 @@ from dataclasses import dataclass
 
 import pytest
 
-from epochfence.mcp_proxy.transport.session import NoFence
+from epochfence.mcp_proxy.transport.messages import to_line
+from epochfence.mcp_proxy.transport.presence import stream_notice
+from epochfence.mcp_proxy.transport.session import PassThrough
 from epochfence.testing import MemoryCluster, run
 from tests.support.mcp_peers.in_virtual_time import held
 from tests.support.mcp_peers.journal_server import HABITS, NO_CONFIG, TIMEOUT, ImpatientClient, JournalServer
 
 CALLS = 25
+DROPPED = "no cancellation: the connection is dropped"
 
 
 @dataclass(eq=False)
@@ -39,8 +43,8 @@ def plan(rng):
         call = Planned(at_s, rng.choice(["add", "add", "add", "fail", "entries"]), arguments)
         calls.append(call)
         if after_s and rng.random() < 0.5:
-            call.reason = TIMEOUT if after_s < 10 and rng.random() < 0.5 else "stopped"
-            if call.tool == "add" and call.reason == TIMEOUT and rng.random() < 0.7:
+            call.reason = rng.choice([TIMEOUT, DROPPED, "stopped"]) if after_s < 10 else "stopped"
+            if call.tool == "add" and call.reason != "stopped" and rng.random() < 0.7:
                 calls.append(Planned(at_s + rng.choice([1, 2, 12]), "add", arguments, retries=call))
     return sorted(calls, key=lambda call: call.at_s)
 
@@ -58,7 +62,9 @@ async def play(client, calls, *, sends_timeouts):
         if not is_cancellation:
             notes_before[call] = " ".join(part for parts in answers_of(client).values() for part in parts[1:])
             numbers[call] = await client.begin(call.tool, **call.arguments)
-        elif sends_timeouts or call.reason != TIMEOUT:
+        elif sends_timeouts and call.reason == DROPPED:
+            await client.session.from_client(to_line(stream_notice(numbers[call], is_open=False)))
+        elif sends_timeouts or call.reason == "stopped":
             await client.cancel(numbers[call], call.reason)
     await asyncio.sleep(120)
     answers = answers_of(client)
@@ -90,7 +96,7 @@ def test_the_proxy_changes_nothing_but_duplicates(tmp_path, seed):
             server.end()
         duplicates = [call for call in calls if call.retries and call.arguments["value"] not in notes_before[call]]
         direct_journal = []
-        direct_client = ImpatientClient(NoFence(), JournalServer(direct_journal, habit))
+        direct_client = ImpatientClient(PassThrough(), JournalServer(direct_journal, habit))
         direct, _ = await play(direct_client, [call for call in calls if call not in duplicates], sends_timeouts=False)
 
         assert journal == direct_journal

@@ -15,8 +15,8 @@ from epochfence.clients import FileJournal, Permit, Planner
 from epochfence.mcp_proxy.fence import proxy_fence as module
 from epochfence.mcp_proxy.fence.owed_calls import owed_in
 from epochfence.mcp_proxy.fence.proxy_fence import ProxyFence
-from epochfence.mcp_proxy.state_directory import Place
-from epochfence.mcp_proxy.transport.messages import Fault, Message, fault_error, to_line
+from epochfence.mcp_proxy.state_directory import KeeperFiles
+from epochfence.mcp_proxy.transport.messages import Message, TransportFault, fault_error, to_line
 from epochfence.mcp_proxy.transport.session import PERSON_S, Account
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.vocabulary import Status
@@ -36,7 +36,7 @@ undo_new = "delete"
 undo_new_arguments = {KEY}
 """
 LOOKUP = f'lookup = "get"\nlookup_arguments = {KEY}\n'
-LOST = {"error": fault_error(None, Fault.LOST, "the connection was lost")["error"]}
+LOST = {"error": fault_error(None, TransportFault.LOST, "the connection was lost")["error"]}
 LATE = {"key": "k", "value": "v", "after_s": 8}
 OLD_TOKEN, NEW_TOKEN, BOB = Account("old", "old", "ada"), Account("new", "new", "ada"), Account("bob", "bob", "bob")
 
@@ -539,13 +539,13 @@ async def test_a_key_does_not_run_again_after_the_config_has_named_the_account(w
 @scene
 async def test_an_undo_with_an_expired_token_waits_and_says_so(world):
     async def refuse(server, params):
-        return {"error": fault_error(None, Fault.SIGN_IN, "Ada must sign in")["error"]}
+        return {"error": fault_error(None, TransportFault.SIGN_IN, "Ada must sign in")["error"]}
 
     refusing = {"delete": refuse, "tools_list": refuse}
     async with held(world.folder, DELETE, world.cluster, lambda: world.server(**refusing)) as fence:
         await Client(fence, world.server(**refusing)).call("put", key="k", value="v", after_s=8)
         await asyncio.sleep(600)
-        assert [one.waits for one in owed_in(Place(world.folder / "place"))] == ["Ada must sign in"]
+        assert [one.waits for one in owed_in(KeeperFiles(world.folder / "place"))] == ["Ada must sign in"]
         assert (world.open_calls, fence.is_idle) == ([Status.COMPENSATING], False)
         await asyncio.sleep(600)
         assert world.open_calls == [Status.ESCALATED], "a person is told of a long wait"

@@ -4,7 +4,7 @@ import pytest
 
 from epochfence.mcp_proxy.config import ToolConfig
 from epochfence.mcp_proxy.fence.replies import had_no_effect
-from epochfence.mcp_proxy.transport.messages import Fault, ServerAnswer, fault_error
+from epochfence.mcp_proxy.transport.messages import ServerAnswer, TransportFault, fault_error
 
 CAREFUL = ToolConfig(harmless="sold out")
 TYPESCRIPT = "MCP error -32602: "
@@ -75,8 +75,8 @@ def test_a_refusal_of_the_protocol_is_never_an_effect(code: int) -> None:
 
 
 def test_an_error_on_the_way_is_not_the_servers_answer() -> None:
-    assert had_no_effect(ServerAnswer(fault_error(1, Fault.SIGN_IN, "401"), b""), ToolConfig(doubtful=""))
-    assert not had_no_effect(ServerAnswer(fault_error(1, Fault.LOST, "sold out"), b""), CAREFUL)
+    assert had_no_effect(ServerAnswer(fault_error(1, TransportFault.SIGN_IN, "401"), b""), ToolConfig(doubtful=""))
+    assert not had_no_effect(ServerAnswer(fault_error(1, TransportFault.LOST, "sold out"), b""), CAREFUL)
     assert not had_no_effect(as_error("MCP error -32001: Request timed out"), ToolConfig())
 
 

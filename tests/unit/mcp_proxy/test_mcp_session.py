@@ -6,12 +6,12 @@ import json
 import pytest
 
 from epochfence.mcp_proxy.transport.messages import Message, to_line
-from epochfence.mcp_proxy.transport.session import NoFence, Session
+from epochfence.mcp_proxy.transport.session import PassThrough, Session
 from epochfence.testing import run
 from tests.support.mcp_peers.in_virtual_time import AskingServer
 
 
-class Fenced(NoFence):
+class Fenced(PassThrough):
     """Every tool is fenced but `read`."""
 
     def __init__(self) -> None:

@@ -7,7 +7,7 @@ import pytest
 
 from epochfence.mcp_proxy.authoring.readings import pattern_for_success
 from epochfence.mcp_proxy.authoring.undo_guessing import UndoGuess, undo_of
-from epochfence.mcp_proxy.transport.tool_list import NOTHING_SEEN, Seen, tool_of, words_of
+from epochfence.mcp_proxy.transport.tool_list import NOTHING_SEEN, ObservedCalls, tool_of, words_of
 
 
 def listed(name: str, *takes: str, gives: dict[str, Any] | None = None, reads: bool | None = None) -> dict[str, Any]:
@@ -106,7 +106,7 @@ def test_items_with_other_names_are_made_anew() -> None:
 
 @pytest.mark.parametrize("gives", [None, {}], ids=["no schema", "an open schema"])
 def test_observed_answers_stand_in_for_a_schema(gives: dict[str, Any] | None) -> None:
-    book = tool_of(listed("book", "seat", gives=gives), Seen(1, 0.1, ("$.result.json.reference",)))
+    book = tool_of(listed("book", "seat", gives=gives), ObservedCalls(1, 0.1, ("$.result.json.reference",)))
     tools = {"book": book, "cancel_booking": tool_of(listed("cancel_booking", "reference"))}
     assert undo_of(book, tools) == UndoGuess("cancel_booking", {"reference": "$.result.json.reference"})
 

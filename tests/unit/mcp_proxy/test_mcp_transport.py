@@ -16,7 +16,7 @@ from starlette.routing import Route
 from epochfence.errors import EpochfenceError
 from epochfence.mcp_proxy.transport import messages
 from epochfence.mcp_proxy.transport.messages import SENDER_KEYS, LongLine, lines_of, to_line
-from epochfence.mcp_proxy.transport.session import NoFence, Session, SignInNeededError
+from epochfence.mcp_proxy.transport.session import PassThrough, Session, SignInNeededError
 from epochfence.mcp_proxy.transport.url_server import UrlServer
 from tests.support.mcp_peers.oauth_provider import served
 
@@ -57,7 +57,7 @@ def test_a_long_line_is_skipped_and_its_id_is_found(message: dict, found: LongLi
 async def session_with(url: str, era: dict | None = ERA) -> AsyncIterator[Session]:
     server = UrlServer(url, {})
     await server.start()
-    session = Session(server, NoFence(), None)
+    session = Session(server, PassThrough(), None)
     session.era = era or {}
     relaying = asyncio.create_task(session.relay())
     try:
@@ -193,7 +193,7 @@ def test_a_client_that_falls_back_to_a_session_leaves_no_version_on_our_requests
             pass
 
     async def scene() -> dict:
-        session = Session(Silent(), NoFence(), None)
+        session = Session(Silent(), PassThrough(), None)
         await session.from_client(to_line({"id": 1, "method": "server/discover", "params": {"_meta": ERA}}))
         await session.from_client(to_line({"id": 2, "method": "initialize", "params": {}}))
         return session.era

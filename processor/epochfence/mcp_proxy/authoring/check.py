@@ -22,7 +22,7 @@ from epochfence.mcp_proxy.paths import uses
 from epochfence.mcp_proxy.state_directory import place_of
 from epochfence.mcp_proxy.transport.messages import RealServer
 from epochfence.mcp_proxy.transport.servers import Greeting, server_of, with_user
-from epochfence.mcp_proxy.transport.session import FencedCalls, NoFence, ServerGoneError, Session
+from epochfence.mcp_proxy.transport.session import PassThrough, ServerGoneError, Session, SessionFence
 from epochfence.mcp_proxy.transport.tool_list import NOTHING_SEEN, ListedTool
 from epochfence.system.asyncio_compat import timeout
 from epochfence.text.input import read_file
@@ -35,7 +35,7 @@ _ANSWER_S = 60.0
 async def greeted(
     config: Config,
     behind: Callable[[RealServer], RealServer] = lambda server: server,
-    fenced: FencedCalls | None = None,
+    fenced: SessionFence | None = None,
     to_client: Callable[[bytes], Awaitable[None]] | None = None,
 ) -> AsyncIterator[Session]:
     """Start the server of a config, and open a session with it. `behind` may wrap the server."""
@@ -43,7 +43,7 @@ async def greeted(
     greeting = with_user(config.server, Greeting(dict(os.environ), str(Path.cwd()), errors))
     server = server_of(config.server, greeting)
     await server.start()
-    session = Session(behind(server), fenced or NoFence(), to_client)
+    session = Session(behind(server), fenced or PassThrough(), to_client)
     relaying = asyncio.create_task(session.relay())
     try:
         async with timeout(_ANSWER_S):
@@ -89,12 +89,18 @@ class ToolFinding(NamedTuple):
             if table is not None and table.has_undo:
                 return _how_it_is_undone(self.tool.name, table)
         is_finished = self.fenced is None or self.fenced.in_doubt == "finish"
-        instead = "a call is finished" if is_finished else "a person is asked"
+        if is_finished:
+            instead = "a call is finished"
+        else:
+            instead = "a person is asked"
         if self.drafted is None:
             return f"no undo: {instead}"
         if self.drafted.arguments is None:
             return f"perhaps by {self.drafted.tool}, with values from its answer"
-        how = "written back" if uses(self.drafted.arguments, "before") else f"by {self.drafted.tool}"
+        if uses(self.drafted.arguments, "before"):
+            how = "written back"
+        else:
+            how = f"by {self.drafted.tool}"
         return f"{instead}; perhaps {how}, if a probe shows it"
 
     def as_json(self) -> dict[str, Any]:
@@ -171,7 +177,10 @@ def _finding(path: Path, text: str, config: Config, tool: ListedTool, tools: Map
         proven = proofs.proof_of(path, config.server, tool.name, guess)
     if proven is None and fenced is not None and not drafts.is_untouched(text, tool.name):
         guess = None  # a person has removed the suggestion
-    comment = [] if proven else drafts.comment_lines(path, tool, guess)
+    if proven:
+        comment = []
+    else:
+        comment = drafts.comment_lines(path, tool, guess)
     if fenced is None:
         return ToolFinding(tool, None, guess, [], proven or {}, comment)
     warnings = [
@@ -193,7 +202,10 @@ def draft(findings: list[ToolFinding]) -> str:
     tables = []
     for finding in findings:
         if finding.fenced is None and finding.tool.has_effect:
-            first = [] if ToolConfig(**finding.active).has_undo else [drafts.FINISH]
+            if ToolConfig(**finding.active).has_undo:
+                first = []
+            else:
+                first = [drafts.FINISH]
             tables.append(_table(finding, first + drafts.deadline_lines(finding.tool)))
     return "".join(tables)
 
@@ -227,7 +239,8 @@ def require_its_server(path: Path, first: str) -> None:
     """Raise UsageError if a config exists and names another server than these first lines, if there are any."""
     if not first:
         return
-    server, given = read_config(path).server, config_of(first, path).server
+    server = read_config(path).server
+    given = config_of(first, path).server
     if (server.command, server.url) != (given.command, given.url):
         place = shlex.join(server.command or [server.url or ""])
         raise UsageError(f"{path} exists and names another server: {place}. Change it there, or leave the command out")

@@ -8,7 +8,7 @@ from pathlib import Path
 from epochfence.logger import Log
 from epochfence.mcp_proxy.authoring import misfits, proofs
 from epochfence.mcp_proxy.config import Config, ToolConfig
-from epochfence.mcp_proxy.state_directory import Place
+from epochfence.mcp_proxy.state_directory import KeeperFiles
 from epochfence.mcp_proxy.transport.tool_list import ListedTool
 from epochfence.text.printable import printable
 
@@ -18,8 +18,11 @@ log = Log()
 class ConfigWarnings:
     """The warnings for one client. `say` gets each line for the client's standard error."""
 
-    def __init__(self, path: Path, config: Config, place: Place, say: Callable[[str], None]) -> None:
-        self._path, self._config, self._place, self._say = path, config, place, say
+    def __init__(self, path: Path, config: Config, place: KeeperFiles, say: Callable[[str], None]) -> None:
+        self._path = path
+        self._config = config
+        self._place = place
+        self._say = say
         self._told: set[str] = set()
 
     def at_the_start(self) -> None:

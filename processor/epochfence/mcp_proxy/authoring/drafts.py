@@ -65,7 +65,9 @@ def deadline_lines(tool: ListedTool) -> list[str]:
     """A deadline that fits the observed calls, if there were any."""
     slowest_s = tool.seen.slowest_s
     line = f"timeout_s = {max(_SHORTEST_S, math.ceil(slowest_s * 10))}  # the slowest call took {slowest_s:.1f} s"
-    return [line] if tool.seen.calls else []
+    if tool.seen.calls:
+        return [line]
+    return []
 
 
 def comment_lines(path: Path, tool: ListedTool, guess: UndoGuess | None) -> list[str]:

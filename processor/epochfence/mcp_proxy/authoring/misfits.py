@@ -55,7 +55,9 @@ def _never_has_a_value(path: str) -> str | None:
 def _has_a_loose_item(template: Any) -> bool:
     if isinstance(template, dict):
         return _has_a_loose_item(template[EACH] if EACH in template else list(template.values()))
-    return any(map(_has_a_loose_item, template)) if isinstance(template, list) else uses(template, "item")
+    if isinstance(template, list):
+        return any(map(_has_a_loose_item, template))
+    return uses(template, "item")
 
 
 def with_the_server(name: str, fenced: ToolConfig, tools: Mapping[str, ListedTool]) -> Iterator[str]:
@@ -100,7 +102,9 @@ def lost_by_write_back(
         if name not in undo_arguments and schema.get("type") != "boolean":
             return name
     expiry = expiry_in(tools)
-    return None if expiry in undo_arguments else expiry
+    if expiry in undo_arguments:
+        return None
+    return expiry
 
 
 def _wrong_arguments(other: ListedTool, arguments: Mapping[str, Any]) -> Iterator[str]:
@@ -134,7 +138,8 @@ def _not_in_the_schema(path: str, tool: ListedTool, reader: ListedTool | None) -
     for name in steps:
         if not isinstance(schema, dict):
             return None
-        is_item, kind = name == "*" or name.isdigit(), schema.get("type")
+        is_item = name == "*" or name.isdigit()
+        kind = schema.get("type")
         if kind == "array" and is_item:
             schema = schema.get("items")
         elif kind in ("array", "string", "integer", "number", "boolean") or (

@@ -27,8 +27,9 @@ def is_url(command: list[str]) -> bool:
 
 def server_table(name: str, command: list[str]) -> list[str]:
     """The lines of the table `[server]` for a command line or a URL."""
-    place = {"url": command[0]} if is_url(command) else {"command": command}
-    return ["[server]", *key_lines({"name": name, **place})]
+    if is_url(command):
+        return ["[server]", *key_lines({"name": name, "url": command[0]})]
+    return ["[server]", *key_lines({"name": name, "command": command})]
 
 
 def write_config_for(command: list[str]) -> Path:

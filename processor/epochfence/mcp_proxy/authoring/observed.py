@@ -11,7 +11,7 @@ from typing import Any
 
 from epochfence.mcp_proxy.paths import json_in, step
 from epochfence.mcp_proxy.transport.messages import ServerAnswer
-from epochfence.mcp_proxy.transport.tool_list import NOTHING_SEEN, Seen
+from epochfence.mcp_proxy.transport.tool_list import NOTHING_SEEN, ObservedCalls
 from epochfence.system.files import replace_file
 
 _DEPTH = 4
@@ -26,15 +26,17 @@ def note_answer(path: Path, tool: str, took_s: float, answer: ServerAnswer) -> N
     before = tools.get(tool, NOTHING_SEEN)
     places = dict.fromkeys((*before.answers, *_places(answer.result)))
     slowest_s = max(before.slowest_s, round(took_s, 3))
-    tools[tool] = Seen(before.calls + 1, slowest_s, tuple(places)[:_PLACES])
+    tools[tool] = ObservedCalls(before.calls + 1, slowest_s, tuple(places)[:_PLACES])
     replace_file(path, json.dumps({name: seen._asdict() for name, seen in tools.items()}))
 
 
-def seen_in(path: Path) -> dict[str, Seen]:
+def seen_in(path: Path) -> dict[str, ObservedCalls]:
     """Read the file. Returns an empty dict if there is none."""
     with suppress(OSError, ValueError, TypeError):
         tools = json.loads(path.read_text("utf-8"))
-        return {name: Seen(one["calls"], one["slowest_s"], tuple(one["answers"])) for name, one in tools.items()}
+        return {
+            name: ObservedCalls(one["calls"], one["slowest_s"], tuple(one["answers"])) for name, one in tools.items()
+        }
     return {}
 
 

@@ -27,9 +27,9 @@ from epochfence.mcp_proxy.fence.proxy_fence import ProxyFence
 from epochfence.mcp_proxy.fence.replies import error_of
 from epochfence.mcp_proxy.fence.undo_plan import ToolRequest
 from epochfence.mcp_proxy.paths import text_of
-from epochfence.mcp_proxy.state_directory import Place
+from epochfence.mcp_proxy.state_directory import KeeperFiles
 from epochfence.mcp_proxy.transport.messages import Message, RealServer, ServerAnswer, message_in, to_line
-from epochfence.mcp_proxy.transport.session import FencedCalls, Session
+from epochfence.mcp_proxy.transport.session import Session, SessionFence
 from epochfence.settings import load_settings
 from epochfence.system.asyncio_compat import timeout
 
@@ -48,13 +48,15 @@ class ProbeStep(NamedTuple):
 
 
 class Held:
-    """The real server behind a network that can hold back a call. See RealServer.
+    """The real server behind a network that can hold back a call.
 
     `tell` gets each call that reaches the server, and each answer, unless the tool is in `quiet`.
     """
 
     def __init__(self, server: RealServer, tool: str, tell: Callable[[str, str], None]) -> None:
-        self._server, self._tool, self._tell = server, tool, tell
+        self._server = server
+        self._tool = tool
+        self._tell = tell
         self._line: bytes | None = None
         self.holds_next = False
         """Whether the next call of the tool is held back."""
@@ -62,15 +64,16 @@ class Held:
         self._called: dict[str, str] = {}
 
     async def start(self) -> None:
-        """See RealServer."""
+        """Do nothing, because the real server is started already."""
 
     async def send(self, line: bytes) -> None:
-        """See RealServer."""
+        """Send a message on. The call that is to be held back waits for `let_go`."""
         message = json.loads(line)
         if message.get("method") != "tools/call" or message["params"]["name"] in self.quiet:
             await self._server.send(line)
         elif message["params"]["name"] == self._tool and self.holds_next:
-            self.holds_next, self._line = False, line
+            self.holds_next = False
+            self._line = line
             self._tell("network", f"{self._tool} is held up")
         else:
             await self._pass(message, line)
@@ -83,12 +86,13 @@ class Held:
 
     async def let_go(self) -> None:
         """Send the held call."""
-        line, self._line = self._line, None
+        line = self._line
+        self._line = None
         if line is not None:
             await self._pass(json.loads(line), line)
 
     async def lines(self) -> AsyncIterator[bytes]:
-        """See RealServer."""
+        """The real server's messages. `tell` gets its answers to calls."""
         async for line in self._server.lines():
             message = message_in(line) or {"method": None}
             if "method" not in message and (name := self._called.pop(str(message.get("id")), None)):
@@ -98,11 +102,11 @@ class Held:
             yield line
 
     def end_input(self) -> None:
-        """See RealServer."""
+        """End the real server's input."""
         self._server.end_input()
 
     async def close(self) -> None:
-        """See RealServer."""
+        """End the real server."""
         await self._server.close()
 
 
@@ -125,8 +129,13 @@ class Probe:
         fenced = self._config.tools.get(tool)
         if fenced is None:
             raise UsageError(f"{path} does not fence {tool!r}: it has {', '.join(self._config.tools) or 'no tool'}")
-        self._path, self._tool, self._arguments, self._show = path, tool, arguments, show
-        self._fenced, self._asked, self._ignored = fenced, asked or [], ignored
+        self._path = path
+        self._tool = tool
+        self._arguments = arguments
+        self._show = show
+        self._fenced = fenced
+        self._asked = asked or []
+        self._ignored = ignored
         self._since_s = time.monotonic()
         self.undo = fenced.undo or fenced.undo_new
         """The tool that undoes the probed tool. None if the probe tries a guess."""
@@ -156,7 +165,9 @@ class Probe:
             for name in (self._tool, *(one.tool for one in self._asked)):
                 if name not in tools:
                     raise UsageError(f"the server has no tool {name!r}")
-            guess = None if self.undo else undo_of(tools[self._tool], tools)
+            guess = None
+            if not self.undo:
+                guess = undo_of(tools[self._tool], tools)
             if not self.undo and (guess is None or guess.arguments is None or self._fenced.before):
                 raise UsageError(f"nothing undoes {self._tool!r}, so the probe could not undo its call")
             tell = partial(self._tell, "probe")
@@ -184,7 +195,7 @@ class Probe:
         config = self._config.model_copy(update={"tools": {self._tool: tool}})
         with tempfile.TemporaryDirectory(prefix="epochfence-probe-") as folder:
             settings = load_settings(log=f"file:{folder}/probe.epochfence", bootstrap_servers=None)
-            fence = ProxyFence(config, Place(Path(folder) / "place").make(), self._caretaker, settings)
+            fence = ProxyFence(config, KeeperFiles(Path(folder) / "place").make(), self._caretaker, settings)
             holding = asyncio.create_task(fence.run())
             try:
                 async with timeout(_WAIT_S):
@@ -210,7 +221,8 @@ class Probe:
 
         async with self._greeted(fence, to_client) as (session, held):
             asked = self._trial.readings_for(self._arguments)
-            held.quiet, held.holds_next = {one.tool for one in asked}, True
+            held.quiet = {one.tool for one in asked}
+            held.holds_next = True
             asked, state = await steady(session, asked)
             params = {
                 "name": self._tool,
@@ -235,7 +247,7 @@ class Probe:
 
     @asynccontextmanager
     async def _greeted(
-        self, fenced: FencedCalls | None = None, to_client: Callable[[bytes], Awaitable[None]] | None = None
+        self, fenced: SessionFence | None = None, to_client: Callable[[bytes], Awaitable[None]] | None = None
     ) -> AsyncIterator[tuple[Session, Held]]:
         held: list[Held] = []
 

@@ -76,7 +76,8 @@ async def read_state(session: Session, readings: list[ToolRequest]) -> State:
 
 async def steady(session: Session, readings: list[ToolRequest]) -> tuple[list[ToolRequest], State]:
     """The readings that give the same answer twice, and their answers. The others can prove nothing."""
-    first, second = await read_state(session, readings), await read_state(session, readings)
+    first = await read_state(session, readings)
+    second = await read_state(session, readings)
     kept = [one for one in readings if first[_label(one)] == second[_label(one)]]
     return kept, {_label(one): first[_label(one)] for one in kept}
 

@@ -14,7 +14,9 @@ def key_lines(table: Mapping[str, Any]) -> list[str]:
 def _value(value: Any) -> str:
     if isinstance(value, Mapping):
         pairs = ", ".join(f"{as_key(name)} = {_value(one)}" for name, one in value.items())
-        return f"{{ {pairs} }}" if value else "{}"
+        if value:
+            return f"{{ {pairs} }}"
+        return "{}"
     if isinstance(value, list):
         return f"[{', '.join(map(_value, value))}]"
     if isinstance(value, str) and "\\" in value and "'" not in value and value.isprintable():
@@ -24,4 +26,6 @@ def _value(value: Any) -> str:
 
 def as_key(name: str) -> str:
     """The name as a key of TOML: bare if it can be, and otherwise in quotes."""
-    return name if re.fullmatch(r"[A-Za-z0-9_-]+", name) else _value(name)
+    if re.fullmatch(r"[A-Za-z0-9_-]+", name):
+        return name
+    return _value(name)

@@ -104,7 +104,9 @@ class Trial:
     def _reading(self, arguments: Arguments) -> ToolRequest | None:
         table = self.learned | self._own
         asked = fill(table.get("before_arguments", {}), {"arguments": arguments})
-        return None if "before" not in table or asked is MISSING else ToolRequest(table["before"], asked)
+        if "before" not in table or asked is MISSING:
+            return None
+        return ToolRequest(table["before"], asked)
 
     async def run(self, arguments: Arguments, call: Call) -> None:
         """Try the undo. `call` makes the call with the user's own arguments.
@@ -159,10 +161,13 @@ class Trial:
             return None
         found = {}
         for name in reading.arguments:
-            first, second = await self._read_made_up(reading, name), await self._read_made_up(reading, name)
+            first = await self._read_made_up(reading, name)
+            second = await self._read_made_up(reading, name)
             if first is not None and second is not None and first[0] == second[0]:
                 found[first[0]] = first[1]
-        return ("|".join(found), list(found.values())) if found else None
+        if not found:
+            return None
+        return ("|".join(found), list(found.values()))
 
     async def _read_made_up(self, reading: ToolRequest, name: str) -> tuple[str, Values] | None:
         """An error may have any cause, so it counts only if it reads like "not found"."""
@@ -209,12 +214,16 @@ class Trial:
 
     async def _values_for_undo(self, arguments: Arguments) -> Values:
         """Raises UsageError if the probe could not undo a call with these arguments."""
-        fenced, advice = self.fenced, "so the probe could not undo this call. It changed nothing"
+        fenced = self.fenced
+        advice = "so the probe could not undo this call. It changed nothing"
         values = await self._values_before(arguments)
         try:
             _, template = undo_for(fenced, values)
         except NeedsPersonError as error:
-            other = "one that exists" if fenced.undo else "one that does not exist"
+            if fenced.undo:
+                other = "one that exists"
+            else:
+                other = "one that does not exist"
             raise UsageError(f"{error}, {advice}. Name another thing: {other}") from None
         for path in paths_in(template):
             if steps_of(path)[0] not in ("result", "item") and not is_optional(path) and fill(path, values) is MISSING:
@@ -241,7 +250,10 @@ class Trial:
         given = readings.single_values(values["arguments"])
         for value in readings.single_values(taken):
             if readings.names_an_old_thing(value, given, before, after):
-                advice = "The call changed nothing" if after == before else f"Undo this call of {self._name} yourself"
+                if after == before:
+                    advice = "The call changed nothing"
+                else:
+                    advice = f"Undo this call of {self._name} yourself"
                 raise WrongUndoError(
                     f"the undo is WRONG: {request.tool} would get {value!r}, which a reading showed before. "
                     f"It was not sent. {advice}"
@@ -287,7 +299,9 @@ class Trial:
         changed = await read_state(self._session, asked)
         if (said := error_of(answer)) is not None:
             left = difference(first, changed)
-            after = f". The error came after an effect: {left}" if left else ""
+            after = ""
+            if left:
+                after = f". The error came after an effect: {left}"
             raise (WrongUndoError if left else RefusedCallError)(
                 f"{self._name} fails with these arguments: {said}{after}"
             )
@@ -384,7 +398,8 @@ class Trial:
 
         Otherwise it would store the server's words around the value too. Raises WrongUndoError.
         """
-        reading, template = self._reading(arguments), dict(self.fenced.undo_arguments)
+        reading = self._reading(arguments)
+        template = dict(self.fenced.undo_arguments)
         if reading is None or self.fenced.undo != self._name:
             return
         now = read_values(await answer_to(self._session, reading))

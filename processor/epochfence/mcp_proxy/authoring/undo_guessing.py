@@ -85,7 +85,10 @@ class UndoGuess(NamedTuple):
 
     def as_table(self) -> dict[str, Any]:
         """The keys for the config. `probe` adds those that only a trial can show."""
-        reading = {"before": self.before, "before_arguments": dict(self.before_arguments)} if self.before else {}
+        if self.before:
+            reading = {"before": self.before, "before_arguments": dict(self.before_arguments)}
+        else:
+            reading = {}
         undo = {"undo": self.tool, "undo_arguments": self.arguments}
         if self.is_from_answer:
             return undo
@@ -93,7 +96,10 @@ class UndoGuess(NamedTuple):
             return undo | {"needs_answer": ""}
         if not uses(self.arguments, "before"):
             return reading | {"undo_new": self.tool, "undo_new_arguments": self.arguments}
-        new = {"undo_new": self.remove[0], "undo_new_arguments": self.remove[1]} if self.remove else {}
+        if self.remove:
+            new = {"undo_new": self.remove[0], "undo_new_arguments": self.remove[1]}
+        else:
+            new = {}
         return reading | undo | new
 
 
@@ -130,7 +136,9 @@ def _by_its_opposite(tool: ListedTool, tools: Mapping[str, ListedTool]) -> UndoG
 
 def _if_it_was_not_there(undo: UndoGuess, tool: ListedTool, tools: Mapping[str, ListedTool]) -> UndoGuess:
     """Add a reading to an undo from arguments, so that it does not remove a thing that was there before."""
-    reader = None if undo.is_from_answer else _reader_of(set(tools[undo.tool].required), set(), tools)
+    reader = None
+    if not undo.is_from_answer:
+        reader = _reader_of(set(tools[undo.tool].required), set(), tools)
     if reader is None:
         return undo
     same = {name: value for name, value in (undo.arguments or {}).items() if name in reader.parameters}
@@ -140,7 +148,9 @@ def _if_it_was_not_there(undo: UndoGuess, tool: ListedTool, tools: Mapping[str, 
 def _reader_of(names: set[str], things: set[str], tools: Mapping[str, ListedTool]) -> ListedTool | None:
     """The tool that reads the thing with these parameters. Its name must have the words `things`."""
     readers = [one for one in tools.values() if one.is_safe_to_call and _takes(one, names) and things <= set(one.words)]
-    return min(readers, key=lambda one: ("text" not in one.words, len(one.words))) if names and readers else None
+    if names and readers:
+        return min(readers, key=lambda one: ("text" not in one.words, len(one.words)))
+    return None
 
 
 def _takes(tool: ListedTool, names: set[str]) -> bool:
@@ -190,21 +200,29 @@ def _repeats_an_argument(name: str, value: Any, tool: ListedTool) -> bool:
 def _echoed(value: Any, tool: ListedTool) -> Any:
     """The argument with the name of this single value in the answer."""
     if isinstance(value, list):
-        return [one] if (one := _echoed(value[0], tool)) else None
+        if one := _echoed(value[0], tool):
+            return [one]
+        return None
     if not isinstance(value, str) or "[*]" in value:
         return None
     name = steps_of(value)[-1]
-    return _in_arguments(name, tool) if tool.parameters.get(name, {}).get("type") != "array" else None
+    if tool.parameters.get(name, {}).get("type") == "array":
+        return None
+    return _in_arguments(name, tool)
 
 
 def _as_new_name(name: str, tool: ListedTool) -> str | None:
     """`delete_sheet` takes as `sheet` what `create_sheet` takes as `name` or `new_name`."""
     named = [one for one in tool.required if words_of(one) in (["name"], ["new", "name"])]
-    return step("$.arguments", named[0]) if named and set(words_of(name)) - {"name"} <= set(tool.words) else None
+    if named and set(words_of(name)) - {"name"} <= set(tool.words):
+        return step("$.arguments", named[0])
+    return None
 
 
 def _in_arguments(name: str, tool: ListedTool) -> str | None:
-    return step("$.arguments", name) if name in tool.parameters else None
+    if name not in tool.parameters:
+        return None
+    return step("$.arguments", name)
 
 
 def _in_answer(name: str, wanted: Schema, tool: ListedTool) -> Any:
@@ -212,7 +230,8 @@ def _in_answer(name: str, wanted: Schema, tool: ListedTool) -> Any:
     described = list(_places(tool.gives or {}, "$.result.structuredContent"))
     places = [place for place in described + _seen(tool) if not _is_about_another_thing(place, name, tool)]
     places.sort(key=lambda place: len(steps_of(place.path)))
-    is_list, wants = wanted.get("type") == "array", set(words_of(name))
+    is_list = wanted.get("type") == "array"
+    wants = set(words_of(name))
     things = set(tool.words)
     best: tuple[int, Any] = (0, None)
     for place in places:
@@ -253,7 +272,9 @@ def _each(wanted: Schema, place: "AnswerField") -> dict[str, Any] | None:
     if not made:
         return None
     same = all(value == step("$.item", name) for name, value in made.items()) and set(place.fields) == set(made)
-    return {"$each": place.path, "$make": made} if not same else None
+    if same:
+        return None
+    return {"$each": place.path, "$make": made}
 
 
 class AnswerField(NamedTuple):
@@ -317,7 +338,9 @@ def _by_writing_back(tool: ListedTool, tools: Mapping[str, ListedTool]) -> UndoG
     bodies = [name for name in tool.required if name in BODIES]
     names = set(tool.required) - BODIES
     things = set(tool.words) - _REPLACES
-    reader = _reader_of(names, things, tools) if len(bodies) == 1 and _REPLACES.intersection(tool.words) else None
+    reader = None
+    if len(bodies) == 1 and _REPLACES.intersection(tool.words):
+        reader = _reader_of(names, things, tools)
     if reader is None:
         return None
     removers = [
@@ -325,7 +348,9 @@ def _by_writing_back(tool: ListedTool, tools: Mapping[str, ListedTool]) -> UndoG
         for one in tools.values()
         if _REMOVES.intersection(one.words) and set(one.words) - _REMOVES == things and _takes(one, names)
     ]
-    remove = (removers[0].name, _passed(tool, removers[0])) if removers else None
+    remove = None
+    if removers:
+        remove = (removers[0].name, _passed(tool, removers[0]))
     place = _passed(tool, reader)
     return UndoGuess(tool.name, {**place, bodies[0]: "$.before.text"}, reader.name, place, remove)
 

@@ -47,8 +47,12 @@ class AccountKey(Key):
         whole: Callable[[bytes | None], Values],
         is_in_use: Callable[[str], Awaitable[bool]],
     ) -> None:
-        self._tool, self._key, self._session, self._body = tool, key, session, body
-        self._whole, self._is_in_use = whole, is_in_use
+        self._tool = tool
+        self._key = key
+        self._session = session
+        self._body = body
+        self._whole = whole
+        self._is_in_use = is_in_use
         self._scope = session.account.name
         self._entry = {"account": session.account.name, "lasting": session.account.lasting, "by": server.account}
         self._has_chosen = False
@@ -58,11 +62,11 @@ class AccountKey(Key):
         return call_ids.for_business_key(self._tool, self._key, str(number), *([account] if account else []))
 
     def run_id(self, number: int) -> str:
-        """See Identity."""
+        """The call_id of this key's run with this number, in the client's account."""
         return self._id(self._scope, number)
 
     async def choose(self, calls: CallLog) -> None:
-        """See Identity. Raises PerhapsRepeatedError."""
+        """Decide in which account the key counts, before the call opens. Raises PerhapsRepeatedError."""
         if self._has_chosen:
             return
         self._has_chosen = True
@@ -74,7 +78,9 @@ class AccountKey(Key):
 
     async def _keep_released_id(self, calls: CallLog) -> None:
         """Version 0.2.0 knew no accounts. Its call keeps the key while that may have an effect."""
-        state = await standing_run(calls, partial(self._id, "")) if self._scope else None
+        state = None
+        if self._scope:
+            state = await standing_run(calls, partial(self._id, ""))
         if state is not None and "account" not in read(await _arguments_of(calls, state)):
             self._scope = ""
             self.first_id = self.run_id(0)
@@ -95,7 +101,9 @@ class AccountKey(Key):
     async def _standing(self, calls: CallLog, account: str) -> Standing | None:
         """The call of an account with this key, if its effect may stand."""
         state = await standing_run(calls, partial(self._id, account), await newest_run(calls, self._id(account, 0)))
-        return state if state is not None and await calls.has_effect(state.call_id) else None
+        if state is not None and await calls.has_effect(state.call_id):
+            return state
+        return None
 
     async def _judge(self, calls: CallLog, other: dict[str, Any], state: Standing) -> None:
         # Names that were made by another `account` of the config cannot be compared.
@@ -117,4 +125,6 @@ class AccountKey(Key):
 
 
 async def _arguments_of(calls: CallLog, state: Standing) -> bytes | None:
-    return None if isinstance(state, Cancelled) else (await calls.tool_call(state.call_id, state.incarnation)).arguments
+    if isinstance(state, Cancelled):
+        return None
+    return (await calls.tool_call(state.call_id, state.incarnation)).arguments

@@ -57,7 +57,10 @@ def account_of(server: ServerConfig, greeting: Greeting) -> Account:
         certain = {name: value for name, value in variables.items() if name == "PWD" or not _IGNORED.fullmatch(name)}
         named = {name: value for name, value in certain.items() if _NAMES_AN_ACCOUNT.search(name)}
     user = {_USER: greeting.user} if greeting.user else {}
-    lasting = _lasting(named | user) if server.account is None else _users(named) | _lasting(user)
+    if server.account is None:
+        lasting = _lasting(named | user)
+    else:
+        lasting = _users(named) | _lasting(user)
     return Account(*(_digest(server.name, one) for one in (_users(named) | user, _users(certain) | user, lasting)))
 
 
@@ -68,7 +71,9 @@ def _users(values: dict[str, str]) -> dict[str, str]:
 
 def _user_of(value: str) -> str | None:
     claims = claims_of(value) or claims_of(f"Bearer {value}")
-    return user_in(claims) if claims else None
+    if not claims:
+        return None
+    return user_in(claims)
 
 
 def _lasting(values: dict[str, str]) -> dict[str, str]:
@@ -82,7 +87,9 @@ def _lasting(values: dict[str, str]) -> dict[str, str]:
 
 
 def _digest(server: str, values: dict[str, str]) -> str:
-    return _slow_digest(server, json.dumps(values, sort_keys=True)) if values else ""
+    if not values:
+        return ""
+    return _slow_digest(server, json.dumps(values, sort_keys=True))
 
 
 @lru_cache(maxsize=1_000)

@@ -29,7 +29,9 @@ class Bodies:
 
     def __init__(self, folder: Path, max_bytes: int, log_id: str = "") -> None:
         folder.mkdir(exist_ok=True, mode=0o700)
-        self._folder, self._max_bytes, self._log_id = folder, max_bytes, log_id
+        self._folder = folder
+        self._max_bytes = max_bytes
+        self._log_id = log_id
         self._lock = threading.Lock()
         """A new call may store a body while its file is deleted."""
 
@@ -102,7 +104,9 @@ class Bodies:
         digest = body.pop(_WHOLE, None)
         if digest is not None and (self._folder / digest).exists():
             body = json.loads((self._folder / digest).read_bytes())
-        return body if isinstance(body, dict) else {}
+        if isinstance(body, dict):
+            return body
+        return {}
 
 
 def _is_digest(value: object) -> bool:

@@ -56,7 +56,10 @@ class PausingTool(Tool):
         """A call's timeout without its pause, and with it. The config may have changed since the call has opened."""
         if timeout_in_log_ms == self.timeout_in_log_ms:
             return self.timeout_ms, self.longest_ms
-        pause_ms = FINISH_S * 1000 if timeout_in_log_ms > FINISH_S * 1000 else _PAUSE_MS
+        if timeout_in_log_ms > FINISH_S * 1000:
+            pause_ms = FINISH_S * 1000
+        else:
+            pause_ms = _PAUSE_MS
         return max(timeout_in_log_ms - pause_ms, 1), timeout_in_log_ms
 
 
@@ -111,4 +114,6 @@ def _plain(value: Any) -> Any:
         return [_plain(one) for one in value]
     if isinstance(value, float) and value.is_integer():
         return str(int(value))
-    return None if value is None or value is MISSING else str(value)
+    if value is None or value is MISSING:
+        return None
+    return str(value)

@@ -35,7 +35,8 @@ def _ledger(server: ServerConfig, task_id: str) -> str:
 
 async def enter_task(calls: CallLog, server: ServerConfig, run: Run, task: ServerTask) -> bool:
     """Write down the call of a task. Returns whether the client may get the handle."""
-    account, state = task.session.account, {name: task.state[name] for name in _KEPT if name in task.state}
+    account = task.session.account
+    state = {name: task.state[name] for name in _KEPT if name in task.state}
     entry = {"call": [run.call_id, run.incarnation], "tool": run.tool.name, "task": state}
     entry |= {"environment": account.environment, "lasting": account.lasting}
     with suppress(ClusterError, TimeoutError):
@@ -47,13 +48,13 @@ async def enter_task(calls: CallLog, server: ServerConfig, run: Run, task: Serve
 
 @dataclass(frozen=True, slots=True)
 class EarlierTask:
-    """See FencedTask."""
+    """A task that this keeper has not followed itself. `state` is made from its call in the log."""
 
     state: Message
     give_up: Callable[[], None]
 
     async def for_client(self) -> Message:
-        """See FencedTask."""
+        """The result of the client's `tasks/get`."""
         return self.state | {"resultType": "complete"}
 
 
@@ -62,7 +63,10 @@ async def earlier_task(
 ) -> EarlierTask | None:
     """The task with this id. None if the server's own answer is right. Raises ClusterError and ServerGoneError."""
     head = await calls.log.head(_ledger(server, task_id))
-    entries = [] if head is None else await calls.log.entries(head, max(head.count - _ENTRIES, 0))
+    if head is None:
+        entries = []
+    else:
+        entries = await calls.log.entries(head, max(head.count - _ENTRIES, 0))
     lasting = session.account.lasting
     alike = [one.fields for one in entries if one.fields["lasting"] == lasting or server.account == []]
     own = [one for one in alike if one["environment"] == session.account.environment]
@@ -73,10 +77,14 @@ async def earlier_task(
     if not own and not shown:
         return None
     entry = (own or alike)[-1]
-    (call_id, incarnation), task = entry["call"], {"taskId": task_id, **entry["task"]}
+    call_id, incarnation = entry["call"]
+    task = {"taskId": task_id, **entry["task"]}
     state, undo = await calls.log.with_undo(await calls.log.state(call_id))
     if isinstance(state, Permit) and state.incarnation == incarnation:
-        running = shown if shown.get("status") in RUNNING else task | {"status": "working"}
+        if shown.get("status") in RUNNING:
+            running = shown
+        else:
+            running = task | {"status": "working"}
         return EarlierTask(running, lambda: calls.give_up(call_id))
     if getattr(state, "incarnation", None) != incarnation:
         state = undo = None
@@ -94,7 +102,10 @@ def _words(tool: str, state: Standing | None, undo: Standing | None) -> str:
         return replies.forgotten(tool)
     if isinstance(state, Failed):
         return f"{tool} has failed. Nothing was done."
-    why = "it was given up" if undo is None else "it was taken back"
+    if undo is None:
+        why = "it was given up"
+    else:
+        why = "it was taken back"
     if isinstance(undo or state, Escalated):
         return replies.nobody_knows(tool, why)
     return (replies.undone if is_absent(undo or state) else replies.being_undone)(tool, why)

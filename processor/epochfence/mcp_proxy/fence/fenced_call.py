@@ -33,7 +33,7 @@ class ToolError(Exception):
     """The tool has answered with an error. It may have had an effect."""
 
 
-class FencedCall(ABC):
+class ProxiedCall(ABC):
     """A request for a fenced tool. `line` is the request as it was sent. `give_up` cancels a call in the log."""
 
     def __init__(
@@ -76,7 +76,7 @@ class FencedCall(ABC):
     def cancel(self, cancellation: Message | None) -> None:
         """The client waits no longer. `cancellation` is its message, or None if the client has gone."""
 
-    def conflicts_with(self, other: "FencedCall") -> bool:
+    def conflicts_with(self, other: "ProxiedCall") -> bool:
         """Whether two calls cannot run at the same time, because they have a resource or a target in common."""
         return not {*self.resources, *self.targets}.isdisjoint([*other.resources, *other.targets])
 

@@ -60,14 +60,18 @@ class Finishing:
 
     def _count_repeats(self, news: CallNews) -> int:
         first = self._running.get(news)
-        return 0 if first is None else len(first.repeats)
+        if first is None:
+            return 0
+        return len(first.repeats)
 
     async def _wait_for(self, first: FinishingCall, repeat: FinishingCall) -> None:
         """Wait for the first call's end. The wait is short if its server has got a cancellation."""
         repeat.is_repeat = True
         repeat.place_in_line.leave()
         first.repeats.append(repeat)
-        longest_s = first.settle_s if first.is_cancellation_sent else repeat.tool.max_timeout_s
+        longest_s = repeat.tool.max_timeout_s
+        if first.is_cancellation_sent:
+            longest_s = first.settle_s
         try:
             await asyncio.wait([first.concluded], timeout=longest_s)
         finally:
@@ -157,7 +161,9 @@ class Finishing:
 
     def _fate_of(self, call: FinishingCall, ended: Ended | None) -> tuple[Fate, Message]:
         """The fate of a call, and the answer that shows it. Without an undo, a success stands whatever the log says."""
-        committed = ended.outcome if ended is not None and isinstance(ended.outcome, Committed) else None
+        committed = None
+        if ended is not None and isinstance(ended.outcome, Committed):
+            committed = ended.outcome
         if call.answer is not None and call.had_no_effect:
             return Fate.FAILED, call.answer.message
         if call.answer is not None and call.has_succeeded and (committed or not call.tool.has_undo):
@@ -177,7 +183,10 @@ class Finishing:
         """The server has answered a call without an undo after it was given up in the log. The model must read that."""
         assert call.answer is not None
         if call.concluded.done() and call.news.fate is Fate.NOT_KNOWN:
-            call.news.fate = Fate.SUCCEEDED if call.has_succeeded else Fate.FAILED
+            if call.has_succeeded:
+                call.news.fate = Fate.SUCCEEDED
+            else:
+                call.news.fate = Fate.FAILED
             call.news.answer = call.answer.message
             self.untold.add(call.news)
 

@@ -17,7 +17,7 @@ from epochfence.mcp_proxy.fence.bodies import Bodies
 from epochfence.mcp_proxy.fence.call_order import PlaceInLine
 from epochfence.mcp_proxy.fence.cancellations import CancellationStep, CancelledCall
 from epochfence.mcp_proxy.fence.core_terms import FINISH_S, settle_s_of
-from epochfence.mcp_proxy.fence.fenced_call import FencedCall
+from epochfence.mcp_proxy.fence.fenced_call import ProxiedCall
 from epochfence.mcp_proxy.fence.untold_calls import CallNews
 from epochfence.mcp_proxy.transport.messages import Message, ServerAnswer, is_id, to_line
 from epochfence.mcp_proxy.transport.presence import ONE_TURN_S
@@ -27,7 +27,7 @@ from epochfence.mcp_proxy.transport.tasks import ServerTask, is_handle
 _TICK_S = 0.5
 
 
-class FinishingCall(FencedCall):
+class FinishingCall(ProxiedCall):
     """A request that runs to its end, also if its client waits no longer.
 
     `is_blocking` says whether another call waits for a resource of this one.
@@ -41,7 +41,7 @@ class FinishingCall(FencedCall):
         tool: ToolConfig,
         give_up: Callable[[str], None],
         server: ServerConfig,
-        is_blocking: Callable[[FencedCall], bool],
+        is_blocking: Callable[[ProxiedCall], bool],
         place_in_line: PlaceInLine,
     ) -> None:
         super().__init__(session, request, line, tool, give_up)

@@ -34,9 +34,11 @@ async def close_answered_call(calls: CallLog, call_id: str, kept_answer: bytes |
         if fenced.verdict is not Verdict.FENCE:
             return  # a person was first
         if kept_answer is None:
-            event_id, execution_id = new_id(), new_id()
+            event_id = new_id()
+            execution_id = new_id()
         else:
-            event_id, execution_id = new_id(Why.KEPT_BY_THE_FENCE), KEPT_EXECUTION_ID
+            event_id = new_id(Why.KEPT_BY_THE_FENCE)
+            execution_id = KEPT_EXECUTION_ID
         ok = Compensation(
             event_id,
             call_id,

@@ -14,7 +14,7 @@ from epochfence.mcp_proxy.fence import core_terms
 from epochfence.mcp_proxy.fence.account_keys import AccountKey
 from epochfence.mcp_proxy.fence.bodies import Bodies, as_canonical
 from epochfence.mcp_proxy.fence.core_terms import PausingTool
-from epochfence.mcp_proxy.fence.fenced_call import FencedCall
+from epochfence.mcp_proxy.fence.fenced_call import ProxiedCall
 from epochfence.mcp_proxy.fence.resources import resources_of
 from epochfence.mcp_proxy.fence.undo_plan import Values, values_of_request
 from epochfence.mcp_proxy.fence.undo_tool_calls import Undoer
@@ -26,7 +26,7 @@ _ESCAPED = 6
 """In a ledger, a character of the old state may take this many bytes."""
 
 
-def why_key_is_unfit(call: FencedCall) -> str | None:
+def why_key_is_unfit(call: ProxiedCall) -> str | None:
     """The reason if the config gives the call a key, and the request has no valid value for it."""
     key = _key_of(call)
     if key is MISSING:
@@ -36,13 +36,13 @@ def why_key_is_unfit(call: FencedCall) -> str | None:
     return None
 
 
-def _key_of(call: FencedCall) -> object:
+def _key_of(call: ProxiedCall) -> object:
     if call.tool.key is None:
         return None
     return fill(call.tool.key, {"arguments": call.arguments, "meta": call.meta})
 
 
-class Opening:
+class CallOpener:
     """Opens calls for as long as one connection to the log lasts.
 
     `keeper`: this keeper's name in the log. `on_tool_end` gets each call whose tool has started, after the tool's end,
@@ -55,7 +55,7 @@ class Opening:
         bodies: Bodies,
         undoer: Undoer,
         keeper: str,
-        on_tool_end: Callable[[FencedCall, bytes | None], None],
+        on_tool_end: Callable[[ProxiedCall, bytes | None], None],
     ) -> None:
         self._calls = calls
         self._bodies = bodies
@@ -67,7 +67,7 @@ class Opening:
         self._with_keys: WeakValueDictionary[str, Session] = WeakValueDictionary()
         """The name of an account -> its session that has used a key last."""
 
-    async def run(self, call: FencedCall, tool: PausingTool, server: ServerConfig) -> Ended:
+    async def run(self, call: ProxiedCall, tool: PausingTool, server: ServerConfig) -> Ended:
         """Run a call in the core, and return its outcome. Raises PerhapsRepeatedError, and the errors of the log."""
         account = call.session.account
         body = values_of_request(call.tool, call.arguments, call.meta)
@@ -101,7 +101,7 @@ class Opening:
             return False
         return not answer.never_ran
 
-    async def _run_as(self, identity: Identity, call: FencedCall, tool: PausingTool, body: Values) -> Ended:
+    async def _run_as(self, identity: Identity, call: ProxiedCall, tool: PausingTool, body: Values) -> Ended:
         """Build the core's request for a call with this identity, and run it."""
         bodies = [body]
         if self._calls.unfinished.has_targets:
@@ -124,7 +124,7 @@ class Opening:
         request.last_arguments = partial(self._with_old_state, call, body, 1)
         return await self._run_when_free(call, request)
 
-    async def _run_when_free(self, call: FencedCall, request: Request) -> Ended:
+    async def _run_when_free(self, call: ProxiedCall, request: Request) -> Ended:
         """Run a request, however long it must wait for earlier calls. The proxy has its own limit for that wait."""
         while True:
             started = self._calls.start(request)
@@ -134,17 +134,17 @@ class Opening:
             except BusyError:
                 continue
 
-    async def _with_old_state(self, call: FencedCall, body: Values, share: int) -> bytes:
+    async def _with_old_state(self, call: ProxiedCall, body: Values, share: int) -> bytes:
         """Read the old state, and return it for the log together with `body`."""
         return await self._for_log(call, body | await call.read_old_state(), share)
 
-    async def _for_log(self, call: FencedCall, body: Values, share: int = 1) -> bytes:
+    async def _for_log(self, call: ProxiedCall, body: Values, share: int = 1) -> bytes:
         """Turn values into a body that takes at most one `share`-th of the log's room, and note it for the call."""
         for_log = await self._bodies.for_log(body, share)
         call.bodies.append(for_log)
         return for_log
 
-    async def _execute(self, call: FencedCall, running: RunningCall) -> bytes:
+    async def _execute(self, call: ProxiedCall, running: RunningCall) -> bytes:
         """Run the tool for the core. The files of large bodies are tied to the call, so that they end with it."""
         answer = None
         try:

@@ -9,7 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from epochfence.mcp_proxy.state_directory import Place
+from epochfence.mcp_proxy.state_directory import KeeperFiles
 from epochfence.system.files import replace_file
 
 
@@ -22,12 +22,12 @@ class Owed(NamedTuple):
     waits: str | None = None
 
 
-def write_owed(place: Place, calls: list[Owed]) -> None:
+def write_owed(place: KeeperFiles, calls: list[Owed]) -> None:
     """Replace the file. Raises OSError."""
     replace_file(place.owed, json.dumps(calls))
 
 
-def owed_in(place: Place) -> list[Owed]:
+def owed_in(place: KeeperFiles) -> list[Owed]:
     """Read the file. The keeper may be running."""
     with suppress(OSError, ValueError, TypeError):
         return [Owed(*one) for one in json.loads(place.owed.read_text("utf-8"))]

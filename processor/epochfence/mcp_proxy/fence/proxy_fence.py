@@ -22,17 +22,17 @@ from epochfence.mcp_proxy.fence.bodies import Bodies
 from epochfence.mcp_proxy.fence.call_order import CallOrder
 from epochfence.mcp_proxy.fence.core_terms import PausingTool
 from epochfence.mcp_proxy.fence.earlier_tasks import EarlierTask, earlier_task, enter_task
-from epochfence.mcp_proxy.fence.fenced_call import DECISION_S, FencedCall
+from epochfence.mcp_proxy.fence.fenced_call import DECISION_S, ProxiedCall
 from epochfence.mcp_proxy.fence.finishing import Finishing
 from epochfence.mcp_proxy.fence.finishing_call import FinishingCall
 from epochfence.mcp_proxy.fence.late_answers import close_answered_call
-from epochfence.mcp_proxy.fence.opening import Opening, why_key_is_unfit
+from epochfence.mcp_proxy.fence.opening import CallOpener, why_key_is_unfit
 from epochfence.mcp_proxy.fence.other_tools import OtherTools
 from epochfence.mcp_proxy.fence.owed_calls import Owed, ReleasedNotes, write_owed
 from epochfence.mcp_proxy.fence.undo_tool_calls import SessionFor, Undoer
 from epochfence.mcp_proxy.fence.undoable_call import UndoableCall
 from epochfence.mcp_proxy.fence.untold_calls import CallNews, Fate, UntoldCalls
-from epochfence.mcp_proxy.state_directory import Place
+from epochfence.mcp_proxy.state_directory import KeeperFiles
 from epochfence.mcp_proxy.transport.messages import Message
 from epochfence.mcp_proxy.transport.session import Session
 from epochfence.mcp_proxy.transport.tasks import ServerTask
@@ -63,7 +63,9 @@ class ProxyFence:
     `load_settings()`.
     """
 
-    def __init__(self, config: Config, place: Place, session_for: SessionFor, settings: Settings | None = None) -> None:
+    def __init__(
+        self, config: Config, place: KeeperFiles, session_for: SessionFor, settings: Settings | None = None
+    ) -> None:
         self.config = config
         self._place = place
         self._session_for = session_for
@@ -75,9 +77,9 @@ class ProxyFence:
         self._other_tools = OtherTools(place.other_tools)
         self._finishing = Finishing(UntoldCalls(place.untold), self._read_body)
         self._order = CallOrder()
-        self._unanswered: dict[tuple[Session, object], FencedCall] = {}
+        self._unanswered: dict[tuple[Session, object], ProxiedCall] = {}
         """The calls whose clients wait, by their sessions and ids."""
-        self._at_servers: set[FencedCall] = set()
+        self._at_servers: set[ProxiedCall] = set()
         """The calls that are given to the core, until their tools have ended or will never start."""
         self._tasks: set[asyncio.Task[Any]] = set()
         self._ready = asyncio.Event()
@@ -92,7 +94,10 @@ class ProxyFence:
             try:
                 await self._hold()
             except Exception as error:  # noqa: BLE001 - such as a full disk: other calls must go on
-                self._why_not_ready = str(error) if isinstance(error, EpochfenceError) else type(error).__name__
+                if isinstance(error, EpochfenceError):
+                    self._why_not_ready = str(error)
+                else:
+                    self._why_not_ready = type(error).__name__
                 log.warning("the fence cannot be held for now", kind=type(error).__name__, why=str(error))
                 await self._pause(_CONNECT_AGAIN_S)
 
@@ -120,7 +125,7 @@ class ProxyFence:
                 on_attention=with_all_clear(self._tell, self._tell_all_clear),
             )
             async with opening as self._calls:
-                self._opening = Opening(self._calls, self._bodies, self._undoer, self._name, self._take_tool_end)
+                self._opening = CallOpener(self._calls, self._bodies, self._undoer, self._name, self._take_tool_end)
                 try:
                     await self._calls.until_log_is_read()
                     await self._end_former_calls(notes)
@@ -239,7 +244,7 @@ class ProxyFence:
                 return
             within_s = max(within_s, 1)
 
-    def _running_in(self, session: Session) -> list[FencedCall]:
+    def _running_in(self, session: Session) -> list[ProxiedCall]:
         return [call for call in self._at_servers if call.session is session and call.run is not None]
 
     # ---- the tools --------------------------------------------------------------------------------------------------
@@ -271,7 +276,7 @@ class ProxyFence:
             **core_terms.times_of(config.server, table),
         )
 
-    def _register_if_new(self, call: FencedCall) -> PausingTool:
+    def _register_if_new(self, call: ProxiedCall) -> PausingTool:
         """Return the call's tool for the core. A tool without a table is registered at its first call."""
         name_in_log = f"{self.config.server.name}/{call.name}"
         if call.name not in self.config.tools and call.name not in self._other_tools.names:
@@ -306,7 +311,7 @@ class ProxyFence:
             if call.run is None and call.is_cancelled:
                 deciding.cancel()
 
-    def _new_call(self, session: Session, request: Message, line: bytes) -> FencedCall:
+    def _new_call(self, session: Session, request: Message, line: bytes) -> ProxiedCall:
         table = self.config.tools.get(request["params"]["name"], other_tools.FINISHED)
         if table.in_doubt == "undo":
             return UndoableCall(session, request, line, table, self._give_up, self._enter_task)
@@ -352,7 +357,7 @@ class ProxyFence:
         task.add_done_callback(self._tasks.discard)
         return task
 
-    async def _decide(self, call: FencedCall) -> None:
+    async def _decide(self, call: ProxiedCall) -> None:
         """Bring a call to its end, and tell its client. An error becomes a text for the model."""
         try:
             if (why := why_key_is_unfit(call)) is not None:
@@ -367,7 +372,10 @@ class ProxyFence:
             call.tell(replies.perhaps_another_account(call.name, str(error)))
         except Exception as error:  # noqa: BLE001 - such as a full disk
             log.warning("a call was not decided", tool=call.name, kind=type(error).__name__)
-            why = str(error) if isinstance(error, EpochfenceError | OSError) else type(error).__name__
+            if isinstance(error, EpochfenceError | OSError):
+                why = str(error)
+            else:
+                why = type(error).__name__
             call.tell(call.not_started(why) if call.run is None else replies.not_recorded(call.name))
         finally:
             if isinstance(call, FinishingCall):
@@ -395,7 +403,7 @@ class ProxyFence:
             if call.run is None:
                 core.cancel()
 
-    async def _run_in_core(self, call: FencedCall) -> Ended:
+    async def _run_in_core(self, call: ProxiedCall) -> Ended:
         await self._ready.wait()
         self._at_servers.add(call)
         return await self._opening.run(call, self._register_if_new(call), self.config.server)
@@ -406,7 +414,7 @@ class ProxyFence:
     async def _enter_task(self, run: Run, task: ServerTask) -> bool:
         return await enter_task(self._calls.log, self.config.server, run, task)
 
-    def _take_tool_end(self, call: FencedCall, answer: bytes | None) -> None:
+    def _take_tool_end(self, call: ProxiedCall, answer: bytes | None) -> None:
         """A tool has ended, with this success or with none. After a late answer, a finished call needs no person."""
         self._at_servers.discard(call)
         assert call.run is not None
@@ -426,7 +434,7 @@ class ProxyFence:
 
     # ---- a call that does not start ---------------------------------------------------------------------------------
 
-    def _refuse_later(self, call: FencedCall, deciding: "asyncio.Task[None]") -> None:
+    def _refuse_later(self, call: ProxiedCall, deciding: "asyncio.Task[None]") -> None:
         """Look after `timeout_s` whether the call has started."""
 
         def look() -> None:
@@ -436,7 +444,7 @@ class ProxyFence:
         timer = asyncio.get_running_loop().call_later(call.tool.timeout_s, look)
         deciding.add_done_callback(lambda _: timer.cancel())
 
-    async def _refuse_if_blocked(self, call: FencedCall, deciding: "asyncio.Task[None]") -> None:
+    async def _refuse_if_blocked(self, call: ProxiedCall, deciding: "asyncio.Task[None]") -> None:
         """Tell a client why its call has not started. A finishing call waits on for a call that is still wanted."""
         if isinstance(call, FinishingCall):
             is_behind_a_wanted_call = any(not other.reply.done() for other in self._running_in_the_way(call))
@@ -448,7 +456,7 @@ class ProxyFence:
             call.tell(call.not_started(why))
             deciding.cancel()
 
-    async def _why_not_started(self, call: FencedCall) -> str:
+    async def _why_not_started(self, call: ProxiedCall) -> str:
         if not self._ready.is_set():
             return f"the fence cannot be reached: {self._why_not_ready}"
         if call.is_reading_old_state:
@@ -461,7 +469,7 @@ class ProxyFence:
         except (TimeoutError, EpochfenceError):
             return resources.NOT_OVER
 
-    async def _calls_in_the_way(self, call: FencedCall) -> list[str]:
+    async def _calls_in_the_way(self, call: ProxiedCall) -> list[str]:
         """The call_ids that a call may be waiting for: by its key, its resources, or the target of its undo."""
         call_ids = [other.run.call_id for other in self._running_in_the_way(call) if other.run is not None]
         if call.in_core is not None and call.in_core.call_id is not None:
@@ -473,15 +481,17 @@ class ProxyFence:
                 call_ids += self._calls.unfinished.with_target(as_target(tool, target))
         return call_ids
 
-    def _running_in_the_way(self, call: FencedCall) -> list[FencedCall]:
+    def _running_in_the_way(self, call: ProxiedCall) -> list[ProxiedCall]:
         """The running calls of this keeper that have a resource or a target in common with a call."""
         return [other for other in self._at_servers if other.run is not None and other.conflicts_with(call)]
 
-    def _is_blocking(self, call: FencedCall) -> bool:
+    def _is_blocking(self, call: ProxiedCall) -> bool:
         """Whether a client of this keeper waits for a call that cannot start before this one has ended."""
         return any(other.run is None and other.conflicts_with(call) for other in self._unanswered.values())
 
 
 async def _room(connection: Connection) -> int:
     """The largest size of a body in the log."""
-    return await connection.max_body_bytes() if isinstance(connection, LooksBack) else 200_000
+    if isinstance(connection, LooksBack):
+        return await connection.max_body_bytes()
+    return 200_000

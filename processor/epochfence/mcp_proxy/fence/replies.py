@@ -159,7 +159,9 @@ def error_of(answer: ServerAnswer) -> str | None:
     error = answer.message.get("error")
     if error is not None:
         return str(error.get("message") if isinstance(error, dict) else error)[:EXCERPT_CHARACTERS]
-    return text_of(answer.result)[:EXCERPT_CHARACTERS] if answer.result.get("isError") else None
+    if not answer.result.get("isError"):
+        return None
+    return text_of(answer.result)[:EXCERPT_CHARACTERS]
 
 
 def had_no_effect(answer: ServerAnswer, tool: ToolConfig) -> bool:
@@ -177,12 +179,15 @@ def had_no_effect(answer: ServerAnswer, tool: ToolConfig) -> bool:
         return True
     if answer.is_lost or matches(tool.doubtful, said, if_slow=True):
         return False
-    return not is_lost(answer) if tool.harmless is None else matches(tool.harmless, said)
+    if tool.harmless is None:
+        return not is_lost(answer)
+    return matches(tool.harmless, said)
 
 
 def never_ran(answer: ServerAnswer) -> bool:
     """Whether the transport, the protocol or the server's SDK has refused the request before the tool started."""
-    said, error = error_of(answer) or "", answer.message.get("error")
+    said = error_of(answer) or ""
+    error = answer.message.get("error")
     if isinstance(error, dict):
         if answer.never_ran or error.get("code") in _REFUSALS:
             return True

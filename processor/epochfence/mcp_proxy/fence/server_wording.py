@@ -24,7 +24,8 @@ def pattern_for(text: str, arguments: dict[str, Any], *, any_number: bool = True
     changing = "|".join(
         [*(rf"(?<![^\W_]){re.escape(one)}(?![^\W_])" for one in values), r"\d+" if any_number else "(?!)"]
     )
-    pattern, at = "", 0
+    pattern = ""
+    at = 0
     for found in re.finditer(changing, text):
         pattern += escaped(text[at : found.start()]) + (".*" if found[0] in values else r"\d+")
         at = found.end()

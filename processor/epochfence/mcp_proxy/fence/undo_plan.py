@@ -71,7 +71,9 @@ def read_values(answer: ServerAnswer) -> Values:
     said = error_of(answer)
     if answer.never_ran or answer.is_lost or answer.result.get("resultType") == "input_required":
         return {}
-    return {"before": answer.result} if said is None else {"before_error": said}
+    if said is None:
+        return {"before": answer.result}
+    return {"before_error": said}
 
 
 def says_nothing_is_there(text: str) -> bool:
@@ -149,7 +151,9 @@ def failure_of_undo(tool: ToolConfig, answer: ServerAnswer) -> str | None:
         return "it asks for input, and no client is there to give it"
     if said is None and matches(tool.undo_failed or _FAILED, text_of(answer.result), if_slow=True):
         said = text_of(answer.result)[:EXCERPT_CHARACTERS]
-    return None if said is not None and matches(tool.absent, said) else said
+    if said is not None and matches(tool.absent, said):
+        return None
+    return said
 
 
 def reading_after_undo(tool: ToolConfig, values: Values) -> ToolRequest | None:

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 from epochfence.errors import EpochfenceError
 from epochfence.mcp_proxy.config import ServerConfig
 from epochfence.mcp_proxy.transport.servers import Greeting, server_of
-from epochfence.mcp_proxy.transport.session import NoFence, Session
+from epochfence.mcp_proxy.transport.session import PassThrough, Session
 from epochfence.system.asyncio_compat import timeout
 
 _GREETING_S = 60.0
@@ -80,7 +80,8 @@ class UndoSessions:
         if environment is None or environment not in self._clients:
             raise NoClientError(_NO_CLIENT)
         async with self._locks.setdefault(environment, asyncio.Lock()):
-            client, one = self._clients[environment], self._caretakers.get(environment)
+            client = self._clients[environment]
+            one = self._caretakers.get(environment)
             if one is None or not one.session.is_alive or (one.server, one.greeting) != (self._server, client.greeting):
                 one = self._caretakers[environment] = _Caretaker(
                     await self._begin(client), self._server, client.greeting
@@ -93,7 +94,7 @@ class UndoSessions:
     async def _begin(self, client: _Client) -> Session:
         server = server_of(self._server, client.greeting)
         await server.start()
-        session = Session(server, NoFence(), None)
+        session = Session(server, PassThrough(), None)
         relaying = self._spawn(session.relay())
         try:
             async with timeout(_GREETING_S):

@@ -51,7 +51,7 @@ class NoReplyError(Exception):
     """An undo or a lookup has no answer. Unlike after NotCompensated, the request may still land."""
 
 
-class Waiting(NamedTuple):
+class WaitingUndo(NamedTuple):
     """An undo that waits for a client of its account, or for a sign-in. `why` is the sentence for people."""
 
     why: str
@@ -75,9 +75,12 @@ class Undoer:
     """The functions that the core gets for the tools of one server. `keeper`: the name of this keeper."""
 
     def __init__(self, keeper: str, bodies: Bodies, notes: ReleasedNotes, session_for: SessionFor) -> None:
-        self._keeper, self._bodies, self._notes, self._session_for = keeper, bodies, notes, session_for
+        self._keeper = keeper
+        self._bodies = bodies
+        self._notes = notes
+        self._session_for = session_for
         self._sent: OrderedDict[str, Sent] = OrderedDict()
-        self.waiting: dict[str, Waiting] = {}
+        self.waiting: dict[str, WaitingUndo] = {}
         """By the call_id of the effect."""
 
     def remember(self, request: str, sent: Sent) -> None:
@@ -88,7 +91,9 @@ class Undoer:
 
     def _values(self, effect: Effect) -> Values:
         values = self._bodies.whole(effect.arguments) | self._bodies.whole(effect.before)
-        return values if effect.answer is None else values | {"result": self._bodies.whole(effect.answer)}
+        if effect.answer is None:
+            return values
+        return values | {"result": self._bodies.whole(effect.answer)}
 
     def _needs_no_undo(self, effect: Effect, values: Values) -> bool:
         sent = self._sent.get(values.get("request", ""))
@@ -105,8 +110,10 @@ class Undoer:
         Another machine's call is left to that machine for half an hour, because the server's data may be on it.
         Raises NotCompensated if a person must be told of the wait.
         """
-        values, earlier = self._values(effect), self.waiting.get(effect.call_id)
-        call, now_ms = calls.unfinished.calls[call_id], calls.log.now_ms()
+        values = self._values(effect)
+        earlier = self.waiting.get(effect.call_id)
+        call = calls.unfinished.calls[call_id]
+        now_ms = calls.log.now_ms()
         if (
             values.get("by") != self._keeper
             and now_ms < (call.opened_ms or call.given_up_ms or 0) + call.timeout_in_log_ms
@@ -130,10 +137,13 @@ class Undoer:
         return True
 
     def _wait(self, effect: Effect, error: EpochfenceError) -> None:
-        earlier, is_for_sign_in = self.waiting.get(effect.call_id), isinstance(error, SignInNeededError)
-        pause_s = min(1 if earlier is None else earlier.pause_s * 1.5, _ASK_AGAIN_S) if is_for_sign_in else 0
+        earlier = self.waiting.get(effect.call_id)
+        is_for_sign_in = isinstance(error, SignInNeededError)
+        pause_s = 0.0
+        if is_for_sign_in:
+            pause_s = min(1 if earlier is None else earlier.pause_s * 1.5, _ASK_AGAIN_S)
         until_s = asyncio.get_running_loop().time() + pause_s
-        self.waiting[effect.call_id] = Waiting(str(error), is_for_sign_in, pause_s or 1, until_s)
+        self.waiting[effect.call_id] = WaitingUndo(str(error), is_for_sign_in, pause_s or 1, until_s)
 
     async def _session(self, effect: Effect, values: Values) -> Session:
         """The call's own session if it can be used. After a refused token, a new session has the newest credentials."""
@@ -190,7 +200,9 @@ class Undoer:
     async def _require_a_value(self, tool: ToolConfig, effect: Effect, values: Values) -> None:
         """Raise PersonNeeded if `before` says the same about a thing that cannot exist."""
         asked = fill(tool.before_arguments, values)
-        made_up = None if asked is MISSING else with_another_name(asked, list(asked))
+        made_up = None
+        if asked is not MISSING:
+            made_up = with_another_name(asked, list(asked))
         if tool.before is not None and made_up is not None:
             answer = await self._send(effect, values, ToolRequest(tool.before, made_up))
             notice = pattern_for(text_of(answer.result), made_up, any_number=False)

@@ -12,7 +12,7 @@ from functools import partial
 from epochfence.calls.runs import Run
 from epochfence.mcp_proxy.config import ToolConfig
 from epochfence.mcp_proxy.fence import replies
-from epochfence.mcp_proxy.fence.fenced_call import DECISION_S, FencedCall
+from epochfence.mcp_proxy.fence.fenced_call import DECISION_S, ProxiedCall
 from epochfence.mcp_proxy.transport.messages import OWN_ID, Message, ServerAnswer, to_line
 from epochfence.mcp_proxy.transport.session import PERSON_S, Session
 from epochfence.mcp_proxy.transport.tasks import ServerTask, is_handle
@@ -23,7 +23,7 @@ EnterTask = Callable[[Run, ServerTask], Awaitable[bool]]
 """Writes down in the log which call a task belongs to. Returns whether the log has taken it."""
 
 
-class UndoableCall(FencedCall):
+class UndoableCall(ProxiedCall):
     """A request that is undone unless its success comes in time."""
 
     def __init__(
@@ -134,7 +134,9 @@ class UndoableCall(FencedCall):
         if self._task is None:
             super().tell(reply)
             return
-        cancelled = reply if self.is_cancelled and isinstance(reply, str) else None
+        cancelled = None
+        if self.is_cancelled and isinstance(reply, str):
+            cancelled = reply
         self._task.decide(json.loads(self._as_line(reply)), cancelled)
         forget = partial(self.session.tasks.pop, self._task.task_id, self._task)
         asyncio.get_running_loop().call_later(self._task.kept_ms / 1000, forget)

@@ -67,11 +67,14 @@ class HttpClients:
         public_url: str | None = None,
         origins: Sequence[str] = (),
     ) -> None:
-        self._config, self._host, self._public_url = config, host, public_url
+        self._config = config
+        self._host = host
+        self._public_url = public_url
         self._token = token or None  # the variable may be empty
         self._security = _security(host, public_url, origins, has_token=self._token is not None)
         connect = partial(open_link, config, observe=observe)
-        self._sessions, self._requests = Sessions(connect), Requests(connect)
+        self._sessions = Sessions(connect)
+        self._requests = Requests(connect)
         self._users: Users | None = None
         self._read_at: object = None
         self._guarded_url: str | None = None
@@ -101,7 +104,9 @@ class HttpClients:
         """Raise UsageError if other machines could use the server without any token."""
         if self._token is not None or (self._host in _LOOPBACK and self._public_url is None):
             return
-        users = self.users() if self._public_url is not None else None
+        users = None
+        if self._public_url is not None:
+            users = self.users()
         if users is None or not await users.are_asked_for_tokens():
             raise UsageError(
                 f"other machines reach {self._public_url or self._host}, so clients need a token: set "
@@ -140,7 +145,8 @@ class HttpClients:
         content = await _content_of(request)
         if isinstance(content, Response):
             return content
-        request, body = Request(request.scope, _read_again(content[0], request.receive)), content[1]
+        request = Request(request.scope, _read_again(content[0], request.receive))
+        body = content[1]
         is_alone = _has_no_session(request, body)
         try:
             users = self.users()
@@ -152,11 +158,17 @@ class HttpClients:
             return refusal(503, TRANSPORT_ERROR, "the config names another server now: start the command again")
         base = self._public_url or f"{request.url.scheme}://{request.url.netloc}{PATH}"
         if _is_for_metadata(request):
-            return Response(status_code=404) if users is None else await users.metadata(base)
-        user = None if users is None else await users.user_of(request.headers.get("authorization"), base)
+            if users is None:
+                return Response(status_code=404)
+            return await users.metadata(base)
+        user = None
+        if users is not None:
+            user = await users.user_of(request.headers.get("authorization"), base)
         if user is not None and not isinstance(user, User):
             return user
-        challenge = None if users is None else partial(users.challenge, base)
+        challenge = None
+        if users is not None:
+            challenge = partial(users.challenge, base)
         if is_alone:
             return await self._requests.answer(request, body, user, challenge)
         await self._sessions.handle(request, send, body, user, challenge)
@@ -230,7 +242,9 @@ def _read_again(body: bytes, receive: Receive) -> Receive:
     whole = [{"type": "http.request", "body": body, "more_body": False}]
 
     async def again() -> Any:
-        return whole.pop() if whole else await receive()
+        if whole:
+            return whole.pop()
+        return await receive()
 
     return again
 
@@ -244,7 +258,7 @@ def serve(
     public_url: str | None = None,
     origins: Sequence[str] = (),
 ) -> None:
-    """Serve clients at `address` (HOST:PORT) until the process is stopped. See HttpClients. Raises UsageError."""
+    """Serve clients at `address` (HOST:PORT) until the process is stopped. Raises UsageError."""
     host, _, port = address.rpartition(":")
     if not host or not port.isdecimal() or int(port) > 65_535:
         raise UsageError(f"{address!r} is not an address: write HOST:PORT, as 127.0.0.1:8765")

@@ -41,7 +41,8 @@ class Link:
     """A connection to the keeper. It belongs to this event loop."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self._reader, self._writer = reader, writer
+        self._reader = reader
+        self._writer = writer
         self.why = "the server has ended"
         """The error message for requests that still wait when the connection ends."""
 
@@ -113,7 +114,8 @@ def servers_refusal(answer: Message, challenge: Challenge | None) -> Response | 
     Without `challenge` the token is not the client's. A 401 would then send the client to a sign-in that cannot help.
     """
     data = object_in(object_in(answer, "error"), "data")
-    status, headers = data.get("status"), {}
+    status = data.get("status")
+    headers = {}
     if fault_of(answer) is None or not isinstance(status, int) or status not in _HTTP_ERRORS:
         return None
     if "challenge" in data:

@@ -90,7 +90,8 @@ class _SharedLink:
     """A connection to the keeper for many requests. Each request gets a new id for the server."""
 
     def __init__(self, connect: Connect, user: User | None) -> None:
-        self._connect, self._user = connect, user
+        self._connect = connect
+        self._user = user
         self._link: Link | None = None
         self._opening = asyncio.Lock()
         self._open: OpenRequests[_StreamedRequest] = OpenRequests()
@@ -102,7 +103,9 @@ class _SharedLink:
     @property
     def idle_s(self) -> float:
         """The time since the last request has ended."""
-        return 0 if self._open or self._opening.locked() else time.monotonic() - self._active_s
+        if self._open or self._opening.locked():
+            return 0
+        return time.monotonic() - self._active_s
 
     async def _open_link(self) -> Link:
         async with self._opening:
@@ -181,7 +184,8 @@ class _SharedLink:
     async def wrong_header(self, request: Message, headers: Any) -> InboundLadderRejection | None:
         """Compare the headers `Mcp-Param-*` of a call with the arguments that the tool's schema names for them."""
         params = request["params"]
-        name, arguments = params.get("name"), object_in(params, "arguments")
+        name = params.get("name")
+        arguments = object_in(params, "arguments")
         if request["method"] == "tools/list":
             self._listed_s = None  # the client may see a newer list than ours
         has_header = any(header.startswith(MCP_PARAM_HEADER_PREFIX.lower()) for header in headers)
@@ -203,7 +207,10 @@ class _SharedLink:
                 one async for one in self.answers({"jsonrpc": "2.0", "id": 0, "method": "tools/list", "params": params})
             ]
             result = object_in(said[-1] or {}, "result")
-            tools = result["tools"] if isinstance(result.get("tools"), list) else []
+            if isinstance(result.get("tools"), list):
+                tools = result["tools"]
+            else:
+                tools = []
             schemas |= {str(one.get("name")): one.get("inputSchema") for one in tools if isinstance(one, dict)}
             if not result.get("nextCursor"):
                 break
@@ -278,7 +285,9 @@ def _without_the_server(request: Request, body: Message) -> Response | None:
     if "id" not in body and isinstance(body.get("method"), str):
         # A client cancels by closing the connection, and there are no other notifications.
         unknown = unsupported_protocol_version_rejection(request.headers.get(MCP_PROTOCOL_VERSION_HEADER, ""))
-        return Response(status_code=202) if unknown is None else _rejected(unknown, None)
+        if unknown is None:
+            return Response(status_code=202)
+        return _rejected(unknown, None)
     try:
         JSONRPCRequest.model_validate(body)
     except ValidationError:
@@ -286,7 +295,9 @@ def _without_the_server(request: Request, body: Message) -> Response | None:
     if (twice := find_duplicated_routing_header(request.headers.items())) is not None:
         return refusal(400, HEADER_MISMATCH, f"the header {twice} is there more than once", body["id"])
     route = classify_inbound_request(body, headers=request.headers, name_param=name_parameter(body["method"]))
-    return _rejected(route, body["id"]) if isinstance(route, InboundLadderRejection) else None
+    if not isinstance(route, InboundLadderRejection):
+        return None
+    return _rejected(route, body["id"])
 
 
 def _rejected(why: InboundLadderRejection, number: Any) -> Response:
@@ -314,7 +325,8 @@ async def _first_of(answers: AsyncIterator[Message | None], receive: Receive) ->
         while (await receive())["type"] != "http.disconnect":
             pass
 
-    answer, leaving = asyncio.ensure_future(anext(answers)), asyncio.create_task(hang_up())
+    answer = asyncio.ensure_future(anext(answers))
+    leaving = asyncio.create_task(hang_up())
     try:
         await asyncio.wait([answer, leaving], return_when=asyncio.FIRST_COMPLETED)
         if not answer.done():

@@ -52,7 +52,8 @@ IDLE_S = 1800.0
 """A session ends after this time without a request."""
 LEFT_S = 60.0
 """A session ends after this time if its client has closed its stream. Many clients leave without a DELETE."""
-IDLE_KEPT, LEFT_KEPT = 16, 4
+IDLE_KEPT = 16
+LEFT_KEPT = 4
 """The numbers of sessions that are kept at most: those that were silent for LEFT_S, and those whose client has left."""
 _RECONNECT_S = 5.0
 """A client that has only lost its stream is back within this time."""
@@ -65,8 +66,12 @@ _LAST_WORDS_S = 5.0
 """The longest time in which clients read their last answers after the server has ended."""
 _POLL_S = 0.02
 _RETRY_MS = 1_000
-_STREAMS, _EVENTS, _EVENT_BYTES = 100, 100, 16 << 20
-_CANCELLED, _INTERNAL, _NO_SESSION = -32800, -32603, -32001
+_STREAMS = 100
+_EVENTS = 100
+_EVENT_BYTES = 16 << 20
+_CANCELLED = -32800
+_INTERNAL = -32603
+_NO_SESSION = -32001
 
 
 class _Event(NamedTuple):
@@ -77,7 +82,8 @@ class _Event(NamedTuple):
 
 class _Stream:
     def __init__(self, name: str) -> None:
-        self.name, self.key = name, secrets.token_hex(4)
+        self.name = name
+        self.key = secrets.token_hex(4)
         self.events: deque[_Event] = deque(maxlen=_EVENTS)
         self.size_bytes = 0
 
@@ -106,7 +112,7 @@ class Events(EventStore):
         return next((one for one in self._streams.values() if one.key == key and is_number), None)
 
     async def store_event(self, stream_id: str, message: JSONRPCMessage | None) -> str:
-        """See EventStore."""
+        """Keep an event of a stream, and return its id. Over the limits, the oldest ended streams are forgotten."""
         stream = self._streams.get(stream_id) or self._streams.setdefault(stream_id, _Stream(stream_id))
         number = next(self._numbers)
         if message is not None:
@@ -123,7 +129,7 @@ class Events(EventStore):
         return f"{stream.key}-{number}"
 
     async def replay_events_after(self, last_event_id: str, send_callback: EventCallback) -> str | None:
-        """See EventStore. Events that come during the replay are replayed too."""
+        """Send a stream's later events, also those that come meanwhile. Returns the stream's name if it goes on."""
         stream = self.stream_of(last_event_id)
         if stream is None:
             return None
@@ -132,16 +138,20 @@ class Events(EventStore):
             last = event.number
             message = jsonrpc_message_adapter.validate_json(event.json, by_name=False)
             await send_callback(EventMessage(message, f"{stream.key}-{last}"))
-        return None if stream.is_over else stream.name
+        if stream.is_over:
+            return None
+        return stream.name
 
 
 class _Session:
     """A client with a session."""
 
     def __init__(self, number: str, user: User | None, connect: Connect) -> None:
-        self._connect, self._events = connect, Events()
+        self._connect = connect
+        self._events = Events()
         self.transport = StreamableHTTPServerTransport(number, event_store=self._events, retry_interval=_RETRY_MS)
-        self.user, self.ready = user, asyncio.Event()
+        self.user = user
+        self.ready = asyncio.Event()
         self.why: str | None = None
         """Why it could not begin, or has ended."""
         self.has_left = True
@@ -170,7 +180,9 @@ class _Session:
     def idle_s(self) -> float:
         """The time since the last request. It is 0 while the client is connected, or while one of its calls runs."""
         is_running = self._open and time.monotonic() - self._active_s < IDLE_S
-        return 0 if self._served or is_running else time.monotonic() - self._active_s
+        if self._served or is_running:
+            return 0
+        return time.monotonic() - self._active_s
 
     async def renew(self, user: User | None) -> bool:
         """Take the token of a request. Returns False if it belongs to another user than the session."""
@@ -195,7 +207,8 @@ class _Session:
 
         Some servers ask for a token only when a tool is called. Returns whether the session can go on.
         """
-        link, has_moved = None, False
+        link = None
+        has_moved = False
         with suppress(TimeoutError, EpochfenceError):
             async with timeout(_GREETING_S):
                 while self._open:
@@ -264,7 +277,10 @@ class _Session:
         try:
             self._events.forget(number)
             head_s = _HEAD_S if self._greeting else _GREETING_S
-            held = send if challenge is None else _held_back(request, send, first, challenge, head_s)
+            if challenge is None:
+                held = send
+            else:
+                held = _held_back(request, send, first, challenge, head_s)
             async with self._reading(number):
                 await self.transport.handle_request(request.scope, request.receive, held)
         finally:
@@ -321,7 +337,10 @@ class _Session:
             elif message.get("method") == "notifications/cancelled":
                 params = object_in(message, "params")
                 cancelled = self._pop_request(params.get("requestId"))
-                newest_first = [cancelled] if cancelled else reversed(self._answered)
+                if cancelled:
+                    newest_first = [cancelled]
+                else:
+                    newest_first = list(reversed(self._answered))
                 for request in newest_first:
                     if request.client_number == params.get("requestId"):
                         params["requestId"] = request.number

@@ -42,7 +42,8 @@ class Users:
     """The users of one server. `headers`: those of the config."""
 
     def __init__(self, url: str, headers: dict[str, str]) -> None:
-        self.url, self.headers = url, headers
+        self.url = url
+        self.headers = headers
         self._known: dict[str, tuple[User, float]] = {}
         self._metadata_url: str | None = None
 
@@ -168,7 +169,9 @@ def _raise_if_unavailable(answer: httpx2.Response) -> None:
 async def _document(http: httpx2.AsyncClient, url: str) -> dict[str, Any]:
     with suppress(httpx2.HTTPError, httpx2.InvalidURL, ValueError, RecursionError):
         found = (await http.get(url)).raise_for_status().json()
-        return found if isinstance(found, dict) else {}
+        if isinstance(found, dict):
+            return found
+        return {}
     return {}
 
 

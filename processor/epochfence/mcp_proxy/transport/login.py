@@ -46,7 +46,8 @@ async def sign_in(server: ServerConfig) -> str:
     """Let the user sign in with a browser, and store the tokens. Returns the user. Raises EpochfenceError."""
     if has_own_authorization(server):
         raise UsageError("`headers` has `Authorization`, so a login would not be used: remove that header first")
-    login, auth = login_of(server), _auth_here(server)
+    login = login_of(server)
+    auth = _auth_here(server)
     try:
         login.folder.mkdir(parents=True, exist_ok=True, mode=0o700)
         challenge = _challenge_for(server, login.wanted_scopes)
@@ -55,7 +56,10 @@ async def sign_in(server: ServerConfig) -> str:
         tokens = await auth.get_tokens()
         assert tokens is not None, "they were stored a moment ago"
         claims = claims_of(f"Bearer {tokens.access_token}")
-        user = user_in(claims) if claims else f"the user of the login {server.oauth.account}".strip()
+        if claims:
+            user = user_in(claims)
+        else:
+            user = f"the user of the login {server.oauth.account}".strip()
         login.belongs_to(user)
     except PreRegistrationRequiredError as error:
         raise UsageError(

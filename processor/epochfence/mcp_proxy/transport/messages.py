@@ -57,7 +57,7 @@ class RealServer(Protocol):
         """End the server, and wait for its end."""
 
 
-class Fault(StrEnum):
+class TransportFault(StrEnum):
     """The reason why a request has no answer of the server."""
 
     SIGN_IN = "sign-in"
@@ -68,16 +68,18 @@ class Fault(StrEnum):
     """The request may have run."""
 
 
-def fault_error(number: object, fault: Fault, text: str, code: int = TRANSPORT_ERROR, **data: Any) -> dict[str, Any]:
+def fault_error(
+    number: object, fault: TransportFault, text: str, code: int = TRANSPORT_ERROR, **data: Any
+) -> dict[str, Any]:
     """A transport's error as the answer to a request."""
     error = {"code": code, "message": text, "data": {**data, _FAULT_KEY: fault.value}}
     return {"jsonrpc": "2.0", "id": number, "error": error}
 
 
-def fault_of(message: dict[str, Any]) -> Fault | None:
+def fault_of(message: dict[str, Any]) -> TransportFault | None:
     """The fault in an answer. None if the answer is the server's own."""
     named = object_in(object_in(message, "error"), "data").get(_FAULT_KEY)
-    return next((fault for fault in Fault if fault == named), None)
+    return next((fault for fault in TransportFault if fault == named), None)
 
 
 class ServerAnswer(NamedTuple):
@@ -90,17 +92,19 @@ class ServerAnswer(NamedTuple):
     def result(self) -> dict[str, Any]:
         """The result. Empty for a protocol error."""
         result = self.message.get("result")
-        return result if isinstance(result, dict) else {}
+        if isinstance(result, dict):
+            return result
+        return {}
 
     @property
     def never_ran(self) -> bool:
         """Whether the transport knows that the request did not run."""
-        return fault_of(self.message) in (Fault.SIGN_IN, Fault.REFUSED)
+        return fault_of(self.message) in (TransportFault.SIGN_IN, TransportFault.REFUSED)
 
     @property
     def is_lost(self) -> bool:
         """Whether the transport has made this error, because the server's answer was lost. The request may have run."""
-        return fault_of(self.message) is Fault.LOST
+        return fault_of(self.message) is TransportFault.LOST
 
 
 def to_line(message: object) -> bytes:
@@ -117,7 +121,9 @@ def message_in(line: bytes) -> Message | None:
     """The message in a server's line, or None. Some servers also print log lines."""
     with suppress(ValueError, RecursionError):
         message = parse_line(line)
-        return message if isinstance(message, dict) else None
+        if not isinstance(message, dict):
+            return None
+        return message
     return None
 
 
@@ -148,13 +154,17 @@ def is_id(value: object) -> bool:
 def id_text(number: object) -> str:
     """The text of an id, for comparisons. Some servers answer request 1 with "1" or 1.0, and the SDKs' clients accept
     this."""
-    return str(int(number)) if isinstance(number, float) and number.is_integer() else str(number)
+    if isinstance(number, float) and number.is_integer():
+        return str(int(number))
+    return str(number)
 
 
 def object_in(parent: dict[str, Any], name: str) -> dict[str, Any]:
     """The JSON object with this name. Empty if there is none."""
     value = parent.get(name)
-    return value if isinstance(value, dict) else {}
+    if isinstance(value, dict):
+        return value
+    return {}
 
 
 def sender_in(meta: dict[str, Any]) -> dict[str, Any]:
@@ -164,7 +174,9 @@ def sender_in(meta: dict[str, Any]) -> dict[str, Any]:
 
 def name_parameter(method: str) -> str | None:
     """The parameter that the header `Mcp-Name` repeats for a method of tasks. The SDK knows the other methods."""
-    return "taskId" if method in ("tasks/get", "tasks/update", "tasks/cancel") else None
+    if method in ("tasks/get", "tasks/update", "tasks/cancel"):
+        return "taskId"
+    return None
 
 
 def too_long(what: str) -> str:
@@ -181,9 +193,9 @@ class LongLine(NamedTuple):
     def errors(self, sender: str) -> tuple[bytes | None, bytes | None]:
         """The line that its sender gets back, and the line that its receiver gets in its place."""
         if self.is_answer and self.number is not None:
-            error = fault_error(self.number, Fault.LOST, too_long(f"the answer of the {sender}"))
+            error = fault_error(self.number, TransportFault.LOST, too_long(f"the answer of the {sender}"))
             return None, json.dumps(error).encode() + b"\n"
-        error = fault_error(self.number, Fault.REFUSED, too_long("the message"))
+        error = fault_error(self.number, TransportFault.REFUSED, too_long("the message"))
         return json.dumps(error).encode() + b"\n", None
 
 
@@ -195,7 +207,8 @@ async def lines_of(reader: asyncio.StreamReader) -> AsyncIterator[bytes | LongLi
             line = await reader.readuntil(b"\n")
         except asyncio.LimitOverrunError as error:
             part = await reader.readexactly(error.consumed)
-            start, end = start or part[:_EDGE_BYTES], (end + part[-_EDGE_BYTES:])[-_EDGE_BYTES:]
+            start = start or part[:_EDGE_BYTES]
+            end = (end + part[-_EDGE_BYTES:])[-_EDGE_BYTES:]
             del part
             continue
         except asyncio.IncompleteReadError as error:

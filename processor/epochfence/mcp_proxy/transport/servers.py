@@ -81,7 +81,9 @@ def _at_home(word: str, greeting: Greeting) -> str:
 def secret_for(config: ServerConfig, greeting: Greeting) -> str | None:
     """The secret of the OAuth client, if a login needs it. Raises ServerNotStartedError."""
     secret = config.oauth.client_secret
-    return None if secret is None or greeting.passed is not None else _filled(secret, greeting)
+    if secret is None or greeting.passed is not None:
+        return None
+    return _filled(secret, greeting)
 
 
 def with_user(config: ServerConfig, greeting: Greeting, passed: dict[str, Any] | None = None) -> Greeting:
@@ -108,11 +110,14 @@ class ServerProcess:
     """A server that speaks over its standard input and output."""
 
     def __init__(self, command: list[str], greeting: Greeting) -> None:
-        self._command, self._greeting = command, greeting
+        self._command = command
+        self._greeting = greeting
 
     async def start(self) -> None:
-        """See RealServer."""
-        lock = _LockFile(self._greeting.notes) if self._greeting.notes is not None else None
+        """Start the process in a group of its own. Raises ServerNotStartedError."""
+        lock = None
+        if self._greeting.notes is not None:
+            lock = _LockFile(self._greeting.notes)
         try:
             self._process = await asyncio.create_subprocess_exec(
                 *self._command,
@@ -128,7 +133,10 @@ class ServerProcess:
             if lock is not None:
                 lock.belongs_to(self._process.pid)
         except (OSError, ValueError) as error:
-            why = error.strerror if isinstance(error, OSError) else error
+            if isinstance(error, OSError):
+                why = error.strerror
+            else:
+                why = str(error)
             raise ServerNotStartedError(f"the server {self._command[0]!r} cannot be started: {why}") from None
         finally:
             if lock is not None:
@@ -148,14 +156,14 @@ class ServerProcess:
         return self._theirs
 
     async def send(self, line: bytes) -> None:
-        """See RealServer."""
+        """Write a line to its input. If it has ended, the line is dropped."""
         assert self._process.stdin is not None
         with suppress(ConnectionError, RuntimeError):
             self._process.stdin.write(line)
             await self._process.stdin.drain()
 
     async def lines(self) -> AsyncIterator[bytes]:
-        """See RealServer."""
+        """The lines of its output. An error takes the place of a message over the limit."""
         assert self._process.stdout is not None
         async for line in lines_of(self._process.stdout):
             if isinstance(line, bytes):
@@ -170,7 +178,7 @@ class ServerProcess:
                 log.warning("a line of the server is over the limit, and is dropped")
 
     def end_input(self) -> None:
-        """See RealServer."""
+        """Close its input."""
         assert self._process.stdin is not None
         self._process.stdin.close()
 

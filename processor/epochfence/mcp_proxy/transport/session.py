@@ -18,11 +18,11 @@ from epochfence.mcp_proxy.transport.messages import (
     SENDER_KEYS,
     TRANSPORT_ERROR,
     VERSION_KEY,
-    Fault,
     LongLine,
     Message,
     RealServer,
     ServerAnswer,
+    TransportFault,
     fault_of,
     id_text,
     is_id,
@@ -83,7 +83,7 @@ class SentRequest(OpenRequest):
     """Set when the server has got its cancellation. Then the client may use the id again."""
 
 
-class FencedCalls(Protocol):
+class SessionFence(Protocol):
     """Handles the calls of fenced tools for a session."""
 
     def is_fenced(self, session: "Session", tool: str) -> bool:
@@ -126,8 +126,8 @@ class FollowedTask(FencedTask, Protocol):
         """Whether the client must not get this notification of the server about the task."""
 
 
-class NoFence:
-    """The `FencedCalls` of a session in which every message passes through."""
+class PassThrough:
+    """The `SessionFence` of a session in which every message passes through."""
 
     def is_fenced(self, session: "Session", tool: str) -> bool:
         """No tool is fenced."""
@@ -196,7 +196,7 @@ class Session:
     """
 
     def __init__(
-        self, server: RealServer, fenced: FencedCalls, to_client: Callable[[bytes], Awaitable[None]] | None
+        self, server: RealServer, fenced: SessionFence, to_client: Callable[[bytes], Awaitable[None]] | None
     ) -> None:
         self._server = server
         self._fenced = fenced
@@ -619,7 +619,7 @@ class Session:
             params = params | {"_meta": self.era}
         number = f"{OWN_ID}{self._own_requests}"
         answer = await self.request({"jsonrpc": "2.0", "id": number, "method": method, "params": params})
-        if fault_of(answer.message) is Fault.SIGN_IN:
+        if fault_of(answer.message) is TransportFault.SIGN_IN:
             raise SignInNeededError(answer.message["error"].get("message"))
         return answer
 

@@ -13,9 +13,9 @@ from contextlib import suppress
 from typing import Any
 
 from epochfence.mcp_proxy.transport.messages import (
-    Fault,
     Message,
     ServerAnswer,
+    TransportFault,
     fault_error,
     fault_of,
     object_in,
@@ -26,11 +26,13 @@ from epochfence.system.asyncio_compat import timeout
 
 RUNNING = ("working", "input_required")
 _POLL_S = 1.0
-_SHORTEST_POLL_S, _LONGEST_POLL_S = 0.05, 5.0
+_SHORTEST_POLL_S = 0.05
+_LONGEST_POLL_S = 5.0
 _FRESH_S = 2.0
 """A client's question waits this long for a fresh state."""
 _FAILED_POLLS = 60
-_SHORTEST_KEPT_MS, _LONGEST_KEPT_MS = 3600 * 1000, 30 * 24 * 3600 * 1000
+_SHORTEST_KEPT_MS = 3600 * 1000
+_LONGEST_KEPT_MS = 30 * 24 * 3600 * 1000
 _OF_AN_END = ("result", "error", "inputRequests", "statusMessage", "_meta")
 
 
@@ -42,14 +44,17 @@ def is_handle(answer: ServerAnswer) -> bool:
 async def call_to_the_end(session: Session, name: str, arguments: dict[str, Any]) -> ServerAnswer:
     """Call a tool for epochfence itself. Raises the errors of `Session.ask`."""
     answer = await session.call_tool(name, arguments)
-    return await ServerTask(session, answer).follow() if is_handle(answer) else answer
+    if is_handle(answer):
+        return await ServerTask(session, answer).follow()
+    return answer
 
 
 class ServerTask:
-    """A task of a server. See `FollowedTask` for the methods that a session uses."""
+    """A task of a server: the fence asks for its state, and shows the client the decided end."""
 
     def __init__(self, session: Session, handle: ServerAnswer, give_up: Callable[[], None] = lambda: None) -> None:
-        self.session, self.give_up = session, give_up
+        self.session = session
+        self.give_up = give_up
         self.task_id = str(handle.result.get("taskId"))
         self.state = handle.result
         """The server's newest state."""
@@ -58,7 +63,8 @@ class ServerTask:
         self._decided: Message | None = None
         self._notification: Message | None = None
         self._is_announced = False
-        self._wanted, self._changed = asyncio.Event(), asyncio.Event()
+        self._wanted = asyncio.Event()
+        self._changed = asyncio.Event()
 
     # ---- towards the server -----------------------------------------------------------------------------------------
 
@@ -67,7 +73,8 @@ class ServerTask:
         failed = 0
         try:
             while failed < _FAILED_POLLS:
-                earlier, state = self.state, await self._ask()
+                earlier = self.state
+                state = await self._ask()
                 failed = failed + 1 if state is None else 0
                 self.state = state or earlier
                 if state is not None and state.get("status") not in RUNNING:
@@ -86,11 +93,16 @@ class ServerTask:
             answer = await self.session.ask("tasks/get", {"taskId": self.task_id})
         except SignInNeededError:
             return None
-        return None if fault_of(answer.message) is not None else answer.result or {**self.state, "status": "unknown"}
+        if fault_of(answer.message) is not None:
+            return None
+        return answer.result or {**self.state, "status": "unknown"}
 
     async def _pause(self) -> None:
         asked_ms = self.state.get("pollIntervalMs")
-        pause_s = asked_ms / 1000 if isinstance(asked_ms, int | float) else _POLL_S
+        if isinstance(asked_ms, int | float):
+            pause_s = asked_ms / 1000
+        else:
+            pause_s = _POLL_S
         with suppress(TimeoutError):
             async with timeout(min(max(pause_s, _SHORTEST_POLL_S), _LONGEST_POLL_S)):
                 await self._wanted.wait()
@@ -103,7 +115,7 @@ class ServerTask:
         elif status == "failed" and object_in(self.state, "error"):
             message = {"error": self.state["error"]}
         else:
-            message = fault_error(None, Fault.LOST, "its task has ended without a result")
+            message = fault_error(None, TransportFault.LOST, "its task has ended without a result")
         return ServerAnswer(message, to_line(message))
 
     @property
@@ -111,7 +123,9 @@ class ServerTask:
         """The time for which the fence answers for the task."""
         ttl_ms = self.state.get("ttlMs")
         is_short = isinstance(ttl_ms, int | float) and ttl_ms < _LONGEST_KEPT_MS
-        return int(max(self.state["ttlMs"], _SHORTEST_KEPT_MS)) if is_short else _LONGEST_KEPT_MS
+        if is_short:
+            return int(max(self.state["ttlMs"], _SHORTEST_KEPT_MS))
+        return _LONGEST_KEPT_MS
 
     @property
     def waits_for_input(self) -> bool:
@@ -136,7 +150,7 @@ class ServerTask:
         return {name: value for name, value in self.state.items() if name not in _OF_AN_END}
 
     async def for_client(self) -> Message:
-        """See FencedTask."""
+        """The result of the client's `tasks/get`. The task's end shows only once the fence has decided it."""
         if self._decided is None:
             self._changed.clear()
             self._wanted.set()
@@ -148,7 +162,7 @@ class ServerTask:
         return state | {"resultType": "complete"}
 
     def hides(self, notification: Message) -> bool:
-        """See FollowedTask."""
+        """Whether the client must not get this notification now. One about the end is sent after the decision."""
         self._wanted.set()
         params = object_in(notification, "params")
         if self._decided is None and params.get("status") in RUNNING:

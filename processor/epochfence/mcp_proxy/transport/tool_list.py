@@ -28,7 +28,7 @@ _MAKES: Final = frozenset(["add", "append", "book", "create", "insert", "post", 
 too much."""
 
 
-class Seen(NamedTuple):
+class ObservedCalls(NamedTuple):
     """The observations of one tool. `answers`: paths of the values in its answers."""
 
     calls: int = 0
@@ -36,7 +36,7 @@ class Seen(NamedTuple):
     answers: tuple[str, ...] = ()
 
 
-NOTHING_SEEN = Seen()
+NOTHING_SEEN = ObservedCalls()
 
 
 @dataclass(frozen=True)
@@ -47,7 +47,7 @@ class ListedTool:
     takes: Schema = field(default_factory=dict)
     gives: Schema | None = None
     is_read_only: bool | None = None
-    seen: Seen = NOTHING_SEEN
+    seen: ObservedCalls = NOTHING_SEEN
     is_idempotent: bool = False
     """Whether the server says that a second, equal call has no further effect."""
 
@@ -85,7 +85,9 @@ class ListedTool:
         for verb, subject in pairwise(words):
             if verb in _WRITES or verb in _MAKES:
                 return subject
-        return words[-1] if words[1:] else None
+        if words[1:]:
+            return words[-1]
+        return None
 
     @property
     def makes_something(self) -> bool:
@@ -101,7 +103,9 @@ class ListedTool:
     def required(self) -> list[str]:
         """The required parameters. All parameters if the schema does not say it."""
         required = self.takes.get("required")
-        return [name for name in required if name in self.parameters] if required else list(self.parameters)
+        if required:
+            return [name for name in required if name in self.parameters]
+        return list(self.parameters)
 
     def options_shared_with(self, other: "ListedTool") -> list[str]:
         """The parameters that both tools have, and that the other does not require. They often say where or how much.
@@ -115,10 +119,12 @@ class ListedTool:
         ]
 
 
-def tool_of(listed: Mapping[str, Any], seen: Seen = NOTHING_SEEN) -> ListedTool:
+def tool_of(listed: Mapping[str, Any], seen: ObservedCalls = NOTHING_SEEN) -> ListedTool:
     """Read a tool from the answer to `tools/list`."""
     hints = listed.get("annotations")
-    is_read_only = hints.get("readOnlyHint") if isinstance(hints, dict) else None
+    is_read_only = None
+    if isinstance(hints, dict):
+        is_read_only = hints.get("readOnlyHint")
     gives = listed.get("outputSchema")
     return ListedTool(
         str(listed.get("name")),
@@ -142,12 +148,16 @@ def _words_as_written(name: str) -> list[str]:
 def _singular(word: str) -> str:
     if word.endswith("ies") and len(word) > 4:
         return word[:-3] + "y"
-    return word[:-1] if word.endswith("s") and not word.endswith(("ss", "us", "is")) and len(word) > 2 else word
+    if word.endswith("s") and not word.endswith(("ss", "us", "is")) and len(word) > 2:
+        return word[:-1]
+    return word
 
 
 def as_object(value: Any) -> Mapping[str, Any]:
     """The value if it is a JSON object, and otherwise an empty one."""
-    return value if isinstance(value, dict) else {}
+    if isinstance(value, dict):
+        return value
+    return {}
 
 
 def properties_of(schema: Schema) -> Mapping[str, Schema]:

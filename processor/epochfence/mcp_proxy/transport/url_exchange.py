@@ -18,7 +18,7 @@ from epochfence.errors import UsageError, extra
 from epochfence.mcp_proxy.config import ServerConfig
 from epochfence.mcp_proxy.transport import messages
 from epochfence.mcp_proxy.transport.credentials import Login, Passed, login_of
-from epochfence.mcp_proxy.transport.messages import OWN_ID, Fault, Message, fault_error, too_long
+from epochfence.mcp_proxy.transport.messages import OWN_ID, Message, TransportFault, fault_error, too_long
 from epochfence.mcp_proxy.transport.odd_text import masked_stream, unmasked
 from epochfence.mcp_proxy.transport.open_requests import OpenRequest
 from epochfence.system.asyncio_compat import timeout
@@ -105,7 +105,7 @@ class _MaskingClient(httpx2.AsyncClient):
         return response
 
 
-class Access:
+class HttpAccess:
     """The rights with which a server is called: headers of the config, and a login or a client's own token."""
 
     def __init__(self, headers: Mapping[str, str], user: str, token: Token) -> None:
@@ -152,7 +152,8 @@ class Access:
 def auth_of(server: ServerConfig, secret: str | None) -> UserAuth:
     """The SDK's object that sends the stored token and renews it. It never opens a browser. Raises EpochfenceError."""
     assert server.url is not None, "only a server behind a URL has a login"
-    oauth, client = server.oauth, None
+    oauth = server.oauth
+    client = None
     redirect_uri = oauth.redirect_uri or (REDIRECT_URI if oauth.client_id else None)
     try:
         if oauth.client_id is not None and oauth.issuer is not None:
@@ -184,7 +185,8 @@ async def _note_request(request: httpx2.Request) -> None:
 
 async def _note_response(response: httpx2.Response) -> None:
     if response.request.method == "POST" and (exchange := EXCHANGE.get()) is not None:
-        exchange.status, exchange.headers = response.status_code, response.headers
+        exchange.status = response.status_code
+        exchange.headers = response.headers
         length = response.headers.get("content-length", "")
         if length.isdecimal() and int(length) > messages.MESSAGE_MAX_BYTES:
             exchange.is_too_long = True
@@ -200,11 +202,12 @@ class _PassedAuth(httpx2.Auth):
         self._passed = passed
 
     async def async_auth_flow(self, request: httpx2.Request) -> AsyncGenerator[httpx2.Request, httpx2.Response]:
-        """See httpx2.Auth."""
+        """Send the request with the client's token. After a 401, a request of epochfence tries the newest one."""
         if (sent := self._passed.authorization) is not None:
             request.headers["Authorization"] = sent
         response = yield request
-        exchange, newest = EXCHANGE.get(), self._passed.newest
+        exchange = EXCHANGE.get()
+        newest = self._passed.newest
         is_ours = exchange is None or exchange.is_own  # a notification or the end of a session changes nothing
         if response.status_code == 401 and is_ours and newest is not None and newest != sent:
             request.headers["Authorization"] = newest
@@ -215,10 +218,12 @@ class _LoginAuth(httpx2.Auth):
     """Sends the token of a login, as long as the login belongs to the user with whom the session began."""
 
     def __init__(self, user: str, login: Login, auth: UserAuth) -> None:
-        self._user, self._login, self._auth = user, login, auth
+        self._user = user
+        self._login = login
+        self._auth = auth
 
     def async_auth_flow(self, request: httpx2.Request) -> AsyncGenerator[httpx2.Request, httpx2.Response]:
-        """See httpx2.Auth."""
+        """Send the request with the token. Raises AuthorizationRequiredError if another user has signed in."""
         if self._login.user != self._user:
             raise AuthorizationRequiredError
         flow: AsyncGenerator[httpx2.Request, httpx2.Response] = self._auth.async_auth_flow(request)
@@ -233,7 +238,7 @@ def missing_scopes(challenge: str) -> list[str]:
     return (named[1] or named[2] or "").split()
 
 
-def fault_in(exchange: Exchange, said: JSONRPCError, cause: Exception | None, access: Access) -> Message | None:
+def fault_in(exchange: Exchange, said: JSONRPCError, cause: Exception | None, access: HttpAccess) -> Message | None:
     """The error for the client, if the transport has failed. None if `said` is the server's own answer.
 
     `cause`: the exception that the SDK has caught.
@@ -243,33 +248,40 @@ def fault_in(exchange: Exchange, said: JSONRPCError, cause: Exception | None, ac
     text = said.error.message
     challenge = exchange.headers.get("www-authenticate", "")
     if exchange.is_too_long:
-        return fault_error(number, Fault.LOST, too_long("the answer of the server"))
+        return fault_error(number, TransportFault.LOST, too_long("the answer of the server"))
     if status is not None and 200 <= status < 300:
         is_lost = cause is not None or text.startswith(_SDK_NO_ANSWER)
         # The SDK's text may quote the answer.
-        return fault_error(number, Fault.LOST, "the server's answer broke off or is no message") if is_lost else None
+        if not is_lost:
+            return None
+        return fault_error(number, TransportFault.LOST, "the server's answer broke off or is no message")
     if isinstance(cause, OAuthError) and not isinstance(cause, AuthorizationRequiredError) and status != 403:
-        return fault_error(number, Fault.SIGN_IN, f"the token of the login cannot be used or renewed now: {cause}")
+        return fault_error(
+            number, TransportFault.SIGN_IN, f"the token of the login cannot be used or renewed now: {cause}"
+        )
     if isinstance(cause, OAuthError) or status == 401 or (status == 403 and "insufficient_scope" in challenge):
         wants = "a valid token (HTTP 401)"
         if status == 403:
             wants = f"a token with more scopes (HTTP 403, it names {' '.join(missing_scopes(challenge)) or 'none'})"
         text = f"the server wants {wants}: {access.who_must_sign_in()}"
-        return fault_error(number, Fault.SIGN_IN, text, status=status or 401, challenge=challenge)
+        return fault_error(number, TransportFault.SIGN_IN, text, status=status or 401, challenge=challenge)
     if status is None and isinstance(cause, _NEVER_SENT):
-        return fault_error(number, Fault.REFUSED, f"the server cannot be reached ({type(cause).__name__})")
+        return fault_error(number, TransportFault.REFUSED, f"the server cannot be reached ({type(cause).__name__})")
     if status is None:
-        return fault_error(number, Fault.LOST, "the connection to the server broke before its answer")
+        return fault_error(number, TransportFault.LOST, "the connection to the server broke before its answer")
     has_words = cause is None and text not in _SDK_NO_BODY
     if has_words and status in (400, 404):  # the statuses of the protocol's own errors
         return None
     more: dict[str, Any] = {"retry_after": wait} if (wait := exchange.headers.get("retry-after")) else {}
     text = f"the server answers with HTTP {status}" + (f": {text}" if has_words else "")
-    fault = Fault.LOST if status >= 500 or status in _MAY_HAVE_RUN else Fault.REFUSED
+    if status >= 500 or status in _MAY_HAVE_RUN:
+        fault = TransportFault.LOST
+    else:
+        fault = TransportFault.REFUSED
     return fault_error(number, fault, text, said.error.code, status=status, **more)
 
 
-async def speaks_old_transport(url: str, access: Access) -> bool:
+async def speaks_old_transport(url: str, access: HttpAccess) -> bool:
     """Whether the URL is a stream of HTTP+SSE. Its first event names the address for messages."""
     EXCHANGE.set(None)
     with suppress(httpx2.HTTPError, httpx2.SSEError, OAuthError, TimeoutError):

@@ -17,8 +17,8 @@ from epochfence.mcp_proxy.transport.messages import (
     PARSE_ERROR,
     REQUEST_KEY,
     VERSION_KEY,
-    Fault,
     Message,
+    TransportFault,
     fault_error,
     object_in,
     parse_line,
@@ -31,8 +31,8 @@ from epochfence.mcp_proxy.transport.open_requests import OpenRequests
 from epochfence.mcp_proxy.transport.url_exchange import (
     EXCHANGE,
     OLD_TRANSPORT,
-    Access,
     Exchange,
+    HttpAccess,
     Token,
     auth_of,
     fault_in,
@@ -87,10 +87,13 @@ class _Link:
     `open`: the requests without an answer.
     """
 
-    def __init__(self, url: str, access: Access, incoming: "asyncio.Queue[_Incoming]") -> None:
-        self._url, self._access, self._incoming = url, access, incoming
+    def __init__(self, url: str, access: HttpAccess, incoming: "asyncio.Queue[_Incoming]") -> None:
+        self._url = url
+        self._access = access
+        self._incoming = incoming
         self.open: OpenRequests[Exchange] = OpenRequests()
-        self._leaving, self._begun = asyncio.Event(), asyncio.Event()
+        self._leaving = asyncio.Event()
+        self._begun = asyncio.Event()
         self.task = asyncio.create_task(self._run())
 
     async def _run(self) -> None:
@@ -128,7 +131,9 @@ class _Link:
 
     async def send(self, message: SessionMessage) -> None:
         """Send a message. If the session has ended, the message is dropped."""
-        exchange = Exchange(message.message) if isinstance(message.message, JSONRPCRequest) else None
+        exchange = None
+        if isinstance(message.message, JSONRPCRequest):
+            exchange = Exchange(message.message)
         if exchange is not None:
             self.open.add(exchange)
         EXCHANGE.set(exchange)
@@ -145,7 +150,7 @@ class _Link:
 
 
 class UrlServer:
-    """A real server behind a URL. See RealServer.
+    """A real server behind a URL, which gets and gives lines like a process.
 
     After a restart, a server does not know its sessions any more. A client over stdio has no sessions and cannot react.
     So after the first refused request:
@@ -161,7 +166,9 @@ class UrlServer:
     def __init__(
         self, url: str, headers: Mapping[str, str], *, user: str = "", token: Token = None, names_requests: bool = False
     ) -> None:
-        self._url, self._access, self._names_requests = url, Access(headers, user, token), names_requests
+        self._url = url
+        self._access = HttpAccess(headers, user, token)
+        self._names_requests = names_requests
         self._incoming: asyncio.Queue[_Incoming] = asyncio.Queue()
         self._version: str | None = None
         self._initialize: JSONRPCRequest | None = None
@@ -179,17 +186,18 @@ class UrlServer:
         self._input_has_ended = False
 
     async def start(self) -> None:
-        """See RealServer. If the server does not answer, each request gets an error."""
+        """Prepare the first session. If the server does not answer, each request gets an error."""
         self._links = [_Link(self._url, self._access, self._incoming)]
 
     async def send(self, line: bytes) -> None:
-        """See RealServer."""
+        """Send a message. While the session is being renewed, the message waits."""
         try:
             message = jsonrpc_message_adapter.validate_json(masked(line), by_name=False)
         except ValidationError:
             await self._refuse(line)
             return
-        method, params = getattr(message, "method", None), getattr(message, "params", None) or {}
+        method = getattr(message, "method", None)
+        params = getattr(message, "params", None) or {}
         if method == NEW_TOKEN:
             if self._access.passed is not None:
                 self._access.passed.renew(params.get("authorization"))
@@ -198,7 +206,9 @@ class UrlServer:
             # Without a session, the SDK cancels by closing the request's stream, so no answer will come.
             self._links[-1].open.pop(params.get("requestId"))
         if _begins_a_session(message):
-            self._initialize, self._version, self._is_greeted = message, None, True
+            self._initialize = message
+            self._version = None
+            self._is_greeted = True
         if self._is_greeted:
             await self._send(message)
             return
@@ -226,16 +236,22 @@ class UrlServer:
         )
 
     async def _send(self, message: Any) -> None:
-        headers = None if _begins_a_session(message) else self._headers_of(message)
+        headers = None
+        if not _begins_a_session(message):
+            headers = self._headers_of(message)
         await self._links[-1].send(SessionMessage(message, ClientMessageMetadata(headers=headers)))
 
     def _headers_of(self, message: Any) -> dict[str, str] | None:
         """The HTTP headers that the protocol requires for a message."""
         params: dict[str, Any] = getattr(message, "params", None) or {}
         meta = params.get("_meta")
-        version = meta.get(VERSION_KEY) if isinstance(meta, dict) else None
+        version = None
+        if isinstance(meta, dict):
+            version = meta.get(VERSION_KEY)
         if version is None:
-            return {MCP_PROTOCOL_VERSION_HEADER: self._version} if self._version else None
+            if not self._version:
+                return None
+            return {MCP_PROTOCOL_VERSION_HEADER: self._version}
         headers = {MCP_PROTOCOL_VERSION_HEADER: version, MCP_METHOD_HEADER: message.method}
         name = params.get(messages.name_parameter(message.method) or NAME_BEARING_METHODS.get(message.method, ""))
         if isinstance(name, str):
@@ -245,7 +261,7 @@ class UrlServer:
         return headers
 
     async def lines(self) -> AsyncIterator[bytes]:
-        """See RealServer."""
+        """The server's messages, until its session has ended, or the input has and all requests are answered."""
         while True:
             link, found, about = await self._incoming.get()
             if link is None or (found is None and link is self._links[-1]):
@@ -265,7 +281,7 @@ class UrlServer:
         lost = link.open.pop_all()
         if link in self._links:
             self._links.remove(link)
-        return [fault_error(one.request.id, Fault.LOST, "the session has ended") for one in lost]
+        return [fault_error(one.request.id, TransportFault.LOST, "the session has ended") for one in lost]
 
     async def _for_client(self, link: _Link, found: SessionMessage, about: Exchange | None) -> list[Any]:
         """The messages for the client that follow from a message of the server."""
@@ -277,7 +293,9 @@ class UrlServer:
             return [message]
         number = str(message.id)
         exchange = link.open.pop(message.id)
-        request = exchange.request if exchange is not None else None
+        request = None
+        if exchange is not None:
+            request = exchange.request
         if exchange is not None and isinstance(message, JSONRPCError):
             message = await self._explained(exchange, message, getattr(found.metadata, "cause", None))
         is_forgotten = getattr(found.metadata, "error_type", None) is SessionNotFoundError
@@ -289,7 +307,10 @@ class UrlServer:
         elif request is not None and number == _LISTING_ID:
             await self._go_on_listing(request, message)
         elif number == _REPEATED_ID:
-            told = await self._begin(message) if link is self._links[-1] and not self._is_greeted else []
+            if link is self._links[-1] and not self._is_greeted:
+                told = await self._begin(message)
+            else:
+                told = []
         else:
             self._repeated.discard(number)
             if isinstance(message, JSONRPCResponse):
@@ -303,8 +324,10 @@ class UrlServer:
         fault = fault_in(exchange, said, cause, self._access)
         is_first = _begins_a_session(exchange.request) and exchange.status in (400, 404, 405)
         if is_first and await speaks_old_transport(self._url, self._access):
-            fault = fault_error(exchange.request.id, Fault.REFUSED, OLD_TRANSPORT)
-        return said if fault is None else JSONRPCError.model_validate(fault)
+            fault = fault_error(exchange.request.id, TransportFault.REFUSED, OLD_TRANSPORT)
+        if fault is None:
+            return said
+        return JSONRPCError.model_validate(fault)
 
     async def _repeat_with_headers(self, refused: JSONRPCRequest) -> None:
         """List the tools, and then send a call again. An undo, for one, comes on a link that has seen no list."""
@@ -316,14 +339,18 @@ class UrlServer:
             await self._send(JSONRPCRequest(jsonrpc="2.0", id=_LISTING_ID, method="tools/list", params={"_meta": meta}))
 
     async def _go_on_listing(self, request: JSONRPCRequest, answer: JSONRPCResponse | JSONRPCError) -> None:
-        result = answer.result if isinstance(answer, JSONRPCResponse) else {}
+        if isinstance(answer, JSONRPCResponse):
+            result = answer.result
+        else:
+            result = {}
         self._learn(result)
         self._pages += 1
         if result.get("nextCursor") and self._pages < _PAGES:
             params = {**(request.params or {}), "cursor": result["nextCursor"]}
             await self._send(request.model_copy(update={"params": params}))
             return
-        waiting, self._without_headers = self._without_headers, []
+        waiting = self._without_headers
+        self._without_headers = []
         for call in waiting:
             await self._send(call)
 
@@ -358,13 +385,14 @@ class UrlServer:
 
     def _wait_no_longer(self, link: _Link) -> None:
         if link.open.pop(_REPEATED_ID) is not None:
-            error = fault_error(_REPEATED_ID, Fault.REFUSED, "the server does not begin a session")
+            error = fault_error(_REPEATED_ID, TransportFault.REFUSED, "the server does not begin a session")
             self._incoming.put_nowait(_Incoming(link, SessionMessage(JSONRPCError.model_validate(error))))
 
     async def _begin(self, answer: JSONRPCResponse | JSONRPCError) -> list[Any]:
         """Continue in the new session, or answer the requests that wait for it."""
         if isinstance(answer, JSONRPCError):
-            waiting, self._waiting = self._waiting, []
+            waiting = self._waiting
+            self._waiting = []
             self._repeated.clear()
             return [_not_sent(one, answer) for one in waiting if isinstance(one, JSONRPCRequest)]
         self._learn(answer.result)
@@ -383,13 +411,13 @@ class UrlServer:
             task.add_done_callback(self._leaving.discard)
 
     def end_input(self) -> None:
-        """See RealServer."""
+        """Let `lines` end when all requests have their answers."""
         self._input_has_ended = True
         if not self._is_asked:
             self._incoming.put_nowait(_Incoming(None, None))
 
     async def close(self) -> None:
-        """See RealServer."""
+        """End `lines`, and every session at the server."""
         self._incoming.put_nowait(_Incoming(None, None))
         await asyncio.gather(*(link.leave() for link in self._links), *self._leaving)
 
@@ -405,7 +433,9 @@ def url_server_of(
 ) -> UrlServer:
     """The server behind the URL of a config, with the rights of one client. Raises EpochfenceError."""
     assert config.url is not None, "the config was checked"
-    token = (login_of(config), auth_of(config, secret)) if user and passed is None else passed
+    token: Token = passed
+    if user and passed is None:
+        token = (login_of(config), auth_of(config, secret))
     return UrlServer(config.url, headers, user=user, token=token, names_requests=names_requests)
 
 
@@ -422,9 +452,9 @@ def _lacks_headers(request: JSONRPCRequest, answer: JSONRPCResponse | JSONRPCErr
 def _not_sent(request: JSONRPCRequest, refusal: JSONRPCError) -> Message:
     """The error for a request that has waited in vain for a session."""
     said = refusal.model_dump(mode="json", exclude_unset=True)
-    if messages.fault_of(said) is Fault.SIGN_IN:
+    if messages.fault_of(said) is TransportFault.SIGN_IN:
         return {**said, "id": request.id}
-    return fault_error(request.id, Fault.REFUSED, refusal.error.message, refusal.error.code)
+    return fault_error(request.id, TransportFault.REFUSED, refusal.error.message, refusal.error.code)
 
 
 def _line_of(message: Any) -> bytes:
@@ -432,5 +462,5 @@ def _line_of(message: Any) -> bytes:
         return to_line(message)
     line: bytes = message.model_dump_json(by_alias=True, exclude_unset=True).encode() + b"\n"
     if len(line) > messages.MESSAGE_MAX_BYTES and isinstance(message, JSONRPCResponse | JSONRPCError):
-        return to_line(fault_error(message.id, Fault.LOST, too_long("the answer of the server")))
+        return to_line(fault_error(message.id, TransportFault.LOST, too_long("the answer of the server")))
     return line
