@@ -286,3 +286,32 @@ async def test_a_transaction_that_is_open_for_longer_than_the_retention_keeps_it
     if ending != "exception":
         await (fence.undo("transaction/trip/0") if ending == "undo" else fence.rollback("trip"))
     assert (shop.changed, shop.for_a_person()) == ({}, [])
+
+
+@pytest.mark.parametrize("days", [0, 2])
+@pytest.mark.parametrize("way", ["rollback", "undo"])
+@scene
+async def test_a_shared_call_is_undone_after_a_crash_that_follows_the_undo_of_its_last_holder(shop, way, days):
+    """The holder has no effect any more, so no later plan comes to the shared call through it."""
+    fence, kill = await shop.mortal(add := shop.tool(key=by_row))
+    await shop.ask(fence, add, "shared", conversation="other")
+
+    async def block():
+        with suppress(Exception):
+            async with fence.transaction("trip"):
+                await add("own")
+                async with fence.transaction("holder"):
+                    await add("shared")
+                    await asyncio.sleep(5)
+
+    running = asyncio.create_task(block())
+    await asyncio.sleep(1)
+    await fence.rollback("other")
+    shop.undo_fails = lambda undo: True
+    asked = asyncio.create_task(fence.rollback("trip") if way == "rollback" else fence.undo("transaction/trip/0"))
+    await asyncio.sleep(1)
+    kill()
+    shop.undo_fails = lambda undo: False
+    await shop.pass_hours(days * DAY_H)
+    assert (await come_back(shop, key=by_row), shop.changed) == ([], {})
+    await asyncio.gather(asked, running, return_exceptions=True)

@@ -273,6 +273,8 @@ class TakingBack:
             if found is Gone.ABSENT or found.has_asked:
                 return None
             state = await give_up(self._calls, found.state, found.call)
+            if isinstance(state, Compensating | Escalated):
+                await work.planning.memory.note_given_up(call_id, step.within)
             if isinstance(state, Failed | Cancelled) and is_absent(state):
                 return None
             assert not isinstance(state, Cancelled)

@@ -5,11 +5,21 @@ from collections.abc import Callable
 from epochfence.calls.call_log import CallLog, ref_of
 from epochfence.calls.resources import BusyError
 from epochfence.calls.runs import Run
+from epochfence.calls.taking_back.memory import note_of
 from epochfence.calls.taking_back.plan import KnownCall
 from epochfence.clients.outcomes import Committed
 from epochfence.errors import EpochfenceError
 from epochfence.protocol.conventions import holds, ledgers
-from epochfence.protocol.conventions.holds import Holder, Holds, HoldsEntry, Override, Release, Repetition
+from epochfence.protocol.conventions.holds import (
+    OPENER,
+    Holder,
+    Holds,
+    HoldsEntry,
+    LastReleased,
+    Override,
+    Release,
+    Repetition,
+)
 from epochfence.protocol.conventions.ledgers import KEEP_WHILE_UNDONE_MS, InnerCall, as_label
 from epochfence.protocol.conventions.relations import OUTER
 
@@ -62,6 +72,8 @@ class HoldsLedger:
     """The holds of one call, as a plan has read and changed them. In a preview, the changes stay in this object."""
 
     def __init__(self, calls: CallLog, found: KnownCall, *, is_preview: bool) -> None:
+        self._calls = calls
+        self._found = found
         self._ledger = calls.ledger(holds.ledger(ref_of(found.state)))
         self._withheld = calls.ledger(holds.withheld(ref_of(found.state)))
         self._outer = found.call.labels.get(OUTER)
@@ -95,6 +107,8 @@ class HoldsLedger:
         count = self._count
         assert count is not None, "the ledger has been read"
         self._count = None
+        if isinstance(entry, Release) and entry.is_last and entry.holder != OPENER:
+            await self._record_last_release(entry.group)
         if isinstance(entry, Override) or entry.is_last:
             await self._withheld.close(keep_ms=KEEP_WHILE_UNDONE_MS)
         head = await self._ledger.append(entry, expect=count)
@@ -103,3 +117,10 @@ class HoldsLedger:
             self._count = count + 1
         else:
             await self._read()
+
+    async def _record_last_release(self, group: str) -> None:
+        """This comes before the release, so that no crash leaves a call which nobody holds and nobody undoes."""
+        state, call = self._found
+        note = note_of(state) if self._calls.forgets_by_time else None
+        entry = LastReleased(call.call_id, call.tool, note)
+        await self._calls.ledger(holds.last_released(group)).append(entry, keep_ms=KEEP_WHILE_UNDONE_MS)

@@ -7,6 +7,7 @@ the topics, and a ledger can be kept. So open work notes where these records are
 |---|---|---|
 | an open outer call | its inner calls | an entry in its ledger `inner`, after each of them has ended |
 | a begun rollback | the calls that it has not reached | its ledger `reach` |
+| the undo of an outer call | the inner calls whose ends `inner` lacks | its ledger `reach` |
 | the undo of a success | that success | its label `~success` |
 
 A plan also reads the notes of other open work on the same calls: the earlier rollbacks of its conversation, and the
@@ -62,8 +63,8 @@ async def for_each(items: Iterable[Item], action: Callable[[Item], Awaitable[obj
                 raise end
 
 
-def _note_of(state: Standing) -> int | None:
-    """A call that has not succeeded or failed is forgotten only after its undo, or after a person has closed it."""
+def note_of(state: Standing) -> int | None:
+    """The note of an ended call. One that was given up is forgotten only after its undo, or a person's closing."""
     if isinstance(state, Committed | Failed):
         return state.seq or None
     return NOTHING_TO_UNDO
@@ -72,7 +73,7 @@ def _note_of(state: Standing) -> int | None:
 async def note_inner_call(calls: CallLog, outer: Run, tool: str, ended: Standing) -> None:
     """Note the end of an inner call. Without the note, a forgotten inner call needs a person."""
     if calls.forgets_by_time:
-        entry = InnerCall(ended.call_id, tool, outer.lineage.call_id, _note_of(ended))
+        entry = InnerCall(ended.call_id, tool, outer.lineage.call_id, note_of(ended))
         with suppress(ClusterError):
             await calls.ledger(ledgers.inner(str(outer.lineage))).append(entry)
 
@@ -84,39 +85,50 @@ async def note_undo(calls: CallLog, success: CallRef) -> None:
 
 
 class Memory:
-    """The notes of one plan. A rollback that has begun stores them in its ledger `reach`."""
+    """The notes of one plan. A begun rollback, and the undo of an outer call, store them in their `reach`."""
 
     def __init__(self, calls: CallLog, scope: Scope) -> None:
         self._calls = calls
         self._scope = scope
         self._reach: TypedLedger[Reach] | None = None
-        if scope.kind is ScopeKind.ROLLBACK and scope.group:
+        if scope.group:
             self._reach = calls.ledger(ledgers.reach(scope.group))
         self.notes: dict[str, int] = {}
         """By call_id: the seq of the decision with its end, or NOTHING_TO_UNDO."""
         self._stored: dict[str, int] = {}
-        self._notes_of_earlier_rollbacks: dict[str, int] = {}
+        self._stored_elsewhere: dict[str, int] = {}
+        """The notes that each later run of this plan finds without its `reach`."""
+        self._notes_of_earlier_plans: dict[str, int] | None = None
         self._ended_undos: list[CallRef] = []
         self._without_undo = {listed.call_id for listed in scope.listed if not listed.may_have_an_undo}
         """The calls that had no undo when the plan began. This spares the first renewal a question about each."""
 
     async def load(self) -> None:
-        """Read the notes that the rollback has made before, and those of the earlier rollbacks that are open."""
-        if not self._calls.forgets_by_time:
-            return
-        if self._reach is not None:
+        """Read the notes that the rollback has made before."""
+        if self._reach is not None and self._scope.kind is ScopeKind.ROLLBACK and self._calls.forgets_by_time:
             self._stored.update(await _notes_in(self._reach))
             self.notes.update(self._stored)
-        if all(self._calls.is_surely_remembered(listed.at_ms) for listed in self._scope.listed):
+
+    def take_note(self, call_id: str, note: int) -> None:
+        """Add a note from a ledger of inner calls, or of last releases."""
+        self.notes[call_id] = note
+        if self._scope.kind is ScopeKind.INNER_CALLS:
+            self._stored_elsewhere[call_id] = note
+
+    async def note_given_up(self, call_id: str, within: str | None) -> None:
+        """Note a call that the plan has given up, also for the undo of its outer call, whose lineage is `within`."""
+        if not self._calls.forgets_by_time or self.notes.get(call_id) == NOTHING_TO_UNDO:
             return
-        for rollback in self._scope.earlier_rollbacks:
-            if not is_over(await self._calls.state(rollback)):
-                self._notes_of_earlier_rollbacks.update(await _notes_in(self._calls.ledger(ledgers.reach(rollback))))
+        note = Reach({call_id: NOTHING_TO_UNDO})
+        for group in sorted({self._scope.group, within or ""} - {""}):
+            await self._calls.ledger(ledgers.reach(group)).append(note, keep_ms=KEEP_WHILE_UNDONE_MS)
+        self.notes.update(note.notes)
+        self._stored.update(note.notes)
 
     async def state(self, call_id: str) -> Standing | Gone | None:
         """The state of a call, from the log or else from its note. None if neither knows the call."""
         state = await self._calls.state(call_id)
-        if state is None and call_id not in self.notes:
+        if state is None and call_id not in self.notes and self._calls.forgets_by_time:
             await self._adopt_note(call_id)
         note = self.notes.get(call_id)
         if note is None:
@@ -135,11 +147,23 @@ class Memory:
 
     async def _adopt_note(self, call_id: str) -> None:
         """Take over the note that other open work has of a call which the log does not know."""
-        note = self._notes_of_earlier_rollbacks.get(call_id)
-        if note is None and self._calls.forgets_by_time:
+        if self._notes_of_earlier_plans is None:
+            self._notes_of_earlier_plans = await self._read_notes_of_earlier_plans()
+        note = self._notes_of_earlier_plans.get(call_id)
+        if note is None:
             note = await self._note_of_open_undo(call_id)
         if note is not None:
             self.notes[call_id] = note
+
+    async def _read_notes_of_earlier_plans(self) -> dict[str, int]:
+        """Those of this plan's earlier runs, or of the conversation's earlier rollbacks that are still open."""
+        if self._reach is not None and self._scope.kind is ScopeKind.INNER_CALLS:
+            return await _notes_in(self._reach)
+        notes: dict[str, int] = {}
+        for rollback in self._scope.earlier_rollbacks:
+            if not is_over(await self._calls.state(rollback)):
+                notes |= await _notes_in(self._calls.ledger(ledgers.reach(rollback)))
+        return notes
 
     async def _note_of_open_undo(self, call_id: str) -> int | None:
         undo = await self._calls.state(undo_id(call_id))
@@ -172,6 +196,8 @@ class Memory:
             return
         await for_each([fact for fact in facts.calls.values() if isinstance(fact, KnownCall)], self._keep_call)
         await for_each([lineage for lineage, inner in facts.inner_calls.items() if inner], self._keep_inner_calls)
+        if any(folded.last_release is not None for folded in facts.holds.values()):
+            await self._calls.ledger(holds.last_released(self._scope.group)).head(keep_ms=KEEP_WHILE_UNDONE_MS)
         await for_each(self._ended_undos, lambda success: note_undo(self._calls, success))
         for call_id, fact in facts.calls.items():
             if fact is Gone.ABSENT:
@@ -186,7 +212,7 @@ class Memory:
         if may_have_an_undo and await self._calls.state(undo_id(call.call_id)) is not None:
             await note_undo(self._calls, call)  # version 0.3.0 does not note its undos
         has_ended = isinstance(state, Committed | Failed) or is_absent(state)
-        if state is not None and has_ended and (note := _note_of(state)) is not None:
+        if state is not None and has_ended and (note := note_of(state)) is not None:
             self.notes[call.call_id] = note
         if found.is_keyed:
             await self._calls.ledger(holds.ledger(call)).head(keep_ms=KEEP_WHILE_UNDONE_MS)
@@ -200,12 +226,13 @@ class Memory:
         await self._calls.ledger(ledgers.inner(lineage)).head(keep_ms=KEEP_WHILE_UNDONE_MS)
 
     async def _store(self) -> None:
-        if self._reach is None:
+        known = self._stored_elsewhere | self._stored
+        new = {call_id: note for call_id, note in self.notes.items() if known.get(call_id) != note}
+        if self._reach is None or not (new or self._stored):
             return
         head = await self._reach.head(keep_ms=KEEP_WHILE_UNDONE_MS)
         if head is None:
             return
-        new = {call_id: note for call_id, note in self.notes.items() if self._stored.get(call_id) != note}
         for part in _parts(new, head.max_body_bytes // 2):
             await self._reach.append(Reach(part), keep_ms=KEEP_WHILE_UNDONE_MS)
             self._stored.update(part)

@@ -13,6 +13,9 @@
 does these, adds the results to the facts, and decides again. The steps count when nothing is pending. Each write rests
 on facts that cannot change any more. So a plan may be made again after a crash, and by two processes at once.
 
+The plan that makes a last release undoes the call, often after its last holder. A later run of that plan does not come
+to the call through a holder that has no effect any more. So the plan keeps a list of its last releases.
+
 A holder whose ledger of inner calls is closed cannot need its hold any more, and any plan may release that hold. This
 ends a hold that has arrived after its holder's undo began, and the holds that version 0.3.0 never released.
 """
@@ -32,6 +35,8 @@ from epochfence.protocol.conventions.holds import OPENER, Holder, Holds
 from epochfence.protocol.conventions.ledgers import as_label
 from epochfence.protocol.conventions.relations import KEY, LINEAGE, OUTER, Order
 from epochfence.protocol.events import ToolCall
+
+_NO_LINEAGE = ""
 
 # ---- facts ----------------------------------------------------------------------------------------------------------
 
@@ -94,6 +99,8 @@ class PlanFacts:
     """By lineage: whether the undo of the call has begun."""
     holds: dict[str, Holds] = field(default_factory=dict)
     """By call_id."""
+    last_released: Sequence[Listed] | None = ()
+    """The list of the plan's last releases. None if a call without an effect was found after it was last read."""
 
 
 class ScopeKind(Enum):
@@ -151,9 +158,10 @@ class Pending:
     releases: dict[str, list[Holder]] = field(default_factory=dict)
     """By call_id: read the holds, and release these."""
     override: str | None = None
+    reads_last_released: bool = False
 
     def __bool__(self) -> bool:
-        return any((self.calls, self.ledgers_to_read, self.ledgers_to_close, self.releases, self.override))
+        return any(vars(self).values())
 
 
 class UndoPlan(NamedTuple):
@@ -233,6 +241,7 @@ class _Decision:
             self._release_inner_calls(self._scope.group, _Place(), is_ordered=True)
         for reached in self._chosen.values():
             self._release_chosen(reached)
+        self._take_up_last_releases()
         while self._repeated:
             self._release_repeated(*self._repeated.popleft())
         newest_first = sorted(self._steps.values(), key=lambda placed: placed[0], reverse=True)
@@ -277,6 +286,16 @@ class _Decision:
         else:
             self._let_go(reached, found)
 
+    def _take_up_last_releases(self) -> None:
+        """An earlier run of this plan may have released these calls, for holders that are undone by now."""
+        if self._facts.last_released is None:
+            self._pending.reads_last_released = True
+            return
+        for listed in self._facts.last_released:
+            found = self._effect_of(_Reached(listed, _Place(), ""))
+            if found is not None:
+                self._repeated.append((found, _NO_LINEAGE))
+
     def _release_repeated(self, found: KnownCall, lineage: str) -> None:
         """A call that goes has got the answer of this call. The request that makes the last release undoes it."""
         if found.call.call_id in self._going or found.has_asked or _own_obstacle(found) is not None:
@@ -290,7 +309,7 @@ class _Decision:
             listed = Listed(found.call.call_id, found.call.tool, found.call.occurred_at_ms)
             self._let_go(_Reached(listed, _Place(found.call.occurred_at_ms, (0,)), ""), found)
 
-    def _holds_after_release(self, found: KnownCall, opener: Holder | None, lineage: str = "") -> Holds | None:
+    def _holds_after_release(self, found: KnownCall, opener: Holder | None, lineage: str = _NO_LINEAGE) -> Holds | None:
         """Release the hold of the opener or of a lineage, and the holds that are not needed. None while pending."""
         call_id = found.call.call_id
         holds = self._facts.holds.get(call_id)

@@ -59,6 +59,8 @@ class Planning:
         await for_each(pending.ledgers_to_close, self._close_inner_calls)
         await for_each(pending.ledgers_to_read.keys() - pending.ledgers_to_close.keys(), self._read_is_closed)
         await for_each(pending.releases.items(), self._release)
+        if pending.reads_last_released:
+            await self._read_last_released()
         if pending.override is not None:
             await self._change_holds(pending.override, holding.override)
 
@@ -72,6 +74,8 @@ class Planning:
                 run = await self._next_run(run)
             if isinstance(run, KnownCall) and not run.has_asked and LINEAGE in run.call.labels:
                 self.facts.continued_by[run.lineage] = run
+        elif self.scope.group:
+            self.facts.last_released = None
         self.facts.calls[listed.call_id] = fact
 
     async def _next_run(self, asked: KnownCall) -> KnownCall | Gone:
@@ -135,7 +139,7 @@ class Planning:
 
     def _take_note(self, call_id: str, note: int) -> None:
         if call_id not in self.memory.notes and self.facts.calls.get(call_id, Gone.FORGOTTEN) is Gone.FORGOTTEN:
-            self.memory.notes[call_id] = note
+            self.memory.take_note(call_id, note)
             self.facts.calls.pop(call_id, None)
 
     # ---- holds ------------------------------------------------------------------------------------------------------
@@ -144,6 +148,16 @@ class Planning:
         call_id, holders = released
         changes = [partial(holds.release, holder=holder, group=self.scope.group) for holder in holders]
         await self._change_holds(call_id, *changes)
+
+    async def _read_last_released(self) -> None:
+        ledger = self._calls.ledger(holds.last_released(self.scope.group))
+        listed = []
+        for numbered in await ledger.entries(await ledger.head()):
+            released = numbered.entry
+            listed.append(Listed(released.call_id, released.tool))
+            if released.note is not None:
+                self._take_note(released.call_id, released.note)
+        self.facts.last_released = listed
 
     async def _change_holds(self, call_id: str, *changes: Change) -> None:
         if call_id not in self._holds:

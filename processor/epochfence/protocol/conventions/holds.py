@@ -108,6 +108,24 @@ def withheld(call: CallRef) -> Ledger[NoFields]:
     return Ledger(f"withheld/{call}", NoFields.from_fields)
 
 
+@dataclass(frozen=True, slots=True)
+class LastReleased:
+    """A call whose last release a plan is about to write. `note` is as in the ledger `inner`."""
+
+    call_id: str
+    tool: str
+    note: int | None
+
+    def to_fields(self) -> dict[str, Any]:
+        """The JSON object that is stored."""
+        return {"call": self.call_id, "tool": self.tool, "note": self.note}
+
+
+def last_released(group: str) -> Ledger[LastReleased]:
+    """The ledger by which a plan finds the calls that it must undo, after the undo of their last holder has ended."""
+    return Ledger(f"last-released/{group}", lambda fields: LastReleased(fields["call"], fields["tool"], fields["note"]))
+
+
 @dataclass(slots=True)
 class Holds:
     """The result of the fold."""

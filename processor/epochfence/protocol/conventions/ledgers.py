@@ -14,7 +14,7 @@ and it skips an entry that has none of the ledger's types.
 | `equal` | the calls that came after the undo of an equal call |
 | `heartbeats` | the heartbeats of a call |
 | `undos` | the turns to run the undo of a call |
-| `reach` | where the log has the calls of a rollback |
+| `reach` | where the log has the calls of a rollback, or of the undo of an outer call |
 | `undo_opened` | none. The undo of a success closes the ledger |
 
 The holds of a keyed call are in `holds.py`, with their rules.
@@ -411,7 +411,7 @@ def undos(compensated: CallRef) -> Ledger[UndoTurn]:
 
 @dataclass(frozen=True, slots=True)
 class Reach:
-    """Notes of a rollback's calls, by their call_ids. A later note of a call replaces an earlier one."""
+    """Notes of a plan's calls, by their call_ids. A later note of a call replaces an earlier one."""
 
     notes: Mapping[str, int]
 
@@ -420,9 +420,9 @@ class Reach:
         return {"notes": self.notes}
 
 
-def reach(rollback: str) -> Ledger[Reach]:
-    """The ledger by which a rollback finds the calls that the log forgets while it waits."""
-    return Ledger(f"reach/{rollback}", lambda fields: Reach(dict(fields["notes"])))
+def reach(group: str) -> Ledger[Reach]:
+    """The ledger by which a rollback, or the undo of an outer call, finds the calls that the log forgets meanwhile."""
+    return Ledger(f"reach/{group}", lambda fields: Reach(dict(fields["notes"])))
 
 
 def undo_opened(success: CallRef) -> Ledger[NoFields]:

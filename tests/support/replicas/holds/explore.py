@@ -19,6 +19,7 @@ from unittest import mock
 
 import structlog
 
+from epochfence.agents import NotDone
 from epochfence.clients import call_run
 from epochfence.clients.ledgers import Ledgers
 from tests.support.replicas.holds.world import BLOCKS, Replica, Request, World, effects_of, model_of
@@ -70,6 +71,8 @@ def _in_virtual_time(scene):
                 return await scene(stage)
         except TimeoutError:
             return [f"it does not end. Not over: {stage.world.unfinished}"]
+        except NotDone as error:
+            return [f"a caller gets {error!r}"]
         finally:
             stage.end()
 
@@ -218,9 +221,14 @@ async def _interrupt(replica, request, at, pause_s):
 async def _at_once(first, second, earlier, pair, at, pause_s, stage):
     model_after, world = await stage.set_up(first, second, earlier, 2), stage.world
     interrupted = await _interrupt(stage.replicas[0], pair[0], at, pause_s)
-    ends = {pair[1]: await stage.replicas[1].do(pair[1])}
+    ends, orders = {}, [pair, pair[::-1]]
+    try:
+        ends[pair[1]] = await stage.replicas[1].do(pair[1])
+    except NotDone:
+        if pause_s is not None:
+            raise
+        orders = [pair[:1]]  # the block has passed its deadline while it waited for the turn of the dead replica
     faults = _untrue(ends[pair[1]], world) if pair[1].do != "book" else []
-    orders = [pair, pair[::-1]]
     if pause_s is not None:
         ends[pair[0]] = await interrupted
         faults += _untrue(ends[pair[0]], world) if pair[0].do != "book" else []

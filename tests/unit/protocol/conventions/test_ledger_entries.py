@@ -36,6 +36,7 @@ ADDED, INNER, START = ledgers.added("shop/", "trip"), ledgers.inner("c@7"), ledg
 UNDOS, TRIES, REACH, KEY = ledgers.undos(CALL), tries.tries(CALL), ledgers.reach("rollback/1"), ledgers.key("key/k")
 EQUAL, HEARTBEATS = ledgers.equal("book", b"\x01\xff"), ledgers.heartbeats(CALL)
 WITHHELD, UNDO_OPENED = holds.withheld(CALL), ledgers.undo_opened(CALL)
+LAST_RELEASED = holds.last_released("g")
 
 NAMES = {
     "conversation/trip": CONVERSATION,
@@ -45,6 +46,7 @@ NAMES = {
     "start/c@7": START,
     "shared/c@7": HOLDS,
     "withheld/c@7": WITHHELD,
+    "last-released/g": LAST_RELEASED,
     "undos/c@7": UNDOS,
     "tries/c@7": TRIES,
     "reach/rollback/1": REACH,
@@ -96,6 +98,7 @@ STORED = [
     ),
     (HOLDS, Override(), '{"conversation": null, "outer": null, "override": true, "withheld": true}'),
     (HOLDS, EarlierMark(), '{"withheld": true}'),
+    (LAST_RELEASED, holds.LastReleased("c", "t", 12), '{"call": "c", "tool": "t", "note": 12}'),
     (WITHHELD, NoFields(), "{}"),
     (UNDOS, UndoTurn("k", 1), '{"key": "k", "done": 1, "doubt_until_ms": 0}'),
     (
