@@ -127,6 +127,7 @@ class ContainerReader:
         self.schema: Any = schema
 
     def _header(self, data: bytes) -> dict[bytes, bytes]:
+        """Read the file's metadata, and note its sync marker and the position of its first block."""
         metadata = {}
         i = len(_MAGIC)
         if data[:i] != _MAGIC:

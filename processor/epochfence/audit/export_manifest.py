@@ -235,6 +235,7 @@ def _version(path: Path, text: str) -> Any:
 
 
 def _check(path: Path, manifest: Manifest) -> None:
+    """Raise UsageError if the export has newer rules, or if its partitions, files and topics do not fit together."""
     if manifest.rules_version > RULES_VERSION:
         raise UsageError(
             f"{path}: its decisions were made under rules_version {manifest.rules_version}, and this version knows "

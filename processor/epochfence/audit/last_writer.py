@@ -132,9 +132,9 @@ def last_writer_wins(
 class _PartitionRun:
     """One partition."""
 
-    def __init__(self, number: int, found: LastWriterWins, call_id: str | None) -> None:
+    def __init__(self, number: int, result: LastWriterWins, call_id: str | None) -> None:
         self._number = number
-        self._found = found
+        self._result = result
         self._call_id = call_id
         self._naive = LastWriter()
         self._ghosts: dict[str, LastWriterCall] = {}
@@ -144,19 +144,20 @@ class _PartitionRun:
     def run(self, decisions: Iterable[Decided]) -> None:
         for decided in decisions:
             if self._call_id in (None, decided.decision.call_id):
-                self._one(decided)
+                self._take_decision(decided)
         self._end()
 
-    def _one(self, decided: Decided) -> None:
+    def _take_decision(self, decided: Decided) -> None:
+        """Give the event to the planner without epochs, and remember how the real call has ended."""
         decision = decided.decision
         call_id = decided.decision.call_id
         if decision.is_question or is_about_ledger(decision):
             return
-        self._found.decisions += 1
+        self._result.decisions += 1
         if decision.event is EventType.NONE:
             return
         if self._naive.hear(call_id, decision.event, decision.outcome).ghost:
-            self._ghost(decided)
+            self._note_ghost_write(decided)
         if decision.status is Status.CANCELLED or decision.committed_by is CommittedBy.COMPENSATION:
             self._committed[call_id] = (decision.seq, NaiveState.RELEASED)
         elif decision.committed_outcome in _COMMITTED_RESULTS:
@@ -164,13 +165,14 @@ class _PartitionRun:
         elif decision.status is not None:
             self._committed.pop(call_id, None)  # a new incarnation without a commit
 
-    def _ghost(self, decided: Decided) -> None:
+    def _note_ghost_write(self, decided: Decided) -> None:
+        """Count a ghost write, and keep the first few of each call as examples."""
         decision = decided.decision
         at = decided.decision.input
         if decision.verdict is Verdict.REJECT:
-            self._found.rejected += 1
+            self._result.rejected += 1
         else:
-            self._found.accepted += 1
+            self._result.accepted += 1
         call = self._ghosts.get(decision.call_id)
         if call is None:
             call = self._ghosts[decision.call_id] = LastWriterCall(self._number, decision.call_id, decision.seq)
@@ -189,5 +191,5 @@ class _PartitionRun:
                 self._ghosts[call_id].committed_end = state
         for call_id, call in self._ghosts.items():
             call.naive_end = self._naive.states.get(call_id)
-        self._found.calls += len(self._naive.states)
-        self._found.differing += self._ghosts.values()
+        self._result.calls += len(self._naive.states)
+        self._result.differing += self._ghosts.values()

@@ -705,6 +705,7 @@ class _Tally:
             calls.append(WaitingCall(name, view.status, view.live_epoch, since.timestamp_ms, for_ms, since.before))
 
     def _note_late(self, call: CallName, followed: _CallInRange | None, decision: Decision) -> None:
+        """Count a late result, with the time since its epoch was fenced if that lies in the range."""
         late = self._report.late_results
         if decision.outcome is not None:
             late.by_outcome[decision.outcome] += 1

@@ -254,10 +254,11 @@ class Repairs:
     def end(self, stated: list[int]) -> None:
         """Check the repairs of the transaction against the next offsets in its checkpoint."""
         for logged, said in self._open:
-            self._end_one(logged, said, stated)
+            self._check_skipped_records(logged, said, stated)
         self._open = []
 
-    def _end_one(self, logged: LoggedDecision, said: Decision, stated: list[int]) -> None:
+    def _check_skipped_records(self, logged: LoggedDecision, said: Decision, stated: list[int]) -> None:
+        """Check that a repair skips from the next undecided record on, and note these records as not verified."""
         at = said.input
         number = self._walk.number_of(at)
         inputs = self._walk.inputs
@@ -565,7 +566,7 @@ class _PartitionProof:
             if last.decision is None:
                 self._report(FindingKind.NOT_A_DECISION, last.offset, None, last.wrong or "")
             elif not run.counts:
-                self._void(run.decisions)
+                self._note_void(run.decisions)
             elif beginning and first.decision is not None and first.decision.seq > 1:
                 self._begin_with(last, last.decision)
                 beginning = False
@@ -592,7 +593,11 @@ class _PartitionProof:
             return None
         return Head(before.seq, before.chain.decisions)
 
-    def _void(self, decisions: list[LoggedDecision]) -> None:
+    def _note_void(self, decisions: list[LoggedDecision]) -> None:
+        """Note a run of decisions that no checkpoint seals.
+
+        Report it if only its checkpoint names a wrong predecessor.
+        """
         first = decisions[0]
         last = decisions[-1]
         assert first.decision is not None
@@ -672,7 +677,7 @@ class _PartitionProof:
         if self._is_erased:
             self._begin_erased(len(transaction), checkpoint)
         for logged in transaction:
-            self._one(logged)
+            self._check_decision(logged)
         self._repairs.end(self._stated_offsets(checkpoint))
         lacking = self._is_erased or self._answers.deleted > deleted_before
         # Decisions that were not folded also count for stream time.
@@ -756,7 +761,8 @@ class _PartitionProof:
 
     # ---- a decision ------------------------------------------------------------------------------------------------
 
-    def _one(self, logged: LoggedDecision) -> None:
+    def _check_decision(self, logged: LoggedDecision) -> None:
+        """Check one decision: its seq, its place in the chain, its fold, and the rules of its call."""
         decision = logged.decision
         assert decision is not None
         if decision.rules_version > RULES_VERSION:

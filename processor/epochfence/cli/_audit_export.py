@@ -67,6 +67,7 @@ def export(
 
 
 def _summary(directory: Path, manifest: Manifest) -> Iterator[str]:
+    """The size of the export, and the last hashes of each partition."""
     records = dict.fromkeys(("decisions", "tool-calls", "timeouts", "results", "compensations"), 0)
     for file in manifest.files:
         if file.topic in records:

@@ -47,6 +47,7 @@ def timeline_lines(timeline: Timeline) -> Iterator[Text]:
 
 
 def _moment(row: MomentRow) -> Iterator[Text]:
+    """The lines of one event: what was said, what was decided, what was released, and the state after it."""
     event = row.moment
     decision = row.moment.decision
     yield Text("")

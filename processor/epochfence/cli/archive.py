@@ -121,6 +121,7 @@ def _summary(done: Archived, directory: Path, *, is_applied: bool, without_bodie
 
 
 def _why_later_calls_stay(done: Archived, wanted_ms: int, *, on_a_file: bool) -> Iterator[str]:
+    """The reasons why calls that are old enough stay in the log, each with what to do."""
     if done.kept:
         yield (
             f"{len(done.kept):,} old calls stay with their bodies, because they are open or need a person, first "

@@ -134,7 +134,8 @@ def _resolution(*, done: bool, keep: bool) -> Resolution:
 async def _resolve_one(
     settings: Settings, call_id: str, chosen: _Chosen, resolution: Resolution, note: str, as_json: bool
 ) -> None:
-    hopeless = set[str]()
+    """Resolve one call and print its state. A call whose tool has no undo goes back to a person at once."""
+    undoless_tools = set[str]()
     async with connect(settings) as connection:
         operator = Operator(connection, f"operator {user_name()}")
         last = await Resolver(operator, resolution, note, partial(_print_decision, as_json)).resolve(call_id)
@@ -145,23 +146,23 @@ async def _resolve_one(
             )
         if resolution is Resolution.UNDO_AGAIN:
             call = last.tool or "", last.call_id, last.decided_at_ms
-            hopeless = without_undo_at([call], chosen.bootstrap_servers, chosen.prefix)
-        if hopeless:
+            undoless_tools = without_undo_at([call], chosen.bootstrap_servers, chosen.prefix)
+        if undoless_tools:
             last = (await operator.leave_to_a_person(last)).decision
     if not as_json:
         state = state_after(last) or resolution.value
         Lines().text("the call still needs a person" if state is State.NEEDS_A_PERSON else f"the call is {state}")
     if resolution is Resolution.UNDO_AGAIN:
-        _warn_of_open_undo(call_id, hopeless, log_options(chosen.bootstrap_servers, chosen.prefix))
+        _warn_of_open_undo(call_id, undoless_tools, log_options(chosen.bootstrap_servers, chosen.prefix))
 
 
-def _warn_of_open_undo(call_id: str, hopeless: set[str], log: str) -> None:
+def _warn_of_open_undo(call_id: str, undoless_tools: set[str], log: str) -> None:
     notify(
         "the undo is only asked for. It runs only if an agent or a compensator with this tool is running. "
         f"`{command('audit timeline', call_id, log)}` shows how it ends"
     )
     # A warning and no refusal, because the tool may have got an undo since.
-    for name in hopeless:
+    for name in undoless_tools:
         notify(
             f"{printable(name)} had no undo at its last try. If it still has none, the effect stays. "
             "Then close it with --done or --keep"
@@ -182,6 +183,7 @@ def _print_decision(as_json: bool, committed: CommittedDecision) -> None:
 async def _resolve_all(
     settings: Settings, chosen: _Chosen, resolution: Resolution, note: str, as_json: bool, *, apply: bool
 ) -> None:
+    """Resolve the chosen calls that need a person. Without `apply`, only list them."""
     async with connect(settings) as connection:
         operator = Operator(connection, f"operator {user_name()}")
         calls = await operator.standing(
@@ -189,26 +191,29 @@ async def _resolve_all(
         )
         if chosen.tool is not None and not calls:
             require_tool(chosen.tool, (), chosen.bootstrap_servers, chosen.prefix)
-        hopeless = set[str]()
+        undoless_tools = set[str]()
         if calls and resolution is Resolution.UNDO_AGAIN:
-            hopeless = without_undo(calls, chosen.bootstrap_servers, chosen.prefix)
+            undoless_tools = without_undo(calls, chosen.bootstrap_servers, chosen.prefix)
         if not apply:
-            _show([_in_table(record, connection.partition_count) for record in calls], resolution, hopeless, as_json)
+            _show(
+                [_in_table(record, connection.partition_count) for record in calls], resolution, undoless_tools, as_json
+            )
             return
         if chosen.tool is not None:
             require_one_tool(chosen.tool, calls)
         resolver = Resolver(operator, resolution, note, partial(_print_decision, as_json))
-        resolved = await resolver.resolve_all(calls, hopeless)
-    _sum_up(resolved, resolution.goal, hopeless, sum(record.tool in hopeless for record in calls))
+        resolved = await resolver.resolve_all(calls, undoless_tools)
+    _sum_up(resolved, resolution.goal, undoless_tools, sum(record.tool in undoless_tools for record in calls))
 
 
-def _sum_up(resolved: ResolvedCalls, goal: State, hopeless: set[str], hopeless_calls: int) -> None:
+def _sum_up(resolved: ResolvedCalls, goal: State, undoless_tools: set[str], undoless_calls: int) -> None:
+    """Say how many calls have reached the goal, and why the others have not. Then the exit code is 1."""
     notify(f"{resolved.closed:,} of {resolved.chosen:,} calls are {goal}")
     if resolved.flagged:
         notify(only_flagged(resolved.flagged))
-    if resolved.waiting and hopeless:
-        notify(_no_undo(hopeless))
-    if resolved.waiting > hopeless_calls:
+    if resolved.waiting and undoless_tools:
+        notify(_no_undo(undoless_tools))
+    if resolved.waiting > undoless_calls:
         notify(
             f"{resolved.waiting:,} are not {goal} yet: check that a compensator for their tool is running. "
             "`epochfence audit timeline` shows whether it fails"
@@ -232,7 +237,7 @@ def _in_table(record: CallRecord, partition_count: int) -> CallInTable:
     return CallInTable(partition_of(key_of(record.call_id), partition_count), record)
 
 
-def _show(calls: Sequence[CallInTable], resolution: Resolution, hopeless: set[str], as_json: bool) -> None:
+def _show(calls: Sequence[CallInTable], resolution: Resolution, undoless_tools: set[str], as_json: bool) -> None:
     """Print the chosen calls. Nothing is changed."""
     lines = Lines()
     if as_json:
@@ -252,10 +257,10 @@ def _show(calls: Sequence[CallInTable], resolution: Resolution, hopeless: set[st
     flagged = sum(not call.record.may_stand for call in calls)
     if flagged:
         lines.text(only_flagged(flagged))
-    if hopeless:
-        lines.text(_no_undo(hopeless))
+    if undoless_tools:
+        lines.text(_no_undo(undoless_tools))
     late = sum(call.record.unsettled or call.record.has_reported_effect for call in calls)
     if late and resolution is Resolution.DONE:
         lines.text(f"the tool has reported a late effect for {late:,} of them: `epochfence audit find` shows which")
-    if any(call.record.may_stand and call.record.tool not in hopeless for call in calls):
+    if any(call.record.may_stand and call.record.tool not in undoless_tools for call in calls):
         lines.text(f"nothing was changed. The same command with --apply {_WITH_APPLY[resolution]}")

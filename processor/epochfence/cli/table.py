@@ -92,5 +92,5 @@ def _status_named(name: str | None) -> Status | None:
 def _alarm(records: list[CallRecord], bootstrap_servers: str | None, prefix: str | None) -> str:
     tools = Counter[str | None](record.tool for record in records)
     flagged = Counter[str | None](record.tool for record in records if not record.may_stand)
-    hopeless = without_undo(records, bootstrap_servers, prefix)
-    return alarm(tools, flagged, hopeless, log_options(bootstrap_servers, prefix))
+    undoless_tools = without_undo(records, bootstrap_servers, prefix)
+    return alarm(tools, flagged, undoless_tools, log_options(bootstrap_servers, prefix))

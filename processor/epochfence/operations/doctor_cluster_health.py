@@ -54,6 +54,7 @@ def examine_cluster(admin: AdminClient, settings: Settings, bootstrap: str, exam
 
 
 def _copies(topic: TopicMetadata, prefix: str) -> Iterator[Diagnosis]:
+    """Find the partitions of a topic that have no leader, or whose copies are not in sync."""
     name = topic.topic or ""
     spec = None
     if name.startswith(prefix):

@@ -100,6 +100,7 @@ def _call(partition: int, record: CallRecord, now_ms: int) -> _Call:
 
 
 def _standing(settings: Settings, bootstrap: str, calls: list[_Call], topic: str) -> Iterator[Diagnosis]:
+    """Report the effects that may still stand. It is only a note if a compensator is working on all of them."""
     late = [call for call in calls if call.is_late]
     report = None
     if late:

@@ -68,6 +68,7 @@ def _write_schemas(source: ImportSource, log: LogFile) -> None:
 
 
 def _write_partition(source: ImportSource, log: LogFile, number: int) -> None:
+    """Write a partition's events and decisions, pack the old ones, and then write its table."""
     for topic in PACKED_TOPICS:  # the decisions come last, because a pack takes their events with it
         for batch in _batches(source.records(topic, number, log.facts)):
             with log.transaction():

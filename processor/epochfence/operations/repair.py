@@ -330,6 +330,7 @@ class Repairer:
         return membership
 
     def _write(self, membership: Any, plans: list[Plan]) -> None:
+        """Carry out the plans in Kafka transactions, which also move the offsets of the processors' group."""
         config = processor_producer_config(self._settings, self._bootstrap, SLOT)
         transactions = Transactions(partial(open_client, Producer), config, self._settings.transaction_timeout_ms)
         transactions.start()

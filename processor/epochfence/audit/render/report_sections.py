@@ -94,6 +94,7 @@ def from_to(within: TimeRange) -> str:
 
 
 def _figures(report: Report) -> Iterator[Figure]:
+    """The counts in the protocol's words, the most urgent first."""
     yield _alarm("unsettled calls", len(report.unsettled), "a late effect is not undone yet")
     yield _alarm("escalated calls", len(report.escalated), "no epoch is left: a person must act")
     reported = len(report.reported) + len(report.flagged)
@@ -142,6 +143,8 @@ def _counts(report: Report) -> Iterator[CountTable]:
 
 
 def _lists(report: Report, most_rows: int) -> Iterator[CallList]:
+    """The lists of single calls, each with at most `most_rows` rows."""
+
     def listed(
         title: str, about: str, calls: Sequence[Listed], columns: Sequence[Column], cells: Callable[[Listed], list[str]]
     ) -> CallList:

@@ -121,6 +121,7 @@ class _Band(NamedTuple):
 
 
 def _rows(timeline: Timeline, places: dict[str, int]) -> Iterator[_DrawnRow]:
+    """The shapes of each moment: the event's arrow, the decision's box, and the arrow of its dispatch."""
     top = _HEAD
     middle = places["processor"]
     for words in moment_rows(timeline):

@@ -175,6 +175,7 @@ class LogFile:
         self.append(SCHEMAS, 0, [(len(there) + i, wall_clock_ms(), *pair) for i, pair in enumerate(missing)])
 
     def _create_tables(self, prefix: str, partitions: int) -> None:
+        """Create a table for each partition of each topic, and mark the file as a log of format 1."""
         execute = self._db.execute
         execute("CREATE TABLE about (name TEXT PRIMARY KEY, value TEXT) WITHOUT ROWID")
         execute("INSERT INTO about VALUES ('topic prefix', ?)", (prefix,))

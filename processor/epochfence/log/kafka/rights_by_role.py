@@ -61,6 +61,7 @@ def rights_of(role: Role, prefix: str) -> list[Right]:
 
 
 def _on_topics(roles: Set[str], prefix: str) -> Iterator[Right]:
+    """The rights on the topics that a user with these roles needs."""
     for name, spec in load_topic_specs().items():
         operations = ["READ"] if roles & set(spec.readers) else []
         if roles & set(spec.writers):

@@ -351,6 +351,7 @@ def _wait_for_leaders(admin: AdminClient, prefix: str, where: str) -> None:
 
 
 def _partition_differences(cluster: _Cluster, prefix: str, wanted: int | None) -> list[TopicDifference]:
+    """The topics with a wrong number of partitions. Without `wanted`, the most common number counts as right."""
     counts = {name: cluster.partitions(name) for name in CALL_TOPICS if name in cluster.topics}
     most_common = Counter(counts.values()).most_common(1)
     expected = dict.fromkeys(counts, wanted or (most_common[0][0] if most_common else 0))
@@ -371,6 +372,7 @@ def _partition_differences(cluster: _Cluster, prefix: str, wanted: int | None) -
 
 
 def _replication_differences(cluster: _Cluster, prefix: str, wanted: int | None) -> list[TopicDifference]:
+    """The topics with a wrong number of copies. Without `wanted`, too few are wrong, and two are always wrong."""
     differences = []
     for name in cluster.topics:
         least = wanted or cluster.default_replication(load_topic_specs()[name])

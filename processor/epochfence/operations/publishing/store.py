@@ -80,6 +80,11 @@ class OutcomeStore:
         self._database.close()
 
     def _prepare(self, purpose: _Purpose) -> None:
+        """Lock the file, and create its tables.
+
+        A file that was made for another log or other options is emptied. After a new schema, all its calls are due
+        again.
+        """
         with self._transaction() as run:
             run.execute("PRAGMA locking_mode = EXCLUSIVE")
             is_ours = run.execute("PRAGMA application_id").fetchone() == (_APPLICATION_ID,)
