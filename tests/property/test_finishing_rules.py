@@ -1,0 +1,59 @@
+"""The pure rules of finishing, on seeded random knowledge of a call."""
+
+import random
+from itertools import product
+
+from epochfence.calls.finishing import rules
+from epochfence.protocol.conventions.tries import Ending, Tries
+
+TIMES_MS = [0, 1_000, 4_000, 10_000, 20_000, 25 * 3_600_000]
+FLAGS = ("runs_here", "may_try", "has_tried", "has_started", "has_inner_calls")
+CLOCKS = ("now_ms", "opened_ms", "try_at_ms", "look_at_ms", "asked_ms", "found_nothing_ms")
+
+
+def random_case(chance):
+    means = rules.Means(*chance.choices([False, True], k=3), chance.choice([0, 5_000]))
+    tries = Tries(chance.randint(1, 3), *chance.choices(TIMES_MS, k=2))
+    flags = {name: chance.random() < 0.5 for name in FLAGS}
+    clocks = {name: chance.choice(TIMES_MS) for name in CLOCKS}
+    return means, rules.Doubt(tries, **flags, **clocks)
+
+
+def test_no_step_can_double_an_effect_or_hide_one():
+    chance = random.Random(1)
+    actions = {checked_action(*random_case(chance)) for _ in range(20_000)}
+    assert actions == {"RETRY", "RERUN", "CLOSE", "UNDO", "ASK_A_PERSON", "WAIT", "LOOK"}
+
+
+def checked_action(means, doubt):
+    action, until_ms = rules.next_step(means, doubt)
+    may_still_land = doubt.found_nothing_ms < rules.quiet_ms(doubt.tries, means.settle_ms)
+    is_proven_absent = means.has_lookup and not may_still_land and not doubt.runs_here
+    match action.name:
+        case "RETRY":
+            assert doubt.may_try
+            assert means.is_idempotent
+            assert doubt.now_ms - doubt.opened_ms < 24 * 3_600_000
+        case "RERUN":
+            assert doubt.may_try
+            assert is_proven_absent
+        case "CLOSE":
+            assert is_proven_absent or not doubt.has_started
+        case "UNDO" | "ASK_A_PERSON":
+            assert not means.has_lookup
+            assert not doubt.runs_here
+            assert doubt.now_ms >= rules.lease_end_ms(doubt.tries)
+        case "WAIT":
+            assert doubt.runs_here or until_ms > doubt.now_ms, "a wait must end, and must not spin"
+        case other:
+            assert other == "LOOK"
+            assert means.has_lookup
+    return action.name
+
+
+def test_the_first_ending_is_final_unless_a_dropped_call_is_taken_back():
+    for first, second in product(Ending, repeat=2):
+        tries = rules.end(rules.end(Tries(), first), second)
+        is_overruled = first is Ending.DROPPED and second is Ending.TAKEN_BACK
+        assert tries.ending is (second if is_overruled else first)
+        assert rules.begin_try(tries, 50_000, 5_000) == rules.renew_lease(tries, 50_000) == tries
