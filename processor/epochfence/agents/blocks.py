@@ -5,8 +5,9 @@ A context variable names the innermost block. It goes on naming a block that the
 1. A generator yields within a transaction. The generator shares its context with its reader, who is outside.
 2. A block ends in another context than it began in. Python closes an abandoned async generator in a task of its own.
 
-So a block remembers the frame of its generator, and how it has ended. The reader of a step stays within that step
-until it ends, because programs for earlier versions may rely on it.
+So a block remembers the frame of its generator, and how it has ended. The reader is outside, and so is each task or
+thread for which the reader waits. The reader of a step stays within that step until it ends, because programs for
+earlier versions may rely on it.
 """
 
 import asyncio
@@ -18,6 +19,7 @@ from collections.abc import Iterator
 from types import FrameType
 from weakref import WeakSet
 
+from epochfence.agents.awaiters import is_awaited_by
 from epochfence.errors import MisplacedError
 
 _GENERATOR = inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR
@@ -92,13 +94,20 @@ class Block:
 
     def is_left(self) -> bool:
         """Whether the running code is outside of the block, although its context names the block."""
-        if self._has_ended:
-            runner = _runner()
-            is_started_later = self._alive_at_the_end is not None and runner not in self._alive_at_the_end
-            return runner is self._opener or is_started_later
-        if self.generator is None or self._holds_reader:
+        if not self._has_ended and (self.generator is None or self._holds_reader):
             return False
-        return _runner() is self._opener and self.generator not in stack_from(sys._getframe())
+        runner = _runner()
+        if runner is self._opener:
+            return self._has_ended or self.generator not in stack_from(sys._getframe())
+        if not self._has_ended:
+            return self.is_at_a_yield() and self._works_for_the_opener()
+        if self._alive_at_the_end is None:
+            return False
+        return runner not in self._alive_at_the_end or self._works_for_the_opener()
+
+    def _works_for_the_opener(self) -> bool:
+        """Whether the task that has opened the block waits for the running task or thread."""
+        return isinstance(self._opener, asyncio.Task) and is_awaited_by(self._opener)
 
     def is_at_a_yield(self) -> bool:
         """Whether its generator waits for the reader. Another task may then be the generator's, or the reader's."""

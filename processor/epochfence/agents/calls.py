@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 
 from epochfence.agents import places
 from epochfence.agents.arguments import Given
-from epochfence.agents.awaited_threads import watch_this_thread
+from epochfence.agents.awaiters import future_of_this_thread, is_forsaken
 from epochfence.agents.core_access import Core, running_loop
 from epochfence.agents.declared import NOT_SAID, Door, FencedTool
 from epochfence.agents.hosts import warn_of_unknown_place
@@ -104,7 +104,7 @@ class FencedCall:
         self.is_abandoned = self.has_ended = False
         self._transaction = place.transaction if place is not None and place.outer_fence is fence else None
         self._in_transaction: InnerCall | None = None
-        self._is_thread_forsaken = None if self._transaction is None else watch_this_thread()
+        self._of_thread = None if self._transaction is None else future_of_this_thread()
         self._is_waiting_in_home = False
         self._key_id = self._identity.first_id if self._identity.is_key else ""
         if self._asked is not None:
@@ -234,7 +234,7 @@ class FencedCall:
         if self._transaction is not None:
             self._in_transaction = InnerCall(self.tool.name, started.task, partial(_take_back, calls, started))
             self._transaction.add(self._in_transaction)
-            if self._is_thread_forsaken is not None:
+            if self._of_thread is not None:
                 self._transaction.checks_of_callers.add(self._abandon_if_thread_is_forsaken)
         callers[self._key_id] += 1
         self._is_waiting_in_home = True
@@ -254,7 +254,7 @@ class FencedCall:
 
     def _abandon_if_thread_is_forsaken(self) -> None:
         """The caller is a thread. If the block has stopped waiting for that thread, it will not get the answer."""
-        if self._is_thread_forsaken is not None and self._is_thread_forsaken():
+        if self._of_thread is not None and is_forsaken(self._of_thread):
             self._abandon_in_transaction()
 
     @property

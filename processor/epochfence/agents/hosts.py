@@ -12,6 +12,7 @@ from contextlib import contextmanager
 from epochfence.agents.core_access import Core
 from epochfence.agents.declared import FencedTool
 from epochfence.agents.places import IS_IN_UNDO, Place
+from epochfence.calls.call_log import TRANSACTION, kind_of
 
 _THREADS_OF_PYTHON = ("ThreadPoolExecutor", "asyncio_", "Thread-")
 """The default names of threads that inherit no context: of a pool, of `run_in_executor`, and of `threading.Thread`."""
@@ -48,7 +49,7 @@ def warn_of_unknown_place(core: Core, tool: FencedTool, place: Place | None) -> 
 def _may_work_for_a_tool(core: Core, tool: FencedTool) -> bool:
     if not threading.current_thread().name.startswith(_THREADS_OF_PYTHON):
         return False
-    runs = list(core.calls.unfinished.runs.values())
+    runs = [run for run in list(core.calls.unfinished.runs.values()) if kind_of(run.call_id) != TRANSACTION]
     return any(run.is_at_work and run.tool.name.rpartition("/")[2] != tool.name for run in runs)
 
 

@@ -3,8 +3,10 @@
 import asyncio
 import contextvars
 import threading
+from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, suppress
+from types import SimpleNamespace
 
 import anyio.to_thread
 import pytest
@@ -257,19 +259,82 @@ async def test_a_generator_stays_within_its_transaction_in_each_task_that_resume
     assert shop.changed == {}
 
 
-@pytest.mark.parametrize("is_of_the_reader", [False, True])
+async def in_task_group(work):
+    async with asyncio.TaskGroup() as group:
+        group.create_task(work)
+
+
+async def later(work):
+    await asyncio.sleep(1)
+    await work
+
+
+AWAITS = {
+    "task": asyncio.create_task,
+    "gather": asyncio.gather,
+    "wait_for": lambda work: asyncio.wait_for(work, 9),
+    "wait": lambda work: asyncio.wait([asyncio.create_task(work)]),
+    "group": in_task_group,
+    "nested and later": lambda work: asyncio.gather(asyncio.wait_for(later(work), 9)),
+}
+
+
+@pytest.mark.parametrize("is_kept", [False, True])
+@pytest.mark.parametrize("awaits", AWAITS.values(), ids=AWAITS)
 @scene
-async def test_a_task_that_may_be_the_reader_s_is_warned_of(shop, caplog, is_of_the_reader):
+async def test_a_task_is_within_a_generator_s_transaction_unless_the_reader_awaits_it(shop, awaits, is_kept):
     fence = await shop.open(book := keyed(shop))
 
     async def progress():
-        async with fence.transaction("trip"):
-            yield await asyncio.gather(book("flight"))
+        async with fence.transaction("trip", timeout=20):
+            yield await awaits(book("flight"))
 
-    async for _ in progress():
-        if is_of_the_reader:
-            await asyncio.gather(book("concert"))
-    assert ("a generator waits" in caplog.text) == is_of_the_reader
+    stream = progress()
+    await anext(stream)
+    if not is_kept:
+        del stream
+    await awaits(book("concert"))
+    await asyncio.sleep(60)
+    assert shop.changed == {"concert": 1}
+    if is_kept:
+        await stream.aclose()
+
+
+def test_a_thread_that_the_reader_awaits_is_outside_of_the_generator_s_transaction():
+    shop = SimpleNamespace(rows=Counter())
+    ship = shipping(shop, key=lambda args: args["parcel"])
+
+    async def progress(fence):
+        async with fence.transaction("order"):
+            yield await asyncio.to_thread(ship, "by the generator")
+
+    async def read():
+        async with Fence.open([ship], connection=MemoryCluster().connect()) as fence:
+            stream = progress(fence)
+            await anext(stream)
+            await asyncio.to_thread(ship, "by the reader")
+            await stream.aclose()
+
+    asyncio.run(read())
+    assert shop.rows == {"by the reader": 1}
+
+
+@scene
+async def test_a_task_that_goes_on_while_its_generator_waits_stays_within_and_is_warned_of(shop, caplog):
+    fence = await shop.open(book := keyed(shop))
+
+    async def progress():
+        async with fence.transaction("trip"), asyncio.TaskGroup() as group:
+            group.create_task(later(book("flight")))
+            yield
+
+    stream = progress()
+    await anext(stream)
+    await asyncio.sleep(5)
+    assert (shop.changed, "a generator waits" in caplog.text) == ({"flight": 1}, True)
+    with suppress(BaseExceptionGroup):
+        await stream.aclose()
+    assert shop.changed == {}
 
 
 @scene

@@ -1,0 +1,106 @@
+"""Finds the futures and tasks that wait for the running code. Python has no public way to ask for them.
+
+A transaction needs them in two cases. A task may have stopped waiting for a thread, as in `wait_for(to_thread(tool))`,
+and that thread goes on. And a task may work for the reader of a generator, although it has the generator's context.
+
+A future holds its waiters in its callbacks, and a pool's thread holds its future in a frame. Both are private names of
+Python and AnyIO. If they change, no waiter is found, and a call stays in the block that its context names.
+"""
+
+import asyncio
+import inspect
+import sys
+import threading
+from collections.abc import Iterator
+from concurrent.futures import Future
+from contextlib import suppress
+from functools import partial
+from types import FrameType, FunctionType
+from typing import Any, TypeAlias
+
+AnyFuture: TypeAlias = "Future[Any] | asyncio.Future[Any]"
+
+_LONGEST_TURN_S = 1.0
+
+
+def future_of_this_thread() -> "AnyFuture | None":
+    """The future that gets the result of this thread's present work. None outside of a pool."""
+    frame: FrameType | None = sys._getframe()
+    while frame is not None:
+        future = _future_in(frame) if frame.f_code.co_name == "run" else None
+        if isinstance(future, Future | asyncio.Future):
+            return future
+        frame = frame.f_back
+    return None
+
+
+def _future_in(frame: FrameType) -> object:
+    module = frame.f_globals.get("__name__")
+    if module == "concurrent.futures.thread":
+        return getattr(frame.f_locals.get("self"), "future", None)
+    if module == "anyio._backends._asyncio":
+        return frame.f_locals.get("future")
+    return None
+
+
+def is_forsaken(of_thread: AnyFuture) -> bool:
+    """Whether the task that has awaited a thread's work was cancelled."""
+    return any(future.cancelled() for future in (of_thread, *_direct_waiters(of_thread)))
+
+
+def is_awaited_by(task: "asyncio.Task[Any]") -> bool:
+    """Whether `task` waits for the running task or thread, also through other tasks, `gather` or `wait_for`."""
+    running: AnyFuture | None
+    try:
+        running = asyncio.current_task()
+    except RuntimeError:
+        running = future_of_this_thread()
+        if running is not None:
+            _wait_for_a_turn(task.get_loop())  # the thread may be faster than the task that is about to await it
+    if running is None:
+        return False
+    found = {running}
+    unvisited = [running]
+    while unvisited:
+        new = set(_direct_waiters(unvisited.pop())) - found
+        found |= new
+        unvisited += new
+    return task in found
+
+
+def _wait_for_a_turn(loop: asyncio.AbstractEventLoop) -> None:
+    has_turned = threading.Event()
+    with suppress(RuntimeError):  # the loop is closed
+        loop.call_soon_threadsafe(has_turned.set)
+        has_turned.wait(_LONGEST_TURN_S)
+
+
+def _direct_waiters(future: AnyFuture) -> Iterator["asyncio.Future[Any]"]:
+    """The futures and tasks to which asyncio's own callbacks pass on the end of a future."""
+    if isinstance(future, Future):
+        callbacks = list(getattr(future, "_done_callbacks", ()))
+    else:
+        callbacks = [callback for callback, _ in list(getattr(future, "_callbacks", None) or ())]
+    for callback in callbacks:
+        for held in _held_by(callback):
+            if isinstance(held, asyncio.Future):
+                yield held
+
+
+def _held_by(callback: Any) -> list[object]:
+    if isinstance(callback, partial):  # of `wait_for`
+        return list(callback.args)
+    if inspect.isfunction(callback):  # of `gather`, `wait`, `shield` and `to_thread`
+        return _closure_of(callback) if str(callback.__module__).startswith("asyncio.") else []
+    owner = getattr(callback, "__self__", None)
+    if isinstance(owner, asyncio.TaskGroup):
+        return [getattr(owner, "_on_completed_fut", None)]
+    return [owner]  # a task that is woken
+
+
+def _closure_of(function: FunctionType) -> list[object]:
+    values = []
+    for cell in function.__closure__ or ():
+        with suppress(ValueError):  # the variable has no value yet
+            values.append(cell.cell_contents)
+    return values
