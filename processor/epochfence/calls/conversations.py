@@ -14,7 +14,17 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from epochfence.calls.bookmarks import Bookmark
-from epochfence.calls.call_log import CallLog, Numbered, Opened, Standing, as_label, is_absent, is_over, ref_of
+from epochfence.calls.call_log import (
+    CallLog,
+    Numbered,
+    Opened,
+    Standing,
+    TypedLedger,
+    as_label,
+    is_absent,
+    is_over,
+    ref_of,
+)
 from epochfence.calls.finishing.ledger import stored_ending
 from epochfence.calls.identity import Identity
 from epochfence.calls.steps import is_final
@@ -318,19 +328,7 @@ async def has_later_effect(calls: CallLog, failed: Opened, identity: Identity, c
     head = await ledger.head() if CONVERSATION in failure.labels else None
     if head is None:  # no ledger has the step's calls, so only their slots tell
         return identity.next_in_step is not None and await calls.state(identity.next_in_step) is not None
-    of_step = list[str]()
-    opening_step = None
-    async for entry in ledger.newest_first(head):
-        if entry.at_ms < failure.occurred_at_ms - _CLOCKS_DIFFER_MS:
-            break
-        if isinstance(entry.entry, CallRequested) and entry.entry.step == identity.step:
-            of_step.append(entry.entry.call_id)
-        if isinstance(entry.entry, CallRequested) and entry.entry.call_id == failed.call_id:
-            opening_step = entry.entry.step
-    if opening_step != identity.step:
-        return False  # the step has only repeated a keyed call of another step
-    in_order = list(dict.fromkeys(reversed(of_step)))
-    for call_id in in_order[in_order.index(failed.call_id) + 1 :] if failed.call_id in in_order else ():
+    for call_id in await _later_calls_of_step(ledger, head, failure, identity.step):
         state = await calls.state(call_id)
         if isinstance(state, Cancelled | None) or not await calls.has_effect(call_id):
             continue
@@ -338,3 +336,24 @@ async def has_later_effect(calls: CallLog, failed: Opened, identity: Identity, c
         if call.occurred_at_ms >= failure.occurred_at_ms and call.labels.get(CONVERSATION) == as_label(conversation):
             return True
     return False
+
+
+async def _later_calls_of_step(
+    ledger: TypedLedger[ConversationEntry], head: LedgerHead, failure: ToolCall, step: str
+) -> list[str]:
+    """The ids of the calls that a step has first requested after `failure`, from the conversation's ledger.
+
+    The list is empty if another step has opened `failure`, and this step has only repeated it by its key.
+    """
+    requests: list[CallRequested] = []
+    async for numbered in ledger.newest_first(head):
+        if numbered.at_ms < failure.occurred_at_ms - _CLOCKS_DIFFER_MS:
+            break
+        if isinstance(numbered.entry, CallRequested):
+            requests.append(numbered.entry)
+    requests.reverse()
+    opening_step = next((request.step for request in requests if request.call_id == failure.call_id), None)
+    if opening_step != step:
+        return []
+    in_order = list(dict.fromkeys(request.call_id for request in requests if request.step == step))
+    return in_order[in_order.index(failure.call_id) + 1 :]
