@@ -98,7 +98,7 @@ class Block:
             return False
         runner = _runner()
         if runner is self._opener:
-            return self._has_ended or self.generator not in stack_from(sys._getframe())
+            return self._has_ended or all(frame is not self.generator for frame in stack_from(sys._getframe()))
         if not self._has_ended:
             return self.is_at_a_yield() and self._works_for_the_opener()
         if self._alive_at_the_end is None:
