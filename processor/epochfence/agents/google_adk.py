@@ -14,7 +14,7 @@ Example:
         app = apps.App(name="trips", root_agent=Agent(name="clerk", tools=[book]), plugins=[FencePlugin(fence)])
 """
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from functools import partial
 from inspect import isawaitable
 from typing import Any
@@ -39,6 +39,8 @@ with extra("google-adk"):
 
 _ABORTED = "INVOCATION_ABORTED"
 """With such an event ADK answers the calls of a cancelled run. It says nothing about their effects."""
+_IS_NOTE = "epochfence_note"
+"""In the metadata of an event that has a note."""
 _NOTE_KEY = "note_from_the_program"
 _SIGNATURE = b"skip_thought_signature_validator"
 """Gemini signs its calls, and takes this documented signature for a call that it has not made."""
@@ -65,8 +67,9 @@ class FencePlugin(BasePlugin):
     async def before_model_callback(self, *, callback_context: Context, llm_request: LlmRequest) -> None:
         """Append what the session lacks to the session, and put all additions at their places in the request.
 
-        An event cannot be changed, so a note is stored as an event of its own. Its author is the agent, because an
-        event of the user would begin a new turn. ADK itself leaves a call without an answer out of the request.
+        An event cannot be changed, so a note is stored as an event of its own. It is stored as a message of the agent,
+        because a trim would take a message of the user for the start of a new turn. ADK itself leaves a call without an
+        answer out of the request.
         """
         if self._restore == "nothing":
             return
@@ -77,20 +80,24 @@ class FencePlugin(BasePlugin):
 
         bridge = _text("model", history_rules.BRIDGE)
         added = []
-        if history_rules.lacks_bridge(map(_translated, llm_request.contents)):
+        note = _text("model", found.note)
+        translated = partial(_translated, notes={found.note, *_stored_notes(context.session)} - {""})
+        if history_rules.lacks_bridge(map(translated, llm_request.contents)):
             added.append(bridge)
         if found.note:
-            added.append(_text("user", found.note))
+            added.append(note)
         for call in found.calls:
             added += _contents_for(call, await _answer_to(call, found, context, llm_request))
         for content in added:
             event = Event(
                 invocation_id=run.invocation_id, author=context.agent_name, branch=run.branch, content=content
             )
+            if content is note:
+                event.custom_metadata = {_IS_NOTE: True}
             await run.session_service.append_event(context.session, event)
 
         contents = [*llm_request.contents, *(content.model_copy(deep=True) for content in added)]
-        arranged = history_rules.arranged(map(_translated, contents), _translated(bridge))
+        arranged = history_rules.arranged(map(translated, contents), translated(bridge))
         llm_request.contents = [_content_of(message) for message in arranged]
         if current_model_call() is None:  # an AgentTool copies its state to the outer session
             context.state[BOOKMARK] = found.bookmark
@@ -211,7 +218,13 @@ def _text(role: str, text: str) -> Content:
     return Content(role=role, parts=[Part(text=text)])
 
 
-def _translated(content: Content) -> Message[Content]:
+def _stored_notes(session: Session) -> list[str]:
+    events = [event for event in session.events if _IS_NOTE in (event.custom_metadata or {})]
+    return [_text_of(part) for event in events if event.content for part in event.content.parts or ()]
+
+
+def _translated(content: Content, notes: Collection[str]) -> Message[Content]:
+    """`notes`: the texts that the fence has stored. A model that imitates a note must not get the role of the user."""
     parts = content.parts or []
     tool_parts: list[Any] = [part.function_call or part.function_response for part in parts]
     if any(part is not None and history_rules.is_restored_id(part.id) for part in tool_parts):
@@ -219,6 +232,8 @@ def _translated(content: Content) -> Message[Content]:
     if any(part.function_response for part in parts):
         return Message(Kind.ANSWER, content)
     text = (parts[0].text or "") if len(parts) == 1 else ""
+    if text in notes:
+        return Message(Kind.NOTE, _text("user", text), note=text)
     kind = history_rules.kind_of_text(Kind.MODEL if content.role == "model" else Kind.USER, text)
     return Message(kind, content, note=text if kind is Kind.NOTE else "")
 

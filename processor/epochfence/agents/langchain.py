@@ -6,6 +6,7 @@ Example:
 
     from langchain.agents import create_agent
     from langchain_core.language_models import GenericFakeChatModel
+    from langchain_core.callbacks import BaseCallbackHandler
     from langchain_core.messages import AIMessage
     from langchain_core.tools import tool
 
@@ -30,15 +31,23 @@ Example:
 
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
+from contextvars import ContextVar
 from dataclasses import replace
 from functools import lru_cache, partial
 from typing import Annotated, Any, NotRequired, TypeAlias
 
-from epochfence.agents import langchain_history, recorded, restoring
+from epochfence.agents import langchain_history, places, recorded, restoring
 from epochfence.agents.adapter import CallIdentity, ErrorAnswer, MissedCall, ModelCall
 from epochfence.agents.declared import FencedTool
 from epochfence.agents.fence import Fence
-from epochfence.agents.langchain_history import ANSWERED, Request, history_of, messages_of, with_bookmark, with_repairs
+from epochfence.agents.langchain_history import (
+    ANSWERED,
+    ModelNodeRun,
+    history_of,
+    messages_of,
+    with_bookmark,
+    with_repairs,
+)
 from epochfence.agents.model_messages import FenceAwayError, NotDone
 from epochfence.agents.restoring import BOOKMARK, Restore
 from epochfence.calls.taking_back import TakenBack
@@ -53,9 +62,11 @@ with extra("langchain"):
         ModelResponse,
     )
     from langchain.agents.middleware.types import PrivateStateAttr
+    from langchain_core.callbacks import BaseCallbackHandler
     from langchain_core.messages import AIMessage, ToolMessage, convert_to_messages
     from langchain_core.runnables import Runnable, RunnableConfig, RunnableLambda, ensure_config
     from langchain_core.tools import StructuredTool
+    from langchain_core.tracers.context import register_configure_hook
     from langgraph.errors import GraphBubbleUp
     from langgraph.prebuilt.tool_node import ToolCallRequest, ToolInvocationError
     from langgraph.types import Command, StateSnapshot
@@ -100,7 +111,8 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
             return restored.refusal()
 
         async def execute() -> Any:
-            return _judged(await handler(request))
+            with _counting_tries(request):
+                return _judged(await handler(request))
 
         call = self._call_of(request, self._tool_of(request.tool, "_arun"))
         try:
@@ -117,10 +129,14 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
                     return handler(restored.request())
             return restored.refusal()
 
+        def execute() -> Any:
+            with _counting_tries(request):
+                return _judged(handler(request))
+
         call = self._call_of(request, self._tool_of(request.tool, "_run"))
         try:
             with _ending_the_run():
-                return _marked(self._fence.around_blocking(call, lambda: _judged(handler(request))))
+                return _marked(self._fence.around_blocking(call, execute))
         except NotDone as error:
             return _marked(_refusal(request, error))
 
@@ -190,7 +206,7 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
         """
         tools = _tools_bound_to(model)
 
-        def update(ours: Request, reply: Any) -> dict[str, Any]:
+        def update(ours: ModelNodeRun, reply: Any) -> dict[str, Any]:
             return {"messages": [*ours.finish(), with_bookmark(reply, ours.found.bookmark)]}
 
         async def ask(state: Any, config: RunnableConfig) -> dict[str, Any]:
@@ -215,11 +231,11 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
 
         return RunnableLambda(ask_blocking, ask, name="model")
 
-    def _request(self, state: Any, config: RunnableConfig, tools: Mapping[str, Any] | None) -> Request | None:
+    def _request(self, state: Any, config: RunnableConfig, tools: Mapping[str, Any] | None) -> ModelNodeRun | None:
         """None if the history is left as it is."""
         if self._restore == "nothing" or langchain_history.thread_of(config) is None:
             return None
-        return Request(self._fence, state, config, tools)
+        return ModelNodeRun(self._fence, state, config, tools)
 
 
 async def rollback_to(fence: Fence, checkpoint: StateSnapshot) -> TakenBack:
@@ -256,6 +272,43 @@ def _identity_of(request: ToolCallRequest) -> CallIdentity:
             ordinal = next((number for number, call in enumerate(same) if (call["name"], call["args"]) == asked), 0)
             return CallIdentity(thread, message.id or f"message {at}", call_id or "none", ordinal)
     raise UsageError(f"no message of the state has a tool call with the id {call_id!r}")
+
+
+class _Tries(BaseCallbackHandler):
+    """Middleware within the fence may start a tool again. The fenced calls in the tool must then be repetitions."""
+
+    run_inline = True
+
+    def __init__(self, tool_call_id: str | None, step: places.Step) -> None:
+        self._tool_call_id = tool_call_id
+        self._step = step
+        self._has_started = False
+
+    def on_tool_start(self, *args: Any, tool_call_id: str | None = None, **rest: Any) -> None:
+        """LangChain calls this at each start of any tool."""
+        if tool_call_id is None or tool_call_id != self._tool_call_id:
+            return
+        if self._has_started:
+            self._step.begin_again()
+        self._has_started = True
+
+    def on_chat_model_start(self, *args: Any, **rest: Any) -> None:
+        """Without this method, LangChain would turn the messages of a sub-agent into a text for this handler."""
+
+
+_TRIES: ContextVar[BaseCallbackHandler | None] = ContextVar("epochfence_tries", default=None)
+register_configure_hook(_TRIES, inheritable=False)
+
+
+@contextmanager
+def _counting_tries(request: ToolCallRequest) -> Iterator[None]:
+    place = places.current()
+    assert place is not None, "the fence is around this block"
+    token = _TRIES.set(_Tries(request.tool_call["id"], place.step))
+    try:
+        yield
+    finally:
+        _TRIES.reset(token)
 
 
 def _has_artifact(tool: object) -> bool:

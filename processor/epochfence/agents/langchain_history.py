@@ -53,7 +53,7 @@ have their answers before the hooks have run."""
 # ---- one request to the model ---------------------------------------------------------------------------------------
 
 
-class Request:
+class ModelNodeRun:
     """One run of the model's node. Set `found` from `history`, and then use the other methods."""
 
     def __init__(self, fence: Fence, state: Any, config: RunnableConfig, tools: Collection[str] | None) -> None:

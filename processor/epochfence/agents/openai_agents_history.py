@@ -38,7 +38,7 @@ _BRIDGE = {"role": "assistant", "content": history_rules.BRIDGE}
 
 
 @dataclass(frozen=True)
-class _Request:
+class _SentRequest:
     """A request to the model: the length and digest of its input, its bookmark, and its additions."""
 
     length: int = 0
@@ -50,7 +50,7 @@ class _Request:
     user_text: str | None = None
 
 
-_NEWEST: "WeakKeyDictionary[Fence, OrderedDict[object, _Request]]" = WeakKeyDictionary()
+_NEWEST: "WeakKeyDictionary[Fence, OrderedDict[object, _SentRequest]]" = WeakKeyDictionary()
 """The newest request of each conversation and sub-agent. An item of this framework has no room for a bookmark."""
 
 
@@ -71,7 +71,7 @@ class Restorer:
     async def request(self, restore: Restore) -> list[Item]:
         """The input for the model. Raises FenceAwayError."""
         # 1. Find the earlier additions, and the part of the history that the bookmark has not seen.
-        last = self._newest.get((self._conversation, self._sub_agent), _Request())
+        last = self._newest.get((self._conversation, self._sub_agent), _SentRequest())
         continues = self._digests[last.length : last.length + 1] == [last.digest]
         is_filtered_handoff = not continues and self._takes_over(last)
         if self._session is None:
@@ -103,11 +103,11 @@ class Restorer:
         arranged = history_rules.arranged(map(_translated, items), _translated(_BRIDGE))
         return [_item_of(message) for message in arranged]
 
-    def _takes_over(self, last: _Request) -> bool:
+    def _takes_over(self, last: _SentRequest) -> bool:
         """Whether this agent goes on with the user's request of `last`. A filter is not told which run it is in."""
         return self._data.agent.name in last.hands_to and _newest_user_text(self._items) in (None, last.user_text)
 
-    def _notes_of(self, last: _Request) -> list[Addition]:
+    def _notes_of(self, last: _SentRequest) -> list[Addition]:
         """The run does not read its session again, so the agent that takes over needs the run's notes from here."""
         items = [item for addition in last.additions for item in addition.items]
         notes = [item for item in items if _translated(item).kind is Kind.NOTE and item not in self._items]
@@ -178,7 +178,7 @@ class Restorer:
     def _remember(self, bookmark: str | None, additions: list[Addition]) -> None:
         key = (self._conversation, self._sub_agent)
         hands_to = {getattr(to, "agent_name", None) or getattr(to, "name", "") for to in self._data.agent.handoffs}
-        self._newest[key] = _Request(
+        self._newest[key] = _SentRequest(
             len(self._items), self._digests[-1], bookmark, tuple(additions), hands_to, _newest_user_text(self._items)
         )
         self._newest.move_to_end(key)

@@ -103,6 +103,11 @@ class Step:
         self.owners: dict[str, object] = {}
         """The object of each call of a method."""
 
+    def begin_again(self) -> None:
+        """Begin another try of the block. Its calls repeat those of the earlier tries."""
+        self._slots.clear()
+        self._transactions.clear()
+
     def place_of_transaction(self, fence: Door, name: str) -> tuple[str, int]:
         """The name of the step, and the number of earlier transactions in it that had this name and are other ones."""
         earlier = self._transactions.get(name, 0)

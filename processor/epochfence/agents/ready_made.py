@@ -61,7 +61,7 @@ class Question:
 
 
 @dataclass(frozen=True)
-class Options:
+class FenceOptions:
     """The options of one call of `fenced`, in `declared`. `wrap` makes the fenced function of a declared tool."""
 
     declared: FencedTool
@@ -72,7 +72,7 @@ class Options:
         no_effect = (*self.declared.no_effect, ToolRefusedError)
         return self.wrap(replace(self.declared, function=function, no_effect=no_effect, fences=[], warned=set()))
 
-    def with_answers_of_lookup(self, as_answer: Callable[[Any], Any]) -> "Options":
+    def with_answers_of_lookup(self, as_answer: Callable[[Any], Any]) -> "FenceOptions":
         """The options for a tool whose answers have a fixed form. `as_answer` gives that form to a lookup's value."""
         own_lookup = self.declared.lookup
         if own_lookup is None:
@@ -97,7 +97,7 @@ def has_many_tools(given: object) -> bool:
     return isinstance(given, list | tuple) or hasattr(given, "get_tools") or hasattr(given, "list_tools")
 
 
-def fenced_copy(given: Any, options: Options) -> Any:
+def fenced_copy(given: Any, options: FenceOptions) -> Any:
     """A copy of a framework's tool, behind the fence. Raises UsageError if the tool is fenced already."""
     copier = _copier_of(given)
     assert copier is not None
@@ -106,7 +106,7 @@ def fenced_copy(given: Any, options: Options) -> Any:
     return copier(given, options)
 
 
-def _copier_of(given: object) -> Callable[[Any, Options], Any] | None:
+def _copier_of(given: object) -> Callable[[Any, FenceOptions], Any] | None:
     return next((_COPIERS[kind] for kind in _classes_of(given) if kind in _COPIERS), None)
 
 
@@ -129,7 +129,7 @@ def _raise_unless_refused(error_answer: Any, declared: FencedTool) -> None:
 
 
 @contextmanager
-def _noticing_refusals(options: Options) -> Iterator[None]:
+def _noticing_refusals(options: FenceOptions) -> Iterator[None]:
     """For a framework that raises a server's error. `refused` gets the text of the exception."""
     try:
         yield
@@ -149,7 +149,7 @@ def _is_error_answer(error: BaseException) -> bool:
 # ---- functions ------------------------------------------------------------------------------------------------------
 
 
-def _fenced_function(function: Callable[..., Any], name: str, options: Options) -> Any:
+def _fenced_function(function: Callable[..., Any], name: str, options: FenceOptions) -> Any:
     """A tool's function behind the fence. It gets the tool's name, which is also its name in the log."""
 
     async def awaited(*args: Any, **named: Any) -> Any:
@@ -166,7 +166,7 @@ def _fenced_function(function: Callable[..., Any], name: str, options: Options) 
     return options.fence(renamed)
 
 
-def _fenced_request(name: str, options: Options, returns: type | None = None) -> Callable[..., Awaitable[Any]]:
+def _fenced_request(name: str, options: FenceOptions, returns: type | None = None) -> Callable[..., Awaitable[Any]]:
     """The fenced function of a tool that has no Python function. Call it through `requested`."""
 
     async def request(**arguments):  # type: ignore[no-untyped-def]  # an annotation would claim to rebuild each value
@@ -201,7 +201,7 @@ def _blocking(function: Callable[..., Any]) -> Callable[..., Any]:
 # ---- LangChain ------------------------------------------------------------------------------------------------------
 
 
-def _of_langchain(tool: Any, options: Options) -> Any:
+def _of_langchain(tool: Any, options: FenceOptions) -> Any:
     made = tool.model_copy()
     if tool.response_format == "content_and_artifact":
         options = options.with_answers_of_lookup(_with_artifact)
@@ -239,7 +239,7 @@ def invoker_of(tool: Any) -> tuple[Any, str]:
     return tool, "on_invoke_tool"
 
 
-def _of_openai_agents(tool: Any, options: Options) -> Any:
+def _of_openai_agents(tool: Any, options: FenceOptions) -> Any:
     made = copy.copy(tool)
     holder, attribute = invoker_of(made)
     invoke = getattr(holder, attribute)
@@ -281,7 +281,7 @@ class _ErrorWatcher:
         return None if self.own is None else self.own(result)
 
 
-def _refuse_retries(server: Any, name: str, options: Options) -> None:
+def _refuse_retries(server: Any, name: str, options: FenceOptions) -> None:
     if getattr(server, "max_retry_attempts", 0) and not options.declared.idempotent:
         raise UsageError(
             f"the client of {name} would send a lost request again, and the fence would not see that: leave out "
@@ -305,7 +305,7 @@ def _is_refusal_of_arguments(error: Exception) -> bool:
 # ---- Pydantic AI ----------------------------------------------------------------------------------------------------
 
 
-def _of_pydantic_ai(tool: Any, options: Options) -> Any:
+def _of_pydantic_ai(tool: Any, options: FenceOptions) -> Any:
     made = copy.copy(tool)
     made.function = _fenced_function(tool.function, tool.name, options)
     made.function_schema = replace(tool.function_schema, function=made.function)
@@ -315,7 +315,7 @@ def _of_pydantic_ai(tool: Any, options: Options) -> Any:
 # ---- toolsets -------------------------------------------------------------------------------------------------------
 
 
-def _of_toolset(adapter: str, toolset: Any, options: Options) -> Any:
+def _of_toolset(adapter: str, toolset: Any, options: FenceOptions) -> Any:
     """A toolset makes its tools anew for each run. So the adapter wraps it, and finds the tool by its name."""
     name = options.declared.given_name
     if name is None:
@@ -332,7 +332,7 @@ def unknown_tool(name: str, known: Iterable[str]) -> UsageError:
 # ---- Google ADK -----------------------------------------------------------------------------------------------------
 
 
-def _of_google_adk(tool: Any, options: Options) -> Any:
+def _of_google_adk(tool: Any, options: FenceOptions) -> Any:
     if not callable(getattr(tool, "func", None)):
         return adk_tool_behind(_fenced_request(tool.name, options), tool)
     made = _copy_of_adk_tool(tool)
@@ -389,7 +389,7 @@ def _is_refused_by_a_person(context: Any) -> bool:
 # ---- FastMCP --------------------------------------------------------------------------------------------------------
 
 
-def _of_fastmcp(tool: Any, options: Options) -> Any:
+def _of_fastmcp(tool: Any, options: FenceOptions) -> Any:
     made = tool.model_copy()
     if callable(getattr(tool, "fn", None)):
         vars(made)["fn"] = _fenced_function(tool.fn, tool.name, options)
@@ -417,7 +417,7 @@ def _of_fastmcp(tool: Any, options: Options) -> Any:
     return made
 
 
-_COPIERS: dict[tuple[str, str], Callable[[Any, Options], Any]] = {
+_COPIERS: dict[tuple[str, str], Callable[[Any, FenceOptions], Any]] = {
     ("agents", "FunctionTool"): _of_openai_agents,
     ("fastmcp", "Tool"): _of_fastmcp,
     ("google", "BaseTool"): _of_google_adk,

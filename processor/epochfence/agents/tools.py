@@ -181,7 +181,7 @@ def _refuse_unfit(undo: Any, lookup: Any, of_arguments: dict[str, Any], name: st
 
 def _behind_the_fence(tool: FencedTool) -> Any:
     if ready_made.is_tool_object(tool.function):
-        return ready_made.fenced_copy(tool.function, ready_made.Options(tool, _behind_the_fence))
+        return ready_made.fenced_copy(tool.function, ready_made.FenceOptions(tool, _behind_the_fence))
     function = tool.function
     if ready_made.has_many_tools(function):
         raise UsageError(f"a {type(function).__name__} has many tools: load them, and fence each that has an effect")

@@ -13,6 +13,7 @@ import pytest
 from google.adk import Agent
 from google.adk.agents import ParallelAgent
 from google.adk.apps import App
+from google.adk.plugins.context_filter_plugin import ContextFilterPlugin
 from google.adk.runners import InMemoryRunner
 from google.adk.tools import BaseTool, FunctionTool, ToolContext
 from google.adk.tools.mcp_tool import McpToolset, StdioConnectionParams
@@ -25,6 +26,7 @@ from mcp import StdioServerParameters
 from epochfence.agents import Fence, fenced
 from epochfence.agents.google_adk import FencePlugin
 from epochfence.agents.langchain import FenceMiddleware
+from epochfence.agents.take_back import take_back_tool
 from epochfence.errors import UsageError
 from epochfence.testing.adapter_scenes import SCENES, Ask, Script, play
 from tests.support.frameworks import on_langchain
@@ -159,6 +161,18 @@ def test_a_note_leaves_the_request_in_the_turn_of_an_agent_without_a_history() -
         await fence.rollback(driver.conversation)
         await driver.run(fence, agent_with({"book": book}, script, include_contents="none"))
         assert (script.times_read("please"), script.times_read("taken back")) == (1, 1)
+
+
+@pytest.mark.parametrize("order", [1, -1])
+def test_a_note_leaves_the_request_in_the_turn_that_a_plugin_keeps(order: int) -> None:
+    book, script = Seats().booking(), Script(books(1), Ask("take_back", {"number": 1}, "back"), books(2))
+
+    @in_a_fence(book)
+    async def _(fence: Fence) -> None:
+        plugins = [ContextFilterPlugin(num_invocations_to_keep=1), FencePlugin(fence)][::order]
+        agent = agent_with({"book": book, "take_back": take_back_tool(fence)}, script)
+        await InMemoryRunner(app=App(name="trips", root_agent=agent, plugins=plugins)).run_debug("please", quiet=True)
+        assert (script.texts, script.times_read("taken back")) == (["please"], 1)
 
 
 # ---- ready-made tools -----------------------------------------------------------------------------------------------

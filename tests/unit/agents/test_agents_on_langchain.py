@@ -318,3 +318,24 @@ def test_parallel_tools_that_ask_a_person_have_one_effect_each() -> None:
         for question in ended["__interrupt__"]:
             ended = await agent.ainvoke(Command(resume={question.id: "yes"}), THREAD)
         assert (sorted(seats.starts), seats.taken, len(ended["messages"])) == ([1, 2, 3], [1, 2, 3], 6)
+
+
+@pytest.mark.parametrize("in_doubt", ["undo", "finish"])
+@pytest.mark.parametrize("order", [1, -1])
+def test_a_retry_of_a_tool_without_a_fence_repeats_the_fenced_calls_in_it(order: int, in_doubt: Any) -> None:
+    seats, script = Seats(), Script(Ask("book_all", {}, "call_1"))
+
+    @fenced(undo=None, in_doubt=in_doubt)
+    async def book(seat: int) -> str:
+        return await seats.take(seat, 0, fails=seat == 2)
+
+    async def book_all() -> list[str]:
+        """Book three seats."""
+        return [await book(seat) for seat in (1, 1, 2)]
+
+    @in_a_fence(book)
+    async def _(fence: Fence) -> None:
+        around = [FenceMiddleware(fence), ToolRetryMiddleware()][::order]
+        agent = agent_with(fence, {"book_all": book_all}, script, middleware=around)
+        await agent.ainvoke({"messages": ["please"]}, {"configurable": {"thread_id": "trip-7"}})
+        assert (seats.starts, script.times_read("It is not known whether book was done")) == ([1, 1, 2], 1)

@@ -33,6 +33,7 @@ from epochfence.agents.langchain import FenceMiddleware
 from epochfence.agents.openai_agents import fenced_run
 from epochfence.agents.pydantic_ai import FenceCapability
 from tests.support.frameworks import on_langchain, on_openai_agents, on_pydantic_ai
+from tests.support.frameworks.conversation import in_a_fence
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*beta")
 
@@ -285,6 +286,24 @@ def test_refused_says_which_errors_of_a_server_had_no_effect(kind):
 def test_an_object_with_many_tools_gets_advice(given):
     with pytest.raises(UsageError, match="has many tools"):
         fenced(undo=None)(given)
+
+
+def test_a_released_program_still_reads_keyword_arguments_under_the_name_of_their_parameter():
+    seen = set()
+
+    def both_ways(args):
+        seen.add((args["seat"], args["arguments"]["seat"]))
+        return "seat"
+
+    @fenced(undo=lambda undo: both_ways(undo.args), key=both_ways, resource=both_ways)
+    async def book(**arguments):
+        return "booked"
+
+    @in_a_fence(book)
+    async def _(fence):
+        with fence.step("trip-7", step=1, tool_call_id="a"):
+            await book(seat=3)
+        assert (len((await fence.rollback("trip-7")).undone), seen) == (1, {(3, 3)})
 
 
 # ---- LangChain ------------------------------------------------------------------------------------------------------
