@@ -27,7 +27,7 @@ def test_a_new_config_is_shown_and_written_with_apply(tmp_path: Path) -> None:
     assert not (tmp_path / "seats.toml").exists()
     assert mcp(tmp_path, "check", "--apply", "seats.toml", "--", *server(tmp_path)).returncode == 0
     config = read_config(tmp_path / "seats.toml")
-    assert config.server.name == "seats"
+    assert (config.server.name, config.server.other_tools) == ("seats", "finish")
     assert config.server.command == server(tmp_path)
     assert config.tools["write"].undo is None
     assert '# undo_arguments = { name = "$.arguments.name", text = "$.before.text" }' in shown.stdout

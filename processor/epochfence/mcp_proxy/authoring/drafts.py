@@ -30,6 +30,8 @@ _SHORTEST_S = 10
 """The shortest deadline in a draft."""
 FINISH = 'in_doubt = "finish"  # until an undo is proven'
 """The line of a new table without an undo. It is removed when the table gets one, unless a person has changed it."""
+_OTHER_TOOLS = 'other_tools = "finish"  # a tool without a table passes through only if it certainly reads'
+"""So a draft fences all that is fenced without a config: `open_ticket`, and a tool that the server gets later."""
 _NO_UNDO = "# No undo is known."
 _GUESS = "# A guess, and not active. Try it with a thing that you can spare:"
 _EARLIER_COMMENTS = (
@@ -53,7 +55,7 @@ _OUR_COMMENT = re.compile(
 def first_lines(path: Path, command: list[str]) -> str:
     """The `[server]` table of a new config. `command`: the server's command line, or its URL."""
     name = re.sub(r"[^\w.-]+", "-", path.stem)[:64] or "server"
-    return "\n".join([*server_table(name, command), _DOUBTFUL, ""])
+    return "\n".join([*server_table(name, command), _OTHER_TOOLS, _DOUBTFUL, ""])
 
 
 def header(name: str) -> str:
