@@ -6,6 +6,7 @@ choice.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
+from decimal import Decimal, InvalidOperation
 from enum import Enum
 from typing import Any
 
@@ -44,11 +45,23 @@ def differences(stored: Any, form: Any, value: Any, *, is_code_same: bool = Fals
         yield from _of_named_tuple(stored, form, value)
     elif isinstance(stored, list) and isinstance(form, list):
         yield from _of_list(stored, form, value, is_code_same)
+    elif stored != form and _is_equal_decimal(stored, value):
+        yield Difference.NUMBER_TYPE
     elif stored != form or isinstance(stored, bool) != isinstance(form, bool):
         is_choice = is_code_same or _are_of_one_type(stored, form, value)
         yield Difference.OTHER_VALUE if is_choice else Difference.OTHER_FORM
     elif type(stored) is not type(form):
         yield Difference.NUMBER_TYPE
+
+
+def _is_equal_decimal(stored: Any, value: Any) -> bool:
+    """Whether a stored text is today's Decimal with another number of digits, as "1.5" is for 1.50."""
+    if not isinstance(stored, str) or not isinstance(value, Decimal):
+        return False
+    try:
+        return Decimal(stored) == value
+    except InvalidOperation:
+        return False
 
 
 def _are_of_one_type(stored: Any, form: Any, value: Any) -> bool:

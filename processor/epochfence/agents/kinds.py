@@ -36,6 +36,13 @@ def is_of_kind(value: Any, stored_kind: str, annotated_classes: Collection[str])
     return digest == stored_digest and not passed_over
 
 
+def has_enum(value: Any) -> bool:
+    """Whether the value, or a part of it, is a member of an enum."""
+    if isinstance(value, Enum):
+        return True
+    return any(has_enum(part) for _, part in _parts(parts_of(value) or value))
+
+
 def _facts(value: Any, place: str, classes: set[str]) -> Iterator[str]:
     """A line for each part that is more than JSON. Adds the names of enums, models and dataclasses to `classes`."""
     if type(value) in _JSON_LEAVES:

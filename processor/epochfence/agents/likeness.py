@@ -6,6 +6,7 @@
    needs evidence: a place at which both calls have chosen a value, of one type, and the values differ.
 4. A value that has only gained keys or fields is no such evidence, because the caller may have made it from a class
    that has changed. Nor is a value that today's annotation makes of the stored one, as a new validator does.
+   Nor are the same values under other names.
 5. Any other difference leaves a doubt, and the call is refused.
 """
 
@@ -19,9 +20,10 @@ from uuid import UUID
 from epochfence.agents.arguments import Given, comparable, json_of
 from epochfence.agents.classes import find_class, short_name
 from epochfence.agents.differences import Difference, differences
+from epochfence.agents.kinds import has_enum
 from epochfence.agents.owners import id_in, is_by_texts
 from epochfence.agents.stored_arguments import ASKED, OBJECT, UNLOGGED, StoredArguments
-from epochfence.agents.values import classes_by_place
+from epochfence.agents.values import BYTES, classes_by_place
 from epochfence.errors import UsageError
 from epochfence.protocol.conventions.relations import CONVERSATION
 from epochfence.protocol.events import ToolCall
@@ -96,9 +98,13 @@ class Comparison:
 
 def _may_be_renamed(given: Given, call: ToolCall) -> bool:
     """Whether a call of an unknown tool has equal values, perhaps under other names."""
-    their_forms = StoredArguments.of(call.arguments).given.values()
-    has_equal_values = sorted(map(repr, their_forms)) == sorted(map(repr, given.stored.given.values()))
-    return has_equal_values or likeness_of(given, call) is Likeness.SAME
+    theirs = StoredArguments.of(call.arguments)
+    return _has_equal_values(given.stored, theirs) or likeness_of(given, call) is Likeness.SAME
+
+
+def _has_equal_values(ours: StoredArguments, theirs: StoredArguments) -> bool:
+    """Whether two callers have given the same values, under whichever names."""
+    return sorted(map(repr, theirs.given.values())) == sorted(map(repr, ours.given.values()))
 
 
 def likeness_of(given: Given, call: ToolCall) -> Likeness:
@@ -110,7 +116,8 @@ def likeness_of(given: Given, call: ToolCall) -> Likeness:
         return Likeness.SAME
     is_code_same = theirs.signature == ours.signature
     found = {*_of_values(given, theirs, is_code_same), *_of_secrets(ours, theirs, is_code_same)} - _KEEP_THE_MEANING
-    if Difference.OTHER_VALUE in found:
+    have_names_moved = not is_code_same and theirs.given != ours.given and _has_equal_values(ours, theirs)
+    if Difference.OTHER_VALUE in found and not have_names_moved:
         return Likeness.OTHER
     marks = theirs.digests.get(OBJECT), ours.digests.get(OBJECT)
     if marks[0] == marks[1]:
@@ -173,9 +180,11 @@ def _of_value(given: Given, theirs: StoredArguments, name: str, is_code_same: bo
     their_shape, our_shape = theirs.shapes.get(name), ours.shapes.get(name)
     if isinstance(their_shape, list) and isinstance(our_shape, list):
         # The signature may not name these classes, so its digest does not say whether they have changed.
-        found = set(differences(their_shape[1], our_shape[1], value, is_code_same=is_code_same))
+        may_be_renumbered = has_enum(value) and theirs.kinds.get(name) == ours.kinds.get(name)
+        is_unchanged = is_code_same and not may_be_renumbered
+        found = set(differences(their_shape[1], our_shape[1], value, is_code_same=is_unchanged))
         found.update(_of_classes(classes_by_place(their_shape), classes_by_place(our_shape)))
-        has_same_types = their_shape[2] == our_shape[2]
+        has_same_types = their_shape[2] == our_shape[2] and not may_be_renumbered
     else:
         found = set(differences(theirs.forms[name], ours.forms[name], value))
         if isinstance(their_shape, list) or isinstance(our_shape, list):  # only one is of the annotated class
@@ -184,6 +193,8 @@ def _of_value(given: Given, theirs: StoredArguments, name: str, is_code_same: bo
             return {Difference.ADDED}
         if is_code_same and found - {Difference.NUMBER_TYPE}:
             return {Difference.OTHER_VALUE}
+        if found and (our_shape == BYTES) != (their_shape == BYTES):
+            return {Difference.OTHER_FORM}  # the log has bytes as another text
         has_same_types = isinstance(value, _SCALARS) and theirs.kinds.get(name) == ours.kinds.get(name, "")
     if has_same_types and found == {Difference.OTHER_FORM}:
         return {Difference.OTHER_VALUE}
@@ -196,7 +207,7 @@ def _is_converted(given: Given, their_form: Any, name: str) -> bool:
         return False
     value = given.tool.with_defaults(given.arguments)[name]
     converted = given.tool.forms[name].converted(their_form)
-    if not set(differences(their_form, converted, value)) - _KEEP_THE_MEANING:
+    if converted == their_form:
         return False
     return Difference.OTHER_VALUE not in differences(converted, given.stored.forms[name], value)
 

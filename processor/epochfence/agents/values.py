@@ -41,7 +41,10 @@ A list is an *exact* shape: the shape, and a second form and shape that name eac
 It is for a value that validation would change, such as one with a validator that multiplies, or a subclass.
 """
 
-_JSON, _TYPED, _BYTES, _INT_KEYS = "json", "typed", "bytes", "int keys"
+BYTES = "bytes"
+_JSON = "json"
+_TYPED = "typed"
+_INT_KEYS = "int keys"
 _BY_NAME_OR_NOT: tuple[dict[str, Any], ...] = ({"by_name": True}, {})
 """The JSON has the names of the fields, not their aliases. Pydantic knows `by_name` since 2.11."""
 _CLASS, _LOST = "class ", "lost"
@@ -82,7 +85,7 @@ def _packed(value: Any, *, exact: bool = False) -> tuple[Any, Shape]:
     if kind in _PLAIN or (kind is float and math.isfinite(value)):
         return value, None
     if isinstance(value, bytes | bytearray):
-        return base64.b64encode(value).decode(), _BYTES
+        return base64.b64encode(value).decode(), BYTES
     if _SCALARS.get(kind.__name__) is kind:
         return _adapter(kind).dump_python(value, mode="json"), kind.__name__
     if kind is dict and (keys := {type(key) for key in value}) in ({str}, {int}, set()):
@@ -179,7 +182,7 @@ def _unpacked(form: Any, shape: Shape, near: Mapping[str, Any] = _NO_CLASSES) ->
         return _unpacked(shape[1], shape[2], near)
     if shape == _LOST:
         return _NotStored()
-    if shape == _BYTES:
+    if shape == BYTES:
         return base64.b64decode(form)
     if not isinstance(shape, dict):
         return _adapter(_SCALARS[shape]).validate_python(form) if shape in _SCALARS else form
@@ -284,7 +287,7 @@ class Form:
             form, shape = _packed(value)
         except RecursionError:
             raise NoBodyError(value, "it is nested too deep") from None
-        if not _has(shape, _BYTES):
+        if not _has(shape, BYTES):
             validated = self._validated(form, form)
             if _is_same(validated, value):
                 return StoredValue(form, None, "" if shape is None else kind_of(validated))
@@ -311,7 +314,7 @@ class Form:
         value = _unpacked(form, shape)
         if shape is not None and not _has(shape, _TYPED):
             return value
-        validated = self._validated(value, _NOT_ACCEPTED if _has(shape, _BYTES) else form)
+        validated = self._validated(value, _NOT_ACCEPTED if _has(shape, BYTES) else form)
         return value if validated is _NOT_ACCEPTED else validated
 
     def recovered(self, stored: StoredValue) -> Any:
@@ -329,7 +332,7 @@ class Form:
         """Today's value for a stored form. Raises ValueChangedError if that value has another JSON."""
         if shape is None:
             value = self._validated(form, form)
-        elif not isinstance(shape, list) and _has(shape, _TYPED) and _has(shape, _BYTES):
+        elif not isinstance(shape, list) and _has(shape, _TYPED) and _has(shape, BYTES):
             value = self._validated(_unpacked(form, shape), _NOT_ACCEPTED)
         else:
             return self.rebuilt(form, shape)  # the shape says what the value is
@@ -381,7 +384,7 @@ def json_form(form: Any, shape: Shape) -> Any:
     """A stored value as JSON values, but with its bytes."""
     if isinstance(shape, list):
         return json_form(form, shape[0])
-    if shape == _BYTES:
+    if shape == BYTES:
         return base64.b64decode(form)
     if not isinstance(shape, dict):
         return form

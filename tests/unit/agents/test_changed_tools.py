@@ -24,7 +24,7 @@ from datetime import date
 from decimal import Decimal
 from enum import Enum
 from typing import Any, NamedTuple
-from pydantic import BaseModel, SecretStr, field_validator
+from pydantic import BaseModel, SecretStr, field_serializer, field_validator
 """
 
 
@@ -261,6 +261,7 @@ async def test_keywords_stand_under_their_own_names_and_may_be_unlogged(shop):
 
 ONE = "tool(Invoice(number=1))"
 DUMPED = "tool(Invoice(number=1).model_dump())"
+AS_CENTS = "@field_serializer('number')\n    def cents(self, number): return number * 100"
 BY_INVOICE, BY_ALL = "key=lambda args: args['a']", "key=lambda args: args"
 THREE_MORE = "b: int = 1\n    c: int = 2\n    d: int = 3\n    e: Any = None"
 
@@ -274,6 +275,7 @@ THREE_MORE = "b: int = 1\n    c: int = 2\n    d: int = 3\n    e: Any = None"
         (source("a: list", plain()), source("a: list", plain()), "tool([Invoice(1)])"),
         (source("a: list", plain()), source("a: list", plain("tax: int = 19")), "tool([Invoice(1)])"),
         (source("a: Invoice", row()), source("a: Invoice", row("tax: int = 19")), "tool(Invoice(1))"),
+        (source("a: Decimal", "NET = '1.5'"), source("a: Decimal", "NET = '1.50'"), "tool(Decimal(NET))"),
         (source("a: int"), source("a: int, b: int = 2"), "tool(1)"),
         (source("a: int, b: int = 1"), source("a: int, b: int = 2"), "tool(1)"),
         (source("a: int, b: int = 1"), source("a: int, b: int = 2"), "tool(1, 1)"),
@@ -303,6 +305,10 @@ async def test_a_change_that_keeps_the_meaning_keeps_the_call(shop, before, afte
         (source("a: Invoice", invoice()), ONE, source("a: Invoice", invoice(TIMES_100)), ONE),
         (source("a: Role", READER), "tool(Role.ADMIN)", source("a: Role", GUEST_AND_READER), None),
         (source("a", row()), "tool(Invoice(1))", source("a", row("tax: int = 19")), None),
+        (source("a", READER), "tool(Role.ADMIN)", source("a", GUEST_AND_READER), None),
+        (source("a: int, b: int"), "tool(1, 2)", source("first: int, a: int"), None),
+        (source("a: bytes"), "tool(b'ab')", source("a: str"), "tool('ab')"),
+        (source("a: Invoice", invoice()), ONE, source("a: Invoice", invoice(AS_CENTS)), ONE),
         (source("a: dict", invoice()), DUMPED, source("a: dict", invoice("memo: Any = None")), DUMPED),
         (source("a: dict", invoice()), DUMPED, source("a: dict", invoice("tax: int = 19")), DUMPED),
     ],
@@ -328,6 +334,8 @@ TAXED = source("a: Invoice", invoice("tax: int = 7\n    day: date | None = None"
         (TAXED, "tool(Invoice(number=1, day='2026-01-01'))", None, "tool(Invoice(number=1, day='2026-01-02'))"),
         (source("a"), "tool({'x': 1})", None, "tool({'x': 2, 'y': None})"),
         (source("a"), "tool({'x': 1})", None, "tool({'y': 1})"),
+        (source("a: int, b: int"), "tool(1, 2)", None, "tool(2, 1)"),
+        (source("a", READER), "tool(Role.ADMIN)", None, "tool(Role.READER)"),
         (source("a: Invoice", invoice(TIMES_100)), ONE, None, "tool(Invoice(number=2))"),
         (source("a: int, b: int = 1"), "tool(1)", None, "tool(1, 2)"),
     ],
