@@ -1,4 +1,4 @@
-"""A fenced function as the core knows it. Its undo and its lookup get Python values, and the core has bytes."""
+"""Makes the core's `Tool` of a fenced function. The core has bytes, and an undo or a lookup gets Python values."""
 
 import inspect
 from collections.abc import Callable

@@ -1,4 +1,4 @@
-"""A function under `fenced`, with its options, and the call that its undo gets."""
+"""Holds what `@fenced` declares about a function: its options, and the `Undo` that its undo and its lookup get."""
 
 import inspect
 from collections.abc import Callable, Mapping

@@ -1,4 +1,4 @@
-"""What the fence knows of the programs that host it: their threads, and how they end a process.
+"""Notices when a host's threads or its way to end a process would lose an undo, and prevents that or warns of it.
 
 No host is imported here. A host that the program has not imported cannot be running it.
 """

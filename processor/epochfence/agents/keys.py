@@ -1,4 +1,4 @@
-"""The text of a key, and digests of values that must not reach the log."""
+"""Writes a key as a text that is the same in each process. A key with a secret becomes a slow digest."""
 
 import hashlib
 from collections.abc import Collection, Iterator, Mapping, Sequence, Set

@@ -1,4 +1,4 @@
-"""The object of a fenced method. Equal calls on two objects are two calls, so the log has a mark of the object."""
+"""Makes the mark of a fenced method's object for the log, because equal calls on two objects are two calls."""
 
 import json
 import re

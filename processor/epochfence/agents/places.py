@@ -1,4 +1,4 @@
-"""The place in a program where a fenced function is called: a step, a model's tool call, a tool, or a transaction.
+"""Tracks the place where a fenced function is called: a step, a model's tool call, a tool, or a transaction.
 
 Places are nested, and the context knows the innermost. It gives a call its identity, conversation and outer call.
 """

@@ -1,4 +1,4 @@
-"""Python values on their way through the log: answers, arguments, old states and errors.
+"""Converts Python values to their JSON in the log, and back: answers, arguments, old states and errors.
 
 A value is stored as JSON, and rebuilt from its annotation. If the annotation alone would give another value, a *shape*
 is stored beside the JSON. It names the parts that are not JSON themselves, such as bytes or a Decimal in a dict.
