@@ -28,6 +28,8 @@ class Server:
         self.looks_after_s: dict[object, float] = {}
         self.runs_s: dict[object, float] = {}
         self.greets: str = "well"
+        self.hanging: set[object] = set()
+        """A request has no answer as long as its id is here."""
         self._sessions: set[str] = set()
         self._began = 0
 
@@ -59,6 +61,8 @@ class Server:
             return Response(status_code=202)
         self.ran.append(number)
         await asyncio.sleep(self.runs_s.get(number, 0))
+        while number in self.hanging:
+            await asyncio.sleep(0.1)
         return JSONResponse({"jsonrpc": "2.0", "id": number, "result": {"content": []}})
 
 
@@ -118,6 +122,21 @@ def test_calls_at_the_same_time_are_answered_after_a_restart_of_the_server() -> 
             for number in (1, 2, 3):
                 assert "result" in await client.answer(number)
             assert sorted(server.ran) == [1, 2, 3]  # type: ignore[type-var]
+
+    asyncio.run(scene())
+
+
+def test_a_hundred_calls_without_an_answer_do_not_block_the_next() -> None:
+    """A server may leave the request of a cancelled call open for ever."""
+
+    async def scene() -> None:
+        async with greeted() as (server, client):
+            server.hanging = set(range(1, 101))
+            for number in range(1, 102):
+                await client.ask(number)
+            answer = await client.answer(101)
+            server.hanging.clear()
+            assert "result" in answer
 
     asyncio.run(scene())
 
