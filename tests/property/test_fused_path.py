@@ -1,7 +1,9 @@
 """The fused path writes the bytes of the fold: decisions, checkpoints with both chains, table rows, and the store."""
 
+import gc
 import json
 import random
+import sys
 from collections import Counter
 from dataclasses import replace
 from pathlib import Path
@@ -27,6 +29,7 @@ from epochfence.settings import Settings
 from epochfence.wire.codec import MAX_RECORD_BYTES, NoLookup, OutputDecoder, encode_record
 from epochfence.wire.errors import DecodeError
 from epochfence.wire.routing import partition_of
+from epochfence.wire.varint import write_long
 from tests.support.logs import doubts
 from tests.support.logs.both_paths import Arrived, BothPaths, arrived, damaged_at, live_at_random
 from tests.support.logs.builders import Log, call, compensation, result, timeout
@@ -86,7 +89,10 @@ def test_each_event_that_falls_back_is_counted_once() -> None:
     both.decide(arrived(call()), 5)
     both.abort()
     both.commit()
-    assert both.fell_back == 2
+    metrics = Metrics(Health("main-0", Settings.model_construct()))
+    for committed in both.committed:
+        metrics.committed(0, committed)
+    assert "epochfence_fallback_events_total 2.0" in metrics.exposition("")[0].decode().splitlines()
 
 
 def test_older_rules_are_left_to_the_fold() -> None:
@@ -139,6 +145,52 @@ def test_numbers_at_the_limits_of_machine_code(number: int) -> None:
     for event in (call(occurred_at_ms=number), timeout(1), result(1, occurred_at_ms=number), compensation(2)):
         both.decide(arrived(event), number)
     both.commit(0)
+
+
+@pytest.mark.parametrize(
+    ("zero", "verdict"),
+    [
+        (b"\x80\x00", "OPEN"),  # longer than it needs to be
+        (b"\x80" * 8 + b"\x00", "OPEN"),
+        (b"\x80" * 9 + b"\x00", "OPEN"),
+        (b"\x80" * 9 + b"\x02", "REJECT"),  # a 65th bit, which a machine integer would drop
+        (b"\x80" * 10 + b"\x00", "REJECT"),
+    ],
+)
+def test_a_number_in_more_bytes_than_it_needs(zero: bytes, verdict: str) -> None:
+    record, both = arrived(call(occurred_at_ms=0)), BothPaths(Parameters())
+    assert record.value.endswith(b"\x00")
+    both.decide(record._replace(value=record.value[:-1] + zero), 5)
+    both.commit()
+    assert OUTPUTS.decision(both.decisions[0]).verdict == verdict
+
+
+@pytest.mark.parametrize("count", [2**62 - 1, 2**63 - 1, -(2**63)])
+def test_a_map_that_claims_more_labels_than_bytes_is_rejected(count: int) -> None:
+    record, both = arrived(call(labels={"a": "b"})), BothPaths(Parameters())
+    pair = b"\x02a\x02b\x00"
+    both.decide(record._replace(value=record.value.removesuffix(b"\x02" + pair) + write_long(count) + pair), 5)
+    both.commit()
+    assert OUTPUTS.decision(both.decisions[0]).reason == "UNDECODABLE"
+
+
+@pytest.mark.once
+def test_decided_events_leave_no_memory_behind() -> None:
+    """Code of mypyc has lost references before, and only a long run would show that."""
+    both = BothPaths(Parameters())
+    records = [arrived(event) for event in (*STORIES["cleaned up"], *STORIES["a ledger"], call(source="other"))]
+
+    def blocks_after(transactions: int) -> int:
+        for _ in range(transactions):
+            for record in records:
+                both.decide(record, 5)
+            both.seal()
+            both.abort()
+        gc.collect()
+        return sys.getallocatedblocks()
+
+    warm = blocks_after(50)
+    assert blocks_after(300) - warm < 150
 
 
 def test_each_end_of_a_doubt_is_counted_on_both_paths() -> None:

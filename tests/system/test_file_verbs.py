@@ -3,6 +3,7 @@
 import json
 import os
 import shlex
+import re
 import signal
 import sqlite3
 import subprocess
@@ -72,6 +73,17 @@ def test_run_decides_until_it_is_told_to_stop_and_decisions_follow(folder: Path)
         processor.send_signal(signal.SIGTERM)
         assert processor.wait(60) == 0
     assert [path.name for path in folder.iterdir()] == ["agent.epochfence"]
+
+
+def test_the_version_the_doctor_and_a_start_agree_on_whether_the_hot_path_is_compiled(folder: Path) -> None:
+    state = re.search(r"hot path (compiled|interpreted)", run_verb("--version").stdout.decode())[1]
+    with start_verb("run", "--log", address(folder)) as processor:
+        assert processor.stdout.readline().startswith(b"ready")
+        doctor = run_verb("doctor", "--log", address(folder))
+        processor.send_signal(signal.SIGTERM)
+        logged = [json.loads(line) for line in processor.communicate(timeout=60)[1].splitlines()]
+    assert f"the hot path of this installation is {state}" in doctor.stderr.decode()
+    assert [line["hot_path"] for line in logged if line["event"] == "ready"] == [state]
 
 
 def test_a_verb_that_needs_a_cluster_says_so_and_two_logs_are_refused(folder: Path) -> None:
