@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from itertools import chain
 from typing import Final
 
 from epochfence.engine.fused.reading import Reader
@@ -11,7 +12,7 @@ from epochfence.engine.memory_table import MemoryTable
 from epochfence.engine.stored_table import ClosedStore, TableStore
 from epochfence.engine.table_writing import Change
 from epochfence.errors import LogError, TableFaultError
-from epochfence.log.interface import History, TopicFacts, further_back
+from epochfence.log.interface import History, LogRecord, Rows, TopicFacts, further_back
 from epochfence.logger import Log
 from epochfence.protocol.decisions import Checkpoint
 from epochfence.protocol.records import CallRecord
@@ -64,17 +65,18 @@ class TableTopic:
         closed = MemoryTable()
         standing: bytes | None = None
         wrong: dict[bytes, Exception] = {}  # a later row of the topic may replace these
-        for key, value in self._rows():
-            if key == CHECKPOINT_KEY:
-                standing = value
-            elif believe:
-                if wrong:
-                    wrong.pop(key, None)
-                try:
-                    self._take(key, value, records, closed)
-                except (DecodeError, UnicodeDecodeError) as error:
-                    if value is not None:
-                        wrong[key] = error.with_traceback(None)
+        for batch in self._batches():
+            for key, value in batch:
+                if key == CHECKPOINT_KEY:
+                    standing = value
+                elif believe:
+                    if wrong:
+                        wrong.pop(key, None)
+                    try:
+                        self._take(key, value, records, closed)
+                    except (DecodeError, UnicodeDecodeError) as error:
+                        if value is not None:
+                            wrong[key] = error.with_traceback(None)
         if wrong:
             raise self._no_record(next(iter(wrong.values())))
         try:
@@ -86,7 +88,8 @@ class TableTopic:
 
     def _take(self, key: bytes, value: bytes | None, records: dict[str, CallRecord], closed: MemoryTable) -> None:
         call_id = key.decode()
-        records.pop(call_id, None)
+        if records:
+            records.pop(call_id, None)
         if value is None:
             closed.remove(call_id)
             return
@@ -102,12 +105,16 @@ class TableTopic:
         if record.closed_at_ms is None:
             records[record.call_id] = record
 
-    def _rows(self) -> Iterator[Change]:
-        bounds = self._history.bounds(self._name)
-        for count, record in enumerate(self._history.read(self._name, bounds.earliest, bounds.high_watermark)):
-            if count % PROGRESS_EVERY == 0:
-                self._progress(self._name, record.offset - bounds.earliest, bounds.high_watermark - bounds.earliest)
-            yield record.key or b"", record.value
+    def _batches(self) -> Iterator[list[Change]]:
+        """All rows of the partition. This reports the progress."""
+        start, end = self._history.bounds(self._name)
+        unreported = PROGRESS_EVERY
+        for rows in _read_rows(self._history, self._name, start, end):
+            if unreported >= PROGRESS_EVERY:
+                self._progress(self._name, rows.first_offset - start, end - start)
+                unreported = 0
+            unreported += len(rows.pairs)
+            yield rows.pairs
 
     def _no_record(self, error: Exception) -> LogError:
         bounds = self._history.bounds(self._name)
@@ -146,10 +153,22 @@ class TableTopic:
     def load_into(self, stored: TableStore, last: Checkpoint) -> Table:
         """Load the table into a store. It must have the checkpoint `last`. Raises TableFaultError."""
         try:
-            stored.fill(self._rows())
+            stored.fill(chain.from_iterable(self._batches()))
             return Table(last, {record.call_id: record for record in stored.open_calls()}, stored)
         except (DecodeError, UnicodeDecodeError) as error:
             raise self._no_record(error) from None
+
+
+def _read_rows(history: History, topic: str, start: int, end: int) -> Iterator[Rows]:
+    """Only the history of a cluster reads in batches. Any other gives one row at a time."""
+    read_rows: Callable[[str, int, int], Iterator[Rows]] | None = getattr(history, "read_rows", None)
+    if read_rows is not None:
+        return read_rows(topic, start, end)
+    return map(_as_rows, history.read(topic, start, end))
+
+
+def _as_rows(record: LogRecord) -> Rows:
+    return Rows(record.offset, [(record.key or b"", record.value)])
 
 
 def _is_not_far(base: Checkpoint, last: Checkpoint) -> bool:

@@ -22,6 +22,13 @@ class LogRecord(NamedTuple):
     value: bytes | None
 
 
+class Rows(NamedTuple):
+    """The keys and values of committed records that follow each other. A missing key is empty."""
+
+    first_offset: int
+    pairs: list[tuple[bytes, bytes | None]]
+
+
 class Bounds(NamedTuple):
     """The first offset of a partition that still exists, and the high watermark.
 

@@ -1,14 +1,15 @@
 """Reads committed records. A start, an audit, the clients and a lookup all use this module."""
 
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterator, Mapping
+from contextlib import closing
 from typing import Any, Final, NamedTuple
 
 from confluent_kafka import IsolationLevel, KafkaError, Message, TopicPartition
 from confluent_kafka.admin import AdminClient, OffsetSpec
 
 from epochfence.errors import EpochfenceError, LogError
-from epochfence.log.interface import Bounds, CommittedRecord, LogRecord
+from epochfence.log.interface import Bounds, CommittedRecord, LogRecord, Rows
 from epochfence.log.kafka.admin_requests import (
     ANSWER_TIMEOUT_S,
     as_person_reads,
@@ -86,6 +87,7 @@ class CommittedReader:
     def begin(self, start: Mapping[int, int]) -> None:
         """Read these partitions from now on, each from the given offset."""
         self.consumer.assign([TopicPartition(self._topic, number, offset) for number, offset in start.items()])
+        self.ends = {}
 
     def take(self, most: int, patience_s: float) -> list[Message]:
         """At most `most` of the records that have come. Waits `patience_s` for the first one.
@@ -122,6 +124,12 @@ def committed_record(message: Message) -> CommittedRecord:
     assert number is not None
     assert offset is not None
     return CommittedRecord(number, offset, message.timestamp()[1], message.key(), message.value())
+
+
+def _offset_of(message: Message) -> int:
+    offset = message.offset()
+    assert offset is not None
+    return offset
 
 
 class Stopped(Exception):  # noqa: N818 - a request to stop is not an error
@@ -182,6 +190,20 @@ class KafkaHistory:
 
     def read(self, topic: str, start: int, end: int) -> Iterator[LogRecord]:
         """The committed records from offset `start` to before `end`. This waits for open transactions there."""
+        with closing(self._batches(topic, start, end)) as batches:
+            for messages in batches:
+                for message in messages:
+                    fields = message.offset(), message.timestamp()[1], message.key(), message.value()
+                    yield _NEW_TUPLE(LogRecord, fields)
+
+    def read_rows(self, topic: str, start: int, end: int) -> Iterator[Rows]:
+        """Like `read`, in batches, and without the offset and the time of each record. That is faster for millions."""
+        with closing(self._batches(topic, start, end)) as batches:
+            for messages in batches:
+                yield Rows(_offset_of(messages[0]), [(message.key() or b"", message.value()) for message in messages])
+
+    def _batches(self, topic: str, start: int, end: int) -> Generator[list[Message], None, None]:
+        """The messages from offset `start` to before `end`. No batch is empty."""
         if start >= end:
             return
         reader = (self._readers or {}).get(topic) or CommittedReader(self._config, topic)
@@ -190,25 +212,21 @@ class KafkaHistory:
         try:
             reader.begin({self._number: start})
             heard_s = time.monotonic()
-            while True:
+            next_offset = start
+            while next_offset < end and reader.ends.get(self._number, -1) < end:
                 messages = reader.take(_HISTORY_BATCH, _HISTORY_PATIENCE_S)
                 if self._stop():
                     raise Stopped
                 if messages:
                     heard_s = time.monotonic()
+                    next_offset = _offset_of(messages[-1]) + 1
                 elif time.monotonic() - heard_s > _SILENCE_S:
                     heard_s = time.monotonic()
                     self._explain_silence(reader, topic, end)
-                for message in messages:
-                    offset = message.offset()
-                    assert offset is not None
-                    if offset >= end:
-                        return
-                    yield _NEW_TUPLE(LogRecord, (offset, message.timestamp()[1], message.key(), message.value()))
-                    if offset + 1 >= end:
-                        return
-                if reader.ends.get(self._number, -1) >= end:
-                    return
+                if next_offset > end:
+                    messages = [message for message in messages if _offset_of(message) < end]
+                if messages:
+                    yield messages
         finally:
             if self._readers is None:
                 reader.consumer.close()
