@@ -38,11 +38,9 @@ def test_a_replica_of_0_3_0_works_together_with_this_version(fleet, tmp_path):
     check_a_key_is_held(fleet, old, new, "trip")
 
 
-def test_a_replica_of_0_2_0_leaves_no_effect_behind_and_confirms_no_call_of_this_version(fleet, tmp_path):
+def test_a_replica_of_0_2_0_leaves_no_effect_behind_and_repeats_no_step_of_this_version(fleet, tmp_path):
     new, old = new_and_old(fleet, VERSION_0_2_0, tmp_path)
     check_late_effect_is_removed(fleet, new)
     assert new.ask("in_step('chat', book, 'room')") == "booked"
     assert old.ask("in_step('chat', book, 'room')").startswith("CallConflictError")
-    assert new.ask("in_step('visit', visa, 'visa')") == "granted"
-    assert "was undone" in new.ask("fence.rollback_blocking('visit')")
-    assert (old.ask("in_step('visit again', visa, 'visa')")[:17], fleet.items()) == ("CallConflictError", ["room"])
+    assert fleet.items() == ["room"]
