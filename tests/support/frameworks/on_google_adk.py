@@ -37,8 +37,15 @@ class Follows(BaseLlm):
         yield LlmResponse(content=Content(role="model", parts=[says]))
 
 
+class RenamedTool(FunctionTool):
+    """ADK would declare the name of the function to the model."""
+
+    def _get_declaration(self) -> Any:
+        return super()._get_declaration().model_copy(update={"name": self.name})
+
+
 def agent_with(tools: Mapping[str, Any], script: Script, name: str = "clerk", **options: Any) -> Agent:
-    made = [tool if isinstance(tool, BaseTool) else FunctionTool(tool) for tool in tools.values()]
+    made = [tool if isinstance(tool, BaseTool) else RenamedTool(tool) for tool in tools.values()]
     for tool, known_as in zip(made, tools, strict=True):
         tool.name = known_as
     return Agent(name=name, model=real_model(script, tools) or Follows(script=script), tools=made, **options)
