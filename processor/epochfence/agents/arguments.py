@@ -33,7 +33,9 @@ class Values(KeywordValues):
 def json_of(value: Any) -> Any:
     """A value as the log would have it, or NOT_SAID if it has no such form."""
     try:
-        return value if type(value) in _PLAIN else json.loads(as_bytes([value]))[0]
+        if type(value) in _PLAIN:
+            return value
+        return json.loads(as_bytes([value]))[0]
     except NoBodyError:
         return NOT_SAID
 
@@ -57,7 +59,9 @@ def comparable(tool: FencedTool, stored: StoredArguments) -> str:
 def _whole_or_float(text: str) -> float:
     """20.0 is 20."""
     number = float(text)
-    return int(number) if number.is_integer() else number
+    if number.is_integer():
+        return int(number)
+    return number
 
 
 def target_of(tool: FencedTool, arguments: bytes) -> bytes:
@@ -116,7 +120,8 @@ class Given:
         return values
 
     def _store_values(self) -> None:
-        parameters, stored = self.tool.parameters, self.stored
+        parameters = self.tool.parameters
+        stored = self.stored
         for name, value in self.arguments.items():
             if name == parameters.keywords and isinstance(value, dict):
                 self._store(name, {key: item for key, item in value.items() if not self._set_aside(key, item)})
@@ -158,7 +163,8 @@ class Given:
             self.stored.kinds[name] = kind
 
     def _store_digests(self) -> None:
-        stored, asked = self.stored, self.asked
+        stored = self.stored
+        asked = self.asked
         # A value that the program adds to a model's call, such as a token, may be new in each try.
         hidden = {name: form for name, form in self._hidden.items() if asked is None or name in asked}
         sent = self.sent_forms
@@ -201,5 +207,8 @@ class Given:
     def digest(self) -> str:
         """A short text that is the same in each try of the call."""
         digests = self.stored.digests
-        text = f"{digests[ASKED]} {digests.get(UNLOGGED)}" if ASKED in digests else self.what
+        if ASKED in digests:
+            text = f"{digests[ASKED]} {digests.get(UNLOGGED)}"
+        else:
+            text = self.what
         return sha256(text.encode()).hexdigest()[:32]

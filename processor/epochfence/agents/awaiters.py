@@ -27,7 +27,9 @@ def future_of_this_thread() -> "AnyFuture | None":
     """The future that gets the result of this thread's present work. None outside of a pool."""
     frame: FrameType | None = sys._getframe()
     while frame is not None:
-        future = _future_in(frame) if frame.f_code.co_name == "run" else None
+        future = None
+        if frame.f_code.co_name == "run":
+            future = _future_in(frame)
         if isinstance(future, Future | asyncio.Future):
             return future
         frame = frame.f_back
@@ -91,7 +93,9 @@ def _held_by(callback: Any) -> list[object]:
     if isinstance(callback, partial):  # of `wait_for`
         return list(callback.args)
     if inspect.isfunction(callback):  # of `gather`, `wait`, `shield` and `to_thread`
-        return _closure_of(callback) if str(callback.__module__).startswith("asyncio.") else []
+        if str(callback.__module__).startswith("asyncio."):
+            return _closure_of(callback)
+        return []
     owner = getattr(callback, "__self__", None)
     if isinstance(owner, asyncio.TaskGroup):
         return [getattr(owner, "_on_completed_fut", None)]

@@ -43,7 +43,9 @@ def stack_from(frame: FrameType | None) -> Iterator[FrameType]:
 
 
 def _package_of(frame: FrameType | None) -> str:
-    return "" if frame is None else str(frame.f_globals.get("__name__", "")).partition(".")[0]
+    if frame is None:
+        return ""
+    return str(frame.f_globals.get("__name__", "")).partition(".")[0]
 
 
 def frame_of_block(caller: FrameType, name: str) -> FrameType:

@@ -80,15 +80,24 @@ class FencedCall:
         owner: Any = NOT_SAID,
         only_owner: Any = NOT_SAID,
     ) -> None:
-        self._fence, self._core, self.tool, self._in_core = fence, core, tool, in_core
+        self._fence = fence
+        self._core = core
+        self.tool = tool
+        self._in_core = in_core
         self._place = place = places.current()
         self._asked = place.asked[-1] if place is not None and place.is_asked else None
-        call = None if self._asked is None else self._asked.call
+        call = None
+        if self._asked is not None:
+            call = self._asked.call
         self.is_direct = call is not None and call.tool is not None and call.tool.name == tool.name
         self._model_call = call if self.is_direct else None
-        self._asks = () if place is None else tuple(kind for one in place.asked for kind in one.call.asks)
+        self._asks: tuple[type, ...] = ()
+        if place is not None:
+            self._asks = tuple(kind for one in place.asked for kind in one.call.asks)
         self._conversation = None if place is None else place.conversation()
-        asked = None if self._model_call is None else self._model_call.arguments
+        asked = None
+        if self._model_call is not None:
+            asked = self._model_call.arguments
         is_only = self.is_direct or owner is only_owner or tool.key is not None
         self._given = Given(tool, arguments, in_core.name, owner=owner, is_only_owner=is_only, asked=asked)
         self._identity = identity_of(fence, self._given, place, self._model_call)
@@ -106,7 +115,10 @@ class FencedCall:
         self._in_transaction: InnerCall | None = None
         self._of_thread = None if self._transaction is None else future_of_this_thread()
         self._is_waiting_in_home = False
-        self._key_id = self._identity.first_id if self._identity.is_key else ""
+        if self._identity.is_key:
+            self._key_id = self._identity.first_id
+        else:
+            self._key_id = ""
         if self._asked is not None:
             self._asked.inside.append(self)
         warn_of_unknown_place(core, tool, place)
@@ -151,10 +163,17 @@ class FencedCall:
             raise self.not_done from error
 
     def _request(self, body: Callable[[RunningCall], Any], names: Any) -> Request:
-        tool, place, given = self.tool, self._place, self._given
+        tool = self.tool
+        place = self._place
+        given = self._given
         if self._asked is not None and self.is_direct and self._asked.has_failed:
             raise UsageError(f"{tool.name} was not started: its call has ended, because something gave up waiting")
-        listed = [] if names is None else names if isinstance(names, list | set | frozenset | tuple) else [names]
+        if names is None:
+            listed = []
+        elif isinstance(names, list | set | frozenset | tuple):
+            listed = list(names)
+        else:
+            listed = [names]
         if any(name is None or name == "" for name in listed):
             raise UsageError(f"{tool.name}: its resource= gave an empty name")
         labels = self._of_arguments(tool.labels) or {}
@@ -196,7 +215,8 @@ class FencedCall:
         return called
 
     async def _read_before(self) -> bytes:
-        before, form = self.tool.before, self.tool.form_of_before
+        before = self.tool.before
+        form = self.tool.form_of_before
         assert before is not None
 
         def stored(value: Any) -> dict[str, Any]:
@@ -212,7 +232,9 @@ class FencedCall:
             return stored(await value)
 
         def plain(values: dict[str, Any]) -> Any:
-            return awaited(value) if inspect.isawaitable(value := before(values)) else stored(value)
+            if inspect.isawaitable(value := before(values)):
+                return awaited(value)
+            return stored(value)
 
         async def of_coroutine(values: dict[str, Any]) -> dict[str, Any]:
             return await awaited(before(values))
@@ -225,7 +247,8 @@ class FencedCall:
             raise _BeforeFailedError from error
 
     async def _in_home(self, request: Request) -> Ended:
-        calls, callers = self._core.calls, self._core.callers_of_keys
+        calls = self._core.calls
+        callers = self._core.callers_of_keys
         if self._transaction is not None:
             await self._transaction.until_calls_may_start()
         if self.is_abandoned:
@@ -277,7 +300,9 @@ class FencedCall:
     @contextmanager
     def _ending(self) -> Iterator[None]:
         """Around the wait for the call. Converts the errors of a call that did not start, and notes a lost caller."""
-        open_calls = None if self._place is None else self._place.undone_if_cancelled
+        open_calls = None
+        if self._place is not None:
+            open_calls = self._place.undone_if_cancelled
         if open_calls is not None:
             open_calls.add(self._give_up_soon)
         try:
@@ -285,7 +310,10 @@ class FencedCall:
         except (BusyError, OuterCallEndedError, _BeforeFailedError, CallRefusedError, TooLargeError) as error:
             if isinstance(error, CallRefusedError) and error.reason is not Reason.OVERSIZED:
                 raise
-            cause = error.__cause__ if isinstance(error, _BeforeFailedError) and error.__cause__ else error
+            if isinstance(error, _BeforeFailedError) and error.__cause__:
+                cause = error.__cause__
+            else:
+                cause = error
             if cause is not error:
                 why = _failure_of("its before=", cause, self.tool)
             elif isinstance(error, CallRefusedError | TooLargeError):
@@ -345,7 +373,9 @@ class FencedCall:
                 returned = function(*args, **named)
             return self._payload(returned)
 
-        return awaited if inspect.iscoroutinefunction(function) else plain
+        if inspect.iscoroutinefunction(function):
+            return awaited
+        return plain
 
     @contextmanager
     def _raising(self) -> Iterator[None]:
@@ -379,8 +409,12 @@ class FencedCall:
 
     def answer(self, ended: Ended) -> Any:
         """The function's value for the caller. Raises the function's declared error, its question, or NotDone."""
-        outcome, is_own = ended.outcome, ended.run is not None
-        said = read(outcome.payload) if isinstance(outcome, Committed | Failed) else {}
+        outcome = ended.outcome
+        is_own = ended.run is not None
+        if isinstance(outcome, Committed | Failed):
+            said = read(outcome.payload)
+        else:
+            said = {}
         if isinstance(outcome, Committed) or "refused" in said:
             if isinstance(outcome, Committed) and self._place is not None and self._place.step.repeats:
                 self._place.step.returned.add(what_of(self._given))
@@ -397,7 +431,8 @@ class FencedCall:
 
     def failure(self, ended: Ended, cause: BaseException | None) -> NotDone:
         """The error for a call that ended without an answer."""
-        outcome, tool = ended.outcome, self.tool
+        outcome = ended.outcome
+        tool = self.tool
         if isinstance(outcome, Committed):
             error = answer_lost(tool.name, outcome)
         elif isinstance(outcome, Failed):
@@ -412,7 +447,9 @@ class FencedCall:
     def _value(self, said: dict[str, Any], call_id: str, *, is_own: bool) -> Any:
         if is_own and (self.is_direct or self._asked is not None or self.tool.forms["return"].is_annotated):
             return self.returned
-        rebuild = None if self._asked is None else self._asked.call.rebuild
+        rebuild = None
+        if self._asked is not None:
+            rebuild = self._asked.call.rebuild
         try:
             if self.is_direct:
                 return value_of(self.tool, said, for_framework=True, rebuild=rebuild)
@@ -456,7 +493,9 @@ class FencedCall:
             with suppress(BusyError, OuterCallEndedError, _BeforeFailedError):
                 calls = self._core.calls
                 ended = await (calls.stop_waiting if self._outlives_its_caller else calls.take_back)(self._started)
-        return None if ended is None or isinstance(ended.outcome, Failed) else self.failure(ended, self.error)
+        if ended is None or isinstance(ended.outcome, Failed):
+            return None
+        return self.failure(ended, self.error)
 
 
 async def _take_back(calls: Calls, started: Started) -> Ended | None:
@@ -481,7 +520,9 @@ def _recovered_answer(
     tool: FencedTool, said: dict[str, Any], *, for_framework: bool, rebuild: Callable[[Any], Any] | None
 ) -> Any:
     """Raises ValueChangedError. Without an annotation a program gets the JSON form, as in its first run."""
-    form, returned, shape = tool.forms["return"], said.get("returned"), said.get("shape")
+    form = tool.forms["return"]
+    returned = said.get("returned")
+    shape = said.get("shape")
     kind = said.get("kind")
     if for_framework and isinstance(shape, list) and lacks_parts(shape):
         shape = shape[0]  # a model reads a secret's mask, as in the first run
@@ -491,12 +532,16 @@ def _recovered_answer(
     if not for_framework:
         return json_form(returned, shape)
     value = form.rebuilt(returned, shape)
-    return value if rebuild is None else rebuild(value)
+    if rebuild is None:
+        return value
+    return rebuild(value)
 
 
 def _failure_of(option: str, error: BaseException, tool: FencedTool) -> str:
     """Only the message of a declared error is meant for the model."""
-    return str(error) if isinstance(error, tool.no_effect) else f"{option} failed ({type(error).__name__})"
+    if isinstance(error, tool.no_effect):
+        return str(error)
+    return f"{option} failed ({type(error).__name__})"
 
 
 async def _awaited(value: Awaitable[Value]) -> Value:

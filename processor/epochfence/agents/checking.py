@@ -44,7 +44,10 @@ class ToolFinding(NamedTuple):
     call_ids: list[str]
 
     def __str__(self) -> str:
-        calls = "1 call" if len(self.call_ids) == 1 else f"{len(self.call_ids):,} calls"
+        if len(self.call_ids) == 1:
+            calls = "1 call"
+        else:
+            calls = f"{len(self.call_ids):,} calls"
         return printable(f"{self.tool}: {self.why}, so {self.consequence} ({calls}, such as {self.call_ids[0]})")
 
 
@@ -65,7 +68,10 @@ class ToolCheck:
     def __str__(self) -> str:
         if self.log_is_empty:
             return _NO_CALLS
-        calls = "1 stored call" if self.calls == 1 else f"{self.calls:,} stored calls"
+        if self.calls == 1:
+            calls = "1 stored call"
+        else:
+            calls = f"{self.calls:,} stored calls"
         lines = [f"{calls} may still be undone."]
         lines += [f"problem: {finding}" for finding in self.problems]
         lines += [f"caution: {finding}" for finding in self.cautions]
@@ -159,7 +165,10 @@ def _summary(calls: list[_Call]) -> ToolCheck:
             call_ids[call.tool, misfit].append(call.ref.call_id)
     check = ToolCheck(len(calls))
     for (tool, misfit), some in call_ids.items():
-        findings = check.problems if misfit.reach in _STOPS_AN_UNDO else check.cautions
+        if misfit.reach in _STOPS_AN_UNDO:
+            findings = check.problems
+        else:
+            findings = check.cautions
         findings.append(ToolFinding(tool, misfit.why, misfit.reach.value, some))
     return check
 
@@ -175,7 +184,8 @@ def _read_calls(decisions: Iterable[Decision], tools: Mapping[str, FencedTool]) 
     calls: dict[str, _Call] = {}
     done_undos: set[str] = set()
     for decision in decisions:
-        call_id, dispatch = decision.call_id, decision.dispatch
+        call_id = decision.call_id
+        dispatch = decision.dispatch
         if is_undo(call_id):
             if _ends_the_effect(decision):
                 done_undos.add(call_id)
@@ -236,7 +246,9 @@ def _check_old_states(calls: list[_Call], tools: Mapping[str, FencedTool], decis
         return
     for decision in decisions:
         call = by_ledger.get(decision.call_id)
-        answer = None if call is None else ledger_answer(decision)
+        answer = None
+        if call is not None:
+            answer = ledger_answer(decision)
         if call is None or answer is None or answer.body is None:
             continue
         try:

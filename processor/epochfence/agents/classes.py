@@ -43,7 +43,9 @@ def parts_of(value: Any) -> dict[str, Any] | None:
 
 def names_in_tuple(value: Any) -> tuple[str, ...]:
     """The names of the fields of a NamedTuple. Another value has none."""
-    return getattr(value, "_fields", ()) if isinstance(value, tuple) else ()
+    if isinstance(value, tuple):
+        return getattr(value, "_fields", ())
+    return ()
 
 
 def fields_of(kind: type) -> dict[str, Field]:
@@ -70,15 +72,21 @@ def _hints_of(kind: type) -> dict[str, Any]:
 def _default_of_model(field: Any) -> Any:
     if field.default_factory is not None:
         return _made_by(field.default_factory)
-    return NO_DEFAULT if field.is_required() else field.default
+    if field.is_required():
+        return NO_DEFAULT
+    return field.default
 
 
 def _default_of_dataclass(field: Any) -> Any:
-    return field.default if field.default_factory is MISSING else _made_by(field.default_factory)
+    if field.default_factory is MISSING:
+        return field.default
+    return _made_by(field.default_factory)
 
 
 def _made_by(factory: Any) -> Any:
-    return factory() if factory in _EMPTY else MADE_ANEW
+    if factory in _EMPTY:
+        return factory()
+    return MADE_ANEW
 
 
 def has_its_default(value: Any, name: str) -> bool:
@@ -119,7 +127,9 @@ def short_name(name: str) -> str:
 def find_class(name: str, near: Mapping[str, Any]) -> type | None:
     """The class with a name from the log. Nothing is imported for it. A class that has moved is looked up in `near`."""
     module, _, path = name.partition(":")
-    modules = _NAMES_OF_A_SCRIPT if module in _NAMES_OF_A_SCRIPT else (module,)
+    modules: tuple[str, ...] = (module,)
+    if module in _NAMES_OF_A_SCRIPT:
+        modules = _NAMES_OF_A_SCRIPT
     candidates = [_attribute_at(sys.modules.get(each), path) for each in modules]
     if "<locals>" in path:
         candidates.append(_NAMED.get(name))

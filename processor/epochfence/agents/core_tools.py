@@ -32,7 +32,9 @@ def tool_in_core(tool: FencedTool, agent: str) -> Tool:
         found = await _called(tool.lookup, tool.undo_of(effect))
         if found is not None and tool.refused is not None and tool.refused(found):
             raise NoEffect(stored_answer(tool, found) | {"refused": True})
-        return None if found is None else as_bytes(stored_answer(tool, found))
+        if found is None:
+            return None
+        return as_bytes(stored_answer(tool, found))
 
     return Tool(
         agent + tool.name,

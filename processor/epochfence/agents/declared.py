@@ -165,7 +165,8 @@ class FencedTool:
 
     def is_defined_again_by(self, other: "FencedTool") -> bool:
         """Whether a script has run again and made `other`. Two closures of one function are two tools."""
-        ours, theirs = inspect.unwrap(self.function), inspect.unwrap(other.function)
+        ours = inspect.unwrap(self.function)
+        theirs = inspect.unwrap(other.function)
         if self.name != other.name or "<locals>" in ours.__qualname__ or ours.__qualname__ != theirs.__qualname__:
             return False
         if getattr(ours, "__globals__", ours) is getattr(theirs, "__globals__", theirs):

@@ -97,7 +97,10 @@ def _of_dict(stored: dict[str, Any], form: dict[str, Any], value: Any, is_code_s
         yield Difference.REMOVED
     if form.keys() - stored.keys():
         yield Difference.ADDED
-    items = {str(key): item for key, item in value.items()} if isinstance(value, Mapping) else {}
+    if isinstance(value, Mapping):
+        items = {str(key): item for key, item in value.items()}
+    else:
+        items = {}
     for key in stored.keys() & form.keys():
         yield from differences(stored[key], form[key], items.get(key, _NO_VALUE), is_code_same=is_code_same)
 
@@ -105,7 +108,10 @@ def _of_dict(stored: dict[str, Any], form: dict[str, Any], value: Any, is_code_s
 def _of_fields(stored: dict[str, Any], form: dict[str, Any], value: Any) -> Iterator[Difference]:
     if stored.keys() - form.keys():
         yield Difference.REMOVED
-    parts = value._asdict() if names_in_tuple(value) else parts_of(value) or {}
+    if names_in_tuple(value):
+        parts = value._asdict()
+    else:
+        parts = parts_of(value) or {}
     computed = getattr(type(value), "model_computed_fields", {})
     for name in form.keys() - computed.keys():
         if name not in stored:
@@ -123,4 +129,6 @@ def _of_fields(stored: dict[str, Any], form: dict[str, Any], value: Any) -> Iter
 def _of_new_field(value: Any, name: str, form: Any) -> Difference:
     if not has_its_default(value, name):
         return Difference.ADDED
-    return Difference.ADDED_NONE if form is None else Difference.ADDED_DEFAULT
+    if form is None:
+        return Difference.ADDED_NONE
+    return Difference.ADDED_DEFAULT

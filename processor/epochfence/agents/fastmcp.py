@@ -74,11 +74,13 @@ class FenceMiddleware(Middleware):
         self, context: MiddlewareContext[CallToolRequestParams], call_next: CallNext[CallToolRequestParams, ToolResult]
     ) -> ToolResult:
         """Run a client's call of a tool in the fence, and append the notes of its conversation to the answer."""
-        params, here = context.message, context.fastmcp_context
+        params = context.message
+        here = context.fastmcp_context
         sent = None if here is None else here.request_context
         one = sent.session if sent else here
         request = Request(self._fence, params.name, sent.meta if sent else None, one)
-        call, outer = request.call(params.arguments), _RUNNING.get()
+        call = request.call(params.arguments)
+        outer = _RUNNING.get()
         if outer is not None and outer.request is not one:
             outer = None
         if outer is None and here is not None and sent is not None and request.may_come_again:
@@ -156,5 +158,8 @@ def _inside(outer: _Running, server: object, call: ModelCall, may_come_again: bo
     if server is not outer.server and not occurrence and _is_mounted(call, outer.call):
         return call
     identity = CallIdentity(outer.call.identity().call_id, place, "inside", occurrence)
-    released = [call.identity()] if may_come_again and not occurrence else []
+    if may_come_again and not occurrence:
+        released = [call.identity()]
+    else:
+        released = []
     return replace(call, identity=lambda: identity, earlier=lambda: released)

@@ -167,7 +167,8 @@ class Fence(WholeRuns):
 
     def close(self) -> None:
         """Close a fence that `start` has opened. In a forked child it does nothing."""
-        close, self._close = self._close, None
+        close = self._close
+        self._close = None
         if close is not None and self._core.home.is_this_process:
             close()
 
@@ -259,7 +260,8 @@ class Fence(WholeRuns):
         return self._core.wait_for(partial(self._calls_of, conversation), "fence.calls_of_blocking")
 
     async def _calls_of(self, conversation: str) -> list[ListedCall]:
-        tools, found = self._by_name_in_log(), await self._core.calls.calls_of(conversation)
+        tools = self._by_name_in_log()
+        found = await self._core.calls.calls_of(conversation)
         return [missed_calls.listed(seen, tools, stands=seen.may_stand) for seen in found]
 
     def _by_name_in_log(self) -> dict[str, FencedTool]:
@@ -273,7 +275,9 @@ class Fence(WholeRuns):
             named = (tool for tool in self.tools.values() if given in (tool.function.__name__, *tool.was))
             return self.tools.get(given) or next(named, None)
         tool = tool_of(given)
-        return tool if tool is not None and self.has(tool) else None
+        if tool is not None and self.has(tool):
+            return tool
+        return None
 
     def in_log(self, tool: str) -> str:
         """The name of a tool in the log."""
@@ -286,7 +290,8 @@ class Fence(WholeRuns):
         for the model. Raises FenceAwayError, also if a sub-agent has hidden it: then the run must stop.
         """
         place = places.of_model_call(self, call)
-        answer, error = None, None
+        answer = None
+        error = None
         try:
             with places.at(place):
                 answer = await handler()
@@ -298,7 +303,8 @@ class Fence(WholeRuns):
     def around_blocking(self, call: ModelCall, handler: Callable[[], Any]) -> Any:
         """`around` for a thread."""
         place = places.of_model_call(self, call)
-        answer, error = None, None
+        answer = None
+        error = None
         try:
             with places.at(place):
                 answer = handler()
@@ -350,7 +356,8 @@ class Fence(WholeRuns):
         if self._is_left_open:
             self._is_left_open = False
             hosts.warn_if_never_closed(tool)
-        owner, only_owner = arguments.pop("self", NOT_SAID), self._owners.get(tool.name, NOT_SAID)
+        owner = arguments.pop("self", NOT_SAID)
+        only_owner = self._owners.get(tool.name, NOT_SAID)
         with places.found_for(self):
             return FencedCall(
                 self, self._core, tool, self._in_core[tool.name], arguments, owner=owner, only_owner=only_owner
@@ -382,7 +389,10 @@ class Fence(WholeRuns):
 async def _connected(way: WayToLog, stack: AsyncExitStack) -> Connection:
     if hasattr(way, "append"):
         return cast(Connection, way)
-    opening = way if isinstance(way, AbstractAsyncContextManager) else connect(way)
+    if isinstance(way, AbstractAsyncContextManager):
+        opening = way
+    else:
+        opening = connect(way)
     return await stack.enter_async_context(opening)
 
 

@@ -165,7 +165,9 @@ async def _run_in_the_fence(tool: BaseTool, run: Any, *, args: dict[str, Any], t
 
 def _identity_of(context: Context, asked: tuple[str, dict[str, Any]]) -> CallIdentity:
     """The session and the model's event. A tool that asks a person returns, so each question begins a new call."""
-    conversation, call_id, questions = conversation_of(context.session), context.function_call_id or "none", 0
+    conversation = conversation_of(context.session)
+    call_id = context.function_call_id or "none"
+    questions = 0
     for event in reversed(context.session.events):
         questions += call_id in {**event.actions.requested_tool_confirmations, **event.actions.requested_auth_configs}
         if same := [(call.name, call.args) for call in event.get_function_calls() if call.id == call_id]:
@@ -240,7 +242,8 @@ def _translated(content: Content, notes: Collection[str]) -> Message[Content]:
 
 def _content_of(message: Message[Content]) -> Content:
     """A text beside a tool's answer would be a message of the user for other providers, so the answer has the note."""
-    content, parts = message.item, list(message.item.parts or ())
+    content = message.item
+    parts = list(message.item.parts or ())
     if not message.note or message.kind is Kind.NOTE:
         return content
     if message.kind is Kind.USER:
@@ -272,12 +275,17 @@ async def _through_the_hooks(call: MissedCall, tool: BaseTool, run: Any) -> Any:
         answer = callback(args=call.arguments, tool_response=call.answer, **given)
         if isawaitable(answer):
             answer = await answer
-    return call.answer if answer is None else answer
+    if answer is None:
+        return call.answer
+    return answer
 
 
 def _contents_for(call: MissedCall, answer: Any) -> list[Content]:
     asked = FunctionCall(id=call.tool_call_id, name=call.name, args=dict(call.arguments))
-    response = answer if isinstance(answer, dict) else {"result": answer}
+    if isinstance(answer, dict):
+        response = answer
+    else:
+        response = {"result": answer}
     answered = FunctionResponse(id=call.tool_call_id, name=call.name, response=response)
     return [
         Content(role="model", parts=[Part(function_call=asked, thought_signature=_SIGNATURE)]),

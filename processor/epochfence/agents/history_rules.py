@@ -128,7 +128,9 @@ def lacks_bridge(messages: Iterable[Message[Item]]) -> bool:
 def open_end(messages: Sequence[Message[Item]]) -> Sequence[Message[Item]]:
     """The messages after the newest message of the model."""
     replies = [at for at, message in enumerate(messages) if message.kind is Kind.MODEL]
-    return messages[replies[-1] + 1 :] if replies else messages
+    if replies:
+        return messages[replies[-1] + 1 :]
+    return messages
 
 
 def _turns_of(messages: Iterable[Message[Item]]) -> list[_Turn[Item]]:
@@ -245,7 +247,9 @@ def about(tool_call_id: str | None, sentence: str) -> str:
 
 def note_of(lines: Sequence[str]) -> str:
     """The note with these lines. It is empty if there are none."""
-    return "\n".join([HEADING, *lines]) if lines else ""
+    if not lines:
+        return ""
+    return "\n".join([HEADING, *lines])
 
 
 def with_note(text: str, note: str) -> str:

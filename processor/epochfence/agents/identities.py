@@ -70,7 +70,8 @@ def _of_model(given: Given, place: Place, call: ModelCall, comparison: Compariso
 
 
 def _in_step(fence: Door, given: Given, step: places.Step, comparison: Comparison) -> Identity:
-    slots, what = step.slots(fence), what_of(given)
+    slots = step.slots(fence)
+    what = what_of(given)
     if step.repeats and given.owner is not NOT_SAID:
         _refuse_unknown_object(given, step.owners.setdefault(what, given.owner))
     if what in step.returned:
@@ -94,7 +95,8 @@ def _refuse_unknown_object(given: Given, first: object) -> None:
 
 def _level_of_caller() -> int:
     """The `stacklevel` of the first frame outside of this package."""
-    frame, level = sys._getframe(1), 1
+    frame = sys._getframe(1)
+    level = 1
     while frame.f_back is not None and frame.f_globals.get("__name__", "").startswith("epochfence."):
         frame = frame.f_back
         level += 1

@@ -113,7 +113,9 @@ class _Writer:
         items = ", ".join(map(self.text, key))
         if isinstance(key, list):
             return f"[{items}]"
-        return f"({items},)" if len(key) == 1 else f"({items})"
+        if len(key) == 1:
+            return f"({items},)"
+        return f"({items})"
 
 
 def _number(number: int | float | Decimal | Fraction) -> str:
@@ -125,4 +127,6 @@ def _number(number: int | float | Decimal | Fraction) -> str:
         return str(exact.numerator)
     if isinstance(number, Decimal):
         return f"{number:f}".rstrip("0")
-    return repr(float(number)) if Fraction(float(number)) == exact else str(exact)
+    if Fraction(float(number)) == exact:
+        return repr(float(number))
+    return str(exact)

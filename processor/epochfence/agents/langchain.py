@@ -316,7 +316,9 @@ def _has_artifact(tool: object) -> bool:
 
 
 def _judged(answer: ToolOutput) -> ToolOutput | ErrorAnswer:
-    return ErrorAnswer(answer) if isinstance(answer, ToolMessage) and answer.status == "error" else answer
+    if isinstance(answer, ToolMessage) and answer.status == "error":
+        return ErrorAnswer(answer)
+    return answer
 
 
 def _marked(answer: ToolOutput) -> ToolOutput:
@@ -347,7 +349,9 @@ def _retriable(cause: Exception, text: str) -> Exception | None:
     except TypeError:
         return None
     failure.args = (text,)
-    return failure if getattr(failure, "message", None) == text else None
+    if getattr(failure, "message", None) != text:
+        return None
+    return failure
 
 
 @lru_cache(maxsize=256)
@@ -407,11 +411,15 @@ class _Restoring:
 
 def _content_and_artifact(call: MissedCall, tool: object) -> tuple[Any, Any]:
     """A Command gives only its message. Its other updates and its `goto` belong to a run that is over."""
-    content, artifact = call.answer, None
+    content = call.answer
+    artifact = None
     if _has_artifact(tool) and isinstance(content, list | tuple) and len(content) == 2:
         content, artifact = content
     if isinstance(content, Command):
-        updated = content.update.get("messages", ()) if isinstance(content.update, Mapping) else ()
+        if isinstance(content.update, Mapping):
+            updated = content.update.get("messages", ())
+        else:
+            updated = ()
         content = next((one for one in convert_to_messages(updated) if isinstance(one, ToolMessage)), "done")
     if isinstance(content, ToolMessage):
         content = content.content

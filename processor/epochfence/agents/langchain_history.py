@@ -108,7 +108,8 @@ class ModelNodeRun:
         self._on_their_way.pop(self._agent, None)
         if not self._can_be_edited:
             return [message.item for message in self._additions(_translated(self._stored))]
-        old, new = self._stored, self.completed(self._stored)
+        old = self._stored
+        new = self.completed(self._stored)
         if [message.id for message in old] != [message.id for message in new[: len(old)]]:
             return [_unstreamed(RemoveMessage(id=REMOVE_ALL_MESSAGES), self._config), *new]
         changed = [after for before, after in zip(old, new, strict=False) if after is not before]
@@ -193,7 +194,9 @@ def messages_of(state: Any) -> Sequence[Any]:
     """The messages of a graph's state, which may be a list, a dict or an object."""
     if isinstance(state, list):
         return state
-    return state.get("messages", ()) if isinstance(state, Mapping) else state.messages
+    if isinstance(state, Mapping):
+        return state.get("messages", ())
+    return state.messages
 
 
 def with_repairs(state: Mapping[str, Any], requested: Sequence[BaseMessage]) -> Mapping[str, Any]:
@@ -234,7 +237,9 @@ def _translated(messages: Sequence[BaseMessage]) -> list[Translated]:
 def _plain(message: BaseMessage) -> Translated:
     if isinstance(message, ToolMessage):
         return Message(Kind.ANSWER, message, answers=message.tool_call_id)
-    text = message.content if isinstance(message.content, str) else ""
+    text = ""
+    if isinstance(message.content, str):
+        text = message.content
     if isinstance(message, AIMessage):
         calls = [AskedCall(call["id"], call["name"], call["args"]) for call in message.tool_calls if call["id"]]
         calls += [AskedCall(call["id"], call["name"] or "", {}) for call in message.invalid_tool_calls if call["id"]]
@@ -292,7 +297,9 @@ def history_of(state: Any, config: RunnableConfig, tools: Collection[str] | None
     translated = _translated(stored)
     messages = [message.item for message in translated]
     marks = [(at, mark) for at, message in enumerate(messages) if (mark := message.response_metadata.get(BOOKMARK))]
-    bookmark = state.get(BOOKMARK) if isinstance(state, Mapping) else None
+    bookmark = None
+    if isinstance(state, Mapping):
+        bookmark = state.get(BOOKMARK)
     if marks and not bookmark:
         bookmark = marks[-1][1]
     since = messages[max((at for at, mark in marks if mark == bookmark), default=0) :]
@@ -342,7 +349,9 @@ def with_bookmark(message: Any, bookmark: str | None) -> Any:
 def thread_of(config: RunnableConfig) -> str | None:
     """The id of the conversation."""
     thread = config.get("configurable", {}).get("thread_id")
-    return None if thread is None else str(thread)
+    if thread is None:
+        return None
+    return str(thread)
 
 
 def _namespace_of(config: RunnableConfig) -> str:

@@ -109,7 +109,8 @@ def _has_equal_values(ours: StoredArguments, theirs: StoredArguments) -> bool:
 
 def likeness_of(given: Given, call: ToolCall) -> Likeness:
     """Apply the rules to a call of the same tool."""
-    theirs, ours = StoredArguments.of(call.arguments), given.stored
+    theirs = StoredArguments.of(call.arguments)
+    ours = given.stored
     if theirs.is_of_a_newer_version:
         return Likeness.NEWER_VERSION
     if _is_equal(given, theirs) or _is_equal_as_sent(given, theirs) or _is_equal_in_0_2_0(given, theirs, call):
@@ -121,7 +122,9 @@ def likeness_of(given: Given, call: ToolCall) -> Likeness:
         return Likeness.OTHER
     marks = theirs.digests.get(OBJECT), ours.digests.get(OBJECT)
     if marks[0] == marks[1]:
-        return Likeness.TOOL_CHANGED if found else Likeness.SAME
+        if found:
+            return Likeness.TOOL_CHANGED
+        return Likeness.SAME
     if marks[0] is not None and any(map(is_by_texts, marks)):
         return Likeness.OBJECT_UNKNOWN
     if not is_code_same and id_in(marks[0]) == id_in(marks[1]):
@@ -157,7 +160,8 @@ def _of_secrets(ours: StoredArguments, theirs: StoredArguments, is_code_same: bo
 
 
 def _of_values(given: Given, theirs: StoredArguments, is_code_same: bool) -> Iterator[Difference]:
-    ours, their_forms = given.stored, theirs.forms
+    ours = given.stored
+    their_forms = theirs.forms
     defaults = given.tool.defaults
     for name in ours.given.keys() | theirs.given.keys():
         is_our_default = name in defaults and (name not in ours.given or json_of(defaults[name]) == ours.given[name])
@@ -177,7 +181,8 @@ def _of_values(given: Given, theirs: StoredArguments, is_code_same: bool) -> Ite
 def _of_value(given: Given, theirs: StoredArguments, name: str, is_code_same: bool) -> set[Difference]:
     ours = given.stored
     value: Any = given.tool.with_defaults(given.arguments)[name]
-    their_shape, our_shape = theirs.shapes.get(name), ours.shapes.get(name)
+    their_shape = theirs.shapes.get(name)
+    our_shape = ours.shapes.get(name)
     if isinstance(their_shape, list) and isinstance(our_shape, list):
         # The signature may not name these classes, so its digest does not say whether they have changed.
         may_be_renumbered = has_enum(value) and theirs.kinds.get(name) == ours.kinds.get(name)

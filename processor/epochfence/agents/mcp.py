@@ -105,11 +105,15 @@ class Request:
     """How far each conversation was told. A server has no history, so a new process tells it again."""
 
     def __init__(self, fence: Fence, name: str, meta: Mapping[str, Any] | None, one: Any) -> None:
-        self._fence, self._name = fence, name
+        self._fence = fence
+        self._name = name
         key, conversation = (_text_in(meta, field) for field in (MCP_KEY, MCP_CONVERSATION))
         self.may_come_again = key is not None
         user = get_access_token()
-        scope = "mcp" if user is None else f"mcp {user.client_id} {user.subject or ''}"
+        if user is None:
+            scope = "mcp"
+        else:
+            scope = f"mcp {user.client_id} {user.subject or ''}"
         self.identity = CallIdentity(scope, key or self._id_of(one), fence.in_log(name))
         self.conversation = conversation
         if conversation is not None and user is not None:
@@ -139,14 +143,17 @@ class Request:
 
         async def execute() -> Any:
             result = await handler()
-            return ErrorAnswer(result) if getattr(result, "is_error", False) else result
+            if getattr(result, "is_error", False):
+                return ErrorAnswer(result)
+            return result
 
         with _as_protocol_error():
             return await self._fence.around(call, execute)
 
     async def run(self, tool: FencedTool, arguments: dict[str, Any], execute: Callable[[], Awaitable[Any]]) -> Any:
         """`Fence.run` for this request. Programs written for version 0.2.0 may use it."""
-        asks, undo = (AsksClientError, InputRequiredResult), not self.may_come_again
+        asks = (AsksClientError, InputRequiredResult)
+        undo = not self.may_come_again
         with _as_protocol_error():
             return await self._fence.run(
                 tool, arguments, execute, identity=lambda: self.identity, asks=asks, undo_if_cancelled=undo
@@ -185,7 +192,9 @@ def _as_protocol_error() -> Iterator[None]:
 
 def _text_in(meta: Mapping[str, Any] | None, field: str) -> str | None:
     value = (meta or {}).get(field)
-    return value if isinstance(value, str) and value else None
+    if isinstance(value, str) and value:
+        return value
+    return None
 
 
 def _as_returned(answer: Any) -> Any:

@@ -327,7 +327,9 @@ def _mark(seen: Seen) -> str:
 
 
 def _name_of(seen: Seen, tool: FencedTool | None) -> str:
-    return seen.call.tool if tool is None else tool.name
+    if tool is None:
+        return seen.call.tool
+    return tool.name
 
 
 def _arguments(seen: Seen, tool: FencedTool | None) -> dict[str, Any]:

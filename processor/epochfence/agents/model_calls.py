@@ -8,7 +8,9 @@ from epochfence.agents.places import Asked, CallInside, ErrorAnswer
 
 def plain_answer(answer: Any) -> Any:
     """The framework's own answer, also for a failed tool."""
-    return answer.answer if isinstance(answer, ErrorAnswer) else answer
+    if isinstance(answer, ErrorAnswer):
+        return answer.answer
+    return answer
 
 
 def undelivered(asked: Asked, answer: Any, error: Exception | None) -> list[CallInside]:

@@ -104,7 +104,10 @@ def _facts_of(tool: str, outcome: Compensated | Compensating | Escalated, *, has
     if isinstance(outcome, Escalated):
         return f"It is not known whether {tool} was done: {why}. A person has been asked to look at it."
     if has_undo:
-        undone = "has been undone" if is_absent(outcome) else "is being undone"
+        if is_absent(outcome):
+            undone = "has been undone"
+        else:
+            undone = "is being undone"
         return f"{tool} was not done: {why}. The call was cancelled, and whatever it did {undone}."
     if is_absent(outcome):
         return f"{tool} was given up: {why}. It has been checked since, and no effect of it stands."

@@ -159,8 +159,14 @@ def _identity_of(context: ToolContext[Any], scope: Scope | None) -> CallIdentity
     The framework has no id for a response. So it is identified by the input of the run, its number in the run, and the
     call.
     """
-    group = None if context.run_config is None else context.run_config.group_id
-    where = scope(context) if scope else group or getattr(get_current_trace(), "group_id", None)
+    group = None
+    if context.run_config is not None:
+        group = context.run_config.group_id
+    where: str | None
+    if scope:
+        where = scope(context)
+    else:
+        where = group or getattr(get_current_trace(), "group_id", None)
     if not where:
         raise UsageError("name the conversation, which is the group_id: Runner.run(…, run_config=fenced_run(fence, …))")
     said = json.dumps([context.turn_input, context.tool_name, context.tool_arguments], sort_keys=True, default=repr)
@@ -241,7 +247,9 @@ class _RestoringFilter:
         if self.then is None:
             return model_data
         answer = self.then(replace(data, model_data=model_data))
-        return await answer if isawaitable(answer) else answer
+        if isawaitable(answer):
+            return await answer
+        return answer
 
     async def _restored(self, data: CallModelData[Any]) -> list[Any]:
         if self.restore == "nothing":
@@ -261,5 +269,9 @@ def _enclose_if_needed(tool: FunctionTool) -> None:
 
 
 def _filter_of(context: ToolContext[Any]) -> _RestoringFilter | None:
-    found = None if context.run_config is None else context.run_config.call_model_input_filter
-    return found if isinstance(found, _RestoringFilter) else None
+    found = None
+    if context.run_config is not None:
+        found = context.run_config.call_model_input_filter
+    if not isinstance(found, _RestoringFilter):
+        return None
+    return found

@@ -63,7 +63,10 @@ class Restorer:
         self._conversation = conversation
         self._data = data
         self._items: list[Item] = data.model_data.input
-        self._sub_agent = "" if outer is None else outer.identity().call_id
+        if outer is None:
+            self._sub_agent = ""
+        else:
+            self._sub_agent = outer.identity().call_id
         self._session = session if outer is None else None
         self._digests = _digests_of(self._items, self._sub_agent)
         self._newest = _NEWEST.setdefault(fence, OrderedDict())
@@ -118,7 +121,9 @@ class Restorer:
         if self._session is None:
             return whole
         stored: list[Item] = await self._session.get_items(limit=_ALL_ITEMS)
-        return stored if len(stored) >= len(self._items) else whole
+        if len(stored) >= len(self._items):
+            return stored
+        return whole
 
     async def _add(self, found: Restored, whole: list[Item]) -> list[Item]:
         calls = [*found.in_place, *found.calls]
@@ -266,14 +271,18 @@ def object_in(arguments: str) -> dict[str, Any] | None:
         given = json.loads(arguments or "{}")
     except ValueError:
         return None
-    return given if isinstance(given, dict) else None
+    if not isinstance(given, dict):
+        return None
+    return given
 
 
 def _text_of(item: Item) -> str:
     content = item.get("content", item.get("output"))
     if isinstance(content, list):
         return "".join(str(part.get("text", "")) for part in content if isinstance(part, dict))
-    return content if isinstance(content, str) else ""
+    if not isinstance(content, str):
+        return ""
+    return content
 
 
 def _without_orphans(items: Sequence[Item]) -> list[Item]:
@@ -287,7 +296,8 @@ def _newest_user_text(items: Sequence[Item]) -> str | None:
 
 
 def _translated(item: Item) -> Message[Item]:
-    kind, role = item.get("type") or "", item.get("role")
+    kind = item.get("type") or ""
+    role = item.get("role")
     if kind in ("function_call", "function_call_output") and history_rules.is_restored_id(item["call_id"]):
         return Message(Kind.RESTORED, item)
     if kind == "function_call_output":
@@ -296,9 +306,13 @@ def _translated(item: Item) -> Message[Item]:
         asked = AskedCall(item["call_id"], item["name"], object_in(item.get("arguments", "")) or {})
         return Message(Kind.MODEL, item, [asked], is_part=True)
     if role == "user":
-        text = item["content"] if isinstance(item.get("content"), str) else ""
+        text = ""
+        if isinstance(item.get("content"), str):
+            text = item["content"]
         message = Message(history_rules.kind_of_text(Kind.USER, text), item)
-        return replace(message, note=text) if message.kind is Kind.NOTE else message
+        if message.kind is Kind.NOTE:
+            return replace(message, note=text)
+        return message
     if role == "assistant" or kind == "reasoning" or kind.endswith("_call"):
         return Message(history_rules.kind_of_text(Kind.MODEL, _text_of(item)), item, is_part=True)
     return Message(Kind.OTHER, item)
@@ -307,7 +321,10 @@ def _translated(item: Item) -> Message[Item]:
 def _item_of(message: Message[Item]) -> Item:
     if not message.note or message.kind is Kind.NOTE:
         return message.item
-    field = "content" if message.kind is Kind.USER else "output"
+    if message.kind is Kind.USER:
+        field = "content"
+    else:
+        field = "output"
     content = message.item[field]
     if isinstance(content, str):
         return {**message.item, field: history_rules.with_note(content, message.note)}

@@ -80,7 +80,9 @@ class Parameters:
             is_large = len(as_bytes(stored)) > _MOST_BYTES_OF_A_DEFAULT
         except NoBodyError:
             return None
-        return None if is_large and isinstance(default, list | dict | set) else stored
+        if is_large and isinstance(default, list | dict | set):
+            return None
+        return stored
 
     @cached_property
     def digest(self) -> str:

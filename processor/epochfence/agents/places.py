@@ -95,7 +95,8 @@ class Step:
     """
 
     def __init__(self, place: Callable[[], CallIdentity], *, repeats: bool) -> None:
-        self._place, self.repeats = place, repeats
+        self._place = place
+        self.repeats = repeats
         self._slots: dict[Door, Slots] = {}
         self._transactions: dict[str, int] = {}
         self.returned: set[str] = set()
@@ -118,10 +119,15 @@ class Step:
         """The slots of the step in the log of a fence. Raises UsageError if the step has no identity."""
         if fence not in self._slots:
             first = self._place()
-            first_id = replace(first, ordinal=0).call_id if first.ordinal else first.call_id
+            if first.ordinal:
+                first_id = replace(first, ordinal=0).call_id
+            else:
+                first_id = first.call_id
 
             def slot_id(slot: int) -> str:
-                return replace(first, ordinal=slot).call_id if slot else first_id
+                if slot:
+                    return replace(first, ordinal=slot).call_id
+                return first_id
 
             self._slots.setdefault(fence, Slots(slot_id, short(first_id), repeats=self.repeats))
         return self._slots[fence]
@@ -183,7 +189,9 @@ class Place(NamedTuple):
 
     def salted(self, identity: CallIdentity) -> CallIdentity:
         """An identity that a program or a framework has given here."""
-        return replace(identity, step=f"{identity.step} {self.salt}") if self.salt else identity
+        if self.salt:
+            return replace(identity, step=f"{identity.step} {self.salt}")
+        return identity
 
     @property
     def path(self) -> list[list[str]]:
@@ -269,7 +277,9 @@ def _of_running_generator(place: Place | None) -> Place | None:
     for frame in stack_from(sys._getframe()):
         for opened in newest_first:
             if opened.block.generator is frame:
-                return place if place is not None and opened in place.blocks else opened.place
+                if place is not None and opened in place.blocks:
+                    return place
+                return opened.place
     return place
 
 
@@ -323,8 +333,12 @@ def carry(function: Function) -> Function:
 
 def found_for(fence: Door) -> AbstractContextManager[None]:
     """Outside of any place, a block in the one that FINDERS know."""
-    found = None if current() else next(filter(None, (find(fence) for find in FINDERS)), None)
-    return nullcontext() if found is None else at(found)
+    found = None
+    if not current():
+        found = next(filter(None, (find(fence) for find in FINDERS)), None)
+    if found is None:
+        return nullcontext()
+    return at(found)
 
 
 def _within(
@@ -340,7 +354,10 @@ def _within(
 def in_step(fence: Door, identity: CallIdentity, *, repeats: bool, undo_if_cancelled: bool = False) -> Iterator[None]:
     """The block of `fence.step`."""
     around = around_new_block()
-    first = identity if around is None else around.salted(identity)
+    if around is None:
+        first = identity
+    else:
+        first = around.salted(identity)
     place = _within(around, fence, Step(lambda: first, repeats=repeats), lambda: identity.scope)
     open_calls: set[Callable[[], None]] = set()
     if undo_if_cancelled:
@@ -363,14 +380,22 @@ def of_model_call(fence: Door, call: ModelCall) -> Place:
 
     def conversation() -> str | None:
         with suppress(UsageError):
-            return call.identity().scope if call.conversation is None else call.conversation()
+            if call.conversation is None:
+                return call.identity().scope
+            return call.conversation()
         return None
 
     def beside() -> CallIdentity:
-        identity = call.identity() if around is None else around.salted(call.identity())
+        if around is None:
+            identity = call.identity()
+        else:
+            identity = around.salted(call.identity())
         return CallIdentity(identity.call_id, "beside", "inside")
 
-    inherited = around.conversation if around is not None and outside else conversation
+    if around is not None and outside:
+        inherited = around.conversation
+    else:
+        inherited = conversation
     step = Step(beside, repeats=False)
     place = _within(around, fence, step, inherited, asked=(*outside, Asked(call)), is_asked=True, blocks=())
     if outside:
@@ -380,7 +405,9 @@ def of_model_call(fence: Door, call: ModelCall) -> Place:
 
 def of_tool(fence: Door, call: RunningCall, name: str, around: Place | None, *, is_new_run: bool) -> Place:
     """The place within a fenced tool. `is_new_run`: an earlier run had the same inner calls."""
-    conversation = None if around is None else around.conversation()
+    conversation = None
+    if around is not None:
+        conversation = around.conversation()
     place = _of_outer_call(fence, call.run, name, conversation, around, is_new_run=is_new_run)
     return place._replace(running=call, running_depth=len(place.asked), transaction=None, blocks=())
 
@@ -399,26 +426,35 @@ def _of_outer_call(
 ) -> Place:
     step = Step(lambda: CallIdentity(run.lineage.call_id, name, "inside"), repeats=False)
     place = _within(around, fence, step, lambda: conversation, outer=run, outer_fence=fence)
-    return place._replace(salt=short(str(run.lineage))) if is_new_run else place
+    if is_new_run:
+        return place._replace(salt=short(str(run.lineage)))
+    return place
 
 
 def tools_around(fence: Door) -> list[str]:
     """The call_ids of the fence's tools within which this is called."""
     place = current()
-    chain = [] if place is None or place.outer is None or place.outer_fence is not fence else place.outer.chain
+    if place is None or place.outer is None or place.outer_fence is not fence:
+        chain = []
+    else:
+        chain = place.outer.chain
     return [run.call_id for run in chain if kind_of(run.call_id) != TRANSACTION]
 
 
 def current_conversation() -> str | None:
     """The conversation of the step, the model's tool call or the transaction in which this is called."""
     place = current()
-    return None if place is None else place.conversation()
+    if place is None:
+        return None
+    return place.conversation()
 
 
 def current_model_call() -> ModelCall | None:
     """The model's tool call within which this is called, or None."""
     place = current()
-    return place.asked[-1].call if place is not None and place.asked else None
+    if place is not None and place.asked:
+        return place.asked[-1].call
+    return None
 
 
 def this_call() -> RunningCall:

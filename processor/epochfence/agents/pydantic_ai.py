@@ -163,7 +163,10 @@ class FenceCapability(AbstractCapability[Any]):
             return [part(found.left_out(call))]
         if not isinstance(answer, ToolReturn):
             return [part(answer)]
-        more = [UserPromptPart(answer.content)] if answer.content else []
+        if answer.content:
+            more = [UserPromptPart(answer.content)]
+        else:
+            more = []
         return [part(answer.return_value, metadata=answer.metadata), *more]
 
 
@@ -260,7 +263,9 @@ def _released_identities(ctx: RunContext[Any], call: ToolCallPart) -> list[CallI
     """Version 0.2.0 identified every response by its time."""
     _, response, ordinal = _response_with(ctx, call)
     identity = CallIdentity(ctx.conversation_id or "", _time_of(response), call.tool_call_id, ordinal)
-    return [] if _is_from_a_run(response) else [identity]
+    if _is_from_a_run(response):
+        return []
+    return [identity]
 
 
 def _is_from_a_run(response: ModelResponse) -> bool:
@@ -317,8 +322,9 @@ def _texts_in(part: Any) -> list[str]:
 
 
 def _text_of(part: UserPromptPart) -> str:
-    parts = [part.content] if isinstance(part.content, str) else part.content
-    return "\n".join(one for one in parts if isinstance(one, str))
+    if isinstance(part.content, str):
+        return part.content
+    return "\n".join(item for item in part.content if isinstance(item, str))
 
 
 # ---- notes ----------------------------------------------------------------------------------------------------------
@@ -360,7 +366,8 @@ def _kind_of(part: Any) -> Kind:
 
 
 def _part_of(message: history_rules.Message[Any]) -> Any:
-    part, note = message.item, message.note
+    part = message.item
+    note = message.note
     if not note or message.kind is Kind.NOTE:
         return part
     if isinstance(part.content, str):
@@ -384,7 +391,10 @@ async def _through_the_hooks(call: MissedCall, ctx: RunContext[Any]) -> Any:
     asked = ToolCallPart(call.name, dict(call.arguments), call.tool_call_id)
     context = replace(ctx, tool_name=call.name, tool_call_id=call.tool_call_id, tool_call_approved=True)
     validated = ValidatedToolCall(asked, manager.tools[call.name], context, True, dict(call.arguments))
-    answer = _as_returned(call.answer) if isinstance(call.answer, dict | list) else call.answer
+    if isinstance(call.answer, dict | list):
+        answer = _as_returned(call.answer)
+    else:
+        answer = call.answer
     with recorded.answering(call.tool, answer):
         return await manager.execute_tool_call(validated, wrap_validation_errors=False)
 

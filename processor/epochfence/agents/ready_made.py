@@ -206,10 +206,12 @@ def _of_langchain(tool: Any, options: FenceOptions) -> Any:
     if tool.response_format == "content_and_artifact":
         options = options.with_answers_of_lookup(_with_artifact)
     if getattr(tool, "coroutine", None) or getattr(tool, "func", None):
-        of_async, of_plain = "coroutine", "func"
+        of_async = "coroutine"
+        of_plain = "func"
         is_async = tool.coroutine is not None
     else:
-        of_async, of_plain = "_arun", "_run"
+        of_async = "_arun"
+        of_plain = "_run"
         is_async = not type(tool)._arun.__module__.startswith("langchain_core.")
     if not is_async:
         vars(made)[of_plain] = _fenced_function(getattr(tool, of_plain), tool.name, options)
@@ -244,7 +246,9 @@ def _of_openai_agents(tool: Any, options: FenceOptions) -> Any:
     holder, attribute = invoker_of(made)
     invoke = getattr(holder, attribute)
     request = _fenced_request(tool.name, options)
-    server = None if tool._mcp_server_ref is None else tool._mcp_server_ref()
+    server = None
+    if tool._mcp_server_ref is not None:
+        server = tool._mcp_server_ref()
     if server is not None:
         _refuse_retries(server, tool.name, options)
         _watch_errors(server)
@@ -278,7 +282,9 @@ class _ErrorWatcher:
 
     def __call__(self, result: Any) -> Any:
         _IS_MCP_ERROR.set(bool(result.is_error))
-        return None if self.own is None else self.own(result)
+        if self.own is None:
+            return None
+        return self.own(result)
 
 
 def _refuse_retries(server: Any, name: str, options: FenceOptions) -> None:
@@ -358,7 +364,9 @@ def adk_tool_behind(request: Callable[..., Awaitable[Any]], tool: Any) -> Any:
 
     async def run_async(*, args: dict[str, Any], tool_context: Any) -> Any:
         answer = await requested(request, args, partial(send, tool_context))
-        return answer.answer if isinstance(answer, Question) else answer
+        if isinstance(answer, Question):
+            return answer.answer
+        return answer
 
     made.run_async = run_async
     made.__fenced__ = declared

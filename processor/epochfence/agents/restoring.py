@@ -163,7 +163,9 @@ def _named(history: History) -> str:
 
 def _last_kept(calls: Sequence[ListedCall], missed: Missed) -> str | None:
     """The newest call from before the history's end. A transaction is never that, because it may span this end."""
-    lost, later, kept = {call.call_id for call in missed.calls}, set[str](), None
+    lost = {call.call_id for call in missed.calls}
+    later = set[str]()
+    kept = None
     for call in calls:
         if call.call_id in lost or call.outer in later or (later and not call.name):
             later.add(call.call_id)
@@ -233,7 +235,9 @@ def _unused_id(call: MissedCall, used_ids: Collection[str], *, keeps_id: bool) -
         return None
     if keeps_id and call.tool_call_id and call.tool_call_id not in used_ids:
         return call.tool_call_id
-    return id_of_success if call.error is None else id_of_error
+    if call.error is None:
+        return id_of_success
+    return id_of_error
 
 
 def _id_in_history(news: News, history: History) -> str | None:

@@ -25,8 +25,15 @@ from epochfence.agents.values import Shape, StoredValue
 from epochfence.calls.call_log import read
 
 FORMAT = 4
-SHAPES, UNLOGGED, OBJECT, ASKED = "@types", "@unlogged", "@object", "@asked"
-_FORMAT, _SIGNATURE, _DEFAULTS, _KINDS, _SENT = "@format", "@signature", "@defaults", "@kinds", "@sent"
+SHAPES = "@types"
+UNLOGGED = "@unlogged"
+OBJECT = "@object"
+ASKED = "@asked"
+_FORMAT = "@format"
+_SIGNATURE = "@signature"
+_DEFAULTS = "@defaults"
+_KINDS = "@kinds"
+_SENT = "@sent"
 _WITHOUT_NOTES = 3
 
 
@@ -79,7 +86,9 @@ class StoredArguments:
 
     def given_value(self, name: str) -> StoredValue:
         """A value that the caller gave."""
-        kind = self.kinds.get(name, "") if self.has_its_defaults else None
+        kind = None
+        if self.has_its_defaults:
+            kind = self.kinds.get(name, "")
         return StoredValue(self.given[name], self.shapes.get(name), kind)
 
     @property

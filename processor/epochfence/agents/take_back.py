@@ -48,15 +48,17 @@ def take_back_tool(fence: Fence, *, blocking: bool = False) -> Callable[[int], A
         if (conversation := current_conversation()) is None:
             return _NO_CONVERSATION
         calls = await fence.calls_of(conversation)
-        return str(await fence.undo(calls[number - 1].call_id)) if 0 < number <= len(calls) else _listed(calls, number)
+        if 0 < number <= len(calls):
+            return str(await fence.undo(calls[number - 1].call_id))
+        return _listed(calls, number)
 
     def take_back_blocking(number: int) -> str:
         if (conversation := current_conversation()) is None:
             return _NO_CONVERSATION
         calls = fence.calls_of_blocking(conversation)
-        return (
-            str(fence.undo_blocking(calls[number - 1].call_id)) if 0 < number <= len(calls) else _listed(calls, number)
-        )
+        if 0 < number <= len(calls):
+            return str(fence.undo_blocking(calls[number - 1].call_id))
+        return _listed(calls, number)
 
     tool: Callable[[int], Any] = take_back_blocking if blocking else take_back
     tool.__name__ = tool.__qualname__ = "take_back"
@@ -70,8 +72,12 @@ def _listed(calls: Sequence[ListedCall], asked: int) -> str:
         for number, call in enumerate(calls, 1)
         if call.stands
     ]
-    heading = f"Nothing was taken back: this conversation has no call with the number {asked}. " if asked else ""
+    heading = ""
+    if asked:
+        heading = f"Nothing was taken back: this conversation has no call with the number {asked}. "
     if not lines:
         return f"{heading}No call of this conversation can be taken back."
-    newest = f" (the newest {_MOST_LISTED} of {len(lines)})" if len(lines) > _MOST_LISTED else ""
+    newest = ""
+    if len(lines) > _MOST_LISTED:
+        newest = f" (the newest {_MOST_LISTED} of {len(lines)})"
     return "\n".join([f"{heading}The calls of this conversation, oldest first{newest}:", *lines[-_MOST_LISTED:]])

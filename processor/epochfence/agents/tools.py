@@ -107,7 +107,10 @@ def fenced(
         _ms("settle", settle),
         None if max_timeout is None else _ms("max_timeout", max_timeout),
     )
-    declared = no_effect if isinstance(no_effect, tuple) else (no_effect,)
+    if isinstance(no_effect, tuple):
+        declared = no_effect
+    else:
+        declared = (no_effect,)
     hidden = frozenset([unlogged] if isinstance(unlogged, str) else unlogged)
     options = (*times[1:], resource, before, lookup, refused, labels, hidden, name)
     earlier_names = _earlier_names(was)
@@ -119,7 +122,9 @@ def fenced(
         tool = FencedTool(given, undo, times[0], key, declared, idempotent, [], *options)
         return _behind_the_fence(replace(tool, was=earlier_names, in_doubt=in_doubt))
 
-    return fence if function is None else fence(function)
+    if function is None:
+        return fence
+    return fence(function)
 
 
 def _refuse_unfit_for_finishing(undo: object, timeout: float, max_timeout: float | None) -> None:
@@ -159,7 +164,10 @@ def _refuse_unfit(undo: Any, lookup: Any, of_arguments: dict[str, Any], name: st
         if function is None:
             continue
         must_be_function(function, option)
-        called = function.func if isinstance(function, partial) else function
+        if isinstance(function, partial):
+            called = function.func
+        else:
+            called = function
         called = inspect.unwrap(called if inspect.isroutine(called) else type(called).__call__)
         if inspect.isgeneratorfunction(called) or inspect.isasyncgenfunction(called):
             raise UsageError(f"{option} is a generator function, so a call of it would run nothing: remove its yield")

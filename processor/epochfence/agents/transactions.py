@@ -59,7 +59,9 @@ class TransactionBlock:
             if around is None:
                 ended = await self._transaction.begin(None, None)
             else:
-                outer = around.outer if around.outer_fence is self._fence else None
+                outer = None
+                if around.outer_fence is self._fence:
+                    outer = around.outer
                 step, occurrence = around.step.place_of_transaction(self._fence, self._name)
                 ended = await self._transaction.begin(around.conversation(), outer, step, occurrence)
         except (BusyError, OuterCallEndedError) as error:
@@ -140,10 +142,15 @@ class TransactionBlock:
         calls = [f"{tool} ({call_id})" for call_id, tool in self._transaction.calls_with_effect.items()]
         if not calls and isinstance(ended.outcome, Compensated):
             return f"No call of {self._label} had an effect to undo."
-        are = "have been" if isinstance(ended.outcome, Compensated) else "are being"
+        if isinstance(ended.outcome, Compensated):
+            are = "have been"
+        else:
+            are = "are being"
         if len(calls) > _MOST_NAMED:
             calls[_MOST_NAMED:] = [f"and {len(calls) - _MOST_NAMED} more"]
-        named = f" They are: {', '.join(calls)}." if calls else ""
+        named = ""
+        if calls:
+            named = f" They are: {', '.join(calls)}."
         return f"The calls of {self._label} {are} undone.{named}"
 
     def _tell_away(self, away: FenceAwayError, error: BaseException | None) -> None:

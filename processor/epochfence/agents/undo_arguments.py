@@ -98,7 +98,9 @@ class KeywordValues(dict[str, Any]):
 
     def get(self, name: str, default: Any = None) -> Any:
         """The value with this name, or `default`."""
-        return self[name] if name in self or name in self.nested else default
+        if name in self or name in self.nested:
+            return self[name]
+        return default
 
 
 class _KeywordUndoArguments(KeywordValues, UndoArguments):

@@ -47,7 +47,8 @@ _TYPED = "typed"
 _INT_KEYS = "int keys"
 _BY_NAME_OR_NOT: tuple[dict[str, Any], ...] = ({"by_name": True}, {})
 """The JSON has the names of the fields, not their aliases. Pydantic knows `by_name` since 2.11."""
-_CLASS, _LOST = "class ", "lost"
+_CLASS = "class "
+_LOST = "lost"
 _NO_CLASSES: Mapping[str, Any] = {}
 _NOT_ACCEPTED: Any = object()
 _PLAIN = (str, int, bool, type(None))
@@ -92,7 +93,10 @@ def _packed(value: Any, *, exact: bool = False) -> tuple[Any, Shape]:
         form, shapes = _packed_parts({str(key): item for key, item in value.items()}, exact=exact)
         return form, {_INT_KEYS: shapes} if keys == {int} else {"dict": shapes} if shapes else None
     if _LISTS.get(kind.__name__) is kind:
-        items = sorted(value, key=lambda item: as_bytes([_packed(item)[0]])) if kind in (set, frozenset) else value
+        if kind in (set, frozenset):
+            items = sorted(value, key=lambda item: as_bytes([_packed(item)[0]]))
+        else:
+            items = value
         form, shapes = _packed_parts({str(number): item for number, item in enumerate(items)}, exact=exact)
         return list(form.values()), {kind.__name__: shapes} if shapes or kind is not list else None
     if exact and (of_class := _with_its_class(value)) is not None:
@@ -110,7 +114,12 @@ def _with_its_class(value: Any) -> tuple[Any, Shape] | None:
     """The exact form of a model, a dataclass or an enum. Secrets and excluded fields stay out of the log."""
     if is_secret(value):
         return None, _LOST
-    kind, parts = type(value), {"value": value.value} if isinstance(value, Enum) else parts_of(value)
+    kind = type(value)
+    parts: dict[str, Any] | None
+    if isinstance(value, Enum):
+        parts = {"value": value.value}
+    else:
+        parts = parts_of(value)
     if parts is None:
         return None
     excluded = {name for name, field in getattr(kind, "model_fields", {}).items() if field.exclude}
@@ -144,7 +153,10 @@ def _of_class(name: str, parts: dict[str, Any], near: Mapping[str, Any]) -> Any:
     added = declared.keys() - parts.keys()
     if any(declared[field].default is not None for field in added):
         raise ValueChangedError(f"today's code {Difference.ADDED.value}")
-    made = kind.model_construct() if is_model else object.__new__(kind)
+    if is_model:
+        made = kind.model_construct()
+    else:
+        made = object.__new__(kind)
     for field in declared:
         object.__setattr__(made, field, parts.get(field))
     if is_model:
@@ -165,7 +177,10 @@ def classes_by_place(shape: Shape, place: str = "") -> dict[str, str]:
     if not isinstance(shape, dict):
         return {}
     ((kind, shapes),) = shape.items()
-    names = {place: kind.removeprefix(_CLASS)} if kind.startswith(_CLASS) else {}
+    if kind.startswith(_CLASS):
+        names = {place: kind.removeprefix(_CLASS)}
+    else:
+        names = {}
     for part, inner in shapes.items():
         names |= classes_by_place(inner, f"{place}/{part}")
     return names
@@ -185,7 +200,9 @@ def _unpacked(form: Any, shape: Shape, near: Mapping[str, Any] = _NO_CLASSES) ->
     if shape == BYTES:
         return base64.b64decode(form)
     if not isinstance(shape, dict):
-        return _adapter(_SCALARS[shape]).validate_python(form) if shape in _SCALARS else form
+        if shape in _SCALARS:
+            return _adapter(_SCALARS[shape]).validate_python(form)
+        return form
     ((kind, shapes),) = shape.items()
     if kind in _LISTS:
         items = [_unpacked(item, shapes.get(str(at)), near) for at, item in enumerate(form)]
@@ -251,7 +268,8 @@ class Form:
     """The stored form of the values of one parameter of a function, or of its `return`."""
 
     def __init__(self, function: Callable[..., Any], name: str) -> None:
-        self._function, self._name = function, name
+        self._function = function
+        self._name = name
 
     @cached_property
     def annotation(self) -> Any:
@@ -261,7 +279,9 @@ class Form:
     @cached_property
     def _validator(self) -> "TypeAdapter[Any] | None":
         with suppress(Exception):  # Pydantic has no schema for it
-            return None if self.annotation in (Any, object) else _new_adapter(self.annotation)
+            if self.annotation in (Any, object):
+                return None
+            return _new_adapter(self.annotation)
         return None
 
     @cached_property
@@ -315,7 +335,9 @@ class Form:
         if shape is not None and not _has(shape, _TYPED):
             return value
         validated = self._validated(value, _NOT_ACCEPTED if _has(shape, BYTES) else form)
-        return value if validated is _NOT_ACCEPTED else validated
+        if validated is _NOT_ACCEPTED:
+            return value
+        return validated
 
     def recovered(self, stored: StoredValue) -> Any:
         """The value that was stored, perhaps under another annotation. Raises ValueChangedError for another value."""

@@ -47,7 +47,9 @@ class Execution:
     """
 
     def __init__(self, tool: FencedTool, call: FencedCall | None, asks: tuple[type, ...]) -> None:
-        self.tool, self._call, self._asks = tool, call, asks
+        self.tool = tool
+        self._call = call
+        self._asks = asks
         self._running: RunningCall | None = None
         self._in_doubt = self._is_closed = False
         self._functions: list[futures.Future[None]] = []
@@ -76,7 +78,9 @@ class Execution:
                     futures.wait(self._close())
             return self._payload(said)
 
-        return awaited if inspect.iscoroutinefunction(execute) else plain
+        if inspect.iscoroutinefunction(execute):
+            return awaited
+        return plain
 
     @contextmanager
     def _by_framework(self, running: RunningCall | None) -> Iterator[None]:
@@ -121,10 +125,12 @@ class Execution:
             ended.set_result(None)
 
     def _allow_start(self, call_id: str) -> "futures.Future[None]":
-        ended, name = futures.Future[None](), self.tool.name
+        ended = futures.Future[None]()
+        name = self.tool.name
         ended.set_running_or_notify_cancel()  # so it cannot be cancelled
         with self._starting:
-            is_closed, is_again = self._is_closed, bool(self._functions) and not self.tool.idempotent
+            is_closed = self._is_closed
+            is_again = bool(self._functions) and not self.tool.idempotent
             if not is_closed and not is_again:
                 self._functions.append(ended)
                 return ended
@@ -195,10 +201,18 @@ class Execution:
     def answer(self, ended: Ended) -> Any:
         """The framework's answer. Raises the tool's question, or NotDone."""
         assert self._call is not None
-        said = read(ended.outcome.payload) if isinstance(ended.outcome, Committed | Failed) else {}
+        if isinstance(ended.outcome, Committed | Failed):
+            said = read(ended.outcome.payload)
+        else:
+            said = {}
         if "answer" in said or "returned" in said:
-            return said["answer"] if "answer" in said else json_form(said["returned"], said.get("shape"))
-        cause = declared_error(said, self.tool.no_effect) if ended.run is None else self.error
+            if "answer" in said:
+                return said["answer"]
+            return json_form(said["returned"], said.get("shape"))
+        if ended.run is None:
+            cause = declared_error(said, self.tool.no_effect)
+        else:
+            cause = self.error
         if "asks" in said and cause is not None:
             raise cause
         raise self._call.failure(ended, cause) from cause

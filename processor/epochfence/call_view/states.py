@@ -68,8 +68,12 @@ def state_after(decision: Decision) -> State | None:
     if decision.verdict is Verdict.ESCALATE or decision.unsettled or decision.orphaned_effect:
         return State.NEEDS_A_PERSON
     if decision.event is EventType.COMPENSATION:
-        return State.KEPT if keeps_effect(decision) else State.UNDONE
-    return State.DONE if decision.committed_outcome is Outcome.SUCCESS else State.FAILED
+        if keeps_effect(decision):
+            return State.KEPT
+        return State.UNDONE
+    if decision.committed_outcome is Outcome.SUCCESS:
+        return State.DONE
+    return State.FAILED
 
 
 def state_of_record(record: CallRecord) -> State:
@@ -88,11 +92,15 @@ def state_of_record(record: CallRecord) -> State:
         return State.NEEDS_A_PERSON
     if record.committed_by is CommittedBy.RESULT and record.settled_epoch is None:
         return State.FAILED
-    return State.KEPT if was_kept(record) else State.UNDONE
+    if was_kept(record):
+        return State.KEPT
+    return State.UNDONE
 
 
 def taken_back(of_undo: State) -> State:
     """The state of a succeeded call, given the state of the call that undoes it."""
     if of_undo is State.RUNNING:
         return State.BEING_UNDONE
-    return State.DONE if of_undo is State.FAILED else of_undo
+    if of_undo is State.FAILED:
+        return State.DONE
+    return of_undo

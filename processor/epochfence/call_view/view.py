@@ -155,7 +155,9 @@ class CallView:
     @property
     def began_ms(self) -> int:
         """The time of the opening, or else of the last change."""
-        return self.changed_at_ms if self.opened_at_ms is None else self.opened_at_ms
+        if self.opened_at_ms is None:
+            return self.changed_at_ms
+        return self.opened_at_ms
 
     @property
     def has_tool(self) -> bool:
@@ -330,7 +332,10 @@ class CallView:
             self._take_report(decision)
         if not self._is_news(decision):
             return
-        payload = event.payload if isinstance(event, Result) else decision.payload
+        if isinstance(event, Result):
+            payload = event.payload
+        else:
+            payload = decision.payload
         self.tool_outcome = decision.outcome
         self.answered_at_ms = decision.input.timestamp_ms
         self.tool_error = None
@@ -436,7 +441,9 @@ def _error_in(decision: Decision) -> str | None:
         return "its answer is too large for the log"
     if why == Why.NOT_UNDONE:
         return detail or None
-    kind = Why.REFUSED if why == Why.INNER_NO_UNDO else why.removeprefix(remarks.ERROR)
+    kind = why.removeprefix(remarks.ERROR)
+    if why == Why.INNER_NO_UNDO:
+        kind = Why.REFUSED
     return ": ".join(filter(None, (remarks.bounded(kind), detail))) or None
 
 

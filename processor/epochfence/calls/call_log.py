@@ -74,7 +74,9 @@ def read(payload: bytes | None) -> dict[str, Any]:
         parsed = json.loads(payload or b"{}")
     except ValueError:
         return {}
-    return parsed if isinstance(parsed, dict) else {}
+    if isinstance(parsed, dict):
+        return parsed
+    return {}
 
 
 def ref_of(state: Opened) -> CallRef:
@@ -113,7 +115,9 @@ class CallLog:
     """
 
     def __init__(self, connection: Connection, source: str, answer_timeout_ms: int) -> None:
-        self.connection, self.source, self.answer_timeout_ms = connection, source, answer_timeout_ms
+        self.connection = connection
+        self.source = source
+        self.answer_timeout_ms = answer_timeout_ms
         self.planner = Planner(connection, source, answer_timeout_ms=answer_timeout_ms)
         self._ledgers = Ledgers(connection, source, answer_timeout_ms=answer_timeout_ms)
         self._no_ledgers_until_s = -math.inf
@@ -125,7 +129,9 @@ class CallLog:
     @property
     def surely_remembered_ms(self) -> int:
         """The log has forgotten nothing that is younger than this."""
-        return ARCHIVED_AFTER_MS if self.retention_ms == UNTIL_ARCHIVED_MS else self.retention_ms or 0
+        if self.retention_ms == UNTIL_ARCHIVED_MS:
+            return ARCHIVED_AFTER_MS
+        return self.retention_ms or 0
 
     def is_surely_remembered(self, at_ms: int | None) -> bool:
         """Whether the log cannot have forgotten anything that has happened at this time or later."""
@@ -139,7 +145,9 @@ class CallLog:
     @property
     def keep_for_open_work_ms(self) -> int:
         """The time beyond `retention_ms` for which a ledger must be kept if an undo may need it."""
-        return KEEP_WHILE_OPEN_MS if self.forgets_by_time else 0
+        if not self.forgets_by_time:
+            return 0
+        return KEEP_WHILE_OPEN_MS
 
     def now_ms(self) -> int:
         """The log's clock, as of the last answer of a ledger. It errs towards the past."""
@@ -239,7 +247,9 @@ class CallLog:
     async def has_effect(self, call_id: str) -> bool | None:
         """Whether an effect of the call may stand. None if the log does not know the call."""
         state, undo = await self.with_undo(await self.state(call_id))
-        return None if state is None else not is_absent(state) and not is_absent(undo)
+        if state is None:
+            return None
+        return not is_absent(state) and not is_absent(undo)
 
     # ---- ledgers ----------------------------------------------------------------------------------------------------
 
@@ -263,11 +273,15 @@ class CallLog:
 
     async def head(self, name: str, *, keep_ms: int = 0) -> LedgerHead | None:
         """See `Ledgers.head`."""
-        return await self._answered(self._ledgers.head(name, keep_ms=keep_ms)) if self.has_ledgers else None
+        if not self.has_ledgers:
+            return None
+        return await self._answered(self._ledgers.head(name, keep_ms=keep_ms))
 
     async def close(self, name: str, *, keep_ms: int = 0) -> LedgerHead | None:
         """See `Ledgers.close`."""
-        return await self._answered(self._ledgers.close(name, keep_ms=keep_ms)) if self.has_ledgers else None
+        if not self.has_ledgers:
+            return None
+        return await self._answered(self._ledgers.close(name, keep_ms=keep_ms))
 
     async def is_closed(self, name: str) -> bool:
         """Whether a ledger is known to be closed."""
@@ -302,12 +316,20 @@ class CallLog:
 
     async def newest(self, head: LedgerHead | None) -> JsonEntry | None:
         """The newest entry of a ledger."""
-        found = [] if head is None else await self.entries(head, head.count - 1)
-        return found[0] if found else None
+        if head is None:
+            found = []
+        else:
+            found = await self.entries(head, head.count - 1)
+        if not found:
+            return None
+        return found[0]
 
     async def entries(self, head: LedgerHead | None, after: int = 0) -> list[JsonEntry]:
         """The entries of a ledger after the number `after`, oldest first."""
-        found = [] if head is None else await self._ledgers.entries(head, after)
+        if head is None:
+            found = []
+        else:
+            found = await self._ledgers.entries(head, after)
         return [JsonEntry(entry.number, entry.at_ms, read(entry.body)) for entry in found]
 
 
@@ -356,13 +378,19 @@ class TypedLedger(Generic[EntryType]):
     async def newest(self, head: LedgerHead | None) -> Numbered[EntryType] | None:
         """The newest entry up to `head`."""
         stored = await self._calls.newest(head)
-        return None if stored is None else self._parsed(stored)
+        if stored is None:
+            return None
+        return self._parsed(stored)
 
     async def read_newest(self) -> EntryType | None:
         """Ask for the head, and return the newest entry."""
         newest = await self.newest(await self.head())
-        return None if newest is None else newest.entry
+        if newest is None:
+            return None
+        return newest.entry
 
     def _parsed(self, stored: JsonEntry) -> Numbered[EntryType] | None:
         entry = self._ledger.parse(stored.fields)
-        return None if entry is None else Numbered(stored.number, stored.at_ms, entry)
+        if entry is None:
+            return None
+        return Numbered(stored.number, stored.at_ms, entry)

@@ -50,7 +50,8 @@ CLOSING_MS = 60_000
 _CLOSING_FOR_OTHERS_MS = 12_000
 """At its end, a process waits only this long for the last undo of another process's call."""
 _LOOK_EVERY_S = 0.5
-_RETRY_FIRST_MS, _RETRY_MAX_MS = 500, 300_000
+_RETRY_FIRST_MS = 500
+_RETRY_MAX_MS = 300_000
 _UNDOS_AT_ONCE = 100_000
 """Most of them wait: for their call to settle, or for the undos of inner calls."""
 
@@ -98,7 +99,9 @@ class Caretaker(Compensator):
 
     def head_start_ms(self, call: UnfinishedCall) -> int:
         """Time that this process leaves each run of an undo to the process which has made the call."""
-        return 0 if self._is_made_here(call.call_id) else min(OTHERS_FIRST_MS, call.timeout_in_log_ms // 2)
+        if self._is_made_here(call.call_id):
+            return 0
+        return min(OTHERS_FIRST_MS, call.timeout_in_log_ms // 2)
 
     # ---- reading ----------------------------------------------------------------------------------------------------
 
@@ -118,7 +121,8 @@ class Caretaker(Compensator):
         early = closed_early(self._unfinished, found)
         if early is not None:
             self.beside_the_undos(reopen(self._calls, self._unfinished, *early))
-        call, decision = self._unfinished.take(found), found.decision
+        call = self._unfinished.take(found)
+        decision = found.decision
         if call is not None and decision.verdict is Verdict.ESCALATE and decision.event is EventType.COMPENSATION:
             if call.is_refused or (call.tool.undo is None and call.tool.lookup is None) or call.released is None:
                 self._unfinished.drop(call)
@@ -195,7 +199,9 @@ class Caretaker(Compensator):
     async def _fence(self, call: UnfinishedCall) -> None:
         """Ask for a new epoch: for a late answer that has found none left, or for a call whose process is silent."""
         cause = Cause.OPERATOR
-        remark = Why.LATE_ANSWER.value if call.needs_epoch and call.finishes else ""
+        remark = ""
+        if call.needs_epoch and call.finishes:
+            remark = Why.LATE_ANSWER.value
         if not call.needs_epoch:
             cause = Cause.WATCHDOG
             # The answer also sets the clock, so a process with a wrong clock ends no call of another.
@@ -218,7 +224,9 @@ class Caretaker(Compensator):
         if head is None:
             return (call.opened_ms or 0) + longest_ms
         beat = await heartbeats.newest(head)
-        return 0 if beat is None else beat.at_ms + HEARTBEATS_APART_MS + timeout_ms
+        if beat is None:
+            return 0
+        return beat.at_ms + HEARTBEATS_APART_MS + timeout_ms
 
     async def _in_doubt_until_ms(self, call: UnfinishedCall) -> int:
         """The time until which the caller of a finishing call may be waiting for a try or for `lookup`."""
@@ -242,7 +250,10 @@ class Caretaker(Compensator):
         """The rest of the pause after the newest failure. A call's first tries are at most its timeout apart."""
         if not call.failures:
             return 0
-        most_ms = _RETRY_MAX_MS if call.is_escalated else min(call.timeout_in_log_ms, _RETRY_MAX_MS)
+        if call.is_escalated:
+            most_ms = _RETRY_MAX_MS
+        else:
+            most_ms = min(call.timeout_in_log_ms, _RETRY_MAX_MS)
         whole_ms = min(_RETRY_FIRST_MS << min(call.failures - 1, 32), most_ms)
         return max(0, min(whole_ms, call.failed_ms + whole_ms - self._connection.now_ms()))
 
@@ -281,7 +292,10 @@ class Caretaker(Compensator):
         """
         call = self.live(run)
         if self._closing_ms is not None:
-            patience_ms = CLOSING_MS - 5_000 if self._is_made_here(run.call_id) else _CLOSING_FOR_OTHERS_MS
+            if self._is_made_here(run.call_id):
+                patience_ms = CLOSING_MS - 5_000
+            else:
+                patience_ms = _CLOSING_FOR_OTHERS_MS
             if max(until_ms, needed_until_ms) > self._closing_ms + patience_ms:
                 self._left.add(run.call_id)
                 self._changed.set()

@@ -166,7 +166,9 @@ class _Reading:
         awaited: dict[str, Numbered[CallAwaited]] = {}
         taken_back: dict[str, Numbered[CallTakenBack]] = {}
         for numbered in entries:
-            number, at_ms, entry = numbered.number, numbered.at_ms, numbered.entry
+            number = numbered.number
+            at_ms = numbered.at_ms
+            entry = numbered.entry
             if isinstance(entry, CallTakenBack):
                 taken_back[entry.call_id] = Numbered(number, at_ms, entry)
             elif isinstance(entry, CallAwaited):
@@ -188,10 +190,13 @@ class _Reading:
 
         A call that is still open, or may still open, is noted as untold, so that the next reading looks again.
         """
-        calls, call_id = self._calls, request.entry.call_id
+        calls = self._calls
+        call_id = request.entry.call_id
         self._undos_of_lost[call_id] = None
         outer = await _unfinished_outer(calls, request.entry.outer, self._within, self._until_s)
-        state = outer if isinstance(outer, Permit) else await _ended(calls, call_id, self._until_s)
+        state = outer
+        if not isinstance(outer, Permit):
+            state = await _ended(calls, call_id, self._until_s)
         if isinstance(state, Compensating | Compensated | Escalated) and not is_absent(state):
             state = await self._state_after_doubt(state)
         if isinstance(state, Permit) or (state is None and self._may_still_open(request.at_ms)):
@@ -325,7 +330,9 @@ async def has_later_effect(calls: CallLog, failed: Opened, identity: Identity, c
     if failure.labels.get(CONVERSATION, as_label(conversation)) != as_label(conversation):
         return False  # the step has only repeated a keyed call of another conversation
     ledger = calls.ledger(ledgers.conversation(conversation))
-    head = await ledger.head() if CONVERSATION in failure.labels else None
+    head = None
+    if CONVERSATION in failure.labels:
+        head = await ledger.head()
     if head is None:  # no ledger has the step's calls, so only their slots tell
         return identity.next_in_step is not None and await calls.state(identity.next_in_step) is not None
     for call_id in await _later_calls_of_step(ledger, head, failure, identity.step):

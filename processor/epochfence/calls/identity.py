@@ -31,7 +31,9 @@ DoubtAbout = Callable[[ToolCall], Exception | None]
 
 def again_id(first_id: str, number: int) -> str:
     """The call_id of a call's run. The first run has the number 0."""
-    return call_ids.for_business_key("again", first_id, str(number)) if number else first_id
+    if number:
+        return call_ids.for_business_key("again", first_id, str(number))
+    return first_id
 
 
 class Identity:
@@ -75,7 +77,8 @@ class Identity:
         while self._earlier:
             earlier = self._earlier.pop(0)
             if await calls.state(earlier) is not None:
-                self.first_id, self._earlier = earlier, []
+                self.first_id = earlier
+                self._earlier = []
 
     def opened(self, tool: str, *, is_new: bool) -> None:
         """`first_id` is this call's. `is_new`: this request has opened it."""
@@ -124,7 +127,8 @@ class Key(Identity):
         self, call_id: str, *, run_id: Callable[[int], str] | None = None, earlier: Iterable[str] = (), step: str = ""
     ) -> None:
         super().__init__(call_id, earlier=earlier)
-        self._run_id, self.step = run_id, step
+        self._run_id = run_id
+        self.step = step
 
     def run_id(self, number: int) -> str:
         """The call_id of a run."""
@@ -132,7 +136,8 @@ class Key(Identity):
 
     async def choose(self, calls: CallLog) -> None:
         """Take the first earlier call_id of which a run may have an effect."""
-        earlier_ids, self._earlier = self._earlier, []
+        earlier_ids = self._earlier
+        self._earlier = []
         if not earlier_ids:
             return
         runs = await asyncio.gather(*(standing_run(calls, partial(again_id, each)) for each in earlier_ids))
@@ -155,7 +160,9 @@ async def standing_run(calls: CallLog, run_id: Callable[[int], str], number: int
 async def newest_run(calls: CallLog, first_id: str) -> int:
     """The number of a key's newest run. All runs before it are without an effect."""
     newest = await calls.ledger(ledgers.key(first_id)).read_newest()
-    return 0 if newest is None else newest.number
+    if newest is None:
+        return 0
+    return newest.number
 
 
 async def raise_newest_run(calls: CallLog, first_id: str, number: int) -> int:
@@ -184,7 +191,9 @@ class Slots:
     """
 
     def __init__(self, slot_id: Callable[[int], str], name: str, *, repeats: bool) -> None:
-        self.slot_id, self.name, self.repeats = slot_id, name, repeats
+        self.slot_id = slot_id
+        self.name = name
+        self.repeats = repeats
         self.lock = asyncio.Lock()
         self.used: set[int] = set()
         self.first_free = 0

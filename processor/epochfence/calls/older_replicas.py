@@ -33,17 +33,22 @@ def closed_early(unfinished: Unfinished, found: CommittedDecision) -> tuple[Unfi
     decision = found.decision
     if decision.event is not EventType.COMPENSATION or decision.verdict not in (Verdict.COMMIT, Verdict.SETTLE):
         return None
-    call, run = unfinished.calls.get(decision.call_id), unfinished.runs.get(decision.call_id)
+    call = unfinished.calls.get(decision.call_id)
+    run = unfinished.runs.get(decision.call_id)
     if call is None or run is None or run.phase is not Phase.IN_DOUBT or decision.unsettled:
         return None
     if not _must_settle(call) or closing_of(decision).by is not Closer.UNDO:
         return None
-    return (call, run) if found.timestamp_ms + _CLOCKS_DIFFER_MS < _settled_ms(call) else None
+    if found.timestamp_ms + _CLOCKS_DIFFER_MS < _settled_ms(call):
+        return (call, run)
+    return None
 
 
 def _must_settle(call: UnfinishedCall) -> bool:
     """Whether `_settled_ms` is the earliest time at which this version would close the call."""
-    dispatch = None if call.released is None else call.released.decision.dispatch
+    dispatch = None
+    if call.released is not None:
+        dispatch = call.released.decision.dispatch
     if dispatch is None or dispatch.evidence is not None or call.had_no_effect:
         return False
     if block_of(call.call_id, call.tool.name) is not None:

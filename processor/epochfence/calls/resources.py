@@ -103,7 +103,10 @@ class Resources:
             claim = newest.entry
             has_waited = False
             top = claim.position.below
-            free_at_ms = math.inf if claim.free_after_ms is None else newest.at_ms + claim.free_after_ms
+            if claim.free_after_ms is None:
+                free_at_ms = math.inf
+            else:
+                free_at_ms = newest.at_ms + claim.free_after_ms
             for holder in (claim.call, *claim.position.under):
                 state = None
                 if holder.call_id not in own and holder not in self._succeeded:
@@ -134,7 +137,10 @@ class Resources:
         """
         loop = asyncio.get_running_loop()
         free_in_s = (free_at_ms - self._calls.now_ms()) / 1000
-        look_until_s = min(until_s, loop.time() + free_in_s + 0.01) if free_in_s > 0 else until_s
+        if free_in_s > 0:
+            look_until_s = min(until_s, loop.time() + free_in_s + 0.01)
+        else:
+            look_until_s = until_s
         async with aclosing(self._calls.states(call_id, look_until_s)) as states:
             async for state in states:
                 if await self._has_left(state, free_at_ms):
@@ -145,7 +151,9 @@ class Resources:
     async def claim(self, run: Run, free: Sequence[Free]) -> dict[str, Position] | None:
         """Claim the resources for an open call. Returns its positions, or None if another call was first."""
         around = [] if run.outer is None else run.outer.chain
-        free_after_ms = run.tool.quiet_ms if run.tool.undo is None else None
+        free_after_ms = None
+        if run.tool.undo is None:
+            free_after_ms = run.tool.quiet_ms
         positions = {}
         for resource in free:
             under = (CallRef(outer.call_id, outer.incarnation) for outer in around if resource.name in outer.resources)
@@ -187,7 +195,9 @@ class Resources:
         """Whether an undo of the call would be refused, after the calls `going` are undone. It waits for nothing."""
         for name, position in (await self._positions_of(call)).items():
             claim = await self._calls.ledger(ledgers.resource(name)).read_newest()
-            top = None if claim is None else claim.undoes or claim.call
+            top = None
+            if claim is not None:
+                top = claim.undoes or claim.call
             is_within = claim is not None and call in claim.position.under
             if not is_within and await self._has_later_effect(name, top, call, position.below, going):
                 return True
@@ -208,14 +218,17 @@ class Resources:
 
     async def _positions_of(self, call: CallRef) -> Mapping[str, Position]:
         start = await self._calls.ledger(ledgers.start(call)).read_newest()
-        return {} if start is None else start.claims
+        if start is None:
+            return {}
+        return start.claims
 
 
 class Turn:
     """The wait of one call for its resources. Call `leave` when the call has claimed them or has ended."""
 
     def __init__(self, resources: Resources, names: Collection[str], outer: Run | None) -> None:
-        self._resources, self._names = resources, sorted(names)
+        self._resources = resources
+        self._names = sorted(names)
         around = [] if outer is None else outer.chain
         self._own = {run.call_id for run in around}
         # A call outside may wait for the outer call. So inner calls must not queue behind it.

@@ -202,7 +202,9 @@ class Transaction:
         answered = {outcome.call_id for outcome in heard if isinstance(outcome, Committed)}
         unknown = []
         for call in self._inner:
-            outcome = None if call.ended is None else call.ended.outcome
+            outcome = None
+            if call.ended is not None:
+                outcome = call.ended.outcome
             if call.taking_back is not None or (outcome is not None and outcome.call_id in answered):
                 continue
             if call.is_abandoned or isinstance(outcome, Compensating):
@@ -216,7 +218,9 @@ class Transaction:
         error = call.taking_back.exception()
         if isinstance(error, ClusterError):
             raise error
-        ended = call.taking_back.result() if error is None else None
+        ended = None
+        if error is None:
+            ended = call.taking_back.result()
         if ended is not None and ended.run is not None and isinstance(ended.outcome, Committed):
             said = "a transaction stopped waiting for a call that succeeded and cannot be undone. Its effect stands"
             log.error(said, call_id=ended.outcome.call_id, transaction=self.name)
@@ -250,7 +254,9 @@ class Transaction:
             async with timeout(self._shared.wait_timeout_ms / 1000):
                 report = await self._shared.taking_back.until_undone(state)
             left = next(iter(report.not_undone), None)
-            kind = Escalated if left is not None and left.call_id == state.call_id else Compensated
+            kind: type[Compensated | Escalated] = Compensated
+            if left is not None and left.call_id == state.call_id:
+                kind = Escalated
             now = kind(state.call_id, state.incarnation, state.epoch, reason=state.reason)
             return Ended(now, ended.run), left
         return ended, None

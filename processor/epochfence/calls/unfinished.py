@@ -30,8 +30,12 @@ Target = tuple[str, bytes]
 
 def target_of(tool: Tool, arguments: bytes | None) -> Target | None:
     """The target of a call, or None if no undo of it can meet another call."""
-    named = None if tool.undo is None else tool.target(arguments or b"")
-    return None if named is None else as_target(tool, named)
+    named = None
+    if tool.undo is not None:
+        named = tool.target(arguments or b"")
+    if named is None:
+        return None
+    return as_target(tool, named)
 
 
 def as_target(tool: Tool, named: bytes) -> Target:
@@ -142,7 +146,9 @@ class Unfinished:
 
     def with_target(self, target: Target | None) -> list[str]:
         """The calls with this target that are given up, or open in another process. Some may be over."""
-        return [] if target is None else sorted(self._with_target.get(target, ()))
+        if target is None:
+            return []
+        return sorted(self._with_target.get(target, ()))
 
     def note_target(self, call_id: str, target: Target | None) -> None:
         """Let equal calls wait for this one."""
@@ -160,7 +166,10 @@ class Unfinished:
 
     def equal_calls_since(self, call_id: str, target: Target | None, since_ms: int) -> list[str]:
         """The calls that did not wait for a call's late answer. Its undo could remove their effects."""
-        opened = [] if target is None else self._silent.get(target, [])
+        if target is None:
+            opened = []
+        else:
+            opened = self._silent.get(target, [])
         return [later for opened_ms, later in opened if opened_ms > since_ms and later != call_id]
 
     def awaits_late_answer(self, tool: Tool, arguments: bytes) -> bool:
@@ -169,8 +178,12 @@ class Unfinished:
 
     def _note_silence(self, call: UnfinishedCall) -> None:
         """Remember the target of a call whose tool never answered, because its request may still land."""
-        dispatch = None if call.released is None else call.released.decision.dispatch
-        target = None if dispatch is None else target_of(call.tool, dispatch.arguments)
+        dispatch = None
+        if call.released is not None:
+            dispatch = call.released.decision.dispatch
+        target = None
+        if dispatch is not None:
+            target = target_of(call.tool, dispatch.arguments)
         if target is not None and call.heard_ms is None and not is_undo(call.call_id):
             self._silent.setdefault(target, [])
             self._silent.move_to_end(target)

@@ -74,7 +74,10 @@ class Keeper:
                 has_started=start is not None,
                 has_inner_calls=has_inner_calls,
             )
-            with_before = effect if start is None else replace(effect, before=start.before)
+            if start is None:
+                with_before = effect
+            else:
+                with_before = replace(effect, before=start.before)
             await self._take_step(self._lookups.added_to(doubt), reading, with_before)
 
     async def _take_step(self, doubt: Doubt, reading: Reading, effect: Effect) -> None:
@@ -90,7 +93,9 @@ class Keeper:
         else:
             released = self._caretaker.live(self._run).released
             assert released is not None, "a compensation has its decision"
-            answer_seq = released.decision.seq if action is Action.KEEP else None
+            answer_seq = None
+            if action is Action.KEEP:
+                answer_seq = released.decision.seq
             await self._call.ledger.replace(reading, rules.end(reading.tries, _ENDINGS[action], answer_seq))
 
     async def _look(self, effect: Effect, reading: Reading, *, is_last: bool) -> None:

@@ -29,7 +29,9 @@ def first_try(opened_ms: int, timeout_ms: int) -> Tries:
 async def stored_ending(calls: CallLog, call: CallRef) -> Ending | None:
     """The ending of a finishing call, or None while it is in doubt."""
     stored = await calls.ledger(tries(call)).read_newest()
-    return None if stored is None else stored.ending
+    if stored is None:
+        return None
+    return stored.ending
 
 
 class TriesLedger:

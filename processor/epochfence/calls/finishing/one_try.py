@@ -77,7 +77,9 @@ class OneTry:
 
     def _remark_of(self, error: BaseException) -> str:
         why = warn_of_outcome("a tool", self._running.tool, self._running.call_id, error)
-        return with_message(why, error) if records_messages(self._call.calls.connection) else why
+        if records_messages(self._call.calls.connection):
+            return with_message(why, error)
+        return why
 
     # ---- the end of the try -----------------------------------------------------------------------------------------
 

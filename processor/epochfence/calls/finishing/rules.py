@@ -104,7 +104,9 @@ def next_step(means: Means, doubt: Doubt) -> NextStep:
         return NextStep(Action.KEEP)
     is_running = doubt.runs_here or doubt.now_ms < lease_end_ms(doubt.tries)
     if not doubt.has_started:
-        return NextStep(Action.WAIT, lease_end_ms(doubt.tries)) if is_running else NextStep(Action.CLOSE)
+        if is_running:
+            return NextStep(Action.WAIT, lease_end_ms(doubt.tries))
+        return NextStep(Action.CLOSE)
     if not is_running and means.has_lookup and doubt.found_nothing_ms >= quiet_ms(doubt.tries, means.settle_ms):
         return NextStep(Action.RERUN if doubt.may_try else Action.CLOSE)
 
@@ -141,12 +143,16 @@ def _due_actions(means: Means, doubt: Doubt, *, is_running: bool) -> dict[Action
 
 def lease_end_ms(tries: Tries) -> int:
     """The time after which the process of the running try counts as dead. 0 if no try runs."""
-    return tries.runs_until_ms + LEASE_MARGIN_MS if tries.runs_until_ms else 0
+    if not tries.runs_until_ms:
+        return 0
+    return tries.runs_until_ms + LEASE_MARGIN_MS
 
 
 def quiet_ms(tries: Tries, settle_ms: int) -> int:
     """The time after which no request of any try can land, unless a lease is renewed."""
-    of_running_try = tries.runs_until_ms + settle_ms if tries.runs_until_ms else 0
+    of_running_try = 0
+    if tries.runs_until_ms:
+        of_running_try = tries.runs_until_ms + settle_ms
     return max(tries.lands_until_ms, of_running_try)
 
 
@@ -177,12 +183,16 @@ def end_try(tries: Tries, number: int, lands_until_ms: int) -> Tries:
     if tries.ending is not None:
         return tries
     ended = replace(tries, lands_until_ms=max(tries.lands_until_ms, lands_until_ms))
-    return replace(ended, runs_until_ms=0) if number == tries.begun else ended
+    if number == tries.begun:
+        return replace(ended, runs_until_ms=0)
+    return ended
 
 
 def refuse(tries: Tries, number: int) -> Tries:
     """The state after the try `number` was refused, and no earlier try has had an effect."""
-    return end(tries, Ending.ABSENT) if number == tries.begun else tries
+    if number == tries.begun:
+        return end(tries, Ending.ABSENT)
+    return tries
 
 
 def end(tries: Tries, ending: Ending, answer_seq: int | None = None) -> Tries:

@@ -134,6 +134,7 @@ class TakingBack:
         return None
 
     async def _read_success(self, undo: CallRef) -> Success | None:
+        """The succeeded call that this undo call takes back, or None if the log no longer has it."""
         with suppress(LogError):
             labels = (await self._calls.tool_call(*undo)).labels
             call_id = undone_by(undo.call_id, labels) or undo.call_id
@@ -291,6 +292,10 @@ class TakingBack:
         return await planning.read_call(Listed(found.call.call_id))
 
     async def _undo(self, step: UndoStep, work: _Work) -> Obstacle | None:
+        """Have one call undone, and wait for that if `work.wait`. Returns what keeps it from being undone, or None.
+
+        A success gets an undo call. A call that was given up is being undone already.
+        """
         assert step.found is not None
         found = step.found
         if isinstance(found.state, Committed) and has_no_undo(found.call):

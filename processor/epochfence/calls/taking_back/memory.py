@@ -166,6 +166,7 @@ class Memory:
         return notes
 
     async def _note_of_open_undo(self, call_id: str) -> int | None:
+        """The seq of a call's success, as its open undo call states it. None if there is no such undo."""
         undo = await self._calls.state(undo_id(call_id))
         if not isinstance(undo, Compensating | Escalated) or is_over(undo):
             return None
@@ -175,6 +176,7 @@ class Memory:
             return None
 
     async def _unless_undone_long_ago(self, state: Standing) -> Standing | Gone:
+        """The state as it is, or ABSENT for a success whose undo call was opened and is already forgotten."""
         if not isinstance(state, Committed) or await self._calls.state(undo_id(state.call_id)) is not None:
             return state
         if not await self._calls.ledger(ledgers.undo_opened(ref_of(state))).is_closed():
@@ -206,6 +208,9 @@ class Memory:
         self._without_undo.clear()
 
     async def _keep_call(self, found: KnownCall) -> None:
+        """Note how a call has ended, and have the log keep the ledgers of its holds, its start and its resources
+        longer.
+        """
         call = ref_of(found.state)
         state = found.state if isinstance(found.state, Committed) else await self._calls.state(call.call_id)
         may_have_an_undo = isinstance(state, Committed) and call.call_id not in self._without_undo
@@ -226,6 +231,7 @@ class Memory:
         await self._calls.ledger(ledgers.inner(lineage)).head(keep_ms=KEEP_WHILE_UNDONE_MS)
 
     async def _store(self) -> None:
+        """Renew the ledger of this work, and append the notes that it does not have yet."""
         known = self._stored_elsewhere | self._stored
         new = {call_id: note for call_id, note in self.notes.items() if known.get(call_id) != note}
         if self._reach is None or not (new or self._stored):
@@ -246,6 +252,7 @@ async def _notes_in(reach: TypedLedger[Reach]) -> dict[str, int]:
 
 
 def _parts(notes: Mapping[str, int], most_bytes: int) -> Iterator[dict[str, int]]:
+    """Split the notes into parts of about `most_bytes` of JSON, so that each fits into an entry."""
     part: dict[str, int] = {}
     size = 0
     for call_id, note in notes.items():

@@ -346,6 +346,10 @@ class _Decision:
         self._release_inner_calls(found.lineage, reached.place, is_ordered=is_ordered)
 
     def _release_inner_calls(self, lineage: str, place: _Place, *, is_ordered: bool) -> None:
+        """Release the calls that an outer call has made, and note the keyed calls that it has only repeated.
+
+        If the list of its inner calls is not read yet, the plan asks for it.
+        """
         inner_calls = self._facts.inner_calls.get(lineage)
         if inner_calls is None:
             self._pending.ledgers_to_close[lineage] = None
@@ -360,6 +364,7 @@ class _Decision:
                 self._repeated.append((found, lineage))
 
     def _release_inner_call(self, reached: _Reached, found: KnownCall, *, is_ordered: bool) -> None:
+        """Release one inner call. If the plan has it already, it only learns its outer call."""
         call_id = found.call.call_id
         if call_id in self._going:  # a rollback lists a run that goes on after a question behind its inner calls
             place, step = self._steps[call_id]

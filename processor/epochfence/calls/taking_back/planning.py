@@ -67,6 +67,10 @@ class Planning:
     # ---- calls ------------------------------------------------------------------------------------------------------
 
     async def _add_call(self, listed: Listed) -> None:
+        """Read a call into the facts.
+
+        If it has asked a question, also read the run that has gone on after the answer.
+        """
         fact = await self.read_call(listed)
         if isinstance(fact, KnownCall):
             run: KnownCall | Gone = fact
@@ -123,6 +127,10 @@ class Planning:
         self.facts.is_closed[lineage] = await self._calls.ledger(ledgers.inner(lineage)).is_closed()
 
     async def _close_inner_calls(self, lineage: str) -> None:
+        """Close the ledger of an outer call against further inner calls, and read it into the facts.
+
+        A preview only reads.
+        """
         ledger = self._calls.ledger(ledgers.inner(lineage))
         head = await (ledger.head() if self._is_preview else ledger.close(keep_ms=KEEP_WHILE_UNDONE_MS))
         first: dict[str, Listed] = {}

@@ -96,7 +96,10 @@ class Undoing:
         is_escalated = self._caretaker.live(run).is_escalated
         if is_escalated and await self._calls.refusal(Escalated(run.call_id, *run.token)) is not None:
             self._caretaker.leave_to_a_person(run)
-        undone = await self._read_success(run) if is_undo(run.call_id) else await _read_given_up(self._calls, run)
+        if is_undo(run.call_id):
+            undone = await self._read_success(run)
+        else:
+            undone = await _read_given_up(self._calls, run)
         tool = self._tools[run.tool]
         await Compensation(self._services, self._caretaker, self._rollbacks, self._functions, run, tool, undone).run()
 
@@ -274,7 +277,8 @@ class Compensation:
 
         `done` is the last stage of the undo that has succeeded.
         """
-        call, tool = self._caretaker.live(self._run), self._tool
+        call = self._caretaker.live(self._run)
+        tool = self._tool
         given_up_ms = call.given_up_ms or 0
         timeout_ms, longest_ms = call.timeouts_ms
         deadline_ms = min(self._opened_ms(call) + longest_ms, given_up_ms + timeout_ms)
@@ -295,7 +299,9 @@ class Compensation:
             done=done,
             head_start_ms=self._caretaker.head_start_ms(call),
         )
-        return removal if self._tries is None else self._with_tries(removal, self._tries)
+        if self._tries is None:
+            return removal
+        return self._with_tries(removal, self._tries)
 
     def _with_tries(self, removal: Removal, tries: Tries) -> Removal:
         """For a finishing call, the ledger of its tries says how long a request can land."""

@@ -105,7 +105,9 @@ def due_times(removal: Removal) -> dict[Stage, int]:
         times[Stage.AT_ONCE] = 0
         times[Stage.LAST] = removal.other_tries_land_ms
     else:
-        first_ms = removal.linger_until_ms if removal.ended_ms is None else 0
+        first_ms = 0
+        if removal.ended_ms is None:
+            first_ms = removal.linger_until_ms
         quiet_ms = max(removal.deadline_ms, removal.ended_ms or 0) + removal.settle_ms
         times[Stage.LAST] = max(quiet_ms, removal.other_tries_land_ms, first_ms)
         if removal.has_undo:

@@ -87,7 +87,9 @@ class Turns:
 
     async def _read(self, call: UnfinishedCall) -> tuple[UndoTurn, int]:
         """The newest turn, and the number of entries."""
-        head = None if self._expects_no_entry else await self._ledger.head()
+        head = None
+        if not self._expects_no_entry:
+            head = await self._ledger.head()
         self._expects_no_entry = False
         newest = await self._ledger.newest(head)
         return (call.turn if newest is None else newest.entry), (0 if head is None else head.count)
@@ -133,7 +135,10 @@ class Turns:
                 await undo()
         except Exception as error:
             may_land = not isinstance(error, NotCompensated | NoAnswer)
-            failed = replace(turn, doubt_until_ms=began_ms + self._lease_ms) if may_land else turn
+            if may_land:
+                failed = replace(turn, doubt_until_ms=began_ms + self._lease_ms)
+            else:
+                failed = turn
             await again_and_again(partial(self._write, call, failed, entries))
             if isinstance(error, PersonNeeded | NoAnswer):
                 raise
