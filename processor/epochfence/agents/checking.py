@@ -13,7 +13,7 @@ from epochfence.agents.declared import FencedTool
 from epochfence.agents.fence import declared_tools
 from epochfence.agents.identities import ids_of_key
 from epochfence.agents.stored_arguments import ASKED, StoredArguments
-from epochfence.agents.undo_arguments import Misfit, Reach, recover
+from epochfence.agents.undo_arguments import Misfit, MisfitConsequence, recover
 from epochfence.audit import Archive, TimeRange, open_cluster, read_decisions
 from epochfence.calls.call_log import read
 from epochfence.calls.tools import PersonNeeded
@@ -31,7 +31,7 @@ from epochfence.protocol.vocabulary import EventType, Outcome, Verdict
 from epochfence.settings import Settings, load_settings
 from epochfence.text.printable import printable
 
-_STOPS_AN_UNDO = (Reach.STOPS, Reach.STOPS_IF_READ)
+_STOPS_AN_UNDO = (MisfitConsequence.STOPS, MisfitConsequence.STOPS_IF_READ)
 _NO_CALLS = "The log has no call of this agent, so nothing was checked. Is it the log that the agent uses?"
 
 
@@ -211,7 +211,7 @@ def _ends_the_effect(decision: Decision) -> bool:
 
 def _misfits(tool: FencedTool | None, call_id: str, dispatch: Dispatch) -> list[Misfit]:
     if tool is None:
-        return [Misfit(Reach.STOPS, "no tool has this name, or has it in was=")]
+        return [Misfit(MisfitConsequence.STOPS, "no tool has this name, or has it in was=")]
     stored = StoredArguments.of(dispatch.arguments)
     values, of_values = recover(tool.parameters, stored)
     misfits: list[Misfit] = []
@@ -221,7 +221,9 @@ def _misfits(tool: FencedTool | None, call_id: str, dispatch: Dispatch) -> list[
         misfit.reach not in _STOPS_AN_UNDO for misfit in of_values.values()
     )
     if are_values_known and _has_another_key(tool, values, call_id, dispatch.tool):
-        misfits.append(Misfit(Reach.RUNS_AGAIN, "key= is new, has been removed, or gives another key for these values"))
+        misfits.append(
+            Misfit(MisfitConsequence.RUNS_AGAIN, "key= is new, has been removed, or gives another key for these values")
+        )
     return misfits
 
 
@@ -254,4 +256,4 @@ def _check_old_states(calls: list[_Call], tools: Mapping[str, FencedTool], decis
         try:
             tools[call.tool].old_state(ledgers.Start.from_fields(read(answer.body)).before)
         except PersonNeeded as refusal:
-            call.misfits.append(Misfit(Reach.STOPS, refusal.reason))
+            call.misfits.append(Misfit(MisfitConsequence.STOPS, refusal.reason))

@@ -16,7 +16,7 @@ _NAMES_OF_A_SCRIPT = ("__main__", "__mp_main__")
 _NAMED: "WeakValueDictionary[str, type]" = WeakValueDictionary()
 
 
-class Field(NamedTuple):
+class ClassField(NamedTuple):
     """A field of a class. `default` may be NO_DEFAULT or MADE_ANEW."""
 
     annotation: Any
@@ -48,17 +48,17 @@ def names_in_tuple(value: Any) -> tuple[str, ...]:
     return ()
 
 
-def fields_of(kind: type) -> dict[str, Field]:
+def fields_of(kind: type) -> dict[str, ClassField]:
     """The fields of a Pydantic model, a dataclass, a TypedDict or a NamedTuple. Other classes have none."""
     if _is_model(kind):
         declared = cast(Any, kind).model_fields
-        return {name: Field(field.annotation, _default_of_model(field)) for name, field in declared.items()}
+        return {name: ClassField(field.annotation, _default_of_model(field)) for name, field in declared.items()}
     if is_dataclass(kind):
         hints = _hints_of(kind)
-        return {field.name: Field(hints.get(field.name), _default_of_dataclass(field)) for field in fields(kind)}
+        return {field.name: ClassField(hints.get(field.name), _default_of_dataclass(field)) for field in fields(kind)}
     if issubclass(kind, dict | tuple):
         defaults = getattr(kind, "_field_defaults", {})
-        return {name: Field(hint, defaults.get(name, NO_DEFAULT)) for name, hint in _hints_of(kind).items()}
+        return {name: ClassField(hint, defaults.get(name, NO_DEFAULT)) for name, hint in _hints_of(kind).items()}
     return {}
 
 

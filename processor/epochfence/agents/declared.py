@@ -6,9 +6,9 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any, Protocol
 
-from epochfence.agents.parameters import Parameters
+from epochfence.agents.parameters import ToolParameters
 from epochfence.agents.stored_arguments import StoredArguments
-from epochfence.agents.undo_arguments import Reach, undo_arguments
+from epochfence.agents.undo_arguments import MisfitConsequence, undo_arguments
 from epochfence.agents.values import Form, StoredValue, ValueChangedError, json_form
 from epochfence.calls.call_log import read
 from epochfence.calls.tools import SETTLE_MS, Effect, InDoubt, PersonNeeded
@@ -120,9 +120,9 @@ class FencedTool:
             log.warning(message, tool=self.name, **more)
 
     @cached_property
-    def parameters(self) -> Parameters:
+    def parameters(self) -> ToolParameters:
         """The parameters as the log needs them."""
-        return Parameters(self.function, self.unlogged)
+        return ToolParameters(self.function, self.unlogged)
 
     @property
     def signature(self) -> inspect.Signature:
@@ -177,7 +177,7 @@ class FencedTool:
     def undo_of(self, effect: Effect) -> Undo:
         """The call that `undo` and `lookup` get. Raises PersonNeeded if today's code does not fit it."""
         args = undo_arguments(self.parameters, StoredArguments.of(effect.arguments))
-        assumed = [name for name, misfit in args.misfits.items() if misfit.reach is Reach.ASSUMED]
+        assumed = [name for name, misfit in args.misfits.items() if misfit.reach is MisfitConsequence.ASSUMED]
         if assumed:
             self.warn_once(
                 "an older version of epochfence made this call, and stored no defaults. Its undo gets today's defaults",

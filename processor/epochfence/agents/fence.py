@@ -326,7 +326,7 @@ class Fence(WholeRuns):
         return self._core.wait_for(self._missed(conversation, bookmark, is_known), "fence.missed_blocking")
 
     def _missed(self, conversation: str, bookmark: str | None, is_known: IsKnown) -> Callable[[], Any]:
-        reader = missed_calls.Reader(self._core.calls, self._by_name_in_log(), places.current())
+        reader = missed_calls.MissedCallsReader(self._core.calls, self._by_name_in_log(), places.current())
         return partial(reader.missed, conversation, bookmark, is_known)
 
     # ---- for the function of a tool: see `Door` -------------------------------------------------------------------

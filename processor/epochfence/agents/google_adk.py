@@ -22,7 +22,7 @@ from typing import Any
 from epochfence.agents import Fence, NotDone, history_rules, restoring
 from epochfence.agents.adapter import CallIdentity, MissedCall, ModelCall, current_model_call
 from epochfence.agents.declared import tool_of
-from epochfence.agents.history_rules import Kind, Message
+from epochfence.agents.history_rules import Message, MessageKind
 from epochfence.agents.ready_made import Question, adk_tool_behind, unknown_tool
 from epochfence.agents.restoring import BOOKMARK, History, Restore, Restored
 from epochfence.errors import extra
@@ -230,23 +230,23 @@ def _translated(content: Content, notes: Collection[str]) -> Message[Content]:
     parts = content.parts or []
     tool_parts: list[Any] = [part.function_call or part.function_response for part in parts]
     if any(part is not None and history_rules.is_restored_id(part.id) for part in tool_parts):
-        return Message(Kind.RESTORED, content)
+        return Message(MessageKind.RESTORED, content)
     if any(part.function_response for part in parts):
-        return Message(Kind.ANSWER, content)
+        return Message(MessageKind.ANSWER, content)
     text = (parts[0].text or "") if len(parts) == 1 else ""
     if text in notes:
-        return Message(Kind.NOTE, _text("user", text), note=text)
-    kind = history_rules.kind_of_text(Kind.MODEL if content.role == "model" else Kind.USER, text)
-    return Message(kind, content, note=text if kind is Kind.NOTE else "")
+        return Message(MessageKind.NOTE, _text("user", text), note=text)
+    kind = history_rules.kind_of_text(MessageKind.MODEL if content.role == "model" else MessageKind.USER, text)
+    return Message(kind, content, note=text if kind is MessageKind.NOTE else "")
 
 
 def _content_of(message: Message[Content]) -> Content:
     """A text beside a tool's answer would be a message of the user for other providers, so the answer has the note."""
     content = message.item
     parts = list(message.item.parts or ())
-    if not message.note or message.kind is Kind.NOTE:
+    if not message.note or message.kind is MessageKind.NOTE:
         return content
-    if message.kind is Kind.USER:
+    if message.kind is MessageKind.USER:
         return Content(role=content.role, parts=[*parts, Part(text=f"\n\n{message.note}")])
     at = max(at for at, part in enumerate(parts) if part.function_response)
     answer: Any = parts[at].function_response

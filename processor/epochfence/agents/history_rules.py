@@ -38,7 +38,7 @@ _PLAIN_NAME = re.compile(r"[A-Za-z_]\w{0,29}", re.ASCII)
 _MOST_ARGUMENTS = 12
 
 
-class Kind(Enum):
+class MessageKind(Enum):
     """The kinds of messages. The fence adds the last three."""
 
     USER = auto()
@@ -65,7 +65,7 @@ class AskedCall(NamedTuple):
 class Message(Generic[Item]):
     """A framework's `item`, as the rules see it."""
 
-    kind: Kind
+    kind: MessageKind
     item: Item
     calls: Sequence[AskedCall] = ()
     """The calls of a MODEL message that need an answer."""
@@ -96,7 +96,7 @@ class _Turn(Generic[Item]):
 
     @property
     def has_user_after_answer(self) -> bool:
-        return bool(self.answers) and any(message.kind is Kind.USER for message in self.inputs)
+        return bool(self.answers) and any(message.kind is MessageKind.USER for message in self.inputs)
 
 
 def arranged(messages: Iterable[Message[Item]], bridge: Message[Item]) -> list[Message[Item]]:
@@ -127,7 +127,7 @@ def lacks_bridge(messages: Iterable[Message[Item]]) -> bool:
 
 def open_end(messages: Sequence[Message[Item]]) -> Sequence[Message[Item]]:
     """The messages after the newest message of the model."""
-    replies = [at for at, message in enumerate(messages) if message.kind is Kind.MODEL]
+    replies = [at for at, message in enumerate(messages) if message.kind is MessageKind.MODEL]
     if replies:
         return messages[replies[-1] + 1 :]
     return messages
@@ -138,26 +138,26 @@ def _turns_of(messages: Iterable[Message[Item]]) -> list[_Turn[Item]]:
     asking: dict[str | None, list[_Turn[Item]]] = defaultdict(list)
     is_in_reply = False
     for message in messages:
-        if message.kind is Kind.MODEL and not is_in_reply:
+        if message.kind is MessageKind.MODEL and not is_in_reply:
             turns.append(_Turn())
-        is_in_reply = message.kind is Kind.MODEL and message.is_part
+        is_in_reply = message.kind is MessageKind.MODEL and message.is_part
         turn = turns[-1]
         match message.kind:
-            case Kind.MODEL:
+            case MessageKind.MODEL:
                 turn.reply.append(message)
                 turn.unanswered += message.calls
                 for call in message.calls:
                     asking[call.tool_call_id].append(turn)
-            case Kind.ANSWER if asking[message.answers]:
+            case MessageKind.ANSWER if asking[message.answers]:
                 # Models reuse ids, so an answer belongs to the newest call that still waits for one.
                 _add_answer(asking[message.answers].pop(), message, turn)
-            case Kind.ANSWER if not turn.inputs:
+            case MessageKind.ANSWER if not turn.inputs:
                 turn.answers.append(message)
-            case Kind.RESTORED:
+            case MessageKind.RESTORED:
                 turn.restored.append(message)
-            case Kind.BRIDGE:
+            case MessageKind.BRIDGE:
                 turn.bridge = message
-            case Kind.NOTE:
+            case MessageKind.NOTE:
                 turn.notes.append(message)
             case _:
                 turn.inputs.append(message)
@@ -173,7 +173,7 @@ def _add_answer(asked_in: _Turn[Item], answer: Message[Item], stored_in: _Turn[I
 
 def _with_notes(body: list[Message[Item]], notes: list[Message[Item]]) -> list[Message[Item]]:
     """If neither the user nor a tool has said anything in this turn, the notes stay messages of their own."""
-    carriers = [at for at, message in enumerate(body) if message.kind in (Kind.USER, Kind.ANSWER)]
+    carriers = [at for at, message in enumerate(body) if message.kind in (MessageKind.USER, MessageKind.ANSWER)]
     if not notes or not carriers:
         return [*body, *notes]
     at = carriers[-1]
@@ -181,12 +181,12 @@ def _with_notes(body: list[Message[Item]], notes: list[Message[Item]]) -> list[M
     return [*body[:at], carrier, *body[at + 1 :]]
 
 
-def kind_of_text(kind: Kind, text: str) -> Kind:
+def kind_of_text(kind: MessageKind, text: str) -> MessageKind:
     """The kind of a stored message of the user or the model that has only this text. The fence may have added it."""
-    if kind is Kind.USER and text.startswith(HEADING):
-        return Kind.NOTE
-    if kind is Kind.MODEL and text == BRIDGE:
-        return Kind.BRIDGE
+    if kind is MessageKind.USER and text.startswith(HEADING):
+        return MessageKind.NOTE
+    if kind is MessageKind.MODEL and text == BRIDGE:
+        return MessageKind.BRIDGE
     return kind
 
 

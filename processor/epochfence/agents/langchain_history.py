@@ -16,7 +16,7 @@ from weakref import WeakKeyDictionary
 
 from epochfence.agents import history_rules
 from epochfence.agents.fence import Fence
-from epochfence.agents.history_rules import AskedCall, Kind, Message
+from epochfence.agents.history_rules import AskedCall, Message, MessageKind
 from epochfence.agents.missed_calls import MissedCall
 from epochfence.agents.places import current_model_call
 from epochfence.agents.restoring import BOOKMARK, History, Restored
@@ -85,13 +85,13 @@ class ModelNodeRun:
         """Step 3: the messages for the model. `messages` are the stored ones, or a middleware's choice of them."""
         translated = _translated(convert_to_messages(messages))
         kept = [message for message in translated if not _is_among(message.item, self._refused)]
-        bridge = Message(Kind.BRIDGE, _unstreamed(AIMessage(history_rules.BRIDGE), self._config))
+        bridge = Message(MessageKind.BRIDGE, _unstreamed(AIMessage(history_rules.BRIDGE), self._config))
         return [_item_of(message) for message in history_rules.arranged([*kept, *self._additions(kept)], bridge)]
 
     def give_up_restored_calls(self) -> bool:
         """Tell the restored calls by a note, after a provider has refused them. False if there are none."""
         at_the_end = history_rules.open_end(_translated(self._stored))
-        restored = [message.item for message in at_the_end if message.kind is Kind.RESTORED]
+        restored = [message.item for message in at_the_end if message.kind is MessageKind.RESTORED]
         if self._refused or not self._can_be_edited or not (restored or self.found.calls):
             return False
         lines = [
@@ -230,24 +230,24 @@ def _translated(messages: Sequence[BaseMessage]) -> list[Translated]:
         elif _is_restored_answer(message):
             answer = _with_mark(message)
             in_place = carried[message.tool_call_id]["in_place"]
-            translated.append(_plain(answer) if in_place else Message(Kind.RESTORED, answer))
+            translated.append(_plain(answer) if in_place else Message(MessageKind.RESTORED, answer))
     return translated
 
 
 def _plain(message: BaseMessage) -> Translated:
     if isinstance(message, ToolMessage):
-        return Message(Kind.ANSWER, message, answers=message.tool_call_id)
+        return Message(MessageKind.ANSWER, message, answers=message.tool_call_id)
     text = ""
     if isinstance(message.content, str):
         text = message.content
     if isinstance(message, AIMessage):
         calls = [AskedCall(call["id"], call["name"], call["args"]) for call in message.tool_calls if call["id"]]
         calls += [AskedCall(call["id"], call["name"] or "", {}) for call in message.invalid_tool_calls if call["id"]]
-        return Message(history_rules.kind_of_text(Kind.MODEL, text), message, calls)
+        return Message(history_rules.kind_of_text(MessageKind.MODEL, text), message, calls)
     if not isinstance(message, HumanMessage):
-        return Message(Kind.OTHER, message)
-    kind = history_rules.kind_of_text(Kind.USER, text)
-    return Message(kind, message, note=text if kind is Kind.NOTE else "")
+        return Message(MessageKind.OTHER, message)
+    kind = history_rules.kind_of_text(MessageKind.USER, text)
+    return Message(kind, message, note=text if kind is MessageKind.NOTE else "")
 
 
 def _rest_of_carrier(carrier: AIMessage, later: Sequence[BaseMessage]) -> list[Translated]:
@@ -265,7 +265,7 @@ def _rest_of_carrier(carrier: AIMessage, later: Sequence[BaseMessage]) -> list[T
         return []
     if len(calls) < len(carrier.tool_calls):
         carrier = carrier.model_copy(update={"tool_calls": calls})
-    return [Message(Kind.RESTORED, carrier)]
+    return [Message(MessageKind.RESTORED, carrier)]
 
 
 def _is_restored_answer(message: ToolMessage) -> bool:
@@ -280,7 +280,7 @@ def _with_mark(answer: ToolMessage) -> ToolMessage:
 
 
 def _item_of(message: Translated) -> Any:
-    if not message.note or message.kind is Kind.NOTE:
+    if not message.note or message.kind is MessageKind.NOTE:
         return message.item
     content = message.item.content
     if isinstance(content, str):

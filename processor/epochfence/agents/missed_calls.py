@@ -110,7 +110,7 @@ class ListedCall(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Reader:
+class MissedCallsReader:
     """Reads a conversation for the agent that runs at `place`. `tools`: by their names in the log."""
 
     calls: Calls

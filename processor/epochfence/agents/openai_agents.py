@@ -254,7 +254,7 @@ class _RestoringFilter:
     async def _restored(self, data: CallModelData[Any]) -> list[Any]:
         if self.restore == "nothing":
             return data.model_data.input
-        restorer = openai_agents_history.Restorer(self.fence, self.conversation, self.session, data)
+        restorer = openai_agents_history.RequestRestorer(self.fence, self.conversation, self.session, data)
         try:
             return await restorer.request(self.restore)
         except FenceAwayError as error:

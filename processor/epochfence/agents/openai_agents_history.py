@@ -14,7 +14,7 @@ from weakref import WeakKeyDictionary
 
 from epochfence.agents import history_rules, restoring
 from epochfence.agents.fence import Fence
-from epochfence.agents.history_rules import AskedCall, Kind, Message
+from epochfence.agents.history_rules import AskedCall, Message, MessageKind
 from epochfence.agents.missed_calls import MissedCall
 from epochfence.agents.places import current_model_call
 from epochfence.agents.restoring import History, Restore, Restored
@@ -54,7 +54,7 @@ _NEWEST: "WeakKeyDictionary[Fence, OrderedDict[object, _SentRequest]]" = WeakKey
 """The newest request of each conversation and sub-agent. An item of this framework has no room for a bookmark."""
 
 
-class Restorer:
+class RequestRestorer:
     """Completes one request to the model."""
 
     def __init__(self, fence: Fence, conversation: str, session: Session | None, data: CallModelData[Any]) -> None:
@@ -113,7 +113,7 @@ class Restorer:
     def _notes_of(self, last: _SentRequest) -> list[Addition]:
         """The run does not read its session again, so the agent that takes over needs the run's notes from here."""
         items = [item for addition in last.additions for item in addition.items]
-        notes = [item for item in items if _translated(item).kind is Kind.NOTE and item not in self._items]
+        notes = [item for item in items if _translated(item).kind is MessageKind.NOTE and item not in self._items]
         return [Addition(self._digests[-1], notes)]
 
     async def _whole_history(self, whole: list[Item]) -> list[Item]:
@@ -292,36 +292,36 @@ def _without_orphans(items: Sequence[Item]) -> list[Item]:
 
 
 def _newest_user_text(items: Sequence[Item]) -> str | None:
-    return next((_text_of(item) for item in reversed(items) if _translated(item).kind is Kind.USER), None)
+    return next((_text_of(item) for item in reversed(items) if _translated(item).kind is MessageKind.USER), None)
 
 
 def _translated(item: Item) -> Message[Item]:
     kind = item.get("type") or ""
     role = item.get("role")
     if kind in ("function_call", "function_call_output") and history_rules.is_restored_id(item["call_id"]):
-        return Message(Kind.RESTORED, item)
+        return Message(MessageKind.RESTORED, item)
     if kind == "function_call_output":
-        return Message(Kind.ANSWER, item, answers=item["call_id"])
+        return Message(MessageKind.ANSWER, item, answers=item["call_id"])
     if kind == "function_call" and not item.get("async"):
         asked = AskedCall(item["call_id"], item["name"], object_in(item.get("arguments", "")) or {})
-        return Message(Kind.MODEL, item, [asked], is_part=True)
+        return Message(MessageKind.MODEL, item, [asked], is_part=True)
     if role == "user":
         text = ""
         if isinstance(item.get("content"), str):
             text = item["content"]
-        message = Message(history_rules.kind_of_text(Kind.USER, text), item)
-        if message.kind is Kind.NOTE:
+        message = Message(history_rules.kind_of_text(MessageKind.USER, text), item)
+        if message.kind is MessageKind.NOTE:
             return replace(message, note=text)
         return message
     if role == "assistant" or kind == "reasoning" or kind.endswith("_call"):
-        return Message(history_rules.kind_of_text(Kind.MODEL, _text_of(item)), item, is_part=True)
-    return Message(Kind.OTHER, item)
+        return Message(history_rules.kind_of_text(MessageKind.MODEL, _text_of(item)), item, is_part=True)
+    return Message(MessageKind.OTHER, item)
 
 
 def _item_of(message: Message[Item]) -> Item:
-    if not message.note or message.kind is Kind.NOTE:
+    if not message.note or message.kind is MessageKind.NOTE:
         return message.item
-    if message.kind is Kind.USER:
+    if message.kind is MessageKind.USER:
         field = "content"
     else:
         field = "output"

@@ -20,7 +20,7 @@ _MOST_BYTES_OF_A_DEFAULT = 4096
 _OF_ONE_PROCESS = re.compile(r" at 0x[0-9a-f]+|__(mp_)?main__\.")
 
 
-class Parameters:
+class ToolParameters:
     """The parameters of a function. `unlogged` names those that never reach the log.
 
     Annotations are read at their first use, because they may name a class that is defined after the function.

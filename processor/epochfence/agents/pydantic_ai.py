@@ -33,7 +33,7 @@ from epochfence.agents import history_rules, recorded, restoring
 from epochfence.agents.adapter import CallIdentity, MissedCall, ModelCall
 from epochfence.agents.declared import FencedTool, tool_of
 from epochfence.agents.fence import Fence
-from epochfence.agents.history_rules import Kind
+from epochfence.agents.history_rules import MessageKind
 from epochfence.agents.model_messages import NotDone
 from epochfence.agents.ready_made import FENCED_AS, requested, unknown_tool
 from epochfence.agents.restoring import BOOKMARK, History, Restore, Restored
@@ -350,25 +350,25 @@ def _add_note(at: int, note: str, messages: list[ModelMessage], request_context:
     old = messages[at]
     assert isinstance(old, ModelRequest)
     parts = [history_rules.Message[Any](_kind_of(part), part) for part in old.parts]
-    parts.append(history_rules.Message(Kind.NOTE, UserPromptPart(note), note=note))
+    parts.append(history_rules.Message(MessageKind.NOTE, UserPromptPart(note), note=note))
     new = replace(old, parts=[_part_of(part) for part in history_rules.arranged(parts, parts[-1])])
     messages[at] = new
     request_context.messages = [new if message is old else message for message in request_context.messages]
 
 
-def _kind_of(part: Any) -> Kind:
+def _kind_of(part: Any) -> MessageKind:
     if isinstance(part, UserPromptPart):
-        return Kind.USER
+        return MessageKind.USER
     # The subclasses of ToolReturnPart, and a retry after a validation, have content of a fixed type.
     if type(part) is ToolReturnPart or (isinstance(part, RetryPromptPart) and isinstance(part.content, str)):
-        return Kind.ANSWER
-    return Kind.OTHER
+        return MessageKind.ANSWER
+    return MessageKind.OTHER
 
 
 def _part_of(message: history_rules.Message[Any]) -> Any:
     part = message.item
     note = message.note
-    if not note or message.kind is Kind.NOTE:
+    if not note or message.kind is MessageKind.NOTE:
         return part
     if isinstance(part.content, str):
         return replace(part, content=history_rules.with_note(part.content, note))

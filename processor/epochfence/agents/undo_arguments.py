@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from enum import Enum
 from typing import Any, NamedTuple, NoReturn
 
-from epochfence.agents.parameters import Parameters
+from epochfence.agents.parameters import ToolParameters
 from epochfence.agents.stored_arguments import StoredArguments
 from epochfence.agents.values import StoredValue, ValueChangedError
 from epochfence.calls.tools import PersonNeeded
@@ -22,7 +22,7 @@ _NOT_KNOWN = object()
 """Stands for a changed value. Pydantic reads a dict without `__getitem__`, and might accept None."""
 
 
-class Reach(Enum):
+class MisfitConsequence(Enum):
     """What a misfit means for the undo or the repetition of a call."""
 
     STOPS = "a person is asked"
@@ -35,7 +35,7 @@ class Reach(Enum):
 class Misfit(NamedTuple):
     """A way in which today's code does not fit a stored call. `why` names no value."""
 
-    reach: Reach
+    reach: MisfitConsequence
     why: str
 
 
@@ -55,7 +55,7 @@ class UndoArguments(dict[str, Any]):
         raise self.refusal
 
     def __getitem__(self, name: str) -> Any:
-        if name in self.misfits and self.misfits[name].reach is not Reach.ASSUMED:
+        if name in self.misfits and self.misfits[name].reach is not MisfitConsequence.ASSUMED:
             self._refuse(name)
         return super().__getitem__(name)
 
@@ -107,10 +107,10 @@ class _KeywordUndoArguments(KeywordValues, UndoArguments):
     """The values for the undo of a function with `**keywords`."""
 
 
-def recover(parameters: Parameters, stored: StoredArguments) -> tuple[dict[str, Any], dict[str, Misfit]]:
+def recover(parameters: ToolParameters, stored: StoredArguments) -> tuple[dict[str, Any], dict[str, Misfit]]:
     """The values of a stored call for today's code, and the misfit of each name that has one."""
     if stored.is_of_a_newer_version:
-        return {}, {"": Misfit(Reach.STOPS, "a newer version of epochfence has made the call")}
+        return {}, {"": Misfit(MisfitConsequence.STOPS, "a newer version of epochfence has made the call")}
     values: dict[str, Any] = {}
     misfits: dict[str, Misfit] = {}
     for name in (*stored.defaults, *stored.given):
@@ -118,21 +118,25 @@ def recover(parameters: Parameters, stored: StoredArguments) -> tuple[dict[str, 
             values[name] = _value(parameters, stored, name)
         except ValueChangedError as error:
             values[name] = _NOT_KNOWN
-            misfits[name] = Misfit(Reach.STOPS_IF_READ, f"the value of {name!r:.60} is in the log, but {error}")
+            misfits[name] = Misfit(
+                MisfitConsequence.STOPS_IF_READ, f"the value of {name!r:.60} is in the log, but {error}"
+            )
         if not parameters.takes(name):
-            misfits[name] = Misfit(Reach.STOPS, f"the call had {name!r:.60}, and the tool has no such parameter now")
+            misfits[name] = Misfit(
+                MisfitConsequence.STOPS, f"the call had {name!r:.60}, and the tool has no such parameter now"
+            )
     for name in parameters.logged:
         if name in values or name in stored.given.get(parameters.keywords or "", ()):
             continue
         if name in parameters.defaults and not stored.has_its_defaults:
             values[name] = parameters.defaults[name]
-            misfits[name] = Misfit(Reach.ASSUMED, f"an older version of epochfence did not store {name!r}")
+            misfits[name] = Misfit(MisfitConsequence.ASSUMED, f"an older version of epochfence did not store {name!r}")
         else:
-            misfits[name] = Misfit(Reach.NEW_PARAMETER, f"the log has no value of {name!r} for this call")
+            misfits[name] = Misfit(MisfitConsequence.NEW_PARAMETER, f"the log has no value of {name!r} for this call")
     return values, misfits
 
 
-def _value(parameters: Parameters, stored: StoredArguments, name: str) -> Any:
+def _value(parameters: ToolParameters, stored: StoredArguments, name: str) -> Any:
     if name in stored.given:
         return _recovered(parameters, name, stored.given_value(name))
     default = stored.defaults[name]
@@ -146,17 +150,17 @@ def _value(parameters: Parameters, stored: StoredArguments, name: str) -> Any:
     return value
 
 
-def _recovered(parameters: Parameters, name: str, stored: StoredValue) -> Any:
+def _recovered(parameters: ToolParameters, name: str, stored: StoredValue) -> Any:
     if name in parameters.forms:
         return parameters.forms[name].recovered(stored)
     return parameters.untyped.recovered(stored)
 
 
-def undo_arguments(parameters: Parameters, stored: StoredArguments) -> UndoArguments:
+def undo_arguments(parameters: ToolParameters, stored: StoredArguments) -> UndoArguments:
     """The values for an undo or a lookup. Raises PersonNeeded if a misfit stops the whole undo."""
     values, misfits = recover(parameters, stored)
     for misfit in misfits.values():
-        if misfit.reach is Reach.STOPS:
+        if misfit.reach is MisfitConsequence.STOPS:
             raise PersonNeeded(misfit.why)
     if parameters.keywords is None:
         return UndoArguments(values, misfits)

@@ -109,7 +109,7 @@ def known(answer: Standing | Unknown) -> Standing:
 
 
 class CallLog:
-    """See the module. Every method raises ClusterError if the log does not answer.
+    """The log as the core asks it. Every method raises ClusterError if the log does not answer.
 
     The methods for ledgers return None while the processor is held at rules without ledgers.
     """
@@ -265,20 +265,20 @@ class CallLog:
     async def append(
         self, name: str, fields: Mapping[str, Any], *, expect: int | None = None, keep_ms: int = 0
     ) -> LedgerHead | None:
-        """See `Ledgers.append`."""
+        """Add an entry, unless the ledger is closed or its count is not `expect`."""
         if not self.has_ledgers:
             return None
         body = _as_json(fields).encode()
         return await self._answered(self._ledgers.append(name, body, expect=expect, keep_ms=keep_ms))
 
     async def head(self, name: str, *, keep_ms: int = 0) -> LedgerHead | None:
-        """See `Ledgers.head`."""
+        """The state of the ledger. With `keep_ms`, the log keeps an existing ledger longer."""
         if not self.has_ledgers:
             return None
         return await self._answered(self._ledgers.head(name, keep_ms=keep_ms))
 
     async def close(self, name: str, *, keep_ms: int = 0) -> LedgerHead | None:
-        """See `Ledgers.close`."""
+        """Refuse all later entries of the ledger."""
         if not self.has_ledgers:
             return None
         return await self._answered(self._ledgers.close(name, keep_ms=keep_ms))

@@ -15,7 +15,8 @@ import asyncio
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.runs import Phase, Run
 from epochfence.calls.unfinished import Unfinished, UnfinishedCall, target_of
-from epochfence.clients.round_trip import again_and_again, new_id
+from epochfence.clients.retries import retry
+from epochfence.clients.round_trip import new_id
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.logger import Log
 from epochfence.protocol.conventions.closings import Closer, closing_of
@@ -74,4 +75,4 @@ async def reopen(calls: CallLog, unfinished: Unfinished, call: UnfinishedCall, r
     await asyncio.sleep((_settled_ms(call) - calls.now_ms()) / 1000)
     now_ms = calls.connection.now_ms()
     event = Result(new_id(), call.call_id, 1, run.incarnation, new_id(), Outcome.UNKNOWN, None, calls.source, now_ms)
-    await again_and_again(lambda: calls.connection.append(event))
+    await retry(lambda: calls.connection.append(event))

@@ -236,7 +236,7 @@ class Turn:
         self._joined: list[tuple[str, str]] = []
 
     async def join(self, place: tuple[str, str], until_s: float | None) -> bool:
-        """See `Resources.join_queue`. A call that does not get its turn leaves all queues."""
+        """Wait for the call's turn in a queue of this process. A call that does not get its turn leaves all queues."""
         if place not in self._joined:
             if not await self._resources.join_queue(place, until_s):
                 self.leave()
@@ -245,7 +245,7 @@ class Turn:
         return True
 
     async def take(self, until_s: float | None) -> list[Free] | None:
-        """See `Resources.free`."""
+        """Wait until each resource of the call is free. None if `until_s` comes first."""
         for name in self._names:
             if not await self.join((name, self._group), until_s):
                 return None

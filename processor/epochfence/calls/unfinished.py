@@ -87,7 +87,7 @@ class UnfinishedCall:
 
 
 class Unfinished:
-    """See the module. `tools`: name in the log -> tool."""
+    """The calls of an agent's tools that are open or being undone. `tools`: name in the log -> tool."""
 
     def __init__(self, tools: Mapping[str, Tool]) -> None:
         self._tools = tools

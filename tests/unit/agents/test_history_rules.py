@@ -5,21 +5,21 @@ from itertools import permutations, product
 import pytest
 
 from epochfence.agents import history_rules
-from epochfence.agents.history_rules import AskedCall, Kind, Message, arranged, lacks_bridge, unanswered
+from epochfence.agents.history_rules import AskedCall, Message, MessageKind, arranged, lacks_bridge, unanswered
 
-BRIDGE = Message(Kind.BRIDGE, "bridge")
-NOTE = Message(Kind.NOTE, "note", note="taken back")
-RESTORED = Message(Kind.RESTORED, "restored")
-USER = Message(Kind.USER, "user")
-REPLY = Message(Kind.MODEL, "reply")
+BRIDGE = Message(MessageKind.BRIDGE, "bridge")
+NOTE = Message(MessageKind.NOTE, "note", note="taken back")
+RESTORED = Message(MessageKind.RESTORED, "restored")
+USER = Message(MessageKind.USER, "user")
+REPLY = Message(MessageKind.MODEL, "reply")
 
 
 def asks(*ids):
-    return Message(Kind.MODEL, "asks", [AskedCall(one, "book", {}) for one in ids])
+    return Message(MessageKind.MODEL, "asks", [AskedCall(one, "book", {}) for one in ids])
 
 
 def answer(tool_call_id):
-    return Message(Kind.ANSWER, "answer", answers=tool_call_id)
+    return Message(MessageKind.ANSWER, "answer", answers=tool_call_id)
 
 
 STEPS = [[USER], [REPLY], [asks("a")], [asks("a"), answer("a")], [asks("a", "b"), answer("b")]]
@@ -35,13 +35,13 @@ def test_each_call_is_answered_directly_and_nothing_is_lost():
     for history in HISTORIES:
         request, waiting = arranged([*history, *additions_to(history)], BRIDGE), []
         for message in request:
-            if message.kind is Kind.ANSWER:
+            if message.kind is MessageKind.ANSWER:
                 waiting.remove(message.answers)
             else:
                 assert not waiting
                 waiting = [call.tool_call_id for call in message.calls]
-        assert [one.item for one in request if one.kind in (Kind.USER, Kind.MODEL)] == [
-            one.item for one in history if one.kind is not Kind.ANSWER
+        assert [one.item for one in request if one.kind in (MessageKind.USER, MessageKind.MODEL)] == [
+            one.item for one in history if one.kind is not MessageKind.ANSWER
         ]
         assert (sum(bool(message.note) for message in request), request[-1]) == (1, RESTORED)
 

@@ -30,7 +30,7 @@ from epochfence.protocol.vocabulary import Outcome, Status
 _ENDINGS = {Action.KEEP: Ending.KEPT, Action.CLOSE: Ending.ABSENT, Action.UNDO: Ending.DROPPED}
 
 
-class Keeper:
+class LateAnswerKeeper:
     """One try of the compensation `run`. `lineage` names the ledger of the call's inner calls."""
 
     def __init__(

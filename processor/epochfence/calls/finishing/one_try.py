@@ -16,7 +16,7 @@ from epochfence.calls.runs import Happened, RunningCall
 from epochfence.clients import spans
 from epochfence.clients.bodies import NoBodyError
 from epochfence.clients.handlers import NoEffect, end_of, records_messages, warn_of_outcome, with_message
-from epochfence.clients.round_trip import again_and_again
+from epochfence.clients.retries import retry
 from epochfence.errors import ClusterError
 from epochfence.protocol.conventions.finishing import FinishedBy
 from epochfence.protocol.conventions.tries import Ending, Tries
@@ -114,7 +114,7 @@ class OneTry:
 
     async def _record_end(self, lands_until_ms: int) -> Tries:
         transition = partial(rules.end_try, number=self._running.attempt, lands_until_ms=lands_until_ms)
-        return await again_and_again(partial(self._call.ledger.change, transition))
+        return await retry(partial(self._call.ledger.change, transition))
 
     # ---- the lease --------------------------------------------------------------------------------------------------
 
@@ -147,11 +147,11 @@ async def report_refusal(services: Services, call: OpenedCall, running: RunningC
     The ledger comes first, because another caller may just have begun a further try.
     """
     transition = partial(rules.refuse, number=running.attempt)
-    tries = await again_and_again(partial(call.ledger.change, transition))
+    tries = await retry(partial(call.ledger.change, transition))
     if tries.ending is Ending.KEPT or tries.begun != running.attempt:
         return
     try:
-        await again_and_again(partial(take_back_inner_calls, services, running.run, refusal))
+        await retry(partial(take_back_inner_calls, services, running.run, refusal))
     except InnerCallsStandError as error:
         await call.send_unknown(warn_of_outcome("a tool", running.tool, running.call_id, error))
         return

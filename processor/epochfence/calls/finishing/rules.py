@@ -81,7 +81,7 @@ class Action(Enum):
     """The ledger stays open, so an answer that still comes is kept."""
 
 
-class NextStep(NamedTuple):
+class FinishingStep(NamedTuple):
     """An action. A WAIT lasts until `until_ms` or until there is news. None: only news ends it."""
 
     action: Action
@@ -96,29 +96,29 @@ _AFTER_ENDING = {
 }
 
 
-def next_step(means: Means, doubt: Doubt) -> NextStep:
+def next_step(means: Means, doubt: Doubt) -> FinishingStep:
     """The next step for a call that has not committed."""
     if doubt.tries.ending is not None:
-        return NextStep(_AFTER_ENDING[doubt.tries.ending])
+        return FinishingStep(_AFTER_ENDING[doubt.tries.ending])
     if doubt.has_answer:
-        return NextStep(Action.KEEP)
+        return FinishingStep(Action.KEEP)
     is_running = doubt.runs_here or doubt.now_ms < lease_end_ms(doubt.tries)
     if not doubt.has_started:
         if is_running:
-            return NextStep(Action.WAIT, lease_end_ms(doubt.tries))
-        return NextStep(Action.CLOSE)
+            return FinishingStep(Action.WAIT, lease_end_ms(doubt.tries))
+        return FinishingStep(Action.CLOSE)
     if not is_running and means.has_lookup and doubt.found_nothing_ms >= quiet_ms(doubt.tries, means.settle_ms):
-        return NextStep(Action.RERUN if doubt.may_try else Action.CLOSE)
+        return FinishingStep(Action.RERUN if doubt.may_try else Action.CLOSE)
 
     due = _due_actions(means, doubt, is_running=is_running)
     if not due and not doubt.runs_here:
-        return NextStep(Action.UNDO if means.has_undo or doubt.has_inner_calls else Action.ASK_A_PERSON)
+        return FinishingStep(Action.UNDO if means.has_undo or doubt.has_inner_calls else Action.ASK_A_PERSON)
     if not due:
-        return NextStep(Action.WAIT)
+        return FinishingStep(Action.WAIT)
     action = min(due, key=due.__getitem__)
     if due[action] <= doubt.now_ms:
-        return NextStep(action)
-    return NextStep(Action.WAIT, due[action])
+        return FinishingStep(action)
+    return FinishingStep(Action.WAIT, due[action])
 
 
 def _due_actions(means: Means, doubt: Doubt, *, is_running: bool) -> dict[Action, int]:

@@ -15,7 +15,7 @@ from functools import partial
 
 from epochfence.calls.call_log import KEEP_WHILE_UNDONE_MS, CallLog, kind_of
 from epochfence.calls.caretaker import Caretaker
-from epochfence.calls.finishing.keeper import Keeper
+from epochfence.calls.finishing.keeper import LateAnswerKeeper
 from epochfence.calls.finishing.ledger import TriesLedger, first_try
 from epochfence.calls.finishing.opened_call import OpenedCall, pause_ms
 from epochfence.calls.finishing.rules import quiet_ms
@@ -26,14 +26,14 @@ from epochfence.calls.runs import Happened, Phase
 from epochfence.calls.taking_back import Rollbacks, WhyNotUndone
 from epochfence.calls.tools import CannotUndoNow, Effect, PersonNeeded, Tool, UndoFailedError
 from epochfence.calls.undoing import rules
-from epochfence.calls.undoing.rules import Action, Removal, Stage
+from epochfence.calls.undoing.rules import Removal, Stage, UndoAction
 from epochfence.calls.undoing.turns import Turns
 from epochfence.calls.unfinished import UnfinishedCall, target_of
 from epochfence.clients import spans
 from epochfence.clients.compensator import CompensationRun
 from epochfence.clients.handlers import NoEffect
 from epochfence.clients.outcomes import Escalated
-from epochfence.clients.round_trip import again_and_again
+from epochfence.clients.retries import retry
 from epochfence.clients.token import FenceToken
 from epochfence.errors import LogError
 from epochfence.protocol.conventions import ledgers
@@ -81,14 +81,14 @@ class Undoing:
     async def undo(self, run: CompensationRun) -> None:
         """Return when the call's effect is absent. Raises the error of the tool's undo, PersonNeeded and NoAnswer."""
         try:
-            await again_and_again(partial(self._compensate, run))
+            await retry(partial(self._compensate, run))
         except UndoFailedError as failed:
             raise failed.args[0] from None
         except PersonNeeded as error:
             call = self._caretaker.live(run)
             if error.reason != Why.NO_UNDO:
                 compensated = CallRef(run.call_id, run.token.incarnation)
-                await again_and_again(partial(self._calls.record_refusal, compensated, run.token.epoch, error.reason))
+                await retry(partial(self._calls.record_refusal, compensated, run.token.epoch, error.reason))
             call.is_refused = True
             raise
 
@@ -101,7 +101,9 @@ class Undoing:
         else:
             undone = await _read_given_up(self._calls, run)
         tool = self._tools[run.tool]
-        await Compensation(self._services, self._caretaker, self._rollbacks, self._functions, run, tool, undone).run()
+        await CompensationTry(
+            self._services, self._caretaker, self._rollbacks, self._functions, run, tool, undone
+        ).run()
 
     async def _read_success(self, run: CompensationRun) -> UndoneCall:
         """The succeeded call that this undo call takes back. Raises PersonNeeded if the log has forgotten it."""
@@ -130,7 +132,7 @@ def _effect_of(run: CompensationRun, labels: dict[str, str]) -> Effect:
     return Effect(run.call_id, run.arguments or b"", key, run.evidence, None, of_user(labels), True, run)
 
 
-class Compensation:
+class CompensationTry:
     """One try of the compensation `run`, which removes the effect of `undone`."""
 
     def __init__(
@@ -209,7 +211,7 @@ class Compensation:
         if is_undo(self._run.call_id):
             return (await ledger.read()).tries
         opened = OpenedCall(self._calls, self._tool, self._undone.ref, ledger, CLAIMS in self._undone.labels)
-        keeper = Keeper(self._caretaker, self._services.unfinished, opened, self._run, self._undone.lineage)
+        keeper = LateAnswerKeeper(self._caretaker, self._services.unfinished, opened, self._run, self._undone.lineage)
         return await keeper.keep_or_let_undo(self._effect)
 
     async def _close_start(self) -> bool:
@@ -258,14 +260,14 @@ class Compensation:
         done = 0
         while True:
             step = rules.next_step(self._removal(done))
-            if step.action is Action.DONE:
+            if step.action is UndoAction.DONE:
                 return
-            if step.action is Action.ASK_A_PERSON:
+            if step.action is UndoAction.ASK_A_PERSON:
                 raise PersonNeeded(Why.NO_UNDO.value)
             await self._refuse_after_equal_call()
-            if step.action is Action.WAIT:
+            if step.action is UndoAction.WAIT:
                 await self._caretaker.pause(self._run, step.until_ms, step.last_ms)
-            elif step.action is Action.LOOK:
+            elif step.action is UndoAction.LOOK:
                 await self._look()
             elif await self._try_stage(turns, step.stage):
                 done = step.stage

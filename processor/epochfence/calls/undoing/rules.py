@@ -55,7 +55,7 @@ class Removal:
     """Time that is left to the process which has made the call."""
 
 
-class Action(Enum):
+class UndoAction(Enum):
     """What a process does next about an effect."""
 
     DONE = auto()
@@ -65,31 +65,31 @@ class Action(Enum):
     WAIT = auto()
 
 
-class NextStep(NamedTuple):
+class RemovalStep(NamedTuple):
     """An action. RUN has its `stage`. WAIT lasts until `until_ms`, and the last stage is due at `last_ms`."""
 
-    action: Action
+    action: UndoAction
     stage: Stage = Stage.LAST
     until_ms: int = 0
     last_ms: int = 0
 
 
-def next_step(removal: Removal) -> NextStep:
+def next_step(removal: Removal) -> RemovalStep:
     """The next step towards an absent effect."""
     if (removal.had_no_effect and not removal.has_answer) or removal.done == Stage.LAST:
-        return NextStep(Action.DONE)
+        return RemovalStep(UndoAction.DONE)
     if not removal.has_undo and (not removal.has_lookup or removal.has_answer or removal.is_found):
-        return NextStep(Action.ASK_A_PERSON)
+        return RemovalStep(UndoAction.ASK_A_PERSON)
     times = due_times(removal)
     due = max((stage for stage, at_ms in times.items() if at_ms <= removal.now_ms), default=None)
     if due is not None and due > removal.done:
-        return NextStep(Action.RUN, due)
+        return RemovalStep(UndoAction.RUN, due)
     until_ms = min(at_ms for at_ms in times.values() if at_ms > removal.now_ms)
     if removal.look_at_ms is not None and _is_worth_a_look(removal):
         if removal.look_at_ms <= removal.now_ms:
-            return NextStep(Action.LOOK)
+            return RemovalStep(UndoAction.LOOK)
         until_ms = min(until_ms, removal.look_at_ms)
-    return NextStep(Action.WAIT, until_ms=until_ms, last_ms=times[Stage.LAST])
+    return RemovalStep(UndoAction.WAIT, until_ms=until_ms, last_ms=times[Stage.LAST])
 
 
 def _is_worth_a_look(removal: Removal) -> bool:

@@ -15,7 +15,8 @@ from epochfence.calls.tools import PersonNeeded, Tool, UndoFailedError
 from epochfence.calls.undoing.rules import Stage, TurnState, next_turn
 from epochfence.calls.unfinished import UnfinishedCall
 from epochfence.clients.compensator import CompensationRun, NoAnswer, NotCompensated
-from epochfence.clients.round_trip import again_and_again, pauses_s
+from epochfence.clients.retries import retry
+from epochfence.clients.round_trip import pauses_s
 from epochfence.logger import Log
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import CallRef, UndoTurn
@@ -139,14 +140,14 @@ class Turns:
                 failed = replace(turn, doubt_until_ms=began_ms + self._lease_ms)
             else:
                 failed = turn
-            await again_and_again(partial(self._write, call, failed, entries))
+            await retry(partial(self._write, call, failed, entries))
             if isinstance(error, PersonNeeded | NoAnswer):
                 raise
             raise UndoFailedError(error) from None
 
     async def _end_turn(self, call: UnfinishedCall, turn: UndoTurn, entries: int) -> None:
         """Record the end of a turn. If another process has taken over meanwhile, log that the undo was too slow."""
-        if not await again_and_again(partial(self._write, call, turn, entries)):
+        if not await retry(partial(self._write, call, turn, entries)):
             log.error(
                 "an undo took longer than timeout + settle, so it may have removed the effect of a later call",
                 tool=self._tool.name,

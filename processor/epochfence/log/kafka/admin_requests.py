@@ -83,7 +83,7 @@ def look_up(
     level: IsolationLevel = IsolationLevel.READ_UNCOMMITTED,
     timeout_s: float = ANSWER_TIMEOUT_S,
 ) -> dict[TopicPartition, ListOffsetsResultInfo]:
-    """Like `list_offsets`, with the timestamp of the record that was found.
+    """Ask the leaders of partitions for offsets, each with the timestamp of its record.
 
     An admin client keeps its list of leaders for minutes, even after an answer that the list is old. After an election
     it would get the same error again and again. So this function first makes it look up the leaders.

@@ -12,7 +12,8 @@ from epochfence.calls.unfinished import UnfinishedCall, as_target
 from epochfence.clients import Connection, FileJournal, Permit, connect
 from epochfence.clients.attention import with_all_clear
 from epochfence.clients.connections.interface import LooksBack
-from epochfence.clients.round_trip import again_and_again, end_tasks
+from epochfence.clients.retries import retry
+from epochfence.clients.round_trip import end_tasks
 from epochfence.errors import EpochfenceError
 from epochfence.logger import Log
 from epochfence.mcp_proxy.config import Config, ToolConfig
@@ -157,7 +158,7 @@ class ProxyFence:
         unfinished = self._calls.unfinished
         ours = [one.call_id for one in unfinished if one.runner == self._name and one.given_up_ms is None]
         for call_id in {*ours, *(one.call_id for one in notes.not_over)} - unfinished.runs.keys():
-            if isinstance(state := await again_and_again(partial(self._calls.log.state, call_id)), Permit):
+            if isinstance(state := await retry(partial(self._calls.log.state, call_id)), Permit):
                 await self._note_untold(state)
                 await self._calls.log.planner.give_up(state)
 
