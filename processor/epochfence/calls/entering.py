@@ -102,6 +102,21 @@ class Entering:
         except OuterCallEndedError:
             return False
 
+    async def refusal_of_opener(self, call_id: str) -> NoEffect | None:
+        """For a request that repeats a call: the refusal that its opener owes if the call only stands for an equal one.
+
+        Returns None if the opener may have started the tool.
+        """
+        conversation = self._request.conversation
+        if conversation is None or self._entries is None or self._number or await self.may_take_over(call_id):
+            return None
+        if self.equal_call is None:
+            return None
+        equal_calls = self._services.equal_calls
+        if not equal_calls.has_every_request_followed(conversation, self._requested(call_id), self.equal_call):
+            return None
+        return _same_as(self.equal_call)
+
     async def _write_entries(self, call_id: str) -> bool:
         """Returns whether the tool may start."""
         writes: list[Awaitable[Any]] = []
@@ -188,7 +203,7 @@ class Entering:
         if start is not None and run.phase is Phase.RUNNING:
             return start.before
         if self.equal_call is not None:
-            raise NoEffect(json.dumps({SAME_AS: self.equal_call}))
+            raise _same_as(self.equal_call)
         raise NoEffect(NOT_STARTED_PAYLOAD)
 
     async def _write_start(self, run: Run, free: list[Free]) -> Start | None:
@@ -217,3 +232,8 @@ class Entering:
         if target is not None:
             equal_calls = self._calls.ledger(ledgers.equal(*target))
             await equal_calls.append(EqualCall(run.call_id), keep_ms=self._tool.quiet_ms)
+
+
+def _same_as(equal_call: str) -> NoEffect:
+    """The refusal of a call whose caller gets the answer of `equal_call`."""
+    return NoEffect(json.dumps({SAME_AS: equal_call}))

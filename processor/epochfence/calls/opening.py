@@ -213,6 +213,7 @@ class Opening:
         """Wait for a finishing call, and note its success for the conversation's equal calls."""
         assert self._history is not None, "a caller watches its call"
         if self.run is None:  # the state is older than the watch
+            await caller.close_if_it_stands_for_another()
             asked = question(state.call_id, self._calls.source, self._calls.connection.now_ms())
             state = known(await self._history.ask(asked, self._calls.answer_timeout_ms))
         outcome = await caller.wait(state)

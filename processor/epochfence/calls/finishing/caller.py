@@ -79,6 +79,12 @@ class Caller:
         self._has_started = True
         self._spawn_try(self._first_try(free, is_delayed=is_delayed))
 
+    async def close_if_it_stands_for_another(self) -> None:
+        """Close a repeated call that only stands for an equal one. Its opener may have died before it could."""
+        refusal = await self._entering.refusal_of_opener(self._run.call_id)
+        if refusal is not None:
+            await report_refusal(self._services, self._call, self._running_call(1), refusal)
+
     def stop_trying(self) -> None:
         """The caller is cancelled. The call goes on, but gets no further try from here."""
         self._may_try = False

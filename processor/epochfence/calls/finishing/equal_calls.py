@@ -85,6 +85,16 @@ class Index:
         end = self.first_places.get((likeness, own.first_id), len(equal))
         return map(equal.__getitem__, reversed(range(end)))
 
+    def comes_after_leaving(self, own: CallRequested, first_id: str) -> bool:
+        """Whether the equal call just before `own` is `first_id`, and its caller left before `own` was requested."""
+        earlier = next(self.before(own), None)
+        likeness = own.tool, own.target, own.outer
+        place = self.first_places.get((likeness, own.first_id))
+        if earlier is None or place is None or earlier.entry.first_id != first_id:
+            return False
+        left_at = self.left_at.get(earlier.entry.call_id)
+        return left_at is not None and left_at < self.requests[likeness][place].number
+
     def since_left(self, own: CallRequested, left_call_id: str) -> list[Numbered[CallRequested]]:
         """The equal calls that were requested after the caller of the run `left_call_id` had left, the newest first."""
         left_at = self.left_at.get(left_call_id, self.entries)
@@ -126,6 +136,14 @@ class EqualCalls:
                 continue
             return earlier.entry.first_id if await self._is_untold(state, index) else None
         return None
+
+    def has_every_request_followed(self, conversation: str, own: CallRequested, followed: str) -> bool:
+        """Whether earlier requests for `own` must also have found `followed`, which `to_follow` has just returned.
+
+        A call that is untold now has been untold ever since its caller left. So none of them has started the tool.
+        """
+        index = self._indexes.get(conversation)
+        return index is not None and index.comes_after_leaving(own, followed)
 
     def note_success(self, conversation: str, success: Committed) -> None:
         """Remember the end of a call that this process has run, so that the next equal call need not ask for it."""
