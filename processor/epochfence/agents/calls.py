@@ -180,6 +180,7 @@ class FencedCall:
         if not isinstance(labels, Mapping):
             raise UsageError(f"{tool.name}: its labels= must give a dict of texts, not a {type(labels).__name__}")
         request = Request(self._in_core, given.body, self._in_caller(body), self._identity, self._conversation)
+        request.target = given.what.encode()
         request.resources = {key_text(name, "resource", given.hidden_texts) for name in listed}
         request.labels = {str(name): str(value) for name, value in labels.items()}
         request.before = None if tool.before is None else self._read_before

@@ -157,7 +157,9 @@ class Entering:
     def _requested(self, call_id: str) -> CallRequested:
         """The entry for this call in its conversation's ledger. A finishing call without a key names its target."""
         request, identity = self._request, self._identity
-        is_compared = self._tool.finishes and not identity.is_key
+        digest = None
+        if self._tool.finishes and not identity.is_key:
+            digest = target_digest(request.target or self._tool.target(request.arguments))
         return CallRequested(
             call_id,
             self._tool.name,
@@ -166,7 +168,7 @@ class Entering:
             step=identity.step or None,
             first_run=identity.first_id if self._number else None,
             note=request.note,
-            target=target_digest(self._tool, request.arguments) if is_compared else None,
+            target=digest,
         )
 
     async def _find_equal_call(self, requested: CallRequested, head: LedgerHead | None) -> None:

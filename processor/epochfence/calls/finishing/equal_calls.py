@@ -35,9 +35,8 @@ _CONVERSATIONS = 10_000
 """The number of conversations whose entries a process remembers."""
 
 
-def target_digest(tool: Tool, arguments: bytes) -> str | None:
-    """A text that is equal for equal calls of a tool. None if the tool says that the call equals no other."""
-    target = tool.target(arguments)
+def target_digest(target: bytes | None) -> str | None:
+    """A short text for a value of `Tool.target`. None if the tool says that the call equals no other."""
     return None if target is None else sha256(target).hexdigest()[:32]
 
 
