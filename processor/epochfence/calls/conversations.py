@@ -194,7 +194,7 @@ class _Reading:
         call_id = request.entry.call_id
         self._undos_of_lost[call_id] = None
         outer = await _unfinished_outer(calls, request.entry.outer, self._within, self._until_s)
-        state = outer
+        state: Standing | None = outer
         if not isinstance(outer, Permit):
             state = await _ended(calls, call_id, self._until_s)
         if isinstance(state, Compensating | Compensated | Escalated) and not is_absent(state):
