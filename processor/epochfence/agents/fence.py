@@ -22,7 +22,7 @@ from epochfence.agents.calls import FencedCall
 from epochfence.agents.core_access import Core
 from epochfence.agents.core_tools import with_earlier_names
 from epochfence.agents.declared import NOT_SAID, OPEN_FENCES, FencedTool, tool_of
-from epochfence.agents.missed_calls import IsKnown, ListedCall, Missed
+from epochfence.agents.missed_calls import IsKnown, ListedCall, Missed, knows_all
 from epochfence.agents.model_calls import answer_or_raise, undelivered
 from epochfence.agents.model_messages import NotDone
 from epochfence.agents.places import CallIdentity, ModelCall
@@ -313,15 +313,17 @@ class Fence(WholeRuns):
         told = [inside.take_back_blocking() for inside in undelivered(place.asked[-1], answer, error)]
         return answer_or_raise(place.asked[-1], answer, error, told)
 
-    async def missed(self, conversation: str, *, bookmark: str | None = None, is_known: IsKnown) -> Missed:
+    async def missed(self, conversation: str, *, bookmark: str | None = None, is_known: IsKnown = knows_all) -> Missed:
         """What the model must be told before it is asked again: lost calls, and calls that were taken back.
 
-        `is_known(tool_call_id, name)` says whether the history has the answer to a call of the model. Within a
-        sub-agent, only that sub-agent's calls are returned.
+        `is_known(tool_call_id, name)` says whether the history has the answer to a call of the model. By default
+        it has every answer. Within a sub-agent, only that sub-agent's calls are returned.
         """
         return await self._core.do(self._missed(conversation, bookmark, is_known), "the conversation")
 
-    def missed_blocking(self, conversation: str, *, bookmark: str | None = None, is_known: IsKnown) -> Missed:
+    def missed_blocking(
+        self, conversation: str, *, bookmark: str | None = None, is_known: IsKnown = knows_all
+    ) -> Missed:
         """`missed` for a thread."""
         return self._core.wait_for(self._missed(conversation, bookmark, is_known), "fence.missed_blocking")
 

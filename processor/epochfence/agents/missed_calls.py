@@ -29,6 +29,11 @@ Path = Sequence[Sequence[str]]
 _EXCERPT = 2_000
 
 
+def knows_all(_tool_call_id: str, _name: str) -> bool:
+    """The `IsKnown` of a history that has lost no call."""
+    return True
+
+
 @dataclass(frozen=True)
 class MissedCall:
     """A call that the history lacks, and whose effect stands or may stand.

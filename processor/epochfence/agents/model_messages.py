@@ -115,11 +115,14 @@ def _facts_of(tool: str, outcome: Compensated | Compensating | Escalated, *, has
 
 
 def end_of_call(call: str, end: object) -> str:
-    """The sentence about the end of a call that the model has read as under way, being undone or not known."""
+    """The sentence about a call that the model has read as under way, being undone or not known."""
     if isinstance(end, Committed):
         return f"{call} was still under way, and is done now. Do not repeat it."
     if isinstance(end, Kept):
         return f"{call} has ended: a person has decided that its effect stays. Do not repeat it."
+    if isinstance(end, Escalated):
+        facts = f"{call} could be neither finished nor undone, and its effect may stand."
+        return f"{facts} A person has been asked to look at it. {_WAIT_FOR_THE_END}"
     return f"{call} has ended, and no effect of it stands. {_MAY_CALL_AGAIN}"
 
 

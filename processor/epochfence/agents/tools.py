@@ -117,6 +117,7 @@ def fenced(
     require_in_doubt(in_doubt)
     if in_doubt == "finish":
         _refuse_unfit_for_finishing(undo, timeout, max_timeout)
+        _refuse_options_that_double_effects(idempotent, declared)
 
     def fence(given: Any) -> Any:
         tool = FencedTool(given, undo, times[0], key, declared, idempotent, [], *options)
@@ -125,6 +126,18 @@ def fenced(
     if function is None:
         return fence
     return fence(function)
+
+
+def _refuse_options_that_double_effects(idempotent: object, no_effect: tuple[type[Exception], ...]) -> None:
+    """A finishing tool runs again on the word of these options, so each must say exactly what is meant."""
+    if not isinstance(idempotent, bool):
+        raise UsageError(f"idempotent is {idempotent!r:.40}: write idempotent=True or idempotent=False")
+    for error in no_effect:
+        if isinstance(error, type) and any(issubclass(lost, error) for lost in (TimeoutError, ConnectionResetError)):
+            raise UsageError(
+                f"no_effect={error.__name__} includes a timeout or a broken connection, after which the effect may be "
+                "there: name only the backend's refusals"
+            )
 
 
 def _refuse_unfit_for_finishing(undo: object, timeout: float, max_timeout: float | None) -> None:

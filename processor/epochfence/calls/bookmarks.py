@@ -16,7 +16,7 @@ class Bookmark:
 
     seen: int = 0
     untold: list[int] = field(default_factory=list)
-    """Entries up to `seen` whose calls were still open, and were not told."""
+    """Entries up to `seen` whose calls were still open, and are told at their ends or if they need a person."""
     without_end: list[int] = field(default_factory=list)
     """Entries up to `seen` whose calls were told before their ends. They are told again at their ends."""
 

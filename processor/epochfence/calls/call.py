@@ -306,14 +306,16 @@ class Call:
         if not isinstance(outcome, Committed | Failed) and outcome.reason == TAKEN_BACK:
             return  # the undo of a success has an entry of its own
         if not steps.is_final(outcome):
-            await self._append_to_conversation(self._awaited(outcome.call_id))
+            await self._append_to_conversation(self._awaited(outcome.call_id, outcome))
         elif ended.run is None and not self.is_cancelled and (is_given_up or self.request.tool.finishes):
             await self._append_to_conversation(CallTold(outcome.call_id, self._services.agent, self.request.note))
 
-    def _awaited(self, call_id: str) -> CallAwaited:
+    def _awaited(self, call_id: str, outcome: Outcome | None = None) -> CallAwaited:
+        """The entry for a caller that leaves with `outcome`. A cancelled caller has got none."""
         request = self.request
         outer = None if request.outer is None else request.outer.lineage.call_id
-        return CallAwaited(call_id, request.tool.name, self._services.agent, outer, request.note)
+        expects_person = outcome is not None and steps.speaks_of_person(outcome, has_undo=request.tool.undo is not None)
+        return CallAwaited(call_id, request.tool.name, self._services.agent, outer, request.note, expects_person)
 
     async def _append_to_conversation(self, entry: CallAwaited | CallTold) -> None:
         if self.request.conversation is not None:

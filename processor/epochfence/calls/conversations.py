@@ -1,7 +1,8 @@
 """Reads the news of a conversation for a history. Each call is told until its end, and each fact once:
 
 1. A call that the history lacks is told as it stands.
-2. A call that was told as under way, being undone or not known is told again at its end.
+2. A call that was told as under way, being undone or not known is told again at its end. If it needs a person
+   before that, and its text did not say so, it is also told then.
 3. A success that is taken back is told when its undo begins, and again at the end of the undo.
 
 The bookmark of the history says which entries are new, and which calls still owe their ends.
@@ -10,7 +11,7 @@ The bookmark of the history says which entries are new, and which calls still ow
 import asyncio
 from collections.abc import Callable, Container, Iterable
 from contextlib import aclosing
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
 from epochfence.calls.bookmarks import Bookmark
@@ -87,7 +88,7 @@ class Unseen:
     """Calls that the history lacks, and whose success was taken back. An earlier note may have told of them."""
     taken_back: list[Seen] = field(default_factory=list)
     ends: list[Seen] = field(default_factory=list)
-    """Calls that the history has as under way, being undone or not known, and that have ended since."""
+    """Calls that the history has as under way, being undone or not known, and that have ended or need a person."""
 
     def add_lost(self, lost: Seen, outer: Opened | None) -> None:
         """Add a call that the history lacks. `outer` is the state of a given-up call around it, or None."""
@@ -164,6 +165,7 @@ class _Reading:
                 await self._read_lost(request)
 
         awaited: dict[str, Numbered[CallAwaited]] = {}
+        expecting_person: set[str] = set()
         taken_back: dict[str, Numbered[CallTakenBack]] = {}
         for numbered in entries:
             number = numbered.number
@@ -173,9 +175,11 @@ class _Reading:
                 taken_back[entry.call_id] = Numbered(number, at_ms, entry)
             elif isinstance(entry, CallAwaited):
                 awaited.setdefault(entry.call_id, Numbered(number, at_ms, entry))
+                if entry.expects_person or number in self._old.without_end:
+                    expecting_person.add(entry.call_id)
         for call_id, left in awaited.items():
             if call_id not in delivered and not self._is_told_as_lost(left):
-                await self._read_awaited(left)
+                await self._read_awaited(left, expects_person=call_id in expecting_person)
         for told in taken_back.values():
             await self._read_taken_back(told)
         self._unseen.bookmark = self._new.text(self._head)
@@ -229,7 +233,7 @@ class _Reading:
             return call_id in self._undos_of_lost
         return any(lost.call.call_id == call_id for lost in self._unseen.lost)
 
-    async def _read_awaited(self, left: Numbered[CallAwaited]) -> None:
+    async def _read_awaited(self, left: Numbered[CallAwaited], *, expects_person: bool) -> None:
         """Add the end of a call to the news, if the model has only read that the call is not over.
 
         A call that has still not ended is noted for the next reading.
@@ -237,11 +241,17 @@ class _Reading:
         state, undo = await self._calls.with_undo(await self._calls.state(left.entry.call_id))
         if state is None or isinstance(state, Cancelled) or undo is not None:
             return  # the undo of a success has an entry of its own
-        if isinstance(state, Permit) or not is_final(state):
-            self._new.without_end.append(left.number)
+        has_ended = not isinstance(state, Permit) and is_final(state)
+        is_person_news = isinstance(state, Escalated) and not expects_person
+        if has_ended or is_person_news:
+            call = await self._calls.tool_call(state.call_id, state.incarnation)
+            self._unseen.ends.append(Seen(left.entry.to_fields(), call, state, None))
+        if has_ended:
             return
-        call = await self._calls.tool_call(state.call_id, state.incarnation)
-        self._unseen.ends.append(Seen(left.entry.to_fields(), call, state, None))
+        if expects_person or is_person_news:
+            self._new.without_end.append(left.number)
+        else:
+            self._new.untold.append(left.number)
 
     async def _read_taken_back(self, told: Numbered[CallTakenBack]) -> None:
         """Add to the news that a success was taken back. If its undo is not over, the next reading tells its end."""
@@ -274,7 +284,8 @@ async def record_told(calls: CallLog, agent: str, conversation: str, told: Itera
         elif not isinstance(seen.state, Permit) and not is_final(seen.state):
             request = ledgers.conversation(conversation).parse(seen.entry)
             assert isinstance(request, CallRequested), "only a lost call is told before its end"
-            await ledger.append(CallAwaited(request.call_id, request.tool, agent, request.outer, request.note))
+            awaited = CallAwaited(request.call_id, request.tool, agent, request.outer, request.note)
+            await ledger.append(replace(awaited, expects_person=isinstance(seen.state, Escalated)))
 
 
 async def calls_of(calls: CallLog, agent: str, conversation: str) -> list[Seen]:

@@ -48,7 +48,7 @@ async def crash_after(shop, seconds, tool, **place):
 
 
 async def news(fence, bookmark=None):
-    missed = await fence.missed("trip", bookmark=bookmark, is_known=lambda *_: True)
+    missed = await fence.missed("trip", bookmark=bookmark)
     return missed.notes, missed.bookmark
 
 
@@ -563,6 +563,29 @@ async def test_the_next_turn_tells_the_end_once(shop, fate, options, first, end)
     assert ((await news(fence, bookmark))[0], alarms) == ([], [])
 
 
+@pytest.mark.parametrize("why", ["it is rolled back", "its tries are refused"])
+@scene
+async def test_the_model_learns_once_that_a_call_under_way_needs_a_person_and_then_its_end(shop, why):
+    is_rolled_back = why == "it is rolled back"
+    office = PostOffice(slow(70)) if is_rolled_back else PostOffice(REQUEST_LOST, *[REFUSED] * 99, takes_keys=True)
+    fence, send, alarms = await opened(shop, office, max_timeout=30)
+    under_way = await shop.ask(fence, send, 7)
+    assert under_way.is_under_way
+    _, bookmark = await news(fence)
+    if is_rolled_back:
+        await fence.rollback("trip")
+    await asyncio.sleep(LONG_S)
+    (note,), bookmark = await news(fence, bookmark)
+    assert "A person has been asked" in note
+    assert is_rolled_back or "RefusedError" in alarms[0].cause
+    notes, bookmark = await news(fence, bookmark)
+    assert notes == []
+    async with shop.cluster.connect() as connection:
+        assert [found async for found in Operator(connection, "support").keep(under_way.outcome.call_id)]
+    (note,), _ = await news(fence, bookmark)
+    assert "its effect stays" in note
+
+
 @pytest.mark.parametrize(("closes", "end"), [("keep", "its effect stays"), ("done", "no effect of it stands")])
 @scene
 async def test_the_next_turn_tells_what_a_person_has_decided(shop, closes, end):
@@ -621,6 +644,10 @@ async def test_a_step_that_only_waits_for_the_undo_of_a_key_runs_it_anew_beside_
         ({"undo": None, "in_doubt": "retry"}, 'write in_doubt="finish" or in_doubt="undo"'),
         ({"in_doubt": "finish"}, "undo=None"),
         ({"undo": None, "in_doubt": "finish", "timeout": 30, "max_timeout": 10}, "leave it out"),
+        ({"undo": None, "in_doubt": "finish", "idempotent": "no"}, "write idempotent=True or idempotent=False"),
+        ({"undo": None, "in_doubt": "finish", "no_effect": Exception}, "name only the backend's refusals"),
+        ({"undo": None, "in_doubt": "finish", "no_effect": (KeyError, TimeoutError)}, "TimeoutError"),
+        ({"undo": None, "in_doubt": "finish", "no_effect": ConnectionError}, "ConnectionError"),
     ],
 )
 def test_wrong_options_are_refused_when_the_tool_is_declared(options, advice):

@@ -19,6 +19,7 @@ from epochfence.clients.handlers import NoEffect, end_of, records_messages, warn
 from epochfence.clients.retries import retry
 from epochfence.errors import ClusterError
 from epochfence.protocol.conventions.finishing import FinishedBy
+from epochfence.protocol.conventions.remarks import ERROR
 from epochfence.protocol.conventions.tries import Ending, Tries
 from epochfence.system.lazy_timer import LazyTimer
 
@@ -45,7 +46,7 @@ class OneTry:
         self._is_retry = is_retry
         self._renewing: asyncio.Task[None] | None = None
         self.error_remark = ""
-        """The error of the tool as the remark of a Result, if the try has raised."""
+        """The error of the tool as the remark of a Result, if the try has raised or a retry was refused."""
 
     async def run(self) -> None:
         """Return when the end of the try is in the log."""
@@ -98,6 +99,7 @@ class OneTry:
     async def _report_no_effect(self, refusal: NoEffect) -> None:
         await self._end_renewals()
         if self._is_retry:
+            self.error_remark = f"{ERROR}{type(refusal.__cause__ or refusal).__name__}"
             await self._record_end(lands_until_ms=0)
         else:
             await report_refusal(self._services, self._call, self._running, refusal)

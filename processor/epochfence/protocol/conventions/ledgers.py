@@ -186,10 +186,13 @@ class CallAwaited:
     outer: str | None = None
     note: Fields = field(default_factory=dict)
     """The fields that a door has added to the request."""
+    expects_person: bool = False
+    """Whether the caller has read that a person was asked, or may be asked."""
 
     def to_fields(self) -> dict[str, Any]:
         """The JSON object that is stored."""
-        return {**self.note, **_present(awaited=self.call_id, tool=self.tool, agent=self.agent, outer=self.outer)}
+        own = _present(awaited=self.call_id, tool=self.tool, agent=self.agent, outer=self.outer)
+        return {**self.note, **own, **_present(person=self.expects_person or None)}
 
 
 @dataclass(frozen=True, slots=True)
@@ -208,7 +211,7 @@ class CallTold:
 
 ConversationEntry = CallRequested | CallTakenBack | CallWaits | RollbackBegun | CallAwaited | CallTold
 
-_FIELDS_OF_A_REQUEST = frozenset({"call", "tool", "agent", "outer", "step", "first", "target", "awaited"})
+_FIELDS_OF_A_REQUEST = frozenset({"call", "tool", "agent", "outer", "step", "first", "target", "awaited", "person"})
 
 
 def _conversation_entry(fields: Fields) -> ConversationEntry:
@@ -219,7 +222,7 @@ def _conversation_entry(fields: Fields) -> ConversationEntry:
         step, first_run, target = fields.get("step"), fields.get("first"), fields.get("target")
         return CallRequested(fields["call"], fields["tool"], agent, outer, step, first_run, note, target)
     if "awaited" in fields:
-        return CallAwaited(fields["awaited"], fields["tool"], agent, outer, note)
+        return CallAwaited(fields["awaited"], fields["tool"], agent, outer, note, fields.get("person", False))
     if "told" in fields:
         return CallTold(fields["told"], agent, fields.get("request"))
     if "taken_back" in fields:
