@@ -128,7 +128,7 @@ def fenced(
     return fence(function)
 
 
-def _refuse_options_that_double_effects(idempotent: object, no_effect: tuple[type[Exception], ...]) -> None:
+def _refuse_options_that_double_effects(idempotent: object, no_effect: tuple[object, ...]) -> None:
     """A finishing tool runs again on the word of these options, so each must say exactly what is meant."""
     if not isinstance(idempotent, bool):
         raise UsageError(f"idempotent is {idempotent!r:.40}: write idempotent=True or idempotent=False")
