@@ -110,16 +110,25 @@ class Planning:
         return found
 
     async def _may_have_lost_facts(self, success: KnownCall) -> bool:
-        """Whether the log may have forgotten the undo of an old success, or its holds."""
+        """Whether the log may have forgotten the undo of an old success, or its holds.
+
+        A success has a *note* if open work has stored its place in the log. The opening of its undo is then on record
+        for longer than the note, so only the holds of a keyed call can be lost.
+        """
         at_ms = success.call.occurred_at_ms
         if self._calls.is_surely_remembered(at_ms):
             return False
         if success.call.call_id not in self.memory.notes:
-            return (await self._calls.with_undo(success.state))[0] is None
-        if not success.is_keyed or self._calls.is_surely_remembered(at_ms + KEEP_WHILE_OPEN_MS):
+            # While the log still remembers the success, it also remembers the younger undo.
+            remembered, _ = await self._calls.with_undo(success.state)
+            return remembered is None
+        are_holds_kept = self._calls.is_surely_remembered(at_ms + KEEP_WHILE_OPEN_MS)
+        if not success.is_keyed or are_holds_kept:
             return False
         head = await self._calls.ledger(holds.ledger(ref_of(success.state))).head()
-        return head is not None and head.incarnation is None
+        if head is None:  # this log has no ledgers
+            return False
+        return head.incarnation is None  # no hold was ever taken, or the holds are forgotten
 
     # ---- inner calls ------------------------------------------------------------------------------------------------
 
