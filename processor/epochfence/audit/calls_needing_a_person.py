@@ -54,7 +54,7 @@ class CallsNeedingAPerson:
     def __init__(self, archive: Archive) -> None:
         self._archive = archive
         self._stories: dict[str, Story] = {}
-        """By the id of the call that a person resolves."""
+        """The stories by the id of the call that a person resolves."""
         self._changed: dict[str, int] = {}
         """call_id -> a time at which the call has a decision."""
         self._new = NewDecisions(archive, {number: self._read_table(number) for number in archive.partitions})
@@ -111,7 +111,7 @@ class CallsNeedingAPerson:
         if story.undo_call_id is not None:  # it is made of two calls, so it is only read again after a change
             still_waits = state_after(decision) in (None, State.NEEDS_A_PERSON)
         elif decision.seq <= story.seq:
-            return True  # the reading of the story went further than that of the new decisions
+            return True  # the story was read further than the new decisions
         elif still_waits := story.is_about(decision):
             story = self._stories[decision.call_id] = replace(story)  # another thread may be showing it
             story.take(decision)

@@ -130,7 +130,7 @@ def last_writer_wins(
 
 
 class _PartitionRun:
-    """One partition."""
+    """Applies the rule "the last writer wins" to one partition, and adds the differences to `result`."""
 
     def __init__(self, number: int, result: LastWriterWins, call_id: str | None) -> None:
         self._number = number

@@ -304,13 +304,13 @@ class Report:
     reported: list[WaitingCall] = field(default_factory=list)
     """Calls with a late success after a final OK, not compensated since."""
     flagged: list[WaitingCall] = field(default_factory=list)
-    """The same under rules 1. These calls cannot be compensated again."""
+    """Calls with a late success after a final OK under rules 1. These calls cannot be compensated again."""
     not_final: list[NotFinal] = field(default_factory=list)
     """In the order of the number of calls, highest first."""
     outcomes: dict[str, Counter[State]] = field(default_factory=dict)
     """The calls of each tool that began or changed in the range, by their state at its end. Each counts once."""
     outcomes_over_time: dict[int, Counter[State]] = field(default_factory=dict)
-    """The same by the time of their beginning, in the buckets of `over_time`."""
+    """The calls of `outcomes` by the time of their beginning, in the buckets of `over_time`."""
     groups: list[Group] = field(default_factory=list)
     """The calls that are neither running nor done, by tool, state and reason."""
     without_undo: set[str] = field(default_factory=set)

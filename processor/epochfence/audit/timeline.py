@@ -99,7 +99,7 @@ class Moment:
         return ": ".join(filter(None, remark_of(self.decision.input.event_id)))
 
     def to_json(self) -> dict[str, Any]:
-        """Everything, including bodies."""
+        """The moment as JSON data, including bodies."""
         return {
             "speaker": str(self.speaker),
             "source": self.source,
@@ -131,7 +131,7 @@ class Timeline:
     gap: str | None = None
     """The place of a missing decision after all of these, which may be about this call; or None."""
     decided: tuple[Decision, ...] = ()
-    """All decisions."""
+    """All decisions that were read for this call_id, also those that `moments` leaves out."""
     story: Story | None = None
     """The newest call with this id in people's words, or None if no decision gives its state."""
 
@@ -195,7 +195,7 @@ class Timeline:
         return next(with_state, None)
 
     def to_json(self) -> dict[str, Any]:
-        """Everything, including bodies."""
+        """The whole timeline as JSON data, including bodies."""
         moments = [moment.to_json() for moment in self.moments]
         return {
             "type": "timeline",

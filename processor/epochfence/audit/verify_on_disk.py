@@ -139,7 +139,7 @@ class FoldedCalls(Mapping[str, CallRecord]):
         return record
 
     def __iter__(self) -> Iterator[str]:
-        """Between two transactions."""
+        """Iterate over the keys. Call this only between two transactions."""
         yield from self._partition.calls
         yield from (key.decode() for (key,) in self._rows("SELECT key FROM closed"))
 

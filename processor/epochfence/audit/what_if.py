@@ -272,7 +272,7 @@ class WhatIf:
         return sum(call.count for call in self.differing)
 
     def to_json(self) -> dict[str, Any]:
-        """Everything."""
+        """The whole comparison of the logged and the computed decisions, as JSON data."""
         names = sorted({*self.logged, *self.computed})
         return {
             "type": "what_if",

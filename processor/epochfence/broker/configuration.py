@@ -78,8 +78,10 @@ def server_properties(port: int, controller_port: int, data_directory: Path) -> 
 def secure_server_properties(
     port: int, controller_port: int, internal_port: int, data_directory: Path, key: Mapping[str, str]
 ) -> str:
-    """The same for the secure broker. `key` has the file and the password of its key, and the certificates that it
-    trusts."""
+    """The server.properties of the local broker with TLS and logins.
+
+    `key` has the file and the password of its key, and the certificates that it trusts.
+    """
     properties = {
         **SINGLE_NODE,
         **_SECURE,

@@ -207,7 +207,7 @@ class CallView:
 
     @property
     def can_be_undone(self) -> bool:
-        """False if the tool has no undo, or the only effect that is left is that of an inner call without one."""
+        """False if the tool has no undo, or the only effect that is left belongs to an inner call without one."""
         return self.has_undo and self.undo_failure is not UndoFailure.INNER_NO_UNDO
 
     @classmethod
@@ -223,8 +223,11 @@ class CallView:
         return decision.status is None or decision.incarnation == self.incarnation
 
     def is_continued_by(self, decision: Decision) -> bool:
-        """Like `is_about`. It also knows a new call by its first decision, because cancelled calls have no
-        incarnation."""
+        """Whether a decision with this call_id continues this call.
+
+        The first decision of a later call does not. That decision is known by its `call_seq`, because cancelled calls
+        have no incarnation.
+        """
         return decision.call_seq != 1 and self.is_about(decision)
 
     def with_undo(self, undo: "CallView") -> Self:

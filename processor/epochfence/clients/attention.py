@@ -100,7 +100,7 @@ class Attention:
         self._given_up: set[str] = set()
         """The open calls whose giving up this start has read. No earlier start has raised an alarm for them."""
         self._unlogged: dict[str, str] = {}
-        """call_id -> tool."""
+        """The tool of each call whose alarm the program has not logged yet, by call_id."""
         self._untold: dict[str, CommittedDecision] = {}
         """The decision that raises the alarm of each call, or that ends the call."""
         self._untried: set[str] = set()

@@ -58,7 +58,7 @@ _LOOK_BACK_S = 5.0
 
 
 class DecisionFacts(NamedTuple):
-    """What a decision says about the right to start a tool.
+    """The facts of a decision that bear on the right to start a tool.
 
     `waited_ms`: the time from the event's append to the decision, by the brokers' clocks. `released`: its dispatch.
     """
@@ -69,7 +69,7 @@ class DecisionFacts(NamedTuple):
 
 
 def facts_of(committed: CommittedDecision) -> DecisionFacts:
-    """What the decision says about the right to start a tool."""
+    """Take the facts from a decision that bear on the right to start a tool."""
     event = committed.decision.input
     return DecisionFacts(event.event_id, committed.timestamp_ms - event.timestamp_ms, committed.decision.dispatch)
 

@@ -179,7 +179,7 @@ class Compensator(DispatchLoop):
         self._keys_to_erase: list[str] = []
         self._forgot_at_ms = 0
         self._written_before: dict[tuple[str, int], int] = {}
-        """What the connection had written when this compensator began."""
+        """(input topic, partition) -> offset that the connection had written when this compensator began."""
         self._decided: dict[tuple[str, int], int] = {}
         """(input topic, partition) -> offset up to which decisions were read."""
         self._awaited: dict[tuple[str, int], int] = {}
@@ -318,7 +318,7 @@ class Compensator(DispatchLoop):
         return self._handler(tool) is not None
 
     def _handler(self, tool: str) -> CompensationFunction | None:
-        """The function that undoes a tool, or None. A registered function comes before those of `handlers`."""
+        """The function that undoes a tool, or None. A registered function comes before the functions in `handlers`."""
         if tool in self._registered:
             return self._registered[tool]
         if isinstance(self._handlers, Mapping):

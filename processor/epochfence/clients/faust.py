@@ -328,7 +328,7 @@ class _CommittedConsumer(driver.Consumer):
         return {place: records for place, records in counting.items() if records}
 
     async def _that_count(self, place: Any, records: list[Any]) -> list[Any]:
-        """Of these records of a partition, those that a checkpoint seals. Raises LogError if decisions are missing.
+        """Select the records of a partition that a checkpoint seals. Raises LogError if decisions are missing.
 
         Records of other topics than `decisions` pass unchanged.
         """

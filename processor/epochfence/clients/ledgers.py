@@ -255,7 +255,7 @@ class _KnownEntries:
         return linked or self.note_answer(committed, ledger_answer(committed.decision))
 
     def note_answer(self, committed: CommittedDecision, answer: LedgerAnswer | None) -> _LinkedEntry | None:
-        """Like `note`, for a caller that has read the decision's answer."""
+        """Keep the entry in `answer`, which was read from this decision, and return it. None if there is no entry."""
         place = committed.partition, committed.decision.seq
         if place in self._linked:
             return self._linked[place]

@@ -39,7 +39,7 @@ class Pages:
         self._log_options = log_options
 
     def first(self, query: Query) -> str:
-        """What needs a person, then the counts."""
+        """The first page: the calls that need a person, then the counts."""
         view = self._live.view()
         self._set_log_options(view.waiting[:_FIRST_PAGE_STORIES])
         tools = Counter[str | None](story.tool for story in view.waiting if not story.is_only_flagged)

@@ -83,7 +83,7 @@ class Participant:
     # ---- the thread ---------------------------------------------------------------------------------------------
 
     def start(self) -> None:
-        """Begin."""
+        """Start the thread."""
         self._thread.start()
 
     def ask_to_leave(self) -> None:

@@ -125,7 +125,7 @@ class MemoryTable:
         self._decode = own_decoder("call_record")
 
     def records(self) -> Iterator[CallRecord]:
-        """All records, with those of ledgers."""
+        """The records of all calls and ledgers."""
         return (self._record(slot) for slot, body in enumerate(self._slots.bodies) if body)
 
     def late_calls(self) -> Iterator[CallRecord]:
@@ -217,7 +217,7 @@ class MemoryTable:
         self.stage_changes(changes_of(ended))
 
     def stage_changes(self, changes: list[ChangedCall]) -> None:
-        """Like `stage`, for a caller that needs the bytes of these records too."""
+        """Prepare the changes of a transaction whose records the caller has already encoded."""
         self._staged = changes
 
     def commit(self) -> None:

@@ -99,7 +99,7 @@ class StoredTable:
         self._recalled: set[str] = set()
         """Closed calls that were read since the last commit. If they change, they were already counted as closed."""
         self._recalled_late: set[bytes] = set()
-        """Those of them whose effect may still exist."""
+        """The recalled calls whose effect may still exist."""
         self._recalled_times: dict[bytes, bytes] = {}
         """The entries for the order of forgetting of the ledgers that were read since the last commit."""
         self._oldest_ms = 0

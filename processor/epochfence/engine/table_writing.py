@@ -1,7 +1,7 @@
 """Decides what to write to `epoch-table`, and when.
 
 The table is a cache: a start folds the decisions that it lacks again. Each partition that a transaction writes to makes
-its commit longer, and half of these partitions would be those of the table. A call that changes three times in a second
+its commit longer, and half of these partitions would belong to the table. A call that changes three times in a second
 would also be written three times. So most transactions do not write the tables. A later transaction writes the changes,
 one partition at a time. If no events come, a transaction of its own does.
 """
@@ -64,7 +64,7 @@ def table_row(call_id: str, record: CallRecord | None) -> Change:
 
 
 def table_rows(changes: Mapping[str, CallRecord | None], checkpoint: Checkpoint) -> list[Change]:
-    """The rows for these records by call_id, between those of the checkpoint."""
+    """The rows for these records by call_id, between the two rows of the checkpoint."""
     return list(rows_of([ChangedCall(call_id, record) for call_id, record in changes.items()], checkpoint))
 
 

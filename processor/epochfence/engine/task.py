@@ -114,7 +114,7 @@ class PartitionTask:
         self._table_seq = state.partition.seq
         """The seq of the last decision that `epoch-table` contains."""
         self._bytes = 0
-        """The size of the later decisions, including those of aborted transactions."""
+        """The size of the later decisions, including the decisions of aborted transactions."""
         self._writes_table = False
         """Whether the last `seal` also wrote the table."""
         self._ended = Ended({}, [])
@@ -157,7 +157,7 @@ class PartitionTask:
 
     @property
     def table_lacks(self) -> Lacks:
-        """The decisions that `epoch-table` lacks, including those of the open transaction."""
+        """The decisions that `epoch-table` lacks, including the decisions of the open transaction."""
         return Lacks(self.seq - self._table_seq, self._bytes)
 
     @property
@@ -168,7 +168,7 @@ class PartitionTask:
 
     @property
     def committed_offsets(self) -> tuple[int, ...]:
-        """The same for the last commit."""
+        """For each input, in the order of INPUT_TOPICS, the first offset without a committed decision."""
         return tuple(self._committed_offsets)
 
     @property

@@ -112,7 +112,7 @@ class SearchableHistory(Protocol):
         """The records from offset `start` to before `end` whose value contains one of these parts."""
 
     def unfinished(self) -> Iterator[LogRecord]:
-        """The records of `epoch-table`, apart from those of closed calls without a late effect."""
+        """The records of `epoch-table`, without the closed calls that have no late effect."""
 
 
 class Sink(Protocol):

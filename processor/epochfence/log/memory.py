@@ -1,4 +1,4 @@
-"""A log in memory, for tests. Its offsets and transactions are those of a broker."""
+"""A log in memory, for tests. Its offsets and transactions behave as on a broker."""
 
 from collections.abc import Iterator
 

@@ -60,7 +60,10 @@ def _key_of(ledger: str) -> str:
 
 
 def _undone_by(undo: CallRecord) -> str:
-    """The id of an undo may be a hash. Its idempotency key is that of the success: the call_id, or the CallRef."""
+    """The call_id of the success that this undo takes back.
+
+    The undo's own id may be a hash, so this reads its idempotency key, which is the success's call_id or its CallRef.
+    """
     call_id, _, incarnation = undo.idempotency_key.rpartition("@")
     return undone_by(undo.call_id, {}) or (call_id if call_id and incarnation.isdecimal() else undo.idempotency_key)
 

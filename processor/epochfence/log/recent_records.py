@@ -88,7 +88,7 @@ class RecentRecords:
         return None
 
     def _about(self, later: CommittedDecision) -> Iterator[CommittedDecision]:
-        """The decisions in memory about the incarnation of `later`: first those of a search, then the followed ones."""
+        """The decisions in memory about the incarnation of `later`: first the searched, then the followed ones."""
         decision = later.decision
         yield from self.kept((decision.call_id, decision.incarnation)) or ()
         for record in self._of_key.get((later.partition, decision.call_id.encode()), ()):

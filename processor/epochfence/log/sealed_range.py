@@ -16,7 +16,10 @@ Record = TypeVar("Record", bound=LogRecord | CommittedRecord)
 
 
 def only_sealed(records: Iterable[Record], decoder: OutputDecoder) -> Iterator[Record]:
-    """Of these records of one partition, those that a checkpoint among them seals, and those that are no decision."""
+    """Filter the records of one partition: a decision passes only if a checkpoint among them seals it.
+
+    Records that are no decision pass too.
+    """
     seal: Seal[Record] = Seal()
     for record in records:
         yield from _take(seal, record, decoder)

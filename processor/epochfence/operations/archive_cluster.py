@@ -93,14 +93,14 @@ class ClusterArchiver:
         self._segments.refuse_other_folder(self._noted)
 
     def plan(self, now_ms: int) -> Archived:
-        """What `run` would do. This writes nothing."""
+        """Work out how much `run` would archive. This writes nothing."""
         needs = self._needs_of_open_work(now_ms - self._older_than_ms)
         before_ms = needs[0].since_ms if needs else now_ms - self._older_than_ms
         cuts = [self._cut(number, before_ms, now_ms=now_ms) for number in self._log.partitions]
         return Archived(before_ms, sum(cut.decisions for cut in cuts), held_by=_held_by(needs, cuts))
 
     def run(self, now_ms: int, progress: Progress = lambda words: None, *, without_bodies: bool = False) -> Archived:
-        """Archive."""
+        """Move the old records to the archive's folder, and return how many were moved."""
         refuse_without("archiver", missing_rights(self._admin, "archiver", self._log.prefix, [TOPIC]))
         self._producer = open_client(Producer, sender_config(self._settings, self._bootstrap))
         with self._segments.locked():
@@ -177,7 +177,10 @@ class ClusterArchiver:
                     yield ledgers.request(f"archive:{now_ms}", *asked, 0, "archive", now_ms)
 
     def _cut(self, number: int, before_ms: int, now_ms: int | None = None) -> _Cut:
-        """With `now_ms` it is a forecast: it assumes that the processor has decided a question at that time."""
+        """Find the cut of a partition.
+
+        With `now_ms` it is a forecast, which assumes that the processor has decided a question at that time.
+        """
         history, topic = self._log.partition(number), self._facts.decisions_topic
         begin, end = history.bounds(topic).earliest, offset_at(history, topic, before_ms)
         last, records = self._table(number, end)

@@ -74,7 +74,7 @@ class FileArchiver:
         return None if last is None else Parameters(last.retention_ms, last.max_body_bytes)
 
     def plan(self, now_ms: int) -> Archived:
-        """What `run` would do. This writes nothing."""
+        """Work out how much `run` would archive. This writes nothing."""
         last, age_ms = self.parameters(), self._older_than_ms
         if last is not None and last.retention_ms != UNTIL_ARCHIVED_MS:
             age_ms = max(age_ms, last.retention_ms)

@@ -60,7 +60,7 @@ class Diagnosis(NamedTuple):
         return f"{self.severity.name:<8} {self.about}: {self.sentence}"
 
     def to_json(self) -> dict[str, str]:
-        """As JSON data."""
+        """The finding as JSON data, with its severity and its kind as texts."""
         return {
             "severity": self.severity.name,
             "kind": str(self.kind),
@@ -79,7 +79,7 @@ class Examination:
     findings: list[Diagnosis] = field(default_factory=list)
 
     def add(self, findings: Iterable[Diagnosis]) -> None:
-        """Add faults."""
+        """Add findings, and keep the list sorted."""
         self.findings = sorted([*self.findings, *findings], key=_order)
 
     @property
@@ -88,7 +88,7 @@ class Examination:
         return all(finding.severity is Severity.NOTE for finding in self.findings)
 
     def to_json(self) -> dict[str, Any]:
-        """As JSON data."""
+        """The whole examination as JSON data: whether all is well, the facts, and the findings."""
         findings = [finding.to_json() for finding in self.findings]
         return {"well": self.well, "bootstrap": self.bootstrap, **self.facts, "findings": findings}
 

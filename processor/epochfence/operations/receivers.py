@@ -20,7 +20,7 @@ RECEIVER_S = 30.0
 """The longest time for a command or a webhook."""
 
 Receiver = Callable[[Story], None]
-"""Raises NotTakenError."""
+"""A function that passes a story on to its destination. It raises NotTakenError if that fails."""
 
 
 class NotTakenError(EpochfenceError):

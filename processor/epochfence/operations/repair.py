@@ -87,7 +87,7 @@ class Plan:
         return said or ["nothing to repair"]
 
     def to_json(self) -> dict[str, Any]:
-        """As JSON data."""
+        """The plan for this partition as JSON data."""
         return {
             "partition": self.number,
             "needed": self.needed,

@@ -38,7 +38,7 @@ class FileRepairer:
         self._planner = RepairPlanner(self._facts, configured, event_decoders(lookup), self._decoder)
 
     def plans(self, partition: int | None = None) -> list[Plan]:
-        """What a repair would do to one partition, or to each. This writes nothing."""
+        """Plan the repair of one partition, or of each. This writes nothing."""
         with LogFile(self._path, prefix=self._prefix) as log:
             return self._plans(log, partition)
 

@@ -1,4 +1,4 @@
-"""What `epochfence resolve` does: it closes one call, or all chosen calls, in the way that a person says."""
+"""`epochfence resolve` closes one call, or all chosen calls, in the way that a person says."""
 
 import getpass
 import os
@@ -21,7 +21,7 @@ OnDecision = Callable[[CommittedDecision], None]
 
 
 class Resolution(Enum):
-    """What the person says. The value is the state of a call right after it."""
+    """The way in which a person closes a call. The value is the state of a call right after it."""
 
     UNDO_AGAIN = State.BEING_UNDONE
     DONE = State.UNDONE

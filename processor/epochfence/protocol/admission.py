@@ -1,6 +1,6 @@
 """Admission: the checks that an event must pass before the fold. The first one that fails gives the reason.
 
-The order is that of the protocol. Before these checks no field of an event can be trusted.
+The checks run in the protocol's order. Before these checks no field of an event can be trusted.
 """
 
 from collections.abc import Iterator
@@ -87,7 +87,7 @@ class Fault(NamedTuple):
 def fault(event: Event, timestamp_ms: int, parameters: Parameters) -> Fault | None:
     """The fault for which the processor will reject an event in any case, or None.
 
-    A sender uses it to explain the mistake. `timestamp_ms` is the broker's. The rules are those of `refusal` and of
+    A sender uses it to explain the mistake. `timestamp_ms` is the broker's. It applies the rules of `refusal` and of
     `fold.ill_formed`, except for null values: a sender that writes null means it.
     """
     return next(_faults(event, timestamp_ms, parameters), None)

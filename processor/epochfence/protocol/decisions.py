@@ -1,4 +1,4 @@
-"""Decisions, dispatches and checkpoints. Their fields are those of schemas/decision.avsc and checkpoint.avsc."""
+"""Decisions, dispatches and checkpoints. They have the fields of schemas/decision.avsc and checkpoint.avsc."""
 
 from dataclasses import dataclass
 from typing import Final, NamedTuple

@@ -1,4 +1,4 @@
-"""The four events. Their fields are those of schemas/*.avsc, in the same order. The schemas explain each field.
+"""The four events. They have the fields of schemas/*.avsc, in the same order. The schemas explain each field.
 
 Never change an event after its creation. (The classes are not frozen, because a frozen one takes three times as long to
 create, and the processor creates one for every record.)

@@ -16,7 +16,7 @@ def check_step(before: CallRecord | None, after: CallRecord | None, decision: De
 
 
 def check_ledger_step(before: CallRecord | None, step: LedgerStep) -> None:
-    """The same for a request to a ledger."""
+    """Raise InvariantError if this step of a ledger, whose record was `before`, breaks the protocol."""
     _refuse(_broken_ledger(before, step), step.decision)
 
 

@@ -1,4 +1,4 @@
-"""The call record: the current state of one call. Its fields are those of schemas/call_record.avsc.
+"""The call record: the current state of one call. It has the fields of schemas/call_record.avsc.
 
 A record never changes after `fold` has returned it. The fold changes a copy. So an abort only needs a reference to the
 old record.

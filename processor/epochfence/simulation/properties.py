@@ -86,7 +86,7 @@ def check(
 ) -> list[Failure]:
     """The broken properties in order. The list is empty if all is well.
 
-    `events` are those of the trace, with None for a line that is no event. If a Result or Compensation has no
+    `events` are the trace's events, with None for a line that is no event. If a Result or Compensation has no
     incarnation in the trace, it has −1 here, which means the call's incarnation.
     """
     if len(events) != len(decisions):

@@ -141,7 +141,7 @@ class ModelCluster:
 
     def __init__(self, *, verifies: bool = True) -> None:
         self.verifies = verifies
-        """transaction.partition.verification.enable"""
+        """Whether the broker has `transaction.partition.verification.enable` set."""
         names = [topic + number for topic in ("decisions", "table") for number in PARTITIONS]
         self.logs: dict[str, list[list[Any]]] = {name: [] for name in (*names, OFFSETS)}
         self.producers: dict[str, Producer] = {}

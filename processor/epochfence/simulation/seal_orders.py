@@ -28,7 +28,7 @@ class ArrivalOrder(NamedTuple):
     """Where the late request arrives, and what happens next. Steps are numbered from 0."""
 
     late: str
-    """commit, or abort: what the request asks for."""
+    """The action that the late request asks for: "commit" or "abort"."""
     at: int
     """The step of the transaction before which it arrives."""
     marker_every: int
@@ -93,7 +93,7 @@ class SlotHistory:
         held: tuple[int, str] | None = None,
         fault: tuple[str | None, int] = (None, 0),
     ) -> None:
-        """One transaction."""
+        """Play the steps of one transaction, with the fault and the late request at their steps."""
         slot = self.slot
         steps = slot.steps(slot.transaction(counts, tables), self.order.order, self.order.offsets)
         try:

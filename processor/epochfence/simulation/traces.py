@@ -29,7 +29,7 @@ def _trace(name: str, sentence: str, *events: _Line | str) -> NamedTrace:
 
 
 def _call(**more: Any) -> _Line:
-    """The ToolCall."""
+    """The line of the traces' ToolCall. `more` adds or replaces fields."""
     call = {"type": "tool_call", "call_id": "7", "tool": "reserve", "arguments": "seat 12", "timeout_ms": 1000}
     return {**call, **more}
 
@@ -345,7 +345,7 @@ def from_file(name: str, lines: Iterable[bytes], *, allow_undecodable: bool = Fa
 
 
 def from_chunks(name: str, chunks: Iterable[bytes], *, allow_undecodable: bool = False) -> NamedTrace:
-    """The same from the bytes of a file, in pieces of any length. The whole trace is held in memory."""
+    """Read a trace from the bytes of a file, in pieces of any length. The whole trace is held in memory."""
     lines = []
     size = 0
     try:

@@ -1,7 +1,7 @@
 """The story of a call in people's words. The terminal, the pages, JSON and the alarms all render this one model.
 
 - `story`: a `CallView` with its arguments, its answer and its texts.
-- `sentences`: what became of a call, in sentences.
+- `sentences`: the outcome of a call, in sentences.
 - `commands`: the commands that a person can type.
 - `bodies`: arguments and answers as JSON values.
 

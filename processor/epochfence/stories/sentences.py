@@ -150,7 +150,7 @@ def _why_given_up(story: CallView) -> str:
 
 
 def _trouble_with_undo(story: CallView) -> str:
-    """What is wrong with the undo, in a few words for a group of calls. Empty if nothing is."""
+    """The trouble with the undo, in a few words for a group of calls. Empty if there is none."""
     if not story.has_undo and story.state is not State.UNDONE:
         return "the tool has no undo"
     if story.refusal and story.state.is_open:
@@ -253,7 +253,7 @@ def _given_up(story: CallView) -> str:
 
 
 def _late_answer(story: CallView) -> str:
-    """What the tool did after its call was given up, as the end of a sentence."""
+    """The end of a sentence that says what the tool did after its call was given up."""
     if story.answered_at_ms is None:
         if story.opened_at_ms is None or not story.has_tool:
             return ""
@@ -297,7 +297,7 @@ def _about_effect(story: CallView) -> str:
 
 
 def _kept_or_finished_by_fence(story: CallView) -> str:
-    """What a fence that finishes the call has done."""
+    """The sentence about a call that a fence finishes or has finished. Empty for other calls."""
     if story.is_under_way:
         return "The fence waits for its outcome."
     if story.finished_by is None or not story.is_success:
@@ -308,7 +308,7 @@ def _kept_or_finished_by_fence(story: CallView) -> str:
 
 
 def _closed_by_person(story: CallView) -> str:
-    """What a person has recorded."""
+    """The sentence about a call that a person has kept or undone. Empty for other calls."""
     person = printable(story.resolved_by or "A person")
     if person.startswith("operator "):
         person = f"O{person[1:]}"
@@ -322,7 +322,7 @@ def _closed_by_person(story: CallView) -> str:
 
 
 def _effect_by_the_answers(story: CallView) -> str:
-    """What the answers of the tool and of the undo say about the effect."""
+    """The sentence about the effect, as far as the answers of the tool and of the undo tell."""
     if story.state is not State.DONE and block_of(story.call_id, story.tool) is not None:
         return _OF_BLOCK.get(story.state, "")
     if story.tool_outcome is Outcome.FAILURE and story.state not in (State.FAILED, State.RUNNING):

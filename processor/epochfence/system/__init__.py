@@ -1,4 +1,4 @@
-"""What the other packages need from Python and the operating system. Nothing here knows of calls or of the log."""
+"""Helpers around Python and the operating system. Nothing here knows of calls or of the log."""
 
 from epochfence.errors import require_posix
 

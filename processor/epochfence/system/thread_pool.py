@@ -29,7 +29,7 @@ _SPARE_THREADS = 8 if sys.version_info[:2] == (3, 12) else 0
 
 
 class _Process:
-    """What all pools of a process share. A forked process begins anew, because it has none of the threads."""
+    """The state that all pools of a process share. A forked process begins anew, because it has none of the threads."""
 
     def __init__(self) -> None:
         self.begin()
@@ -117,7 +117,7 @@ def _is_at_exit(error: RuntimeError) -> bool:
 class ThreadPool(ThreadPoolExecutor):
     """A pool of daemon threads, which also takes work in an `atexit` handler.
 
-    Only the type is that of a ThreadPoolExecutor, because an event loop accepts no other as its default. With one
+    It inherits from ThreadPoolExecutor only because an event loop accepts no other as its default. With one
     thread, the jobs run in their order. The threads end after `shutdown`, or when the pool is forgotten.
     """
 

@@ -29,7 +29,7 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
         super().__init__(_JumpingSelector(self))
 
     def time(self) -> float:
-        """Virtual seconds."""
+        """The loop's virtual time in seconds."""
         return self._virtual_s
 
     def jump(self, seconds: float) -> None:

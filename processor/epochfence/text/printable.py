@@ -19,5 +19,5 @@ def printable(text: str) -> str:
 
 
 def printable_json(line: str) -> str:
-    """The same JSON, with characters escaped that a terminal may obey. A program reads the same value."""
+    """Escape the characters in a line of JSON that a terminal may obey. A program still reads the same value."""
     return _UNSEEN_IN_JSON.sub(lambda found: f"\\u{ord(found[0]):04x}", line)

@@ -197,7 +197,7 @@ def _tail(decided_at_ms: int, checkpoint: Checkpoint | None, encode: Encoder) ->
 class DecisionEncoder:
     """Encodes decisions under one version of the rules. The chain and the topic share one encoding. One thread owns it.
 
-    Under rules 1 the bytes are those of the first release. So old and new processors in one cluster can fold each
+    Under rules 1 it writes the same bytes as the first release. So old and new processors in one cluster can fold each
     other's decisions again and get the same chain.
 
     The last two fields of the schema are decided_at_ms and checkpoint. The chain covers them as 0 and null, which is

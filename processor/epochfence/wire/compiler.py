@@ -1,8 +1,8 @@
 """Compiles decoders and encoders from the schemas.
 
-They are on the hot path, where a library's dictionaries take twice as long. Their bytes are those of fastavro and the
-official `avro`; tests/property/test_compiled_codec.py proves it. Each function keeps its Python text in the attribute
-`source`.
+They are on the hot path, where a library's dictionaries take twice as long. They give the same bytes as fastavro and
+the official `avro`; tests/property/test_compiled_codec.py proves it. Each function keeps its Python text in the
+attribute `source`.
 """
 
 from collections.abc import Mapping

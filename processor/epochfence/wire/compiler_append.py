@@ -1,6 +1,6 @@
 """Writes the source of an encoder for machine code. It has one call for each field, and all append to the same buffer.
 
-The bytes are those of compiler_write.py, whose source is faster if it is interpreted.
+It gives the same bytes as compiler_write.py, whose source is faster if it is interpreted.
 """
 
 from collections.abc import Mapping

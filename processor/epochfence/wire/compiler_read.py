@@ -46,7 +46,7 @@ class DecoderSource(SourceBuilder):
         refuse_unrecognized: bool,
         version: str = "",
     ) -> None:
-        """`version` is that of an earlier schema. Fields that only the classes have get their defaults."""
+        """`version` names an earlier schema. Fields that only the classes have get their defaults."""
         super().__init__(function_name("decode", root, version))
         self.classes = classes
         self.enums = enums

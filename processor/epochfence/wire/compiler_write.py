@@ -1,7 +1,7 @@
 """Writes the source of an encoder: it reads the fields into local variables and joins their bytes once.
 
-Small numbers, lengths and symbols come from tables of finished bytes. The output is that of every Avro library: numbers
-in the fewest bytes, an array in one block.
+Small numbers, lengths and symbols come from tables of finished bytes. It writes the same bytes as every Avro library:
+numbers in the fewest bytes, an array in one block.
 """
 
 from collections.abc import Callable, Mapping

@@ -17,8 +17,8 @@ _MASK: Final = 0xFFFFFFFF
 
 
 def murmur2_partition(key: bytes, partition_count: int) -> int:
-    """Like `confluent_kafka.murmur2`, which releases before 2.13 do not have. The algorithm is Kafka's
-    Utils.murmur2."""
+    """The partition of a key by Kafka's Utils.murmur2. Releases of confluent_kafka before 2.13 do not offer this
+    function."""
     length: i64 = len(key)
     value: i64 = 0x9747B28C ^ length
     at: i64 = 0

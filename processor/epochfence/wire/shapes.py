@@ -54,7 +54,7 @@ class Array:
 
 @dataclass(frozen=True, slots=True)
 class Map:
-    """String -> item."""
+    """An Avro map from strings to items of one shape."""
 
     item: "Shape"
 
@@ -97,7 +97,7 @@ def min_size(shape: Shape) -> int:
 
 
 def record_class(record: Record, classes: Mapping[str, type], *, earlier: bool = False) -> type:
-    """The class of a record. As far as its fields are known, they must be those of the schema in the same order.
+    """The class of a record. As far as its fields are known, they must be the schema's fields in the same order.
 
     An `earlier` schema may lack some fields, which then have defaults in the class. Raises UnsupportedSchemaError if
     class and schema differ, because values would be swapped without an error.

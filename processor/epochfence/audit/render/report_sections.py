@@ -25,7 +25,7 @@ class ReportSections(NamedTuple):
     """The calls whose effect may still exist. Empty if there are none."""
     advice: list[Advice]
     flagged: str
-    """What to do about the calls that no command can undo. Empty if there are none."""
+    """The advice for the calls that no command can undo. Empty if there are none."""
     not_final: list[str]
     range: str
     figures: list[Figure]

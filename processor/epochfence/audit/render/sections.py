@@ -16,7 +16,7 @@ from epochfence.stories.sentences import labels_of
 
 
 class CellKind(StrEnum):
-    """What a column holds. The values are classes of the page's style."""
+    """The kind of a column's content. The values are classes of the page's style."""
 
     TEXT = ""
     NUMBER = "number"
@@ -69,7 +69,10 @@ class CountTable(NamedTuple):
 
 
 class FieldKind(StrEnum):
-    """What a field of a story holds. CALL and CONVERSATION are also the names of the console's pages for them."""
+    """The kind of content in a field of a story.
+
+    CALL and CONVERSATION are also the names of the console's pages for them.
+    """
 
     TEXT = "text"
     BODY = "body"

@@ -19,7 +19,7 @@ class MomentRow(NamedTuple):
     event: str
     """Its type and outcome, and its token if it has one."""
     verdict: str
-    """With its reason."""
+    """The verdict of the decision, with its reason."""
     sentence: str
     is_rejected: bool
 

@@ -279,9 +279,10 @@ class FileConnection(LogConnection):
         raise ClusterError(f"the processor of {self._path} ends again and again: see the log beside the file")
 
     async def _catch_up(self, decisions_topic_id: str) -> None:
-        """Read from the file what happened without a socket. New decisions are held back until this is done.
+        """Read from the file the decisions that were made while there was no socket. New decisions are held back until
+        this is done.
 
-        `decisions_topic_id` is that of the processor's log. Raises AnotherLogError.
+        `decisions_topic_id` is the topic's id in the processor's log. Raises AnotherLogError.
         """
         unacknowledged = [waiting.sent for waiting in self._unacknowledged.values()]
         read = partial(file_reading.read_state, self._positions, self._watches.wants, unacknowledged)
@@ -449,7 +450,10 @@ class FileConnection(LogConnection):
         return Batch([self._decode(record) for record in records], moved, caught_up)
 
     def _advance_live(self, live: list[_LiveDecision], positions: dict[int, int]) -> Batch:
-        """Like `_advance`, for a reader that has caught up. It leaves out the decisions that came from the file."""
+        """Move `positions` past the decisions that the processor has sent, and return them as a batch.
+
+        Decisions that were already read from the file are left out.
+        """
         decisions = []
         moved = {}
         for record, decoded in live:

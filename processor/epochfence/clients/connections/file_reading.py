@@ -1,4 +1,7 @@
-"""What a client reads from the file of a log itself. Each function blocks, so the connection calls it in a thread."""
+"""The functions by which a client reads a log's file directly.
+
+Each function blocks, so the connection calls it in a thread.
+"""
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import NamedTuple

@@ -20,7 +20,7 @@ _Answer = tuple[int, "Future[Appended]"]
 
 
 class FileSender:
-    """The methods are those of `Sender`. The log decides events in the order in which they arrive, so no event waits
+    """It has the same methods as `Sender`. The log decides events in the order in which they arrive, so no event waits
     here.
 
     The connection runs in its own thread, which ends with the process. Raises the errors of `connect`.

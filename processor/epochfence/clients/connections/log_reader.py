@@ -15,7 +15,7 @@ _ASSUMED_MAX_BODY_BYTES = 200_000
 
 
 class Batch(NamedTuple):
-    """Some committed decisions. Those of one partition are in the order of `seq`.
+    """Some committed decisions. The decisions of one partition are in the order of `seq`.
 
     `next_offsets`: for each partition in the batch, the offset after its last record. `caught_up`: all decisions that
     were committed at the begin of the reading have been returned, with this batch. It stays True from then on.

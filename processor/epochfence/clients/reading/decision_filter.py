@@ -1,4 +1,4 @@
-"""Selects decisions."""
+"""The filter by which a reader selects the decisions that it wants."""
 
 from collections.abc import Collection
 from dataclasses import dataclass

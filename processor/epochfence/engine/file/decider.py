@@ -101,7 +101,10 @@ class Decider:
         return {each.number: each.report_commits_to(listener) for each in self._partitions}
 
     def require_side_files(self) -> None:
-        """See LogFile. Each transaction checks this too."""
+        """Raise DiskError if the writer's lock or one of SQLite's files was deleted.
+
+        Each transaction checks this too.
+        """
         self._log.require_side_files()
 
     def decide(self, said: Sequence[EventToAppend]) -> Outcome:
@@ -270,11 +273,11 @@ class SteadyClock:
             self.step = None if step is None else _Step(*step)
 
     def to_text(self) -> str:
-        """What the clock of the next processor must know."""
+        """The clock's offset and its step as JSON, from which the next processor continues."""
         return json.dumps([self._offset_ms, self.step])
 
     def now_ms(self, wall_ms: int, since_boot_ms: int) -> int:
-        """Its time when the other two clocks show these."""
+        """The time of this clock when the wall clock and the time since the boot have these values."""
         offset_ms = wall_ms - since_boot_ms
         if self._offset_ms is None or offset_ms - self._offset_ms <= _SMALL_MS:
             self._offset_ms, self.step = offset_ms, None

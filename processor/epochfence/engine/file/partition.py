@@ -85,7 +85,7 @@ class FilePartition:
         return self._task.stream_time_ms
 
     def configure(self, parameters: Parameters) -> None:
-        """See PartitionTask."""
+        """State these parameters in the next checkpoint. The transactions after it use them."""
         self._task.configure(parameters)
 
     def write(self, steady_ms: int) -> Sequence[DecisionRecord]:
@@ -120,7 +120,7 @@ class FilePartition:
             self._watchdog.forget(ended.forgotten)
 
     def report_commits_to(self, listener: Callable[[int, Committed], None]) -> PartitionTask:
-        """See Decider."""
+        """Give each commit to `listener`, with the partition's number. Returns the partition's task."""
         self._listener = listener
         return self._task
 
@@ -137,12 +137,12 @@ class FilePartition:
     # ---- Sink -----------------------------------------------------------------------------------------------------
 
     def decision(self, partition: int, key: bytes, value: bytes) -> None:
-        """See Sink."""
+        """Collect a decision of the open transaction. `write` appends the collected decisions to the file."""
         offset = self._decisions_end + len(self._decisions)
         self._decisions.append(DecisionRecord(partition, offset, self._now_ms, key, value))
 
     def table(self, partition: int, key: bytes, value: bytes | None) -> None:
-        """See Sink. FileTable gets the same rows with more columns."""
+        """Ignore a row of `epoch-table`, because FileTable writes the same rows with more columns."""
 
     # ---- the watchdog ---------------------------------------------------------------------------------------------
 

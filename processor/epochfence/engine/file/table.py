@@ -20,7 +20,7 @@ from epochfence.wire.schemas import INPUT_TOPICS
 
 
 class FileTable:
-    """See TableStore, for partition `number`. It writes into the open transaction of `log`."""
+    """The `TableStore` of partition `number` in a log's file. It writes into the open transaction of `log`."""
 
     def __init__(self, number: int, log: LogFile, decoder: OutputDecoder, now_ms: Callable[[], int]) -> None:
         self._number, self._log, self._decoder, self._now_ms = number, log, decoder, now_ms
@@ -35,28 +35,28 @@ class FileTable:
     # ---- a start --------------------------------------------------------------------------------------------------
 
     def checkpoint(self) -> Checkpoint | None:
-        """See TableStore."""
+        """The checkpoint that the table has reached, or None if it has none. Raises DecodeError."""
         found = self._log.in_table(self._number, '"key" = ?', CHECKPOINT_KEY)
         return self._decoder.checkpoint(found[0][1]) if found else None
 
     def open_calls(self) -> Iterator[CallRecord]:
-        """See TableStore."""
+        """The records of the calls that are not closed. Raises DecodeError."""
         for _, value, _ in self._log.in_table(self._number, 'closed_at_ms IS NULL AND "key" != ?', CHECKPOINT_KEY):
             yield self._decoder.record(value)
 
     def late_calls(self) -> Iterator[CallRecord]:
-        """See TableStore."""
+        """The records of closed calls whose effect may still exist. Raises DecodeError."""
         for _, value, _ in self._log.in_table(self._number, "is_late"):
             yield self._decoder.record(value)
 
     def clear(self) -> None:
-        """See TableStore."""
+        """Delete all rows of the partition, including its checkpoint."""
         self._write([], [key for key, _, _ in self._log.in_table(self._number, "true")])
         self.closed_calls = 0
         self.undo()
 
     def fill(self, rows: Iterable[Change]) -> None:
-        """See TableStore."""
+        """Replace the table by these rows of the topic. The last row of a key counts, and None deletes the key."""
         newest: dict[bytes, bytes | None] = {}
         for key, value in rows:
             newest.pop(key, None)
@@ -68,7 +68,10 @@ class FileTable:
     # ---- ClosedCalls, for the fold --------------------------------------------------------------------------------
 
     def recall(self, call_id: str) -> CallRecord | None:
-        """See ClosedCalls."""
+        """The record of a closed call or a ledger, or None.
+
+        A call is noted, so that `stage` does not count it twice.
+        """
         found = self._log.in_table(self._number, '"key" = ? AND closed_at_ms IS NOT NULL', call_id.encode())
         if not found:
             return None
@@ -77,14 +80,17 @@ class FileTable:
         return self._decoder.record(found[0][1])
 
     def due(self, before_ms: int) -> list[tuple[int, str]]:
-        """See ClosedCalls."""
+        """(closed_at_ms, call_id) of all calls that closed before `before_ms` in stream time, oldest first."""
         found = self._log.closed_before(self._number, before_ms) if before_ms > self._oldest_ms else []
         return [(closed_at_ms, key.decode()) for closed_at_ms, key in found]
 
     # ---- a transaction --------------------------------------------------------------------------------------------
 
     def stage(self, ended: Ended, rows: list[Change]) -> None:
-        """See TableStore."""
+        """Write the changed records and the checkpoint, and delete the forgotten calls.
+
+        `rows` are the `table_rows` of the transaction.
+        """
         written = [
             _row_of(record, row[1] or b"") for record, row in zip(ended.changed.values(), rows[1:], strict=False)
         ]
@@ -97,12 +103,12 @@ class FileTable:
         self._log.write_table(self._number, self._now_ms(), rows, gone)
 
     def commit(self) -> None:
-        """See TableStore. The log's own commit has written everything."""
+        """Update the count of closed calls. The log's own commit has written the rows."""
         self.closed_calls += self._staged_closed
         self.undo()
 
     def undo(self) -> None:
-        """See TableStore. The log's own transaction has undone everything."""
+        """Forget the counts of the open transaction. After an abort, the log itself has dropped the rows."""
         self._staged_closed = 0
         self._recalled = set()
 
@@ -116,7 +122,7 @@ def table_row(key: bytes, value: bytes, decoder: OutputDecoder) -> TableRow:
 
 
 def input_ends(decoder: OutputDecoder, value: bytes) -> list[int] | None:
-    """See records.InputEnds."""
+    """The next offset of each input, from a decision with a checkpoint. None for any other value."""
     try:
         checkpoint = decoder.glance(value).checkpoint
     except DecodeError:

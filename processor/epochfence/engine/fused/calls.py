@@ -37,7 +37,7 @@ fold's decision."""
 
 
 class Case:
-    """What a decision says beside the state of its call. `number` is the index in CASES."""
+    """The parts of a decision that are not the state of its call. `number` is the index in CASES."""
 
     def __init__(self, number: int, verdict: Verdict, reason: Reason, has_dispatch: bool, is_orphan: bool) -> None:
         self.number = number
@@ -122,7 +122,7 @@ def change_call(after: CallRecord, event: EventFields, timestamp_ms: int) -> Cas
 
 
 def _fence(after: CallRecord, timestamp_ms: int) -> Case:
-    """Row 17."""
+    """Row 17: a Timeout fences a call in flight, and releases its compensation."""
     if after.status is not Status.INFLIGHT or after.policy is not Policy.COMPENSATE:
         raise UnusualError
     _raise_compensation(after, timestamp_ms)
@@ -146,7 +146,7 @@ def _raise_compensation(after: CallRecord, timestamp_ms: int) -> None:
 
 
 def _commit_result(after: CallRecord, event: EventFields) -> Case:
-    """Row 23."""
+    """Row 23: the Result of a call in flight commits its epoch."""
     if after.status is not Status.INFLIGHT:
         raise UnusualError
     if begins_with(event.event_id, _FINISHED):

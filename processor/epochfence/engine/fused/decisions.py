@@ -1,4 +1,4 @@
-"""Writes the bytes of a decision that the chain covers. The order of the fields is that of schemas/decision.avsc."""
+"""Writes the bytes of a decision that the chain covers. The fields are in the order of schemas/decision.avsc."""
 
 from enum import StrEnum
 from typing import Final
@@ -46,13 +46,13 @@ _CALL: Final = _encoded(Action.CALL)
 _COMPENSATE: Final = _encoded(Action.COMPENSATE)
 
 _NO_CLAIMS: Final = bytes(4)
-"""From `epoch` to `execution_id`."""
+"""The bytes of the fields from `epoch` to `execution_id`, if the event claims none of them."""
 _NO_COMMIT: Final = bytes(4)
-"""From `committed_epoch` to `commit_seq`."""
+"""The bytes of the fields from `committed_epoch` to `commit_seq`, if no epoch has committed."""
 _ABOUT_LEDGER: Final = b"\0" + _encoded(Verdict.UNRECOGNIZED) + _encoded(Reason.NONE) + _EVENTS[EventType.UNRECOGNIZED]
-"""From `call_seq` to `event`."""
+"""The bytes of the fields from `call_seq` to `event` in a decision about a ledger."""
 _NO_CALL: Final = bytes(9)
-"""From `incarnation` to `orphaned_effect`."""
+"""The bytes of the fields from `incarnation` to `orphaned_effect`, if the decision has no call."""
 _NO_TIME_AND_CHECKPOINT: Final = bytes(2)
 
 
@@ -119,7 +119,7 @@ class DecisionWriter:
 
 
 def _put_claims(out: BytesWriter, event: EventFields) -> None:
-    """From `event` to `execution_id`."""
+    """Write the fields from `event` to `execution_id`."""
     out.write(_EVENTS[event.kind])
     if event.kind is EventType.TOOL_CALL:
         out.write(_NO_CLAIMS)
@@ -137,7 +137,7 @@ def _put_claims(out: BytesWriter, event: EventFields) -> None:
 
 
 def _put_state(out: BytesWriter, after: CallRecord) -> None:
-    """From `incarnation` to `unsettled`."""
+    """Write the fields from `incarnation` to `unsettled`."""
     _put_optional_long(out, after.incarnation)
     put_long(out, after.live_epoch)
     out.write(_STATUSES[after.status])

@@ -12,7 +12,7 @@ _SHA256: Final[Any] = sha256
 
 
 def digest_of(data: bytes) -> bytes:
-    """SHA-256."""
+    """The 32 bytes of the SHA-256 of `data`."""
     found: bytes = _SHA256(data).digest()
     return found
 

@@ -1,4 +1,4 @@
-"""Reads the four events into one object that is used again for each. The order of the fields is that of schemas/."""
+"""Reads the four events into one object that is used again for each. The fields are in the order of schemas/."""
 
 from typing import Final
 

@@ -63,7 +63,7 @@ class Reader:
         return self.index(2) == 1
 
     def boolean(self) -> bool:
-        """A boolean."""
+        """Read a boolean. Raises UnusualError if the byte is neither 0 nor 1."""
         byte: i64 = self._data[self._at]
         if byte > 1:
             raise UnusualError
@@ -86,7 +86,7 @@ class Reader:
         return length
 
     def blob(self) -> bytes:
-        """Bytes."""
+        """Read a length, and return that many bytes."""
         return self._last(self.skip_bytes())
 
     def text(self) -> bytes:
@@ -104,7 +104,7 @@ class Reader:
 
 
 def begins_with(data: bytes, start: bytes) -> bool:
-    """Like `bytes.startswith`, and faster for a short `start`."""
+    """Whether `data` begins with `start`. For a short `start` this is faster than `bytes.startswith`."""
     return len(data) >= len(start) and _has_at(data, 0, start)
 
 

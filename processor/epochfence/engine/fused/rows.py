@@ -1,4 +1,4 @@
-"""Checks a row of `epoch-table` without making a record of it. The order of the fields is that of call_record.avsc.
+"""Checks a row of `epoch-table` without making a record of it. The fields are in the order of call_record.avsc.
 
 A start reads millions of rows of closed calls, and keeps each as its bytes. It needs only the time of closing, and
 must know that the bytes will decode later.
@@ -47,7 +47,7 @@ def closing_time_ms(reader: Reader, key: bytes, value: bytes) -> int | None:
 
 
 def _skip_state(reader: Reader) -> None:
-    """From `incarnation` to `call_digest`."""
+    """Pass over the fields from `incarnation` to `call_digest`."""
     _skip_optional_long(reader)
     for _ in range(5):  # seq, call_seq, opened_at_ms, live_epoch, live_since_ms
         reader.number()
@@ -65,7 +65,7 @@ def _skip_state(reader: Reader) -> None:
 
 
 def _skip_call_and_orphans(reader: Reader) -> None:
-    """From `tool` to `remembered_orphans`."""
+    """Pass over the fields from `tool` to `remembered_orphans`."""
     reader.skip_text()
     has_arguments = _skip_optional_bytes(reader)
     reader.skip_text()  # idempotency_key
@@ -97,7 +97,7 @@ def _skip_remembered_orphans(reader: Reader) -> bool:
 
 
 def _skip_counters(reader: Reader) -> None:
-    """From `key_number` to `compensations_sent`."""
+    """Pass over the fields from `key_number` to `compensations_sent`."""
     _check_int(reader.number())
     _skip_optional_long(reader)  # key_first_epoch
     _skip_optional_bytes(reader)  # first_ok_execution

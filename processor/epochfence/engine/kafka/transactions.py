@@ -126,8 +126,10 @@ class ConnectionWatch:
         """The line about the lost connection."""
 
     def log(self, level: int, message: str, *arguments: object) -> None:
-        """See logging.Logger. A line begins with librdkafka's facility: FAIL for a lost connection, REQTMOUT for a
-        request without an answer."""
+        """Log a line of librdkafka, and note in `lost` if a request may be lost.
+
+        A line begins with librdkafka's facility: FAIL for a lost connection, REQTMOUT for a request without an answer.
+        """
         LIBRDKAFKA_LOGGER.log(level, message, *arguments)
         said = message % arguments if arguments else message
         if said.startswith("REQTMOUT") or (said.startswith("FAIL") and _NEVER_UP.search(said) is None):

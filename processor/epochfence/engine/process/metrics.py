@@ -45,7 +45,7 @@ class _Look(NamedTuple):
     unsettled: int
     escalated: int
     may_stand: Mapping[str, int]
-    """Counts by tool."""
+    """The number of calls whose effect may still exist, by tool."""
     oldest_open_since_ms: int | None
     blocked: bool
     needing_a_person: Mapping[str, int]
@@ -201,7 +201,7 @@ class Metrics(Collector):
         return encode(self._registry), content_type
 
     def collect(self) -> Iterator[Metric]:
-        """See prometheus_client's Collector. Metrics of effects that may still exist come first."""
+        """Yield all metrics for one scrape. Metrics of effects that may still exist come first."""
         with self._lock:
             yield from self._may_stand()
         build = InfoMetricFamily("epochfence_build", "This program.")

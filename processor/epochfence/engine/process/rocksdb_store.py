@@ -96,12 +96,12 @@ class DiskStore:
         replace_file(self._directory / _OPEN_SINCE, _this_boot(), durable=True)
 
     def get(self, key: bytes) -> bytes | None:
-        """See KeyValueStore."""
+        """The value of a key, or None if the store does not have the key."""
         found: bytes | None = self._guarded(lambda: self._database.get(key))
         return found
 
     def write(self, changes: list[Change]) -> None:
-        """See KeyValueStore."""
+        """Write all changes in one atomic batch. A value of None deletes its key."""
         batch = WriteBatch(raw_mode=True)
         for key, value in changes:
             if value is None:
@@ -111,7 +111,7 @@ class DiskStore:
         self._guarded(lambda: self._database.write(batch))
 
     def scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """See KeyValueStore."""
+        """The pairs from `start` to before `end`, in the order of the keys. Damage raises EpochfenceError."""
         last = start
         items: Iterator[Any] = self._guarded(lambda: self._database.items(from_key=start, read_opt=_up_to(end)))
         for key, value in items:
@@ -127,7 +127,7 @@ class DiskStore:
         rest.status()
 
     def remove(self, start: bytes, end: bytes) -> None:
-        """See KeyValueStore."""
+        """Delete the pairs from `start` to before `end`."""
         self._guarded(lambda: self._database.delete_range(start, end))
 
     def close(self) -> None:

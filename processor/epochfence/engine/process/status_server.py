@@ -64,7 +64,7 @@ class StatusServer(ThreadingHTTPServer):
         self._thread.start()
 
     def close(self) -> None:
-        """Stop answering."""
+        """Stop serving, and free the port."""
         self.shutdown()
         self.server_close()
 

@@ -48,7 +48,7 @@ _SAME_REQUEST_S = 1.0
 
 
 class Duty(Enum):
-    """What a worker has to decide, as it tells its parent."""
+    """A worker's report to its parent on whether it has partitions to decide."""
 
     SOMETHING = b"+"
     NOTHING = b"0"
@@ -112,7 +112,7 @@ class _Child:
 
     @property
     def duty(self) -> Duty:
-        """What the worker said last."""
+        """Read the worker's new reports, and return the last one."""
         with suppress(OSError):  # it has said nothing new, or has ended
             said = self._link.recv(4_096) if self._link is not None else b""
             self._duty = Duty(said[-1:]) if said else self._duty

@@ -1,4 +1,4 @@
-"""What a log in a file notes about its archived records, and the orders that `epochfence archive` gives its processor.
+"""A log file's notes about its archived records, and the orders that `epochfence archive` gives its processor.
 
 Only the processor writes to the file. So the command sends each step as an order, and the processor carries it out
 between two transactions.

@@ -49,7 +49,7 @@ class FileHistory:
         return map(LogRecord._make, self._log.containing(self._name(topic), self._number, start, end, parts))
 
     def unfinished(self) -> Iterator[LogRecord]:
-        """The records of `epoch-table`, apart from those of closed calls without a late effect."""
+        """The records of `epoch-table`, without the closed calls that have no late effect."""
         return map(LogRecord._make, self._log.unfinished_rows(self._number))
 
 

@@ -148,7 +148,7 @@ def unpacked(
 
 
 def marks_of(keys: Iterable[bytes | None]) -> set[int]:
-    """The checksums of keys. A pack stores those of its keys, so that a search can skip it."""
+    """The checksums of keys. A pack stores the checksums of its keys, so that a search can skip it."""
     return {zlib.crc32(key or b"") for key in keys}
 
 

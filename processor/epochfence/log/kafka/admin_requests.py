@@ -143,7 +143,7 @@ def as_person_reads(what: str, error: KafkaError, needs: str = "") -> ClusterErr
 
 
 def compression_advice(error: KafkaError) -> str:
-    """What to do if the error means that the cluster refuses the compression. Otherwise an empty text."""
+    """Advice for the user if the error means that the cluster refuses the compression. Otherwise an empty text."""
     if error.code() in (KafkaError.UNSUPPORTED_COMPRESSION_TYPE, KafkaError.UNSUPPORTED_FOR_MESSAGE_FORMAT):
         return 'The cluster may not support lz4: set "compression.type" under [kafka] to "gzip" or "none"'
     return ""

@@ -45,7 +45,7 @@ def broker_settings(admin: AdminClient) -> BrokerSettings:
 
 
 def broker_faults(shown: BrokerSettings, settings: Settings, topics: Container[str]) -> Iterator[BrokerFault]:
-    """The settings that are known and do not fit. `topics` are those of the cluster."""
+    """The settings that are known and do not fit. `topics` are the topics that the cluster has."""
     for number, values in sorted(shown.items()):
         yield from _internal_topics(number, shown, topics)
         if values.get(VERIFICATION, "true").lower() != "true":

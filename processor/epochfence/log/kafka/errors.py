@@ -41,7 +41,8 @@ PASSING = NO_ANSWER | BETWEEN_LEADERS | BETWEEN_COORDINATORS
 """Errors after which librdkafka continues by itself. No record was skipped."""
 
 PASSING_ALONE = PASSING | {KafkaError.GROUP_AUTHORIZATION_FAILED}
-"""The same for a reader without a group. librdkafka needs the name of a group from it all the same, and looks it up."""
+"""Errors after which a reader without a group continues. librdkafka needs the name of a group even from such a reader,
+and looks the group up, which the cluster may refuse."""
 
 GONE = frozenset({KafkaError._AUTO_OFFSET_RESET, KafkaError.OFFSET_OUT_OF_RANGE})
 """There is no record at the offset."""

@@ -152,7 +152,7 @@ def _certificate_fault(config: Mapping[str, Any]) -> str | None:
 
 
 class Listener(NamedTuple):
-    """The protocol of a listener. `mechanisms` are those of SASL; None if it needs no user."""
+    """The protocol of a listener. `mechanisms` are its SASL mechanisms, or None if it needs no user."""
 
     tls: bool
     mechanisms: tuple[str, ...] | None

@@ -197,7 +197,10 @@ class KafkaHistory:
                     yield _NEW_TUPLE(LogRecord, fields)
 
     def read_rows(self, topic: str, start: int, end: int) -> Iterator[Rows]:
-        """Like `read`, in batches, and without the offset and the time of each record. That is faster for millions."""
+        """Read the keys and values from `start` to before `end` in batches.
+
+        For millions of records this is faster than `read`, because it leaves out the offset and the time of each.
+        """
         with closing(self._batches(topic, start, end)) as batches:
             for messages in batches:
                 yield Rows(_offset_of(messages[0]), [(message.key() or b"", message.value()) for message in messages])

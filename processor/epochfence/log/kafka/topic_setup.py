@@ -151,8 +151,8 @@ def apply_topics(
 ) -> list[str]:
     """Create missing topics, write missing schemas, and return a line for each action.
 
-    `partitions` is for the six topics of a call. None means the number of the existing ones, otherwise that of the
-    files. `replication` None means the files' number for a cluster of this size. `fix_config` also corrects the
+    `partitions` is for the six topics of a call. None means the number of the existing ones, otherwise the number in
+    the files. `replication` None means the files' number for a cluster of this size. `fix_config` also corrects the
     settings that `check_topics` reports.
 
     A second call changes nothing. Raises UsageError if the partition count is not possible, ClusterError if the cluster

@@ -34,7 +34,7 @@ _TABLES = {
 
 
 class _Purpose(NamedTuple):
-    """What the file was made for. It is stored as one text, with spaces between the parts."""
+    """The settings that the file was made for. They are stored as one text, with spaces between the parts."""
 
     topics: str
     schema_id: str

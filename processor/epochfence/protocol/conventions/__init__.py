@@ -1,4 +1,4 @@
-"""What the fields of an event mean by convention. The fold knows nothing of it: clients write it, readers read it.
+"""Conventions for the fields of an event. Clients write them and readers read them, but the fold ignores them.
 
 - `remarks`: a reason or an error in the id of an event.
 - `closings`: the OK by which a person or a fence says that an effect is gone, or stays.

@@ -27,7 +27,7 @@ class UndoFailure(Enum):
     REFUSED = auto()
     """Another try cannot help before a person has acted."""
     INNER_NO_UNDO = auto()
-    """Refused, and the effect that is left is that of an inner call without an undo."""
+    """Refused, and the effect that is left belongs to an inner call without an undo."""
     NO_UNDO = auto()
     """The tool has no undo."""
 

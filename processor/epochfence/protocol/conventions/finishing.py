@@ -53,7 +53,7 @@ def is_finishing(labels: Mapping[str, str]) -> bool:
 
 
 def opens_finishing_call(opening: Decision) -> bool:
-    """The same, by the decision that opens the call."""
+    """Whether this decision opens a call that a fence finishes. The end of its event_id says so."""
     return opening.input.event_id.endswith(_OPENING_END)
 
 

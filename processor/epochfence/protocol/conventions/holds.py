@@ -1,4 +1,4 @@
-"""Who holds a keyed call: the entries of its ledger, and their fold. All rules of that ledger are in this file.
+"""The holders of a keyed call: the entries of its ledger, and their fold. All rules of that ledger are in this file.
 
 1. The *opener* holds the call from its start. That is its outer call, or else its conversation.
 2. A tool or a transaction that gets the answer by the key adds a hold. Any other repetition holds nothing, and its

@@ -470,7 +470,7 @@ def equal(scope: str, digest: bytes) -> Ledger[EqualCall]:
 
 @dataclass(frozen=True, slots=True)
 class Heartbeat:
-    """A sign of life of a running tool. Its time is that of its entry."""
+    """A sign of life of a running tool. It has no time of its own, because its entry has one."""
 
     def to_fields(self) -> dict[str, Any]:
         """The JSON object that is stored."""

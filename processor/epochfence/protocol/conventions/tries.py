@@ -11,7 +11,10 @@ from typing import Any, Self
 from epochfence.protocol.conventions.ledgers import CallRef, Fields, Ledger, UndoTurn
 
 FIRST_LEASE = -1
-"""As `runs_until_ms`: the first try has the lease that it had without an entry. The writer did not know the timeout."""
+"""A value of `runs_until_ms` from a writer that did not know the timeout.
+
+The first try then keeps the lease that it had without an entry.
+"""
 
 BARS_OLDER_REPLICAS = UndoTurn(runs_until_ms=2**62)
 """The first entry in the call's ledger `undos`, written before the first entry of its tries.
