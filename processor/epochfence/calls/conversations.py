@@ -198,9 +198,10 @@ class _Reading:
         call_id = request.entry.call_id
         self._undos_of_lost[call_id] = None
         outer = await _unfinished_outer(calls, request.entry.outer, self._within, self._until_s)
-        state: Standing | None = outer
-        if not isinstance(outer, Permit):
-            state = await _ended(calls, call_id, self._until_s)
+        if isinstance(outer, Permit):  # a call around it is still open
+            self._new.untold.append(request.number)
+            return
+        state: Standing | None = await _ended(calls, call_id, self._until_s)
         if isinstance(state, Compensating | Compensated | Escalated) and not is_absent(state):
             state = await self._state_after_doubt(state)
         if isinstance(state, Permit) or (state is None and self._may_still_open(request.at_ms)):
