@@ -8,11 +8,12 @@ import time
 from collections.abc import Callable
 
 from confluent_kafka import ConsumerGroupState, KafkaError
-from confluent_kafka.admin import AdminClient, ConsumerGroupDescription
+from confluent_kafka.admin import ConsumerGroupDescription
 
 from epochfence.errors import ClusterError
 from epochfence.log.kafka.admin_requests import failed_with, wait
-from epochfence.log.kafka.options import admin_config, open_client, processor_consumer_config
+from epochfence.log.kafka.options import admin_config, processor_consumer_config
+from epochfence.log.kafka.reconnect import close_admin, lasting_admin
 from epochfence.logger import Log
 from epochfence.settings import Settings
 
@@ -80,9 +81,12 @@ class Membership:
 
     def _described(self) -> ConsumerGroupDescription | None:
         """The group, or None if the cluster does not know it."""
-        admin = open_client(AdminClient, self._config)
-        future = admin.describe_consumer_groups([self._group], request_timeout=_ASK_TIMEOUT_S)[self._group]
-        if failed_with(future, KafkaError.GROUP_ID_NOT_FOUND):
-            return None
-        described: ConsumerGroupDescription = wait(f"describe the group {self._group}", future)
-        return described
+        admin = lasting_admin(self._config)
+        try:
+            future = admin.describe_consumer_groups([self._group], request_timeout=_ASK_TIMEOUT_S)[self._group]
+            if failed_with(future, KafkaError.GROUP_ID_NOT_FOUND):
+                return None
+            described: ConsumerGroupDescription = wait(f"describe the group {self._group}", future)
+            return described
+        finally:
+            close_admin(admin)  # an error's traceback keeps this frame, and so the client, until a garbage collection
