@@ -153,9 +153,10 @@ def section(rounds: int, few: bool) -> str:
     is_quiet = machine.was_quiet(busy)
     rows: list[list[Cell]] = []
     for name in kinds:
-        p50_ms, *costs = (steady(column) for column in zip(*(figures[name] for figures in measured), strict=True))
+        p50_ms, cpu_ms, *counts = zip(*(figures[name] for figures in measured), strict=True)
+        costs = [steady(cpu_ms), *map(statistics.median, counts)]  # a count near 0 may differ by more than noise does
         ratio = steady(figures[name][0] / figures[RELEASE][0] for figures in measured)
-        rows.append([name, p50_ms if is_quiet else None, ratio if is_quiet else None, *costs])
+        rows.append([name, steady(p50_ms) if is_quiet else None, ratio if is_quiet else None, *costs])
     head = ["call", "p50, ms", "ratio", "agent's CPU, ms", *WORK]
     return f"{table(head, rows)}\n{count(rounds, 'round')} of {calls:,} calls. {machine.conditions(busy)}"
 
