@@ -13,6 +13,7 @@ from epochfence.engine.process.rights import refuse_unfit_topics, work
 from epochfence.engine.process.status_server import served
 from epochfence.engine.process.supervisor import StopFlag, supervise, tell_parent, worker_command
 from epochfence.log.file.paths import is_file, path_of
+from epochfence.log.kafka.elections import despite_an_election
 from epochfence.logger import configure_logs
 from epochfence.settings import load_settings
 from epochfence.system.gc_tuning import spare_the_collector
@@ -70,7 +71,7 @@ def run(
         decide_until_stopped(path_of(bootstrap), settings, _announce, stopping)
         return
     if worker is None:
-        refuse_unfit_topics(settings, bootstrap)
+        despite_an_election(lambda: refuse_unfit_topics(settings, bootstrap), settings, bootstrap)
         slots = [f"{settings.slot}-{number}" for number in range(workers)]
         options = ["--slot", settings.slot, "--bootstrap-servers", bootstrap, "--prefix", settings.topic_prefix]
         if metrics_address is not None:

@@ -82,5 +82,6 @@ def _find(given: "Settings | str | None") -> "tuple[Settings, str]":
 
 def _on_kafka(settings: "Settings", address: str) -> "KafkaConnection":
     from epochfence.clients.connections.kafka import KafkaConnection
+    from epochfence.log.kafka.elections import despite_an_election
 
-    return KafkaConnection(settings, address)
+    return despite_an_election(lambda: KafkaConnection(settings, address), settings, address)

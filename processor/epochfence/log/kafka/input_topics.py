@@ -3,6 +3,7 @@ errors."""
 
 import math
 import time
+from contextlib import suppress
 from typing import NamedTuple
 
 from confluent_kafka import KafkaError
@@ -59,6 +60,9 @@ class InputTopics:
         self._admin = admin
         self._described = describe_topics(admin, wanted)
         self._counts: dict[str, int] = {}
+        for topic in wanted:
+            with suppress(UsageError):  # a missing right matters only if an event goes to that topic
+                self._count(topic)
         self._writable_s: dict[str, float] = {}
         """When the cluster last allowed writes to each topic, in monotonic seconds."""
         shown = message_limits(admin, wanted)  # few senders may read the settings of topics
