@@ -107,7 +107,7 @@ class Given:
         """Equal for equal calls of the tool."""
 
     def under_name(self, name: str) -> "Given":
-        """The same arguments, as the tool stored them under an earlier name."""
+        """A copy of these arguments, as the tool stored them under an earlier name."""
         return Given(
             self.tool, self.arguments, name, owner=self.owner, is_only_owner=self._is_only_owner, asked=self.asked
         )

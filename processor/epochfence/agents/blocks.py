@@ -73,7 +73,10 @@ def _first_own_frame(caller: FrameType) -> FrameType:
 
 
 class Block:
-    """An open or ended block. `frame` is that of its `with`. `holds_reader`: its generator's reader is within it."""
+    """An open or ended block.
+
+    `frame` is the frame that runs its `with`. `holds_reader`: its generator's reader is within it.
+    """
 
     def __init__(self, frame: FrameType, *, holds_reader: bool) -> None:
         self.generator = frame if frame.f_code.co_flags & _GENERATOR else None

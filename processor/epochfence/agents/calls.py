@@ -539,7 +539,7 @@ def _recovered_answer(
 
 
 def _failure_of(option: str, error: BaseException, tool: FencedTool) -> str:
-    """Only the message of a declared error is meant for the model."""
+    """The text for the model if the function of an option has raised. Only a `no_effect` error shows its message."""
     if isinstance(error, tool.no_effect):
         return str(error)
     return f"{option} failed ({type(error).__name__})"

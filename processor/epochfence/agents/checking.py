@@ -97,9 +97,9 @@ def check_tools(
 ) -> ToolCheck:
     """Compare today's tools with the stored calls whose effect stands or may stand.
 
-    `tools`, `name`, and an address or settings as `connection` are those of `Fence.open`. `log` takes the place of
-    `connection`, and comes from `epochfence.audit.open_export`. `since` leaves out the calls that were opened earlier.
-    Of the tools' functions only `key` runs.
+    `tools`, `name`, and an address or settings as `connection` mean the same as in `Fence.open`. `log` takes the place
+    of `connection`, and comes from `epochfence.audit.open_export`. `since` leaves out the calls that were opened
+    earlier. Of the tools' functions only `key` runs.
 
     Raises UsageError if the log has these tools only under another `name`, and the errors of
     `epochfence.audit.read_decisions`.

@@ -102,7 +102,7 @@ class FencedTool:
 
     @property
     def name(self) -> str:
-        """The name in the log, after that of the agent."""
+        """The tool's name in the log, without the name of the agent that stands before it."""
         return self.given_name or self.function.__name__
 
     def require_undo(self) -> None:
@@ -131,7 +131,7 @@ class FencedTool:
 
     @property
     def forms(self) -> dict[str, Form]:
-        """The form of each parameter, and that of `return`."""
+        """The form of each parameter, and of the answer under the name `return`."""
         return self.parameters.forms
 
     @cached_property

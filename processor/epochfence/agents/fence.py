@@ -147,7 +147,8 @@ class Fence(WholeRuns):
 
     @classmethod
     def start(cls, tools: Iterable[Callable[..., Any]], **options: Unpack[Options]) -> "Fence":
-        """Open a fence in a program without an event loop. The options are those of `open`. It runs in its own thread.
+        """Open a fence in a program without an event loop. It takes the same options as `open`. It runs in its own
+        thread.
 
         Use it as a context manager, or call `close`. Otherwise it closes when the program ends.
         """
@@ -314,7 +315,7 @@ class Fence(WholeRuns):
         return answer_or_raise(place.asked[-1], answer, error, told)
 
     async def missed(self, conversation: str, *, bookmark: str | None = None, is_known: IsKnown = knows_all) -> Missed:
-        """What the model must be told before it is asked again: lost calls, and calls that were taken back.
+        """The news that the model must get before it is asked again: lost calls, and calls that were taken back.
 
         `is_known(tool_call_id, name)` says whether the history has the answer to a call of the model. By default
         it has every answer. Within a sub-agent, only that sub-agent's calls are returned.

@@ -40,7 +40,7 @@ with extra("google-adk"):
 _ABORTED = "INVOCATION_ABORTED"
 """With such an event ADK answers the calls of a cancelled run. It says nothing about their effects."""
 _IS_NOTE = "epochfence_note"
-"""In the metadata of an event that has a note."""
+"""The key in an event's metadata which says that the event has a note."""
 _NOTE_KEY = "note_from_the_program"
 _SIGNATURE = b"skip_thought_signature_validator"
 """Gemini signs its calls, and takes this documented signature for a call that it has not made."""
@@ -266,7 +266,10 @@ async def _answer_to(call: MissedCall, found: Restored, context: Context, reques
 
 
 async def _through_the_hooks(call: MissedCall, tool: BaseTool, run: Any) -> Any:
-    """As in ADK, the first `after_tool_callback` that gives an answer decides, and those of plugins come first."""
+    """Pass a restored answer through ADK's `after_tool_callback` hooks, and return the result.
+
+    As in ADK, the first hook that gives an answer decides, and the hooks of plugins come first.
+    """
     given = {"tool": tool, "tool_context": Context(run, function_call_id=call.tool_call_id)}
     answer = await run.plugin_manager.run_after_tool_callback(tool_args=call.arguments, result=call.answer, **given)
     for callback in run.agent.canonical_after_tool_callbacks:

@@ -121,7 +121,7 @@ def _by_key(fence: Door, given: Given, key_of: OfArguments, place: Place | None,
 def ids_of_key(given: Given, key_of: OfArguments, earlier_names: list[str], call: ModelCall | None) -> list[str]:
     """The call_id of a keyed call, and then the ids that it had in earlier versions of its tool or of epochfence.
 
-    `earlier_names`: those of the tool in the log. Raises UsageError if the arguments give no key.
+    `earlier_names`: the tool's earlier names in the log. Raises UsageError if the arguments give no key.
     """
     tool = given.tool
     hidden = given.hidden_texts

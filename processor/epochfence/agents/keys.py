@@ -19,7 +19,7 @@ _MOST_NEW_FIELDS = 16
 _THE_KEY_ITSELF = ""
 
 Field = tuple[str, str]
-"""The name of a class, and that of its field."""
+"""(name of a class, name of its field)."""
 
 
 def slow_digest(text: str, salt: str) -> str:

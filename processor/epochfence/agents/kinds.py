@@ -1,4 +1,5 @@
-"""The kind of a value: what its JSON does not say, and what another annotation could therefore change unseen.
+"""The kind of a value: the facts that its JSON does not have, and that another annotation could therefore change
+unseen.
 
 The JSON `2` may be the second member of an enum, and `"1.50"` a text or a Decimal. So the log has a value's kind beside
 its JSON. A kind is a digest, and then the names of the value's classes, with spaces between them:

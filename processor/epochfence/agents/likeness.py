@@ -58,8 +58,8 @@ class Likeness(Enum):
 class Comparison:
     """Compares calls in the log with the present call.
 
-    `earlier_names`: those of the tool in the log. `is_lost_tool` says whether a name is of this agent, and of none of
-    its tools.
+    `earlier_names`: the tool's earlier names in the log. `is_lost_tool` says whether a name is of this agent, and of
+    none of its tools.
     """
 
     def __init__(self, given: Given, earlier_names: Collection[str], is_lost_tool: Callable[[str], bool]) -> None:
@@ -148,7 +148,10 @@ def _is_equal_as_sent(given: Given, theirs: StoredArguments) -> bool:
 
 
 def _is_equal_in_0_2_0(given: Given, theirs: StoredArguments, call: ToolCall) -> bool:
-    """That version logged the arguments as it got them, and gave the call no label."""
+    """Whether version 0.2.0 has stored this call with these arguments.
+
+    That version logged the arguments as it got them, and gave the call no label.
+    """
     if theirs.has_its_defaults or theirs.digests or CONVERSATION in call.labels:
         return False
     return theirs.given in (json_of(given.arguments), json_of(given.asked))

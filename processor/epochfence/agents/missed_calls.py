@@ -68,8 +68,8 @@ class Audience(Enum):
 class News:
     """A sentence about a call. It ends with the call's `mark`.
 
-    `note` has no text of the arguments. `for_a_tool` has them, and may stand only in a tool's answer. `tool_call_id` is
-    that of the model's call which has made this call, or None. `answered` is the call with its answer, if the news is
+    `note` has no text of the arguments. `for_a_tool` has them, and may stand only in a tool's answer. `tool_call_id`
+    names the model's call which has made this call, or None. `answered` is the call with its answer, if the news is
     that a call under way is done. A history that can restore that call needs no note.
     """
 
@@ -84,7 +84,7 @@ class News:
 
 @dataclass(frozen=True)
 class Missed:
-    """What a model must be told before it is asked again. Store `bookmark` with the history."""
+    """The news that a model must get before it is asked again. Store `bookmark` with the history."""
 
     bookmark: str | None = None
     calls: list[MissedCall] = field(default_factory=list)
@@ -123,7 +123,7 @@ class MissedCallsReader:
     place: Place | None
 
     async def missed(self, conversation: str, bookmark: str | None, is_known: IsKnown) -> Missed:
-        """What the agent's history lacks. Run it in the fence's event loop."""
+        """Find the calls and notes that the agent's history lacks. Run it in the fence's event loop."""
         name: str | None = conversation
         around: Path = []
         of_this_try: Container[str] = ()

@@ -44,7 +44,7 @@ def answer_or_raise(asked: Asked, answer: Any, error: Exception | None, told: li
 
 
 def _comes_from(error: BaseException | None, not_done: NotDone) -> bool:
-    """Whether an error is that of a call, also if a framework has wrapped it."""
+    """Whether an error comes from this `NotDone` or from its cause, also if a framework has wrapped it."""
     for _ in range(100):
         if error is None or error in (not_done, not_done.__cause__):
             break

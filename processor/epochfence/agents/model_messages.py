@@ -95,7 +95,10 @@ def given_up(
 
 
 def _facts_of(tool: str, outcome: Compensated | Compensating | Escalated, *, has_undo: bool) -> str:
-    """Only an escalated call has raised an alarm. Another call without an undo may still turn out to be absent."""
+    """The facts for the model's message about this outcome.
+
+    Only an escalated call has raised an alarm. Another call without an undo may still turn out to be absent.
+    """
     why = _why(outcome.reason)
     if isinstance(outcome, UnderWay):
         return f"{tool} is still under way: it has not answered yet, and it may still be done."

@@ -77,7 +77,7 @@ class RunEndsError(FenceAwayError, _PassesThroughTools):
 def fenced_tool(
     function: Callable[..., Any] | FunctionTool, fence: Fence, *, scope: Scope | None = None, **options: Any
 ) -> FunctionTool:
-    """Make a FunctionTool of a function under `fenced`. The options are those of `function_tool`.
+    """Make a FunctionTool of a function under `fenced`. It takes the options of `function_tool`.
 
     It also takes a FunctionTool that calls fenced functions, such as `agent.as_tool(…)`, and returns a copy.
 
@@ -202,7 +202,7 @@ def _ordinal_of(context: ToolContext[Any], identity: CallIdentity) -> int:
 def fenced_run(
     fence: Fence, conversation: str, *, session: Session | None = None, restore: Restore = "calls", **options: Any
 ) -> RunConfig:
-    """A RunConfig that names the conversation. The options are those of RunConfig.
+    """A RunConfig that names the conversation. It takes the options of RunConfig.
 
     Before each request to the model it adds the calls that the history lacks, and says which calls were taken back.
 

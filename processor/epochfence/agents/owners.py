@@ -28,7 +28,7 @@ def mark_of(owner: Any) -> str:
 
 
 def is_by_texts(mark: str | None) -> bool:
-    """Whether a mark is that of an object without an id. Its texts may change, so another mark proves nothing."""
+    """Whether a mark belongs to an object without an id. Its texts may change, so another mark proves nothing."""
     return mark is not None and not mark.startswith(_BY_ID)
 
 

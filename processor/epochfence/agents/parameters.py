@@ -86,7 +86,8 @@ class ToolParameters:
 
     @cached_property
     def digest(self) -> str:
-        """Changes with each parameter, annotation and default, also with those of the classes in the annotations."""
+        """A digest that changes with each parameter, annotation and default, also within the classes in the
+        annotations."""
         lines = [getattr(self._function, "__qualname__", ""), *sorted(self._unlogged)]
         for name in self.signature.parameters:
             annotation = self.forms[name].annotation

@@ -105,7 +105,7 @@ class Step:
         """The object of each call of a method."""
 
     def begin_again(self) -> None:
-        """Begin another try of the block. Its calls repeat those of the earlier tries."""
+        """Begin another try of the block. Its calls repeat the calls of the earlier tries."""
         self._slots.clear()
         self._transactions.clear()
 
@@ -162,7 +162,7 @@ class Asked:
 
 
 class Place(NamedTuple):
-    """What a call learns from the blocks, tools and model's calls around it.
+    """The facts that a call gets from the blocks, tools and model's calls around it.
 
     - `asked`: the model's calls around the place, outermost first. `is_asked`: the last of them is the place itself.
     - `outer`: the run of the tool or transaction around it, and `outer_fence` the fence of that.

@@ -68,7 +68,7 @@ with extra("pydantic-ai"):
 
 _ADDED = "epochfence_restored"
 _NOTE = "epochfence_note"
-"""In the metadata of a response: the note that the model has read before it."""
+"""The key in a response's metadata for the note that the model has read before that response."""
 _NOTE_KEY = "note_from_the_program"
 _ASKS = (ApprovalRequired, CallDeferred)
 _FOR_THE_FRAMEWORK = (ModelRetry, SkipToolExecution, ToolFailed, ToolFailedError, ToolRetryError)

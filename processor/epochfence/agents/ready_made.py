@@ -23,7 +23,7 @@ from epochfence.clients.handlers import call_function
 from epochfence.errors import UsageError
 
 FENCED_AS = "epochfence_tool"
-"""In the metadata of a tool of a Pydantic AI toolset: its name in the log."""
+"""The key in the metadata of a Pydantic AI toolset's tool for the tool's name in the log."""
 
 Send = Callable[[dict[str, Any]], Awaitable[Any]]
 
@@ -123,7 +123,7 @@ def _is_refusal(answer: Any, declared: FencedTool) -> bool:
 
 
 def _raise_unless_refused(error_answer: Any, declared: FencedTool) -> None:
-    """For a framework that returns a server's error like a success."""
+    """Raise ToolReportedError for a server's error that a framework returns like a success, unless it is a refusal."""
     if not _is_refusal(error_answer, declared):
         raise ToolReportedError
 

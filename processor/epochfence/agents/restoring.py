@@ -42,7 +42,7 @@ class History:
     - `answered`: the tool_call_id and the tool's name of each answer after the bookmark. Leave out an answer that the
       framework has made up for an interrupted call.
     - `said`: the texts of the user and of the tools. A note that stands in them is not given again.
-    - `tool_call_ids`: those of the whole history. Providers refuse a history that has one of them twice.
+    - `tool_call_ids`: the ids in the whole history. Providers refuse a history that has one of them twice.
     - `tools`: the names of the model's tools. A call of another tool is restored as a note. None: any tool.
     - `unanswered`: the calls that have no answer. A lost one among them is answered in place.
     - `keeps_ids`: False gives each restored call a new id, by which `history_rules.is_restored_id` knows it.
@@ -79,11 +79,11 @@ class Restored:
     """Whether the model has the tool of `recall_tool`."""
 
     def as_note(self) -> "Restored":
-        """The same facts without added tool calls, for a provider that refuses calls which it has not made."""
+        """A copy that tells the calls in its note, for a provider that refuses calls which it has not made."""
         return replace(self.with_lines([call.note for call in self.calls]), calls=[])
 
     def with_lines(self, lines: Sequence[str]) -> "Restored":
-        """The same additions, with more lines in the note."""
+        """A copy with these lines added to its note."""
         earlier = [line for line in self.note.splitlines()[1:] if line != _HOW_TO_RECALL]
         whole = [*earlier, *lines]
         if whole and self.can_recall:

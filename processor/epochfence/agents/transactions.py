@@ -20,7 +20,7 @@ _MOST_NAMED = 10
 class TransactionBlock:
     """Use it with `with` or `async with`, once. It may end in another thread or task than it began in.
 
-    `call_id` is that of the transaction, after its start.
+    `call_id` is the transaction's id, after its start.
     """
 
     def __init__(self, fence: Door, core: Core, name: str, timeout_ms: int) -> None:

@@ -23,7 +23,7 @@ _NOT_KNOWN = object()
 
 
 class MisfitConsequence(Enum):
-    """What a misfit means for the undo or the repetition of a call."""
+    """The consequence of a misfit for the undo or the repetition of a call."""
 
     STOPS = "a person is asked"
     STOPS_IF_READ = "a person is asked if the undo reads this value"

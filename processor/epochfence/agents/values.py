@@ -381,7 +381,7 @@ class Form:
             return form
 
     def _validated(self, value: Any, form: Any) -> Any:
-        """What the annotation makes of a value, or else of its JSON `form`. _NOT_ACCEPTED if it refuses both."""
+        """Validate a value by the annotation, or else its JSON `form`. _NOT_ACCEPTED if it refuses both."""
         if (type(value) is self.annotation and type(value) in _PLAIN) or self._validator is None:
             return value
         tries = [partial(self._validator.validate_python, value)]

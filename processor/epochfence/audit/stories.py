@@ -154,7 +154,10 @@ def with_events(archive: Archive, number: int, decisions: list[Decision]) -> Ite
 
 
 def _event_says_more(decision: Decision) -> bool:
-    """Only the event has the labels, a late answer, and the payload of a failed undo."""
+    """Whether the event must be read too.
+
+    Only the event has the labels, a late answer, and the payload of a failed undo.
+    """
     if decision.event is EventType.RESULT:
         return decision.verdict is not Verdict.COMMIT
     return decision.verdict is Verdict.OPEN or decision.outcome is Outcome.FAILED

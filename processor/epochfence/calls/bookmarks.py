@@ -12,7 +12,10 @@ _NUMBERS = re.compile("[0-9]{1,18}(/p?[0-9]{1,18})*")
 
 @dataclass
 class Bookmark:
-    """All numbers are those of entries in the conversation's ledger."""
+    """The point up to which a history knows its conversation.
+
+    All numbers count entries of the conversation's ledger.
+    """
 
     seen: int = 0
     untold: list[int] = field(default_factory=list)

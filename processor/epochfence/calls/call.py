@@ -211,7 +211,7 @@ class Call:
                 return end
 
     async def _first_facts(self, outcome: Outcome) -> RunEnd:
-        """What is known about the end of a run before any wait: its undo, and whether the caller wants a new run."""
+        """The facts about the end of a run before any wait: its undo, and whether the caller wants a new run."""
         is_key = self._identity.is_key
         if isinstance(outcome, Committed):
             if is_key:

@@ -232,7 +232,7 @@ class CallLog:
                 return
 
     async def with_undo(self, state: Standing | None) -> tuple[Standing | None, Opened | None]:
-        """The state of a call, and that of the call which takes back its success.
+        """The state of a call, and the state of the call which takes back its success.
 
         A partition forgets only after it has answered. So a quiet one may tell of a success whose undo another
         partition has forgotten. The second question then finds the success forgotten too.

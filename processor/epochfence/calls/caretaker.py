@@ -132,7 +132,11 @@ class Caretaker(Compensator):
             self._adopted.discard(decision.call_id)
 
     async def _begin(self) -> Mapping[int, int]:
-        """Keep positions apart from those of version 0.2.0, which moved past the undos that had raised an alarm."""
+        """Return the positions from which to read.
+
+        They are stored under a name of their own, because version 0.2.0 moved its positions past the undos that had
+        raised an alarm.
+        """
         await super()._begin()
         self._keys = await in_thread(self._journal.done_keys, self._connection.decisions_topic_id, f"{self.name} 4")
         return await in_thread(self._keys.positions)

@@ -186,7 +186,7 @@ class _Reading:
         return self._unseen
 
     def _may_still_open(self, entry_ms: int) -> bool:
-        """Whether the call of an entry may be on its way. Later the entry is taken for that of a dead process."""
+        """Whether the call of an entry may be on its way. Later the process that wrote the entry counts as dead."""
         return self._head.now_ms - entry_ms < _OPENS_WITHIN_MS
 
     async def _read_lost(self, request: Numbered[CallRequested]) -> None:

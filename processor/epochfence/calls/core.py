@@ -56,7 +56,7 @@ _WEEK_MS = 7 * 24 * 3600 * 1000
 
 
 async def _nothing_of_its_own(effect: Effect) -> None:
-    """The undo of a transaction or a rollback. Their effects are those of other calls."""
+    """The undo of a transaction or a rollback. It does nothing, because their effects belong to other calls."""
 
 
 async def _run_in_span(call: Call) -> Ended:

@@ -1,4 +1,4 @@
-"""Which calls are one call. An identity gives the call_id of a call's first run, and those of its later runs.
+"""Decides which calls are one call. An identity gives the call_id of a call's first run and of its later runs.
 
 A call gets another run only after a run without an effect, or after the undo of a keyed call.
 """

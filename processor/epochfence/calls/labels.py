@@ -1,4 +1,4 @@
-"""The labels that the core gives a call, beside those of its user. The undo reads them from the ToolCall."""
+"""The labels that the core gives a call, beside the user's labels. The undo reads them from the ToolCall."""
 
 from collections.abc import Mapping
 

@@ -30,7 +30,10 @@ async def close_if_never_started(calls: CallLog, call: UnfinishedCall) -> None:
 
 
 async def _bar_further_tries(calls: CallLog, call: UnfinishedCall, permit: Permit) -> bool:
-    """Only the first try of a finishing call needs the right. Returns False if a caller has begun another try."""
+    """Refuse the first try of a finishing call, which is the only try that needs the right to start.
+
+    Returns False if a caller has begun another try.
+    """
     timeout_ms, _ = call.timeouts_ms
     ledger = TriesLedger(calls, ref_of(permit), first_try(call.opened_ms or 0, timeout_ms))
     tries = await ledger.change(partial(rules.refuse, number=1))

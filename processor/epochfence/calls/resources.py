@@ -206,7 +206,11 @@ class Resources:
     async def _has_later_effect(
         self, name: str, top: CallRef | None, call: CallRef, below: CallRef | None, going: Collection[str]
     ) -> bool:
-        """Go down from the claim `top` to that of the call, or to the one below it. A forgotten call counts."""
+        """Whether a later call may have changed the resource.
+
+        A forgotten call counts as such a call. This follows the claims down from `top` until it meets `call`, or the
+        claim `below` it.
+        """
         while top not in (call, below):
             if top is None or (top.call_id not in going and await self._calls.has_effect(top.call_id) is not False):
                 return True

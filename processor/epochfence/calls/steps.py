@@ -58,7 +58,7 @@ class RunEnd:
 
 
 class NextStep(Enum):
-    """What a request does at the end of a run."""
+    """The next step of a request at the end of a run."""
 
     ANSWER = auto()
     NEXT_RUN = auto()

@@ -12,7 +12,7 @@ from epochfence.protocol.conventions.remarks import Why
 from epochfence.protocol.events import MAX_TIMEOUT_MS
 
 InDoubt = Literal["undo", "finish"]
-"""What the fence does with a call that may have an effect and has no answer."""
+"""The way in which the fence ends a call that may have an effect and has no answer."""
 
 SETTLE_MS = 10_000
 _EPOCHS = 8

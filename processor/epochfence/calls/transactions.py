@@ -1,4 +1,4 @@
-"""A transaction: an outer call whose tool is a block of the program. It has no effect but those of its inner calls.
+"""A transaction: an outer call whose tool is a block of the program. Only its inner calls have effects.
 
 A transaction commits with nothing in flight:
 

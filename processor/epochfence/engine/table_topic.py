@@ -160,7 +160,7 @@ class TableTopic:
 
 
 def _read_rows(history: History, topic: str, start: int, end: int) -> Iterator[Rows]:
-    """Only the history of a cluster reads in batches. Any other gives one row at a time."""
+    """Read the table's rows. Only the history of a cluster reads in batches. Any other gives one row at a time."""
     read_rows: Callable[[str, int, int], Iterator[Rows]] | None = getattr(history, "read_rows", None)
     if read_rows is not None:
         return read_rows(topic, start, end)

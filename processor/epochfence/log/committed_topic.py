@@ -31,7 +31,7 @@ class CommittedTopic(AbstractContextManager["CommittedTopic"], Protocol):
         """Everything that these partitions hold now."""
 
     def from_now(self, partitions: Sequence[int]) -> dict[int, Span]:
-        """Only records that are committed from now on."""
+        """The spans that select only the records that are committed from now on."""
 
     def read(self, spans: Mapping[int, Span], *, follow: bool = False) -> Iterator[CommittedRecord]:
         """The committed records of the spans, merged by the broker's timestamps. With `follow` it continues after the

@@ -85,7 +85,7 @@ class ToolConfig(_Table):
     """The rules for one fenced tool."""
 
     in_doubt: Literal["undo", "finish"] = "undo"
-    """What happens to a call whose client waits no longer. "undo": it is undone, or a person is asked if the tool has
+    """The end of a call whose client waits no longer. "undo": it is undone, or a person is asked if the tool has
     no undo. "finish": it runs to its end, its effect is kept, and the model is told."""
     timeout_s: float = Field(default=30, gt=0, le=86_400)
     """The deadline of a call, after which it is undone. A call that is finished only waits this long for its start."""
@@ -222,7 +222,7 @@ class ServerConfig(_Table):
     """Sent with each request to the URL. `${NAME}` is a variable from the client's environment."""
     oauth: OAuth = OAuth()
     other_tools: Literal["pass", "finish"] = "pass"
-    """What happens to the calls of a tool without a table. With "finish", only tools that read pass through."""
+    """The treatment of the calls of a tool without a table. With "finish", only tools that read pass through."""
     doubtful: Pattern | None = None
     """The default of `ToolConfig.doubtful`."""
     linger_s: float = Field(default=60, ge=0, le=86_400)
@@ -231,7 +231,7 @@ class ServerConfig(_Table):
     settle_s: float = Field(default=10, ge=0, le=86_400)
     """Time in which a dead server's call may still have an effect elsewhere. After it, the call is undone again."""
     on_attention: str | None = Field(default=None, pattern=r"^[^\x00]*[^\s\x00][^\x00]*$")
-    """A shell command for each call that needs a person, like that of `epochfence watch --exec`."""
+    """A shell command for each call that needs a person, as with `epochfence watch --exec`."""
     all_clear: bool = False
     """Whether `on_attention` also runs when a call needs a person no longer."""
 

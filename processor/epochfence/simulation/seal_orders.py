@@ -32,7 +32,7 @@ class ArrivalOrder(NamedTuple):
     at: int
     """The step of the transaction before which it arrives."""
     marker_every: int
-    """So many steps from one of its markers to the next; 0: they come at once."""
+    """The number of steps from one of its markers to the next. With 0 they come at once."""
     order: str
     offsets: str
     tables: str

@@ -2,7 +2,7 @@
 answer is known.
 
 1. A try that still runs is waited for. Its process shows that by a lease.
-2. An answer ends the doubt: that of any try, or one that `lookup` finds.
+2. An answer ends the doubt: the answer of any try, or one that `lookup` finds.
 3. Only a waiting caller begins a try, and only if the try cannot double the effect. Either the backend honours the
    idempotency key and still knows it, or `lookup` has found nothing after the last moment at which a request could
    land.
@@ -36,7 +36,7 @@ class Means(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Doubt:
-    """What one process knows about a call."""
+    """The facts that one process has about a call."""
 
     tries: Tries
     now_ms: int
@@ -64,7 +64,7 @@ class Doubt:
 
 
 class Action(Enum):
-    """What a process does next about a call in doubt."""
+    """The next action of a process for a call in doubt."""
 
     WAIT = auto()
     LOOK = auto()

@@ -161,7 +161,7 @@ class TakingBack:
         return call_id
 
     async def undo(self, call_id: str, *, wait: bool = True, asking: Collection[str] = ()) -> TakenBack:
-        """Take back one call, whoever holds it. Without `wait`, it counts as undone when its undo is durable.
+        """Take back one call, in spite of its holders. Without `wait`, it counts as undone when its undo is durable.
 
         The report also lists the keyed calls that it has released: those that stay, and those that others had opened.
         """
@@ -187,7 +187,7 @@ class TakingBack:
     async def until_undone(self, given_up: Compensating | Escalated) -> TakenBack:
         """Wait for the undo of a transaction that is given up.
 
-        The report is that of `undo`. It also lists the keyed calls of others whose answers the block has got.
+        It returns a report like `undo`. It also lists the keyed calls of others whose answers the block has got.
         """
         call = await self._calls.tool_call(given_up.call_id, given_up.incarnation)
         result = UndoResult(call.call_id, call.tool, await self._end(self._calls.states(call.call_id), call))

@@ -59,12 +59,12 @@ class Line(NamedTuple):
 
 
 class _Outlook(Enum):
-    """What the log says today about a step of the plan."""
+    """The outlook of a step of the plan, as the log shows it now."""
 
     GOES = auto()
     UNDONE = auto()
     STAYS = auto()
-    """For the obstacle of its row."""
+    """The effect stays, because of the obstacle in its row."""
     BEING_UNDONE = auto()
     FAILS = auto()
     NEEDS_CLOSING = auto()
@@ -123,7 +123,7 @@ class PersonsUndo:
         self._scope = Scope(ScopeKind.ROLLBACK)
         self._chosen: RollbackRange | None = None
         self._rows: dict[str, _Row] = {}
-        """By call_id: the preview."""
+        """The rows of the preview, by call_id."""
 
     def _act_for(self, agent: str) -> None:
         unfinished = Unfinished({})
@@ -216,7 +216,7 @@ class PersonsUndo:
         return _Row(step, outlook, None, undo)
 
     async def _compensation_of(self, found: KnownCall) -> Standing | None:
-        """The state of the call whose compensation removes the effect. None if nobody has asked for that."""
+        """The state of the call whose compensation removes the effect. None if no compensation was asked for."""
         state: Standing | None = found.state
         if not isinstance(state, Committed):
             state = await self._calls.state(found.call.call_id)

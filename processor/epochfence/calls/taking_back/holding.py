@@ -119,7 +119,10 @@ class HoldsLedger:
             await self._read()
 
     async def _record_last_release(self, group: str) -> None:
-        """This comes before the release, so that no crash leaves a call which nobody holds and nobody undoes."""
+        """Record that this group will release the last hold.
+
+        A crash after the release then cannot leave a call that has neither a holder nor an undo.
+        """
         state, call = self._found
         note = note_of(state) if self._calls.forgets_by_time else None
         entry = LastReleased(call.call_id, call.tool, note)

@@ -156,7 +156,8 @@ class Memory:
             self.notes[call_id] = note
 
     async def _read_notes_of_earlier_plans(self) -> dict[str, int]:
-        """Those of this plan's earlier runs, or of the conversation's earlier rollbacks that are still open."""
+        """Read the notes of this plan's earlier runs, or of the conversation's earlier rollbacks that are still
+        open."""
         if self._reach is not None and self._scope.kind is ScopeKind.INNER_CALLS:
             return await _notes_in(self._reach)
         notes: dict[str, int] = {}

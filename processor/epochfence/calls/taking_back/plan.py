@@ -64,7 +64,7 @@ class KnownCall(NamedTuple):
 
     @property
     def lineage(self) -> str:
-        """The name of its ledger of inner calls. The runs after a question share that of the first."""
+        """The name of its ledger of inner calls. The runs after a question share the ledger of the first."""
         return self.call.labels.get(LINEAGE) or as_label(str(ref_of(self.state)))
 
     @property
@@ -88,7 +88,7 @@ class Gone(Enum):
 
 @dataclass
 class PlanFacts:
-    """What has been read from the log."""
+    """The facts that have been read from the log for a plan."""
 
     calls: dict[str, KnownCall | Gone] = field(default_factory=dict)
     continued_by: dict[str, KnownCall] = field(default_factory=dict)
@@ -98,7 +98,7 @@ class PlanFacts:
     is_closed: dict[str, bool] = field(default_factory=dict)
     """By lineage: whether the undo of the call has begun."""
     holds: dict[str, Holds] = field(default_factory=dict)
-    """By call_id."""
+    """The holds of each keyed call, by call_id."""
     last_released: Sequence[Listed] | None = ()
     """The list of the plan's last releases. None if a call without an effect was found after it was last read."""
 
@@ -116,7 +116,7 @@ class Scope(NamedTuple):
     """A request. `group` is the call_id of a rollback, or the lineage whose inner calls go.
 
     `listed`: the calls of a rollback, oldest first, or the one call. `asking`: the running tools that have asked.
-    `earlier_rollbacks`: those of the same conversation whose notes are still about the listed calls.
+    `earlier_rollbacks`: the rollbacks of the same conversation whose notes are still about the listed calls.
     """
 
     kind: ScopeKind
@@ -149,7 +149,7 @@ class UndoStep(NamedTuple):
 
 @dataclass
 class Pending:
-    """What must be read or written before the steps of a plan count."""
+    """The reads and writes that are needed before the steps of a plan count."""
 
     calls: dict[str, Listed] = field(default_factory=dict)
     ledgers_to_read: dict[str, None] = field(default_factory=dict)

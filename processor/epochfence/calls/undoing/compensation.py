@@ -53,7 +53,7 @@ _FUNCTIONS_AT_ONCE = 64
 
 @dataclass(frozen=True, slots=True)
 class UndoneCall:
-    """The call whose effect a compensation removes. For a success, the compensation is that of its undo call."""
+    """The call whose effect a compensation removes. For a success, the compensation belongs to its undo call."""
 
     ref: CallRef
     effect: Effect
@@ -317,7 +317,7 @@ class CompensationTry:
         )
 
     def _follows_late_result(self) -> bool:
-        """Only a late Result that tells of an effect gives a compensation a second key."""
+        """Whether a late Result has caused this compensation. Only such a Result gives a compensation a second key."""
         return not self._run.idempotency_key.endswith(":compensate")
 
     async def _refuse_after_equal_call(self) -> None:

@@ -29,7 +29,7 @@ class Stage(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class Removal:
-    """What a process knows about the effect that it is to remove. Times are the log's."""
+    """The facts that a process has about the effect that it is to remove. Times are the log's."""
 
     now_ms: int
     has_undo: bool
@@ -56,7 +56,7 @@ class Removal:
 
 
 class UndoAction(Enum):
-    """What a process does next about an effect."""
+    """The next action of a process for an effect."""
 
     DONE = auto()
     ASK_A_PERSON = auto()

@@ -38,7 +38,7 @@ class _LogFile:
             return len(text)
 
     def flush(self) -> None:
-        """Nothing is buffered."""
+        """Do nothing, because nothing is buffered."""
 
 
 def decide_in_background(path: str, lock: int, options: str) -> None:

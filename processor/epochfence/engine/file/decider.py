@@ -258,7 +258,7 @@ class _Step(NamedTuple):
 
 
 class SteadyClock:
-    """Never ahead of the wall clock, and behind it after a step forward. A step back counts at once.
+    """A clock that is never ahead of the wall clock, and behind it after a step forward. A step back counts at once.
 
     It adds an offset to the time since the boot. The wall clock has another offset after it was set, and after each
     boot. `text` is from `to_text` of an earlier clock of the log, or None.

@@ -38,7 +38,7 @@ _MOST_BYTES = 4 << 20
 """The most that is read at once, because the write-ahead log grows while a reader has the file open."""
 _PACKS_HELD = 6
 _GLANCES = 3
-"""So many single records are read from a pack before all of it is unpacked and held."""
+"""This number of single records is read from a pack before all of it is unpacked and held."""
 _PACKS_SKIPPED = 32
 """A search passes this many packs in one transaction. One for each pack takes longer than the search itself."""
 _OFFSET = itemgetter(0)

@@ -93,7 +93,7 @@ class CommittedLog:
         return {number: Span(earliest[number], high_watermark[number]) for number in partitions}
 
     def from_now(self, partitions: Sequence[int]) -> dict[int, Span]:
-        """Only records that are committed from now on."""
+        """The spans that select only the records that are committed from now on."""
         stable = self._offsets(partitions, _LATEST, IsolationLevel.READ_COMMITTED)
         return {number: Span(offset, offset) for number, offset in stable.items()}
 

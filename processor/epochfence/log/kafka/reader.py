@@ -26,7 +26,7 @@ log = Log()
 _BATCH: Final = 2_000
 _PATIENCE_S: Final = 0.1
 _HISTORY_BATCH: Final = 500
-"""So many messages fit into the CPU's cache."""
+"""The number of messages in a batch, chosen so that they fit into the CPU's cache."""
 _HISTORY_PATIENCE_S: Final = 0.05
 _SILENCE_S: Final = 15.0
 """After this time without a record the log explains the wait. Usually a transaction is open."""

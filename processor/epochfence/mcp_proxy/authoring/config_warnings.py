@@ -47,7 +47,10 @@ class ConfigWarnings:
         self._say = lambda _: None
 
     def _tell_once_of_a_guess(self, name: str, fenced: ToolConfig) -> None:
-        """Only the first client is told. A file in the keeper's directory remembers that."""
+        """Warn the first client that this undo may be a guess.
+
+        A file in the keeper's directory remembers the warning.
+        """
         mark = self._place.warned / hashlib.sha256(repr((name, fenced.calls)).encode()).hexdigest()[:16]
         if mark.exists():
             return

@@ -110,7 +110,7 @@ def names_an_old_thing(value: Any, given: list[Any], before: State, after: State
     """Whether a value in a call's answer names a thing that was there before. `given`: the values of its arguments.
 
     A value that the call was given may only say where, as the name of a list does. A number stands in many readings by
-    chance, but that of a new thing stands there more often after the call.
+    chance, but the number of a new thing stands there more often after the call.
     """
     word = str(value)
     times_before = _count_word(" ".join(before.values()), word)

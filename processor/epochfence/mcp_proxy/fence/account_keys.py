@@ -31,10 +31,11 @@ class PerhapsRepeatedError(EpochfenceError):
 
 
 class AccountKey(Key):
-    """See the module. Without an account, the call_ids are those of version 0.2.0.
+    """The key of a call within one account. It refuses a call that may repeat the same key under a new token.
 
-    `body`: the call's arguments in the log. `whole` reads those of another call. `is_in_use` says whether a client of
-    an account is still connected with a token that works.
+    Without an account, the call_ids are the same as in version 0.2.0. `body`: the call's arguments in the log. `whole`
+    reads the arguments of another call. `is_in_use` says whether a client of an account is still connected with a token
+    that works.
     """
 
     def __init__(

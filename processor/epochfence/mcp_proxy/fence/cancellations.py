@@ -21,7 +21,7 @@ _TIMEOUT = re.compile(r"time[d _-]*out|deadline", re.IGNORECASE)
 
 
 class CancellationStep(Enum):
-    """What the fence does next for a cancelled call that has no answer."""
+    """The fence's next step for a cancelled call that has no answer."""
 
     WAIT = "wait"
     SEND = "send the cancellation to the server"

@@ -98,7 +98,7 @@ def undo_target(tool: ToolConfig, body: Values) -> bytes | None:
 
 
 def target_of(name: str, tool: ToolConfig, body: Values) -> bytes:
-    """The digest by which a call waits for a given-up call: that of its undo, or else that of its arguments."""
+    """The digest by which a call waits for a given-up call: the digest of its undo, or else of its arguments."""
     return undo_target(tool, body) or digest_of([name, body.get("arguments"), body.get("account")])
 
 

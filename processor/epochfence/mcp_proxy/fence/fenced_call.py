@@ -157,7 +157,7 @@ class ProxiedCall(ABC):
         return to_line({"jsonrpc": "2.0", "id": self.request["id"], "error": answer.get("error")})
 
     def servers_line(self) -> bytes:
-        """The server's answer for the client. The end of a task has no id, so it gets that of this request."""
+        """The server's answer for the client. The end of a task has no id, so it gets the id of this request."""
         assert self.answer is not None
         if "id" in self.answer.message:
             return self.answer.line

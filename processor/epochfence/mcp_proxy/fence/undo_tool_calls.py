@@ -62,7 +62,7 @@ class WaitingUndo(NamedTuple):
 
 @dataclass(slots=True)
 class Sent:
-    """What only this keeper knows of a request."""
+    """The facts about a request that only this keeper has."""
 
     session: Session
     is_started: bool = False
@@ -81,7 +81,7 @@ class Undoer:
         self._session_for = session_for
         self._sent: OrderedDict[str, Sent] = OrderedDict()
         self.waiting: dict[str, WaitingUndo] = {}
-        """By the call_id of the effect."""
+        """The undos that wait, by the call_id of the effect."""
 
     def remember(self, request: str, sent: Sent) -> None:
         """Remember a request by its name in the log."""

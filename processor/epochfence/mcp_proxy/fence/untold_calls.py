@@ -38,7 +38,7 @@ _STORED = ("call_id", "tool", "arguments", "environment", "fate", "answer", "sin
 
 
 class Fate(StrEnum):
-    """What the fence knows of a call that its server has got."""
+    """The state of a call that its server has got, as far as the fence knows it."""
 
     RUNNING = "running"
     SUCCEEDED = "succeeded"
@@ -48,7 +48,7 @@ class Fate(StrEnum):
 
 @dataclass(eq=False)
 class CallNews:
-    """What the model may have to be told about a call.
+    """The news about a call that the model may still need.
 
     `environment` names the account of its client. `answer` is the server's message, if the call has succeeded or
     failed. `session` gives the client's session, or None if that is gone. `since_s` is in seconds since 1970.
@@ -173,7 +173,7 @@ class UntoldCalls:
         self._just_told.pop((session, id_text(request_id)), None)
 
     def note_dropped_answer(self, session: Session, request_id: object) -> None:
-        """The client has left a request that was just answered. What that answer told is untold again."""
+        """The client has left a request that was just answered. The news in that answer is untold again."""
         for news in self._just_told.pop((session, id_text(request_id)), []):
             self._keep_unread(news, request_id)
 

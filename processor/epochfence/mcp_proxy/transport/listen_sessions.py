@@ -174,7 +174,7 @@ class _Session:
         self._readers: Counter[str] = Counter()
         """The number of connections that read each stream, by the client's id of its request."""
         self._is_away = False
-        """What the keeper was told last about the client."""
+        """Whether the keeper was last told that the client is away."""
 
     @property
     def idle_s(self) -> float:

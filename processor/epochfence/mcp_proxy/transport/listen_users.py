@@ -39,7 +39,7 @@ _GREET: Final = {
 
 
 class Users:
-    """The users of one server. `headers`: those of the config."""
+    """The users of one server. `headers`: the config's headers."""
 
     def __init__(self, url: str, headers: dict[str, str]) -> None:
         self.url = url

@@ -1,4 +1,4 @@
-"""What is known about whether a client reads its answers, besides its cancellations.
+"""The signs of whether a client reads its answers, besides its cancellations.
 
 Many clients give up without a cancellation: they drop a connection, or end their input. They may still get the answer,
 so the call goes on and its answer is sent. But the model does not count as told.
@@ -13,7 +13,7 @@ from epochfence.mcp_proxy.transport.messages import Message, id_text
 STREAM_NOTICE: Final = "epochfence/stream"
 PRESENCE_NOTICE: Final = "epochfence/presence"
 ONE_TURN_S: Final = 1.0
-"""A client sends what belongs together within this time. What comes later may mean that it has given up."""
+"""A client sends the messages of one turn within this time. A later message may mean that it has given up."""
 
 
 def stream_notice(request_id: object, *, is_open: bool) -> Message:

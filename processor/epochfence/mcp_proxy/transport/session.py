@@ -141,7 +141,7 @@ class PassThrough:
         """There is no call to cancel."""
 
     def note_reading(self, session: "Session", request_id: object, *, reads: bool) -> None:
-        """Nothing depends on it."""
+        """Ignore whether the client reads the answer to a request, because nothing here depends on that."""
 
     def add_notes(self, session: "Session", request_id: object, line: bytes) -> bytes:
         """There are no notes."""
@@ -244,7 +244,7 @@ class Session:
 
     @property
     def has_many_clients(self) -> bool:
-        """Whether clients share this session. Those of protocol 2026-07-28 do so behind `--listen`."""
+        """Whether clients share this session. Clients of protocol 2026-07-28 do so behind `--listen`."""
         return self.is_over_http and bool(self.era)
 
     @property
