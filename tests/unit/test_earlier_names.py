@@ -46,12 +46,21 @@ def test_every_public_name_is_there(module: str) -> None:
     assert not missing, "give each a row in epochfence/earlier_names.py"
 
 
+def is_field_of_dataclass(module, path):
+    """Only with slots or a default is such a field also an attribute of its class."""
+    owner, _, name = path.rpartition(".")
+    return bool(owner) and name in getattr(attrgetter(owner)(module), "__dataclass_fields__", ())
+
+
 @pytest.mark.parametrize("earlier", SIGNATURES)
 def test_a_released_call_still_fits(earlier: str) -> None:
     """By position and by name, with all parameters and with only those that were required."""
     name, _, parameters = earlier.rstrip(")").partition("(")
     module = max((each for each in NAMES if name.startswith(f"{each}.")), key=len)
-    found = attrgetter(name.removeprefix(f"{module}."))(import_module(module))
+    path = name.removeprefix(f"{module}.")
+    if "(" not in earlier and is_field_of_dataclass(import_module(module), path):
+        return
+    found = attrgetter(path)(import_module(module))
     if "(" not in earlier or inspect.isabstract(found):
         return
     by_position, _, by_name = parameters.partition("*, ")

@@ -28,7 +28,7 @@ _HIDDEN = "__hidden_from_the_log__"
 _threads = Threads("epochfence-tool")
 
 
-class AbortedError(Exception):
+class AbortedError(PortableError):
     """A function wants its call undone because of the error `reason`. Its caller has that error: no warning is due."""
 
     def __init__(self, reason: BaseException) -> None:
