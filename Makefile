@@ -79,7 +79,7 @@ $(DOCS)/.installed: pyproject.toml
 test: check $(if $(RINGS),compiled) ## Run lint, types, the quick tests, and one run on a file and on a broker: under five minutes
 	@$(BIN)/python -m tests.support.runner.rings $(or $(RINGS),quick)
 
-test-all: compiled google-adk ## Run the tests that `make test` leaves out: a quarter of an hour
+test-all: compiled google-adk ## Run the tests that `make test` leaves out: about half an hour
 	@$(BIN)/python -m tests.support.runner.rings $(or $(RINGS),rest)
 
 bench: compiled ## Measure throughput, latency and scale, and write docs/performance.md: an hour (SECTIONS='file mcp': only these)
