@@ -11,7 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from epochfence.mcp_proxy.state_directory import place_of
+from epochfence.mcp_proxy.state_directory import KeeperFiles, place_of
 from tests.support.mcp_peers import mcp_server
 from tests.support.processes.verbs import command_line, environment
 from tests.support.servers.corner import until
@@ -189,13 +189,8 @@ class Fence:
 
     def keeper(self) -> int | None:
         """The process that holds the fence, if any does."""
-        before, os.environ["XDG_STATE_HOME"] = os.environ.get("XDG_STATE_HOME"), self.variables["XDG_STATE_HOME"]
-        try:
-            running = place_of(self.config).running()
-        finally:
-            del os.environ["XDG_STATE_HOME"]
-            if before is not None:
-                os.environ["XDG_STATE_HOME"] = before
+        places = Path(self.variables["XDG_STATE_HOME"], "epochfence", "mcp")
+        running = KeeperFiles(places / place_of(self.config).folder.name).running()
         return running.pid if running is not None and Path(f"/proc/{running.pid}/fd").exists() else None
 
     def kill_keeper(self) -> None:
