@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 import pytest
 
 from epochfence.protocol.admission import Parameters
-from epochfence.protocol.ledgers import Said, is_about_ledger
+from epochfence.protocol.ledgers import LedgerVerdict, is_about_ledger
 from epochfence.simulation.jsonl_fold import LineFold
 from epochfence.wire.jsonl import write_decision
 from tests.support.independent.generate import RETENTION_MS, Generator
@@ -110,7 +110,7 @@ def test_fold_agrees_about_ledgers(seed: int, rules_version: int) -> None:
     lines = generator.lines(3_000)
     assert_decided(lines, RETENTION_MS, [reference.decide_line(line) for line in lines], rules_version)
     answers = {row for row in generator.rows if str(row).startswith("ledger ")}
-    assert answers == ({f"ledger {said}" for said in Said} if rules_version == 3 else set())
+    assert answers == ({f"ledger {said}" for said in LedgerVerdict} if rules_version == 3 else set())
 
 
 def test_rules_3_decide_events_about_calls_as_rules_2_do() -> None:

@@ -40,7 +40,7 @@ def each_release_is_the_last():
 
 
 def an_inner_call_goes_alone():
-    return mock.patch.object(plan._Decision, "_enclosure_of", return_value=plan._Enclosure.NONE)
+    return mock.patch.object(plan._PlanMaker, "_enclosure_of", return_value=plan._Enclosure.NONE)
 
 
 def a_plan_acts_before_it_has_decided():

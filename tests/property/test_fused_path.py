@@ -227,7 +227,7 @@ def test_random_and_damaged_events() -> None:
             answer = ledgers.ledger_answer(decision)
             met[answer.said if answer else None] += 1
             met[decision.verdict, decision.reason, decision.dispatch is not None, decision.orphaned_effect] += 1
-    assert all(met[said] for said in ledgers.Said)
+    assert all(met[said] for said in ledgers.LedgerVerdict)
     assert all(met[case.verdict, case.reason, case.has_dispatch, case.is_orphan] for case in CASES)
 
 

@@ -79,7 +79,7 @@ class ToolCheck:
 
 
 @dataclass(slots=True)
-class _Call:
+class _StoredCall:
     ref: CallRef
     tool: str
     runner: str | None
@@ -148,7 +148,7 @@ def _opened(log: Archive | None, connection: Settings | str | None) -> Archive:
     return open_cluster(load_settings(bootstrap_servers=connection))
 
 
-def _refuse_another_name(calls: list[_Call], tool_names: set[str]) -> None:
+def _refuse_another_name(calls: list[_StoredCall], tool_names: set[str]) -> None:
     for call in calls:
         agent, _, tool = call.tool.rpartition("/")
         if tool in tool_names:
@@ -158,7 +158,7 @@ def _refuse_another_name(calls: list[_Call], tool_names: set[str]) -> None:
             )
 
 
-def _summary(calls: list[_Call]) -> ToolCheck:
+def _summary(calls: list[_StoredCall]) -> ToolCheck:
     call_ids: dict[tuple[str, Misfit], list[str]] = defaultdict(list)
     for call in calls:
         for misfit in call.misfits:
@@ -179,9 +179,9 @@ def _decisions(archive: Archive, within: TimeRange) -> Iterator[Decision]:
             yield decided.decision
 
 
-def _read_calls(decisions: Iterable[Decision], tools: Mapping[str, FencedTool]) -> list[_Call]:
+def _read_calls(decisions: Iterable[Decision], tools: Mapping[str, FencedTool]) -> list[_StoredCall]:
     """The calls of all agents, without their transactions and rollbacks."""
-    calls: dict[str, _Call] = {}
+    calls: dict[str, _StoredCall] = {}
     done_undos: set[str] = set()
     for decision in decisions:
         call_id = decision.call_id
@@ -192,7 +192,9 @@ def _read_calls(decisions: Iterable[Decision], tools: Mapping[str, FencedTool]) 
         elif decision.verdict is Verdict.OPEN and dispatch is not None:
             if block_of(call_id, dispatch.tool) is None:
                 misfits = _misfits(tools.get(dispatch.tool), call_id, dispatch)
-                calls[call_id] = _Call(CallRef(call_id, dispatch.incarnation), dispatch.tool, dispatch.runner, misfits)
+                calls[call_id] = _StoredCall(
+                    CallRef(call_id, dispatch.incarnation), dispatch.tool, dispatch.runner, misfits
+                )
         elif call_id in calls and (decision.unsettled or _ends_the_effect(decision)):
             calls[call_id].has_effect = decision.unsettled
     for call_id, call in calls.items():
@@ -240,7 +242,7 @@ def _has_another_key(tool: FencedTool, values: dict[str, Any], call_id: str, sto
         return False
 
 
-def _check_old_states(calls: list[_Call], tools: Mapping[str, FencedTool], decisions: Iterable[Decision]) -> None:
+def _check_old_states(calls: list[_StoredCall], tools: Mapping[str, FencedTool], decisions: Iterable[Decision]) -> None:
     """Add the misfits of the values of `before`. They stand in ledgers, so this reads the decisions a second time."""
     with_old_state = [call for call in calls if call.tool in tools and tools[call.tool].before is not None]
     by_ledger = {PREFIX + name_in_log(ledgers.start(call.ref).name): call for call in with_old_state}
@@ -254,6 +256,6 @@ def _check_old_states(calls: list[_Call], tools: Mapping[str, FencedTool], decis
         if call is None or answer is None or answer.body is None:
             continue
         try:
-            tools[call.tool].old_state(ledgers.Start.from_fields(read(answer.body)).before)
+            tools[call.tool].old_state(ledgers.StartEntry.from_fields(read(answer.body)).before)
         except PersonNeeded as refusal:
             call.misfits.append(Misfit(MisfitConsequence.STOPS, refusal.reason))

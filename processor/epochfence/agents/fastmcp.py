@@ -48,11 +48,11 @@ with extra("fastmcp"):
     from fastmcp.utilities.tasks import TASKS_EXTENSION_ID
     from mcp_types import CallToolRequestParams, InputRequiredResult
 
-    from epochfence.agents.mcp import Request
+    from epochfence.agents.mcp import McpToolRequest
 
 
 @dataclass(frozen=True)
-class _Running:
+class _ServedCall:
     """A call that the server runs. `made` counts the calls that its tool has made through the server."""
 
     request: object
@@ -61,7 +61,7 @@ class _Running:
     made: Counter[str] = field(default_factory=Counter)
 
 
-_RUNNING: ContextVar[_Running | None] = ContextVar("epochfence_fastmcp_call", default=None)
+_RUNNING: ContextVar[_ServedCall | None] = ContextVar("epochfence_fastmcp_call", default=None)
 
 
 class FenceMiddleware(Middleware):
@@ -78,7 +78,7 @@ class FenceMiddleware(Middleware):
         here = context.fastmcp_context
         sent = None if here is None else here.request_context
         one = sent.session if sent else here
-        request = Request(self._fence, params.name, sent.meta if sent else None, one)
+        request = McpToolRequest(self._fence, params.name, sent.meta if sent else None, one)
         call = request.call(params.arguments)
         outer = _RUNNING.get()
         if outer is not None and outer.request is not one:
@@ -88,7 +88,7 @@ class FenceMiddleware(Middleware):
         server = None if here is None else here.fastmcp
         if outer is not None:
             call = _inside(outer, server, call, request.may_come_again)
-        token = _RUNNING.set(_Running(one, server, call))
+        token = _RUNNING.set(_ServedCall(one, server, call))
         try:
             result: Any = await request.around(call, lambda: call_next(context))
         except NotDone as error:
@@ -147,7 +147,7 @@ def _digest_of(call: ModelCall) -> str:
     return hashlib.sha256(json.dumps([call.name, call.arguments], sort_keys=True, default=repr).encode()).hexdigest()
 
 
-def _inside(outer: _Running, server: object, call: ModelCall, may_come_again: bool) -> ModelCall:
+def _inside(outer: _ServedCall, server: object, call: ModelCall, may_come_again: bool) -> ModelCall:
     """A call that a tool makes through its server. It is known by its tool, its arguments and its occurrence.
 
     Version 0.2.0 gave it the identity of a client's own request, so only the first one of a request could run.

@@ -81,7 +81,7 @@ class Message(Generic[Item]):
 
 
 @dataclass
-class _Turn(Generic[Item]):
+class _ModelTurn(Generic[Item]):
     """A reply of the model, and everything that the model reads before its next reply."""
 
     reply: list[Message[Item]] = field(default_factory=list)
@@ -133,13 +133,13 @@ def open_end(messages: Sequence[Message[Item]]) -> Sequence[Message[Item]]:
     return messages
 
 
-def _turns_of(messages: Iterable[Message[Item]]) -> list[_Turn[Item]]:
-    turns = [_Turn[Item]()]
-    asking: dict[str | None, list[_Turn[Item]]] = defaultdict(list)
+def _turns_of(messages: Iterable[Message[Item]]) -> list[_ModelTurn[Item]]:
+    turns = [_ModelTurn[Item]()]
+    asking: dict[str | None, list[_ModelTurn[Item]]] = defaultdict(list)
     is_in_reply = False
     for message in messages:
         if message.kind is MessageKind.MODEL and not is_in_reply:
-            turns.append(_Turn())
+            turns.append(_ModelTurn())
         is_in_reply = message.kind is MessageKind.MODEL and message.is_part
         turn = turns[-1]
         match message.kind:
@@ -164,7 +164,7 @@ def _turns_of(messages: Iterable[Message[Item]]) -> list[_Turn[Item]]:
     return turns
 
 
-def _add_answer(asked_in: _Turn[Item], answer: Message[Item], stored_in: _Turn[Item]) -> None:
+def _add_answer(asked_in: _ModelTurn[Item], answer: Message[Item], stored_in: _ModelTurn[Item]) -> None:
     asked_in.answers.append(answer)
     asked_in.unanswered.remove(next(call for call in asked_in.unanswered if call.tool_call_id == answer.answers))
     if stored_in is not asked_in or stored_in.inputs:

@@ -80,7 +80,7 @@ class RunEndsError(FenceAwayError, GraphBubbleUp):
     pass."""
 
 
-class _State(AgentState[Any]):
+class _BookmarkState(AgentState[Any]):
     epochfence_bookmark: NotRequired[Annotated[str | None, PrivateStateAttr]]
 
 
@@ -91,7 +91,7 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
     `restore`: "notes" adds the calls as a text, and "nothing" leaves the history as it is.
     """
 
-    state_schema = _State
+    state_schema = _BookmarkState
 
     def __init__(self, fence: Fence, *, restore: Restore = "calls") -> None:
         super().__init__()
@@ -274,7 +274,7 @@ def _identity_of(request: ToolCallRequest) -> CallIdentity:
     raise UsageError(f"no message of the state has a tool call with the id {call_id!r}")
 
 
-class _Tries(BaseCallbackHandler):
+class _ToolRestarts(BaseCallbackHandler):
     """Middleware within the fence may start a tool again. The fenced calls in the tool must then be repetitions."""
 
     run_inline = True
@@ -304,7 +304,7 @@ register_configure_hook(_TRIES, inheritable=False)
 def _counting_tries(request: ToolCallRequest) -> Iterator[None]:
     place = places.current()
     assert place is not None, "the fence is around this block"
-    token = _TRIES.set(_Tries(request.tool_call["id"], place.step))
+    token = _TRIES.set(_ToolRestarts(request.tool_call["id"], place.step))
     try:
         yield
     finally:

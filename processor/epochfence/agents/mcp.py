@@ -78,7 +78,7 @@ class FencedTools(Extension):
         self, params: CallToolRequestParams, ctx: ServerRequestContext[Any, Any], call_next: CallNext
     ) -> HandlerResult:
         """Run a client's call of a tool in the fence, and append the notes of its conversation to the answer."""
-        request = Request(self._fence, params.name, ctx.meta, ctx.session)
+        request = McpToolRequest(self._fence, params.name, ctx.meta, ctx.session)
         try:
             result = await request.around(request.call(params.arguments), lambda: call_next(ctx))
         except NotDone as error:
@@ -89,7 +89,7 @@ class FencedTools(Extension):
 
 
 class AsksClientError(Exception):
-    """For the `execute` of `Request.run`: the tool needs more from its client before it does anything."""
+    """For the `execute` of `McpToolRequest.run`: the tool needs more from its client before it does anything."""
 
     @property
     def question(self) -> Any:
@@ -97,7 +97,7 @@ class AsksClientError(Exception):
         return self.args[0]
 
 
-class Request:
+class McpToolRequest:
     """A client's request to call a tool. `one` is an object that only this request has."""
 
     _ids: ClassVar[WeakKeyDictionary[Any, str]] = WeakKeyDictionary()

@@ -38,7 +38,7 @@ _BRIDGE = {"role": "assistant", "content": history_rules.BRIDGE}
 
 
 @dataclass(frozen=True)
-class _SentRequest:
+class _ModelRequest:
     """A request to the model: the length and digest of its input, its bookmark, and its additions."""
 
     length: int = 0
@@ -50,7 +50,7 @@ class _SentRequest:
     user_text: str | None = None
 
 
-_NEWEST: "WeakKeyDictionary[Fence, OrderedDict[object, _SentRequest]]" = WeakKeyDictionary()
+_NEWEST: "WeakKeyDictionary[Fence, OrderedDict[object, _ModelRequest]]" = WeakKeyDictionary()
 """The newest request of each conversation and sub-agent. An item of this framework has no room for a bookmark."""
 
 
@@ -74,7 +74,7 @@ class RequestRestorer:
     async def request(self, restore: Restore) -> list[Item]:
         """The input for the model. Raises FenceAwayError."""
         # 1. Find the earlier additions, and the part of the history that the bookmark has not seen.
-        last = self._newest.get((self._conversation, self._sub_agent), _SentRequest())
+        last = self._newest.get((self._conversation, self._sub_agent), _ModelRequest())
         continues = self._digests[last.length : last.length + 1] == [last.digest]
         is_filtered_handoff = not continues and self._takes_over(last)
         if self._session is None:
@@ -106,11 +106,11 @@ class RequestRestorer:
         arranged = history_rules.arranged(map(_translated, items), _translated(_BRIDGE))
         return [_item_of(message) for message in arranged]
 
-    def _takes_over(self, last: _SentRequest) -> bool:
+    def _takes_over(self, last: _ModelRequest) -> bool:
         """Whether this agent goes on with the user's request of `last`. A filter is not told which run it is in."""
         return self._data.agent.name in last.hands_to and _newest_user_text(self._items) in (None, last.user_text)
 
-    def _notes_of(self, last: _SentRequest) -> list[Addition]:
+    def _notes_of(self, last: _ModelRequest) -> list[Addition]:
         """The run does not read its session again, so the agent that takes over needs the run's notes from here."""
         items = [item for addition in last.additions for item in addition.items]
         notes = [item for item in items if _translated(item).kind is MessageKind.NOTE and item not in self._items]
@@ -183,7 +183,7 @@ class RequestRestorer:
     def _remember(self, bookmark: str | None, additions: list[Addition]) -> None:
         key = (self._conversation, self._sub_agent)
         hands_to = {getattr(to, "agent_name", None) or getattr(to, "name", "") for to in self._data.agent.handoffs}
-        self._newest[key] = _SentRequest(
+        self._newest[key] = _ModelRequest(
             len(self._items), self._digests[-1], bookmark, tuple(additions), hands_to, _newest_user_text(self._items)
         )
         self._newest.move_to_end(key)

@@ -115,7 +115,7 @@ async def restored(fence: Fence, history: History, restore: Restore = "calls") -
     """The additions that the history needs before the model is asked. Raises FenceAwayError."""
     if history.conversation is None or restore == "nothing":
         return Restored(history.bookmark)
-    missed = await fence.missed(history.conversation, bookmark=history.bookmark, is_known=_Answers(history).take)
+    missed = await fence.missed(history.conversation, bookmark=history.bookmark, is_known=_HistoryAnswers(history).take)
     return _additions(missed, history, restore)
 
 
@@ -123,7 +123,9 @@ def restored_blocking(fence: Fence, history: History, restore: Restore = "calls"
     """`restored` for a thread."""
     if history.conversation is None or restore == "nothing":
         return Restored(history.bookmark)
-    missed = fence.missed_blocking(history.conversation, bookmark=history.bookmark, is_known=_Answers(history).take)
+    missed = fence.missed_blocking(
+        history.conversation, bookmark=history.bookmark, is_known=_HistoryAnswers(history).take
+    )
     return _additions(missed, history, restore)
 
 
@@ -133,7 +135,7 @@ async def rollback_to(fence: Fence, history: History) -> TakenBack:
     A conversation without a fenced call is no error here. The log may have forgotten its calls, and the report says so.
     """
     conversation = _named(history)
-    missed = await fence.missed(conversation, bookmark=history.bookmark, is_known=_Answers(history).take)
+    missed = await fence.missed(conversation, bookmark=history.bookmark, is_known=_HistoryAnswers(history).take)
     try:
         return await fence.rollback(conversation, after=_last_kept(await fence.calls_of(conversation), missed))
     except UnknownConversationError:
@@ -143,7 +145,7 @@ async def rollback_to(fence: Fence, history: History) -> TakenBack:
 def rollback_to_blocking(fence: Fence, history: History) -> TakenBack:
     """`rollback_to` for a thread."""
     conversation = _named(history)
-    missed = fence.missed_blocking(conversation, bookmark=history.bookmark, is_known=_Answers(history).take)
+    missed = fence.missed_blocking(conversation, bookmark=history.bookmark, is_known=_HistoryAnswers(history).take)
     try:
         return fence.rollback_blocking(conversation, after=_last_kept(fence.calls_of_blocking(conversation), missed))
     except UnknownConversationError:
@@ -174,7 +176,7 @@ def _last_kept(calls: Sequence[ListedCall], missed: Missed) -> str | None:
     return kept
 
 
-class _Answers:
+class _HistoryAnswers:
     """The answers of a history. Models reuse tool_call_ids, so each answer accounts for one call."""
 
     def __init__(self, history: History) -> None:

@@ -17,7 +17,7 @@ from epochfence.log.file.archived import FOLDER_NOTE, checkpoint_note
 from epochfence.log.file.database import LogFile
 from epochfence.log.file.history import FileHistory, FileSchemaLookup
 from epochfence.log.file.paths import is_file, path_of
-from epochfence.log.interface import Bounds, History, LogRecord, SearchableHistory, TopicFacts
+from epochfence.log.interface import Bounds, LogRecord, PartitionHistory, SearchableHistory, TopicFacts
 from epochfence.log.kafka.archive_note import noted_folder
 from epochfence.log.kafka.first_connection import open_admin
 from epochfence.log.kafka.options import reader_config
@@ -70,7 +70,7 @@ class Archive(Protocol):
     def lookup(self) -> SchemaLookup:
         """The source of other writers' schemas."""
 
-    def partition(self, number: int) -> History:
+    def partition(self, number: int) -> PartitionHistory:
         """The committed records of one partition."""
 
 
@@ -87,7 +87,7 @@ class ClusterArchive:
         self.partitions: Mapping[int, Extent] = all_partitions(self.facts)
         self.lookup: SchemaLookup = TopicSchemaLookup(settings, bootstrap, self._admin)
 
-    def partition(self, number: int) -> History:
+    def partition(self, number: int) -> PartitionHistory:
         """The committed records of one partition, read from the cluster."""
         return KafkaHistory(number, self._admin, self._reader, self._stop)
 
@@ -118,7 +118,7 @@ class FileArchive:
         noted = self._log.noted(checkpoint_note(number))
         return Extent(None if noted is None else OutputDecoder(self.lookup).checkpoint(bytes.fromhex(noted)))
 
-    def partition(self, number: int) -> History:
+    def partition(self, number: int) -> PartitionHistory:
         """The records of one partition, read from the file."""
         return FileHistory(number, self._log)
 
@@ -150,7 +150,7 @@ def read_to_checkpoint(archive: Archive, number: int, start: int) -> Iterator[Lo
     return decision_reader(archive, number).read_to_checkpoint(start)
 
 
-def read_records_at(history: History, topic: str, offsets: Iterable[int]) -> Iterator[LogRecord]:
+def read_records_at(history: PartitionHistory, topic: str, offsets: Iterable[int]) -> Iterator[LogRecord]:
     """The records at these offsets, as far as they exist."""
     wanted = set(offsets)
     if not wanted:

@@ -25,7 +25,7 @@ _OPENING: Final = frozenset({Verdict.OPEN, Verdict.FENCE})
 
 @mypyc_attr(acyclic=True)
 @dataclass(slots=True, init=False)
-class _Release:
+class _ReleasingDecision:
     """The decision that released the live epoch's dispatch, with its offset and the broker's timestamp in ms."""
 
     action: Action
@@ -45,14 +45,14 @@ class _Release:
 
 @mypyc_attr(acyclic=True)
 @dataclass(slots=True, init=False)
-class _Call:
+class _DecidedCall:
     """The state of a call after its last decision."""
 
     incarnation: int | None
     call_seq: int = 0
     live_epoch: int = 0
     committed_epoch: int | None = None
-    release: _Release | None = None
+    release: _ReleasingDecision | None = None
     release_unknown: bool = False
     """Whether the call opened before the first decision, and no dispatch was seen since."""
 
@@ -62,7 +62,7 @@ class _Call:
         call_seq: int = 0,
         live_epoch: int = 0,
         committed_epoch: int | None = None,
-        release: _Release | None = None,
+        release: _ReleasingDecision | None = None,
         release_unknown: bool = False,
     ) -> None:
         self.incarnation = incarnation
@@ -80,7 +80,7 @@ class CallRules:
     """Checks the decisions of a partition in order. Call `forget` when the processor forgets calls."""
 
     def __init__(self, on_disk: bool = False) -> None:
-        self._calls: MutableMapping[str, _Call] = new_dict(on_disk)
+        self._calls: MutableMapping[str, _DecidedCall] = new_dict(on_disk)
 
     def check(
         self,
@@ -113,7 +113,7 @@ class CallRules:
 
     def _take_up(self, decision: Decision, offset: int, timestamp_ms: int) -> None:
         release = _release(decision, offset, timestamp_ms)
-        self._calls[decision.call_id] = _Call(
+        self._calls[decision.call_id] = _DecidedCall(
             decision.incarnation, decision.call_seq, decision.live_epoch, decision.committed_epoch, release, not release
         )
 
@@ -126,11 +126,11 @@ class CallRules:
         for call_id in call_ids:
             self._calls.pop(call_id, None)
 
-    def _call(self, decision: Decision, report: Report) -> _Call:
+    def _call(self, decision: Decision, report: Report) -> _DecidedCall:
         call = self._calls.get(decision.call_id)
         begins = call is None or (decision.call_seq == 1 and decision.verdict in _OPENING)
         if begins:
-            call = self._calls[decision.call_id] = _Call(decision.incarnation)
+            call = self._calls[decision.call_id] = _DecidedCall(decision.incarnation)
         assert call is not None
         if decision.call_seq != call.call_seq + 1:
             report(FindingKind.CALL_SEQ_GAP, f"call_seq {decision.call_seq} follows {call.call_seq}")
@@ -142,7 +142,7 @@ class CallRules:
                 call.committed_epoch = None
         return call
 
-    def _answer(self, call: _Call, decision: Decision, event: Result | Compensation, report: Report) -> bool:
+    def _answer(self, call: _DecidedCall, decision: Decision, event: Result | Compensation, report: Report) -> bool:
         """Check an answer. Returns whether its fence token was not the live one."""
         live = event.epoch == call.live_epoch and event.incarnation == call.incarnation
         if not live and (decision.verdict is not Verdict.REJECT or decision.reason is Reason.NONE):
@@ -155,7 +155,7 @@ class CallRules:
             self._released(call, event, decision, report)
         return not live
 
-    def _released(self, call: _Call, event: Result | Compensation, decision: Decision, report: Report) -> None:
+    def _released(self, call: _DecidedCall, event: Result | Compensation, decision: Decision, report: Report) -> None:
         """Check that the answer is later than the decision that released it. This needs brokers with equal clocks."""
         if isinstance(event, Result):
             action = Action.CALL
@@ -174,7 +174,7 @@ class CallRules:
                 f"its answer was written at {answered_ms} ms",
             )
 
-    def _commit(self, call: _Call, decision: Decision, report: Report) -> None:
+    def _commit(self, call: _DecidedCall, decision: Decision, report: Report) -> None:
         if decision.verdict is Verdict.COMMIT and call.committed_epoch is not None:
             report(
                 FindingKind.SECOND_COMMIT,
@@ -188,8 +188,8 @@ class CallRules:
         call.committed_epoch = decision.committed_epoch
 
 
-def _release(decision: Decision, offset: int, timestamp_ms: int) -> _Release | None:
+def _release(decision: Decision, offset: int, timestamp_ms: int) -> _ReleasingDecision | None:
     sent = decision.dispatch
     if sent is None:
         return None
-    return _Release(sent.action, sent.epoch, offset, timestamp_ms)
+    return _ReleasingDecision(sent.action, sent.epoch, offset, timestamp_ms)

@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from epochfence.audit.archive import Archive, decision_reader
 from epochfence.audit.times import offset_at
-from epochfence.log.interface import Bounds, History, LogRecord
+from epochfence.log.interface import Bounds, LogRecord, PartitionHistory
 from epochfence.protocol.conventions.remarks import remark_of
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Event, Timeout, ToolCall
@@ -78,7 +78,7 @@ def _encoded(record: LogRecord, decision: Decision) -> LogRecord:
     return record._replace(key=decision.call_id.encode(), value=value)
 
 
-class _Ends(NamedTuple):
+class _ErasureBounds(NamedTuple):
     """The offset of each topic before which the records are erased, and whether these are all."""
 
     offsets: Mapping[str, int]
@@ -98,7 +98,7 @@ class WithoutBodies:
         self.erases_all = all(ends.are_all for ends in self._ends.values())
         self.erases_any = any(ends.offsets for ends in self._ends.values())
 
-    def _ends_of(self, number: int, before_ms: int) -> _Ends:
+    def _ends_of(self, number: int, before_ms: int) -> _ErasureBounds:
         """Where the last transaction of a partition before this time ends, in `decisions` and in each input."""
         history = self._whole.partition(number)
         topic = self.facts.decisions_topic
@@ -109,9 +109,9 @@ class WithoutBodies:
             if run.counts and last.timestamp_ms < before_ms and last.decision and last.decision.checkpoint:
                 offsets = {at.topic: at.next_offset for at in last.decision.checkpoint.inputs}
                 offsets[topic] = last.offset + 1
-        return _Ends(offsets, offsets.get(topic, begin) == end)
+        return _ErasureBounds(offsets, offsets.get(topic, begin) == end)
 
-    def partition(self, number: int) -> History:
+    def partition(self, number: int) -> PartitionHistory:
         """The records of one partition. The old ones are erased as they are read."""
         return _ErasedHistory(self._whole, number, self._ends[number].offsets)
 

@@ -72,7 +72,7 @@ def export(
     lookup = _NotingLookup(archive.lookup)
     try:
         _make_empty(directory)
-        files = _Files(directory, lookup, progress)
+        files = _ExportWriters(directory, lookup, progress)
         partitions = [_PartitionExport(archive, number, asked, files).run() for number in numbers]
         history = archive.partition(0)
         topic = topic_name(archive.prefix, SCHEMAS)
@@ -121,7 +121,7 @@ class _NotingLookup:
         return text
 
 
-class _Files:
+class _ExportWriters:
     """The files of the export."""
 
     def __init__(self, directory: Path, lookup: SchemaLookup, progress: Progress) -> None:
@@ -161,7 +161,7 @@ class _Files:
 
 
 class _PartitionExport:
-    def __init__(self, archive: Archive, number: int, asked: RequestedRange, files: _Files) -> None:
+    def __init__(self, archive: Archive, number: int, asked: RequestedRange, files: _ExportWriters) -> None:
         self._archive = archive
         self._number = number
         self._asked = asked

@@ -29,11 +29,11 @@ _MAX_PARTITIONS = 1_000_000
 """More than a cluster has."""
 
 
-class _Strict(BaseModel):
+class _ManifestPart(BaseModel):
     model_config = ConfigDict(frozen=True, extra="forbid", strict=True)
 
 
-class RequestedRange(_Strict):
+class RequestedRange(_ManifestPart):
     """The requested range in the broker's time of the decisions. None is open."""
 
     partition: int | None = None
@@ -43,7 +43,7 @@ class RequestedRange(_Strict):
     to_offset: int | None = None
 
 
-class ExportedFile(_Strict):
+class ExportedFile(_ManifestPart):
     """One file. Not every offset in its range has a record, as in the topic."""
 
     topic: str = _Topic
@@ -62,7 +62,7 @@ class ExportedFile(_Strict):
         return file_path(self.topic, self.partition)
 
 
-class ManifestHead(_Strict):
+class ManifestHead(_ManifestPart):
     """The chain at a decision, in hex. Keep it also in another place."""
 
     seq: int = Field(ge=0)
@@ -70,7 +70,7 @@ class ManifestHead(_Strict):
     inputs: str = _Sha256
 
 
-class StatedCheckpoint(_Strict):
+class StatedCheckpoint(_ManifestPart):
     """A checkpoint (docs/protocol.md, *Checkpoint*). Offsets are of the inputs, in their order."""
 
     head: ManifestHead
@@ -84,7 +84,7 @@ Standing = StatedCheckpoint
 """Its name in release 0.1.0."""
 
 
-class ExportedPartition(_Strict):
+class ExportedPartition(_ManifestPart):
     """The beginning and the end of a partition's decisions."""
 
     number: int = Field(ge=0)
@@ -100,7 +100,7 @@ class ExportedPartition(_Strict):
     """
 
 
-class Manifest(_Strict):
+class Manifest(_ManifestPart):
     """The whole manifest."""
 
     format: Literal["epochfence-export"] = FORMAT

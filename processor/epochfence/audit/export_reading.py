@@ -22,7 +22,7 @@ from epochfence.audit.times import offset_at
 from epochfence.errors import LogError, UsageError
 from epochfence.log.file.history import FileHistory
 from epochfence.log.file.paths import address_of, default_path
-from epochfence.log.interface import Bounds, History, LogRecord, TopicFacts
+from epochfence.log.interface import Bounds, LogRecord, PartitionHistory, TopicFacts
 from epochfence.log.kafka.reader import KafkaHistory
 from epochfence.log.topics import SCHEMAS
 from epochfence.logger import Log
@@ -53,7 +53,7 @@ class DirectoryArchive:
             partition.number: manifest.extent(partition)
             for partition in sorted(manifest.partitions, key=lambda partition: partition.number)
         }
-        self._files = {(file.topic, file.partition): _File(directory, file) for file in manifest.files}
+        self._files = {(file.topic, file.partition): _ExportFileReader(directory, file) for file in manifest.files}
         registered = {int(number): text for number, text in manifest.registry_schemas.items()}
         self.lookup: SchemaLookup = _ExportedSchemas(self._files[SCHEMAS, 0], registered)
 
@@ -62,7 +62,7 @@ class DirectoryArchive:
         for file in self._files.values():
             file.check()
 
-    def partition(self, number: int) -> History:
+    def partition(self, number: int) -> PartitionHistory:
         """The exported records of one partition. Raises UsageError for a partition that was not exported."""
         if number not in self.partitions:
             there = ", ".join(map(str, self.partitions))
@@ -71,14 +71,14 @@ class DirectoryArchive:
 
 
 class _PartitionFiles:
-    """The History of one partition."""
+    """The records of one partition."""
 
-    def __init__(self, prefix: str, number: int, files: Mapping[tuple[str, int], "_File"]) -> None:
+    def __init__(self, prefix: str, number: int, files: Mapping[tuple[str, int], "_ExportFileReader"]) -> None:
         self._prefix = prefix
         self._number = number
         self._files = files
 
-    def _file(self, topic: str) -> "_File | None":
+    def _file(self, topic: str) -> "_ExportFileReader | None":
         return self._files.get((topic.removeprefix(self._prefix), self._number))
 
     def bounds(self, topic: str) -> Bounds:
@@ -96,7 +96,7 @@ class _PartitionFiles:
         return file.read(start, end)
 
 
-class _File:
+class _ExportFileReader:
     def __init__(self, directory: Path, manifest: ExportedFile) -> None:
         self._path = directory / manifest.path
         self._manifest = manifest
@@ -179,7 +179,7 @@ class _File:
 class _ExportedSchemas:
     """A `SchemaLookup` that finds other writers' schemas in the files of an export."""
 
-    def __init__(self, file: _File, registered: Mapping[int, str]) -> None:
+    def __init__(self, file: _ExportFileReader, registered: Mapping[int, str]) -> None:
         self._file = file
         self._registered = registered
         self._known: dict[str, str] | None = None
@@ -253,7 +253,7 @@ class ArchiveFolder:
         }
         self.first = first
 
-    def partition(self, number: int) -> History:
+    def partition(self, number: int) -> PartitionHistory:
         """The records of one partition, from the oldest segment to the newest."""
         return _Segments(self, number)
 
@@ -267,7 +267,7 @@ class ArchiveFolder:
 
 
 class _Segments:
-    """The History of one partition in the segments."""
+    """The records of one partition in the segments."""
 
     def __init__(self, folder: ArchiveFolder, number: int) -> None:
         self._folder = folder
@@ -330,7 +330,7 @@ class LogWithArchive:
             number: Extent(extent.begins_after) for number, extent in folder.partitions.items()
         }
 
-    def partition(self, number: int) -> History:
+    def partition(self, number: int) -> PartitionHistory:
         """The records of one partition, in the folder and in the log."""
         old = _Segments(self._folder, number)
         own = self._log.partition(number)

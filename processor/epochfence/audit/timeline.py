@@ -15,7 +15,7 @@ from epochfence.audit.erasure import is_marked
 from epochfence.audit.render.words import released, sentence
 from epochfence.audit.stories import CLOCKS_DIFFER_MS, read_stories, stories_in
 from epochfence.audit.times import ALL_TIME, TimeRange, bounds_in
-from epochfence.log.interface import History, LogRecord
+from epochfence.log.interface import LogRecord, PartitionHistory
 from epochfence.protocol.conventions.relations import undo_id
 from epochfence.protocol.conventions.remarks import remark_of
 from epochfence.protocol.decisions import Decision
@@ -317,7 +317,9 @@ def _decisions(
     return decisions, last_gap.found
 
 
-def _inputs(archive: Archive, history: History, decisions: Iterable[Decision]) -> dict[tuple[str, int], LogRecord]:
+def _inputs(
+    archive: Archive, history: PartitionHistory, decisions: Iterable[Decision]
+) -> dict[tuple[str, int], LogRecord]:
     """The input records of these decisions, as far as they exist."""
     places = [decision.input for decision in decisions]
     return {

@@ -6,7 +6,7 @@ from datetime import UTC, datetime, time, timedelta
 from typing import NamedTuple
 
 from epochfence.errors import UsageError
-from epochfence.log.interface import Bounds, History, LiveHistory, TimedHistory
+from epochfence.log.interface import Bounds, LiveHistory, PartitionHistory, TimedHistory
 
 TIME_FORMS = "10m or 2h (ago), 00:10 (by the clock here), 2026-12-01T10:00:00Z, or milliseconds since 1970 (13 digits)"
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
@@ -134,7 +134,7 @@ class TimeRange(NamedTuple):
 ALL_TIME = TimeRange()
 
 
-def bounds_in(history: History, topic: str, within: TimeRange) -> Bounds:
+def bounds_in(history: PartitionHistory, topic: str, within: TimeRange) -> Bounds:
     """The offsets of a topic's records in a range. Raises ClusterError if the cluster does not answer."""
     earliest, end = history.bounds(topic)
     start = earliest
@@ -152,7 +152,7 @@ def bounds_in(history: History, topic: str, within: TimeRange) -> Bounds:
     return Bounds(start, stop)
 
 
-def _offsets_of_times(history: History, topic: str, rest: Bounds, times_ms: range) -> Iterator[int]:
+def _offsets_of_times(history: PartitionHistory, topic: str, rest: Bounds, times_ms: range) -> Iterator[int]:
     """The records in `rest` that have these times. They exist only if the broker's time has fallen."""
     passed_ms = 0
     before_ms = times_ms.stop
@@ -167,7 +167,7 @@ def _offsets_of_times(history: History, topic: str, rest: Bounds, times_ms: rang
             return
 
 
-def offset_at(history: History, topic: str, timestamp_ms: int) -> int:
+def offset_at(history: PartitionHistory, topic: str, timestamp_ms: int) -> int:
     """The offset of the first record at this time or later; otherwise the high watermark.
 
     If the history cannot look it up, it is read up to there.

@@ -19,7 +19,7 @@ from epochfence.protocol.vocabulary import Reason, Status, Verdict
 
 @mypyc_attr(acyclic=True)
 @dataclass(slots=True, init=False)
-class _Call:
+class _UnfoldableCall:
     """The state of such a call in the log."""
 
     settled_epoch: int | None = None
@@ -54,7 +54,7 @@ class Unverifiable:
     """The calls of one partition. Give it every decision about one of them, and the end of every transaction."""
 
     def __init__(self, on_disk: bool = False) -> None:
-        self._calls: MutableMapping[str, _Call] = new_dict(on_disk)
+        self._calls: MutableMapping[str, _UnfoldableCall] = new_dict(on_disk)
         self._closed: deque[tuple[int, str]] = deque()
         self._new: list[str] = []
         self.seen = 0
@@ -71,7 +71,7 @@ class Unverifiable:
             return
         self.seen += 1
         self._new.append(call_id)
-        call = self._calls[call_id] = _Call()
+        call = self._calls[call_id] = _UnfoldableCall()
         if record is not None:
             call.settled_epoch = record.settled_epoch
             call.closed_at_ms = record.closed_at_ms
@@ -85,7 +85,7 @@ class Unverifiable:
             return
         self.opened_before += 1
         self._new.append(call_id)
-        self._calls[call_id] = _Call(may_be_forgotten=True)
+        self._calls[call_id] = _UnfoldableCall(may_be_forgotten=True)
 
     def drop_if_forgotten(self, decision: Decision) -> None:
         """Drop a call if the log shows that the processor has forgotten it."""

@@ -68,7 +68,7 @@ from epochfence.protocol.partition import Partition
 from epochfence.protocol.seal import Head
 from epochfence.protocol.vocabulary import RULES_VERSION, Reason, Verdict
 from epochfence.replay.sealed_runs import LoggedDecision
-from epochfence.replay.walk import InputRecord, Inputs, InputSearch, Skipped, Walk, unknown_schema
+from epochfence.replay.walk import FoldInput, Inputs, InputSearch, Skipped, Walk, unknown_schema
 from epochfence.system.gc_tuning import spare_the_collector
 from epochfence.wire.codec import (
     EventDecoder,
@@ -127,7 +127,7 @@ class Answers:
         self.deleted = 0
         """Decisions whose input was deleted."""
 
-    def find(self, logged: LoggedDecision, decision: Decision) -> tuple[InputRecord | None, bool]:
+    def find(self, logged: LoggedDecision, decision: Decision) -> tuple[FoldInput | None, bool]:
         """The input of the next decision, and whether the event is lost."""
         at = decision.input
         number = self._walk.number_of(decision.input)
@@ -842,7 +842,7 @@ class _PartitionProof:
         elif is_about_ledger(decision) and not self._unfoldable_ledgers.follow(decision, 0, is_lost=True):
             self._calls.drop_ledger(key_in_table(decision.call_id))
 
-    def _refold(self, logged: LoggedDecision, logged_bare: Decision, said: InputRecord) -> None:
+    def _refold(self, logged: LoggedDecision, logged_bare: Decision, said: FoldInput) -> None:
         """`logged_bare` is the decision without the fields for information."""
         call_id = logged_bare.call_id
         if not logged_bare.call_seq and is_about_ledger(logged_bare):

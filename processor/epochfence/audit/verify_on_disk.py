@@ -9,7 +9,7 @@ from collections import OrderedDict
 from collections.abc import Iterator, Mapping, MutableMapping
 from typing import Any, TypeVar
 
-from epochfence.protocol.partition import Ended, Partition
+from epochfence.protocol.partition import Partition, TableChanges
 from epochfence.protocol.records import CallRecord
 from epochfence.wire.codec import NoLookup, OutputDecoder, encode_record
 
@@ -104,13 +104,13 @@ class FoldedCalls(Mapping[str, CallRecord]):
         rows = self._rows("SELECT closed_at_ms, key FROM closed WHERE closed_at_ms < ? ORDER BY 1", before_ms)
         return [(closed_at_ms, key.decode()) for closed_at_ms, key in rows]
 
-    def commit(self, ended: Ended) -> None:
+    def commit(self, ended: TableChanges) -> None:
         """Commit the partition's transaction."""
         if self._db is not None:
             self._store(ended)
         self._partition.commit()
 
-    def _store(self, ended: Ended) -> None:
+    def _store(self, ended: TableChanges) -> None:
         """Write the calls that a transaction has closed to disk, and delete those that it has opened or forgotten."""
         for call_id in (*ended.forgotten, *ended.changed):
             record = ended.changed.get(call_id)

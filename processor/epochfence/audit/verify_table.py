@@ -13,7 +13,7 @@ from epochfence.audit.archive import Archive
 from epochfence.audit.verify_findings import first_difference
 from epochfence.audit.verify_on_disk import new_dict
 from epochfence.log.archive_marks import is_taken_up
-from epochfence.log.interface import TABLE_MAX_BEHIND, History
+from epochfence.log.interface import TABLE_MAX_BEHIND, PartitionHistory
 from epochfence.protocol.decisions import Checkpoint
 from epochfence.protocol.records import CallRecord
 from epochfence.wire.codec import CHECKPOINT_KEY, OutputDecoder, is_ledger_row
@@ -26,7 +26,7 @@ Report = Callable[[str | None, str, str | None, object, object], None]
 """(call_id, detail, field, the table's value, the fold's value)."""
 
 
-def has_lost_its_end(history: History, topic: str, read_to: int, at_seq: int, last_seq: int) -> bool:
+def has_lost_its_end(history: PartitionHistory, topic: str, read_to: int, at_seq: int, last_seq: int) -> bool:
     """Whether the table lacks more decisions than a processor ever leaves out.
 
     It was read before `decisions`, and had the seq `at_seq`. If it has a newer checkpoint now, nothing is lost.

@@ -35,7 +35,7 @@ from epochfence.protocol.vocabulary import (
     Status,
     Verdict,
 )
-from epochfence.replay.walk import InputRecord, Inputs, InputSearch, Walk, unknown_schema
+from epochfence.replay.walk import FoldInput, Inputs, InputSearch, Walk, unknown_schema
 from epochfence.wire.codec import event_decoders
 from epochfence.wire.routing import partition_of
 
@@ -327,19 +327,19 @@ def what_if(archive: Archive, change: Change) -> WhatIf:
     numbers = tuple(sorted(concerned or archive.partitions))
     result = WhatIf(archive.prefix, change, numbers, lacking(archive, numbers))
     for number in result.partitions:
-        _Comparison(archive, number, change, result).run()
+        _PartitionComparison(archive, number, change, result).run()
     result.differing.sort(key=lambda call: (call.first_seq, call.partition))
     return result
 
 
-class _Transaction(NamedTuple):
+class _LoggedTransaction(NamedTuple):
     """Decisions without the fields for information. `checkpoint` is None if the transaction is not complete."""
 
     decisions: list[Decision]
     checkpoint: Checkpoint | None
 
 
-def _transactions(archive: Archive, number: int) -> Iterator[_Transaction]:
+def _transactions(archive: Archive, number: int) -> Iterator[_LoggedTransaction]:
     decisions: list[Decision] = []
     for read in read_decisions(archive, number):
         decision = read.decision
@@ -348,10 +348,10 @@ def _transactions(archive: Archive, number: int) -> Iterator[_Transaction]:
         decision.checkpoint = None
         decisions.append(decision)
         if checkpoint is not None:
-            yield _Transaction(decisions, checkpoint)
+            yield _LoggedTransaction(decisions, checkpoint)
             decisions = []
     if decisions:
-        yield _Transaction(decisions, None)
+        yield _LoggedTransaction(decisions, None)
 
 
 def _begun_after(checkpoint: Checkpoint) -> Partition:
@@ -360,7 +360,7 @@ def _begun_after(checkpoint: Checkpoint) -> Partition:
     return Partition(parameters, checkpoint.seq, checkpoint.stream_time_ms)
 
 
-class _Comparison:
+class _PartitionComparison:
     """Folds one partition twice and compares the results."""
 
     def __init__(self, archive: Archive, number: int, change: Change, found: WhatIf) -> None:
@@ -378,7 +378,7 @@ class _Comparison:
         self._began_late = False
         """Whether the first decisions are missing."""
         self._unseen = {position for position in change.positions if position.partition == number}
-        self._waiting: tuple[Decision, InputRecord] | None = None
+        self._waiting: tuple[Decision, FoldInput] | None = None
         """An event that was moved to a later place, until that place comes."""
         self._early: Decision | None = None
         """The decision about an event that was moved to an earlier place, until the log comes to the event."""
@@ -411,7 +411,7 @@ class _Comparison:
         self._found.differing += self._differing.values()
         self._found.not_folded += len(self._not_folded)
 
-    def _transaction(self, transaction: _Transaction) -> None:
+    def _transaction(self, transaction: _LoggedTransaction) -> None:
         checkpoint = transaction.checkpoint
         if checkpoint is None:
             for decision in transaction.decisions:
@@ -434,7 +434,7 @@ class _Comparison:
 
     # ---- a decision -------------------------------------------------------------------------------------------------
 
-    def _answer(self, decision: Decision) -> InputRecord | None:
+    def _answer(self, decision: Decision) -> FoldInput | None:
         """The input of the decision. None if it was deleted or erased, or its schema is unknown now."""
         if decision.reason is Reason.REPAIRED:
             return None  # about deleted records, without an event
@@ -475,7 +475,7 @@ class _Comparison:
         else:
             self._compare(decision, self._decide(answered, decision))
 
-    def _admit(self, decision: Decision, answered: InputRecord | None) -> bool:
+    def _admit(self, decision: Decision, answered: FoldInput | None) -> bool:
         """Return whether this event is decided again. A call that cannot be decided again is noted as left out."""
         call_id = decision.call_id
         change = self._change
@@ -494,7 +494,7 @@ class _Comparison:
         self._not_folded.add(call_id)
         return False
 
-    def _fold_logged(self, decision: Decision, answered: InputRecord) -> None:
+    def _fold_logged(self, decision: Decision, answered: FoldInput) -> None:
         """Fold the event without the change. The result must equal the logged decision."""
         self._logged.seq = decision.seq - 1
         again = answered.fold_again(self._logged, decision)
@@ -509,7 +509,7 @@ class _Comparison:
         self._found.calls += decision.call_seq == 1
         _count(self._found.logged, decision)
 
-    def _decide(self, answered: InputRecord, logged: Decision | None) -> Decision:
+    def _decide(self, answered: FoldInput, logged: Decision | None) -> Decision:
         """Fold the event with the change. `logged` is the decision in the log, if it has come."""
         event = answered.event
         record = answered.record

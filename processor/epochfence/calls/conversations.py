@@ -130,11 +130,11 @@ async def unseen(
         if numbered.entry.agent == agent and (numbered.number > old.seen or numbered.number in pending)
     ]
     until_s = asyncio.get_running_loop().time() + wait_timeout_ms / 1000
-    reading = _Reading(calls, conversation, head, old, within, until_s)
+    reading = _ConversationReading(calls, conversation, head, old, within, until_s)
     return await reading.read(entries, agent, is_lost)
 
 
-class _Reading:
+class _ConversationReading:
     """One reading of a conversation. `old` is the history's bookmark, and `until_s` ends the waits for open calls."""
 
     def __init__(

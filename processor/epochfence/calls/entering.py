@@ -28,9 +28,9 @@ from epochfence.protocol.conventions.ledgers import (
     CallRequested,
     CallWaits,
     EqualCall,
-    InnerCall,
+    InnerCallEntry,
     RollbackBegun,
-    Start,
+    StartEntry,
 )
 from epochfence.protocol.conventions.no_effect import NOT_STARTED_PAYLOAD, SAME_AS
 
@@ -135,7 +135,7 @@ class Entering:
     async def _enter_outer_call(self, call_id: str, outer: Run) -> None:
         inner = self._calls.ledger(ledgers.inner(str(outer.lineage)))
         keep_ms = max(run.tool.quiet_ms for run in outer.chain)
-        entered = await inner.append(InnerCall(call_id, self._tool.name, outer.lineage.call_id), keep_ms=keep_ms)
+        entered = await inner.append(InnerCallEntry(call_id, self._tool.name, outer.lineage.call_id), keep_ms=keep_ms)
         if entered is not None and not entered.accepted:
             raise OuterCallEndedError
 
@@ -208,18 +208,18 @@ class Entering:
             raise _same_as(self.equal_call)
         raise NoEffect(NOT_STARTED_PAYLOAD)
 
-    async def _write_start(self, run: Run, free: list[Free]) -> Start | None:
+    async def _write_start(self, run: Run, free: list[Free]) -> StartEntry | None:
         """Returns None if an entry or a claim was refused."""
         if not await (self._entries or self._write_entries(run.call_id)):
             return None
         if not free:
             await self._warn_later_undos(run)
-            return Start({})
+            return StartEntry({})
         claims = await self._services.resources.claim(run, free)
         if claims is None:
             return None
         before = None if self._request.before is None else await self._request.before()
-        start = Start(claims, before)
+        start = StartEntry(claims, before)
         starts = self._calls.ledger(ledgers.start(CallRef(run.call_id, run.incarnation)))
         entered = await starts.append(start, keep_ms=max(around.tool.quiet_ms for around in run.chain))
         return start if entered is not None and entered.accepted else None

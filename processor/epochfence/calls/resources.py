@@ -22,7 +22,7 @@ from epochfence.calls.tools import PersonNeeded
 from epochfence.clients.outcomes import Committed, Escalated
 from epochfence.errors import EpochfenceError
 from epochfence.protocol.conventions import ledgers
-from epochfence.protocol.conventions.ledgers import CallRef, Claim, Position
+from epochfence.protocol.conventions.ledgers import CallRef, Claim, ClaimPosition
 from epochfence.system.asyncio_compat import timeout_at
 
 CHANGED_SINCE = "a later call has changed the resource"
@@ -148,7 +148,7 @@ class Resources:
         if look_until_s == until_s:
             raise BusyError(call_id)
 
-    async def claim(self, run: Run, free: Sequence[Free]) -> dict[str, Position] | None:
+    async def claim(self, run: Run, free: Sequence[Free]) -> dict[str, ClaimPosition] | None:
         """Claim the resources for an open call. Returns its positions, or None if another call was first."""
         around = [] if run.outer is None else run.outer.chain
         free_after_ms = None
@@ -157,7 +157,7 @@ class Resources:
         positions = {}
         for resource in free:
             under = (CallRef(outer.call_id, outer.incarnation) for outer in around if resource.name in outer.resources)
-            position = positions[resource.name] = Position(resource.top, tuple(under))
+            position = positions[resource.name] = ClaimPosition(resource.top, tuple(under))
             claim = Claim(CallRef(run.call_id, run.incarnation), position, free_after_ms=free_after_ms)
             if not await self._enter(resource, claim, run.tool.quiet_ms):
                 return None
@@ -170,7 +170,9 @@ class Resources:
 
     # ---- for an undo ------------------------------------------------------------------------------------------------
 
-    async def claim_again(self, undo: CallRef, call: CallRef, positions: Mapping[str, Position], keep_ms: int) -> None:
+    async def claim_again(
+        self, undo: CallRef, call: CallRef, positions: Mapping[str, ClaimPosition], keep_ms: int
+    ) -> None:
         """Take the resources of `call` for the open call `undo`. Raises PersonNeeded if one was changed since."""
         while True:
             free = [await self._unchanged(name, undo, call, positions[name]) for name in sorted(positions)]
@@ -180,7 +182,7 @@ class Resources:
             else:
                 return
 
-    async def _unchanged(self, name: str, undo: CallRef, call: CallRef, position: Position) -> Free:
+    async def _unchanged(self, name: str, undo: CallRef, call: CallRef, position: ClaimPosition) -> Free:
         """Wait until a resource is free for an undo. Raises PersonNeeded if a later call has or may have changed it."""
         own = {undo.call_id, call.call_id, *(outer.call_id for outer in position.under)}
         free = await self.free(name, own, math.inf)
@@ -220,7 +222,7 @@ class Resources:
             top = position.below
         return False
 
-    async def _positions_of(self, call: CallRef) -> Mapping[str, Position]:
+    async def _positions_of(self, call: CallRef) -> Mapping[str, ClaimPosition]:
         start = await self._calls.ledger(ledgers.start(call)).read_newest()
         if start is None:
             return {}

@@ -13,7 +13,7 @@ from typer.core import TyperGroup
 from epochfence.errors import UsageError
 
 if TYPE_CHECKING:  # `serve` starts with each client, and needs none of these
-    from epochfence.mcp_proxy.authoring.check import ToolFinding
+    from epochfence.mcp_proxy.authoring.check import ToolAssessment
     from epochfence.mcp_proxy.authoring.probe import ProbeStep
     from epochfence.mcp_proxy.status import ConfigStatus
 
@@ -297,7 +297,7 @@ def as_object(text: str) -> dict[str, Any]:
 # ---- output -----------------------------------------------------------------------------------------------------
 
 
-def _print_findings(findings: "list[ToolFinding]", first: str, file: Path, *, applied: bool, as_json: bool) -> None:
+def _print_findings(findings: "list[ToolAssessment]", first: str, file: Path, *, applied: bool, as_json: bool) -> None:
     """Print the tools, the warnings and the draft. `first`: the first lines of a new config."""
     from epochfence.cli._lines import Cell, Lines, to_copy
     from epochfence.mcp_proxy.authoring.check import completions, draft

@@ -48,7 +48,7 @@ _WITH_APPLY = {
 }
 
 
-class _Chosen(NamedTuple):
+class _CallSelection(NamedTuple):
     """Calls chosen by their tool and time, in the log of these options."""
 
     tool: str | None
@@ -116,7 +116,7 @@ def resolve(
     configure_logs()
     if settings.log is not None:
         LogFile(path_of(settings.log)).close()  # refuses a wrong path, where a connection would create an empty log
-    chosen = _Chosen(tool, within, bootstrap_servers, prefix)
+    chosen = _CallSelection(tool, within, bootstrap_servers, prefix)
     if call_id is None:
         asyncio.run(_resolve_all(settings, chosen, resolution, note or "", as_json, apply=apply))
     else:
@@ -132,7 +132,7 @@ def _resolution(*, done: bool, keep: bool) -> Resolution:
 
 
 async def _resolve_one(
-    settings: Settings, call_id: str, chosen: _Chosen, resolution: Resolution, note: str, as_json: bool
+    settings: Settings, call_id: str, chosen: _CallSelection, resolution: Resolution, note: str, as_json: bool
 ) -> None:
     """Resolve one call and print its state. A call whose tool has no undo goes back to a person at once."""
     undoless_tools = set[str]()
@@ -181,7 +181,7 @@ def _print_decision(as_json: bool, committed: CommittedDecision) -> None:
 
 
 async def _resolve_all(
-    settings: Settings, chosen: _Chosen, resolution: Resolution, note: str, as_json: bool, *, apply: bool
+    settings: Settings, chosen: _CallSelection, resolution: Resolution, note: str, as_json: bool, *, apply: bool
 ) -> None:
     """Resolve the chosen calls that need a person. Without `apply`, only list them."""
     async with connect(settings) as connection:

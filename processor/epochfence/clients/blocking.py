@@ -252,20 +252,20 @@ class _DispatchClient:
         self._connection.soon(self._client.stop, grace_ms)
 
 
-class _Options(TypedDict, total=False):
+class _DispatchOptions(TypedDict, total=False):
     journal: Required[Journal]
     name: str
     concurrency: int
 
 
-class _GatewayOptions(_Options, total=False):
+class _GatewayOptions(_DispatchOptions, total=False):
     runner: str
     idempotent: Collection[str]
     unknown_tools: Literal["leave", "fail"]
     compensated_elsewhere: bool
 
 
-class _CompensatorOptions(_Options, total=False):
+class _CompensatorOptions(_DispatchOptions, total=False):
     retry_first_ms: int
     retry_max_ms: int
     is_ours: Callable[[str], bool] | None

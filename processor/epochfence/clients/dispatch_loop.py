@@ -42,7 +42,7 @@ SAVE_EVERY_S = 1.0
 _STALE_MAX = 1_000
 
 
-class _Turn(NamedTuple):
+class _QueuedDispatch(NamedTuple):
     """An open dispatch in the queue. It may start at `not_before_s` on the loop's clock."""
 
     not_before_s: float
@@ -70,11 +70,11 @@ class DispatchLoop(ABC):
         self._connection = connection
         self._concurrency = concurrency
         self._open = OpenDispatches(wanted)
-        self._queue: list[_Turn] = []
+        self._queue: list[_QueuedDispatch] = []
         self._turns = 0
         self._timer: asyncio.TimerHandle | None = None
         """Wakes the loop when the first dispatch in the queue may start."""
-        self._next_turns: dict[str, _Turn] = {}
+        self._next_turns: dict[str, _QueuedDispatch] = {}
         """call_id -> the next turn of a call whose function still runs."""
         self._running: dict[asyncio.Task[None], str] = {}
         """The task of each running function -> its call_id."""
@@ -340,7 +340,7 @@ class DispatchLoop(ABC):
         """Put a dispatch into the queue, behind the pause that `_wait_s` asks for."""
         self._turns += 1
         not_before_s = asyncio.get_running_loop().time() + self._wait_s(opened)
-        heappush(self._queue, _Turn(not_before_s, self._turns, opened.call_id, opened.token))
+        heappush(self._queue, _QueuedDispatch(not_before_s, self._turns, opened.call_id, opened.token))
 
     def _pop_due(self) -> OpenDispatch | None:
         """Take the next dispatch that may start now out of the queue. Without one, set the timer and return None."""

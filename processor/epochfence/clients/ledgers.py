@@ -15,7 +15,7 @@ from epochfence.errors import LogError, UsageError, must_be
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.log.interface import TooLargeError
 from epochfence.protocol import ledgers
-from epochfence.protocol.ledgers import MAX_KEEP_MS, LedgerAnswer, Said, ledger_answer
+from epochfence.protocol.ledgers import MAX_KEEP_MS, LedgerAnswer, LedgerVerdict, ledger_answer
 from epochfence.protocol.vocabulary import Reason
 from epochfence.system.asyncio_compat import timeout
 
@@ -142,7 +142,7 @@ class Ledgers:
             ledger.incarnation,
             ledger.entries,
             ledger.closed,
-            answer.said in (Said.ENTERED, Said.REPEATED),
+            answer.said in (LedgerVerdict.ENTERED, LedgerVerdict.REPEATED),
             committed.decision.input.timestamp_ms,
             answer.retention_ms,
             answer.max_body_bytes,
@@ -216,11 +216,11 @@ def _answer_in(committed: CommittedDecision, body_bytes: int) -> LedgerAnswer:
         )
     if answer is None:
         raise UsageError(f"the processor has rejected a request to {decision.call_id!r} as {decision.reason}")
-    if answer.said is Said.MALFORMED:
+    if answer.said is LedgerVerdict.MALFORMED:
         raise UsageError(f"the processor has rejected a request to {decision.call_id!r} as {answer.said}")
-    if answer.said is Said.OVERSIZED:
+    if answer.said is LedgerVerdict.OVERSIZED:
         raise TooLargeError(f"it has {body_bytes:,} bytes, and max_body_bytes is {answer.max_body_bytes:,}")
-    if answer.said is Said.EXPIRED:
+    if answer.said is LedgerVerdict.EXPIRED:
         raise UsageError(
             f"a request to {decision.call_id!r} was older than retention_ms ({answer.retention_ms:,}) when it reached "
             "the log. Check the clock of this machine"

@@ -39,7 +39,7 @@ _BATCH_BYTES = 1_000_000
 """librdkafka's own default for the largest batch."""
 
 
-class _Numbered(NamedTuple):
+class _NumberedRecord(NamedTuple):
     number: int
     record: Outgoing
 
@@ -51,7 +51,7 @@ class _CallOnItsWay:
 
     topic: str
     in_flight: int = 0
-    waiting: deque[_Numbered] = field(default_factory=deque)
+    waiting: deque[_NumberedRecord] = field(default_factory=deque)
 
 
 class Sender:
@@ -106,7 +106,7 @@ class Sender:
         """
         if not self._topics.is_writable(type(event)):
             self._topics.require_right_to_write(type(event))
-        outgoing = _Numbered(number, self._topics.outgoing(event))
+        outgoing = _NumberedRecord(number, self._topics.outgoing(event))
         call = self._calls.get(outgoing.record.key)
         if call is not None and (call.waiting or call.topic != outgoing.record.topic):
             self._wait_for_others(call, outgoing)
@@ -126,7 +126,7 @@ class Sender:
             self._producer.flush(_FLUSH_STEP_S)
             self._send_ready_calls()
 
-    def _wait_for_others(self, call: _CallOnItsWay, outgoing: _Numbered) -> None:
+    def _wait_for_others(self, call: _CallOnItsWay, outgoing: _NumberedRecord) -> None:
         """Queue an event behind the earlier events of its call. This polls while too many events wait."""
         call.waiting.append(outgoing)
         self._waiting += 1
@@ -154,7 +154,7 @@ class Sender:
             if not call.in_flight and not call.waiting:
                 del self._calls[key]
 
-    def _pop_waiting(self, call: _CallOnItsWay) -> _Numbered:
+    def _pop_waiting(self, call: _CallOnItsWay) -> _NumberedRecord:
         outgoing = call.waiting.popleft()
         self._waiting -= 1
         self._waiting_bytes -= len(outgoing.record.value)
@@ -165,7 +165,7 @@ class Sender:
             number = self._pop_waiting(call).number
             self._failed(number, ClusterError("not sent, because an earlier event of the same call was not sent"))
 
-    def _produce(self, outgoing: _Numbered) -> bool:
+    def _produce(self, outgoing: _NumberedRecord) -> bool:
         """Give an event to the producer. Returns False if the producer has no room. Raises UsageError or
         ClusterError."""
         topic, partition, key, value = outgoing.record
@@ -178,7 +178,7 @@ class Sender:
         self._calls.setdefault(key, _CallOnItsWay(topic)).in_flight += 1
         return True
 
-    def _delivered(self, outgoing: _Numbered, error: KafkaError | None, message: Message | None) -> None:
+    def _delivered(self, outgoing: _NumberedRecord, error: KafkaError | None, message: Message | None) -> None:
         """The producer's callback: report the event's end, and mark its call as ready if nothing more is in flight."""
         number, record = outgoing
         call = self._calls[record.key]

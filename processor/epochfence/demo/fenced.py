@@ -40,8 +40,8 @@ async def act_fenced(scene: Scene) -> None:
     memory = MemoryJournal()  # of a process that tells a story once; a gateway that shall outlive a crash has a file
     async with connect(settings) as silent:
         connection = _Telling(silent, scene)
-        gateway = ToolGateway(connection, {TOOL: _Tool(scene).reserve}, journal=memory)
-        compensator = _QuietCompensator(connection, _Undoer(scene).free, journal=memory)
+        gateway = ToolGateway(connection, {TOOL: _SeatTool(scene).reserve}, journal=memory)
+        compensator = _QuietCompensator(connection, _SeatUndo(scene).free, journal=memory)
         async with gateway, compensator, Planner(connection) as planner, _record_keeper(connection, scene):
             try:
                 await _ask(planner, IN_TIME)
@@ -71,7 +71,7 @@ async def _until(scene: Scene, seen: Callable[[], bool], what: str) -> None:
         raise ClusterError(f"the demo waited {_SCENE_TIMEOUT_S:.0f} s in vain for {what}") from None
 
 
-class _Tool:
+class _SeatTool:
     """Takes the seat at once. Its answer may be slow."""
 
     def __init__(self, scene: Scene) -> None:
@@ -90,7 +90,7 @@ class _Tool:
         return f"{call.seat} is yours"
 
 
-class _Undoer:
+class _SeatUndo:
     """Frees the seat of the call's key. Its OK is final, because the key is refused from then on."""
 
     def __init__(self, scene: Scene) -> None:

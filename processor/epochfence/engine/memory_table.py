@@ -16,7 +16,7 @@ from mypy_extensions import i32, i64
 from epochfence.engine.stored_table import is_late
 from epochfence.engine.table_writing import Change, ChangedCall, changes_of
 from epochfence.protocol.ledgers import is_ledger_key
-from epochfence.protocol.partition import Ended
+from epochfence.protocol.partition import TableChanges
 from epochfence.protocol.records import CallRecord
 from epochfence.wire.codec import FRAME_BYTES, frame
 from epochfence.wire.own_codecs import own_decoder
@@ -28,7 +28,7 @@ _FIRST_CHAINS: Final = 8
 _PERIOD_MS: Final = 2_000
 
 
-class _Slots:
+class _SlotIndex:
     """A hash table from call_id to slot. The slots whose hashes end with the same bits form a chain."""
 
     def __init__(self) -> None:
@@ -110,7 +110,7 @@ class MemoryTable:
 
     def __init__(self) -> None:
         self.closed_calls = 0
-        self._slots = _Slots()
+        self._slots = _SlotIndex()
         self._late: set[str] = set()
         self._periods: dict[int, array[int]] = {}
         """The slots of each period of time, in any order."""
@@ -212,7 +212,7 @@ class MemoryTable:
 
     # ---- a transaction --------------------------------------------------------------------------------------------
 
-    def stage(self, ended: Ended, rows: list[Change]) -> None:
+    def stage(self, ended: TableChanges, rows: list[Change]) -> None:
         """Prepare the changes of a transaction. It needs no rows, because most transactions do not write the topic."""
         self.stage_changes(changes_of(ended))
 

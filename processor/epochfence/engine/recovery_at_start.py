@@ -31,12 +31,12 @@ from epochfence.engine.table_topic import (
 from epochfence.engine.task import TaskState
 from epochfence.errors import LogError
 from epochfence.log.archive_marks import TIMEOUTS, stated_cuts
-from epochfence.log.interface import Bounds, History, LogRecord, TopicFacts, further_back
+from epochfence.log.interface import Bounds, LogRecord, PartitionHistory, TopicFacts, further_back
 from epochfence.log.running_hash import START, RunningChain
 from epochfence.logger import Log
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.decisions import Checkpoint, Decision
-from epochfence.protocol.partition import Ended, Partition
+from epochfence.protocol.partition import Partition, TableChanges
 from epochfence.protocol.records import CallRecord
 from epochfence.protocol.seal import Seal
 from epochfence.protocol.vocabulary import RULES_VERSION
@@ -86,7 +86,7 @@ class Recovery:
     def __init__(
         self,
         number: int,
-        history: History,
+        history: PartitionHistory,
         facts: TopicFacts,
         configured: Parameters,
         decoders: tuple[EventDecoder, ...],
@@ -262,7 +262,7 @@ class Recovery:
         state = recovered.state
         stored.clear()
         if last is not None:
-            keep(stored, Ended(Table(last, state.partition.calls, state.stored).all_records(), []), last)
+            keep(stored, TableChanges(Table(last, state.partition.calls, state.stored).all_records(), []), last)
         state.partition.keep_closed_in(stored)
         state.stored = stored
         return recovered

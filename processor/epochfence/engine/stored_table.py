@@ -22,7 +22,7 @@ from epochfence.engine.table_writing import Change, changes_of, rows_of
 from epochfence.errors import StoreError
 from epochfence.protocol.decisions import Checkpoint
 from epochfence.protocol.ledgers import is_ledger_key
-from epochfence.protocol.partition import ClosedCalls, Ended
+from epochfence.protocol.partition import ClosedCalls, TableChanges
 from epochfence.protocol.records import CallRecord
 from epochfence.wire.codec import CHECKPOINT_KEY, OutputDecoder
 from epochfence.wire.errors import DecodeError
@@ -57,7 +57,7 @@ class ClosedStore(ClosedCalls, Protocol):
     def late_calls(self) -> Iterator[CallRecord]:
         """The records of closed calls whose effect may still exist. Raises DecodeError."""
 
-    def stage(self, ended: Ended, rows: list[Change]) -> None:
+    def stage(self, ended: TableChanges, rows: list[Change]) -> None:
         """Prepare the changes of a transaction. `rows` are its `table_rows`."""
 
     def commit(self) -> None:
@@ -205,7 +205,7 @@ class StoredTable:
 
     # ---- a transaction --------------------------------------------------------------------------------------------
 
-    def stage(self, ended: Ended, rows: list[Change]) -> None:
+    def stage(self, ended: TableChanges, rows: list[Change]) -> None:
         """Prepare the changes of a transaction. `rows` are its `table_rows`."""
         for record, (key, value) in zip(ended.changed.values(), rows[1:], strict=False):
             assert value is not None
@@ -261,7 +261,7 @@ class StoredTable:
             self._store.write(staged)
 
 
-def keep(table: ClosedStore, ended: Ended, checkpoint: Checkpoint) -> None:
+def keep(table: ClosedStore, ended: TableChanges, checkpoint: Checkpoint) -> None:
     """Write a committed transaction that was folded again."""
     table.stage(ended, list(rows_of(changes_of(ended), checkpoint)))
     table.commit()

@@ -12,13 +12,13 @@ from epochfence.engine.stored_table import keep
 from epochfence.engine.task import TaskState
 from epochfence.errors import LogError
 from epochfence.log.archive_marks import taken_up
-from epochfence.log.interface import Bounds, History, TopicFacts
+from epochfence.log.interface import Bounds, PartitionHistory, TopicFacts
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.decisions import Checkpoint, Decision
 from epochfence.protocol.ledgers import key_in_table, ledger_answer
 from epochfence.protocol.vocabulary import Reason
 from epochfence.replay.sealed_runs import LoggedDecision
-from epochfence.replay.walk import InputRecord, Inputs, InputSearch, Walk
+from epochfence.replay.walk import FoldInput, Inputs, InputSearch, Walk
 from epochfence.wire.codec import EventDecoder, OutputDecoder
 
 _ADVISORY: Final = ("decided_at_ms", "checkpoint")
@@ -41,7 +41,7 @@ class Refold:
     def __init__(
         self,
         number: int,
-        history: History,
+        history: PartitionHistory,
         facts: TopicFacts,
         decoders: tuple[EventDecoder, ...],
         outputs: OutputDecoder,
@@ -117,7 +117,7 @@ class Refold:
         record = said.record
         self._state.chain.add_input(logged.input.topic.encode(), record.offset, record.key, record.value)
 
-    def _skips(self, logged: Decision, said: InputRecord, first_incarnation: int) -> bool:
+    def _skips(self, logged: Decision, said: FoldInput, first_incarnation: int) -> bool:
         """Whether the decision is about a call or a ledger from before the cut, and cannot be folded."""
         partition, answer = self._state.partition, ledger_answer(logged)
         if answer is None:
@@ -148,7 +148,7 @@ class Refold:
             if getattr(folded, name) != getattr(logged, name):
                 raise self._divergence(logged, f"{name} differs: the fold gives another decision than the log")
 
-    def _said(self, logged: Decision) -> InputRecord:
+    def _said(self, logged: Decision) -> FoldInput:
         """The input record of the decision. It must be the next one of its input."""
         at = logged.input
         place, said, skipped = self._walk.answer(logged)

@@ -12,7 +12,7 @@ from epochfence.engine.memory_table import MemoryTable
 from epochfence.engine.stored_table import ClosedStore, TableStore
 from epochfence.engine.table_writing import Change
 from epochfence.errors import LogError, TableFaultError
-from epochfence.log.interface import History, LogRecord, Rows, TopicFacts, further_back
+from epochfence.log.interface import LogRecord, PartitionHistory, Rows, TopicFacts, further_back
 from epochfence.logger import Log
 from epochfence.protocol.decisions import Checkpoint
 from epochfence.protocol.records import CallRecord
@@ -49,7 +49,7 @@ class TableTopic:
     """Partition `number` of `epoch-table`."""
 
     def __init__(
-        self, number: int, history: History, facts: TopicFacts, outputs: OutputDecoder, progress: Progress
+        self, number: int, history: PartitionHistory, facts: TopicFacts, outputs: OutputDecoder, progress: Progress
     ) -> None:
         self._number = number
         self._history = history
@@ -159,7 +159,7 @@ class TableTopic:
             raise self._no_record(error) from None
 
 
-def _read_rows(history: History, topic: str, start: int, end: int) -> Iterator[Rows]:
+def _read_rows(history: PartitionHistory, topic: str, start: int, end: int) -> Iterator[Rows]:
     """Read the table's rows. Only the history of a cluster reads in batches. Any other gives one row at a time."""
     read_rows: Callable[[str, int, int], Iterator[Rows]] | None = getattr(history, "read_rows", None)
     if read_rows is not None:

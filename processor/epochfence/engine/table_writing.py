@@ -13,7 +13,7 @@ from mypy_extensions import mypyc_attr
 
 from epochfence.log.interface import TABLE_MAX_BEHIND
 from epochfence.protocol.decisions import Checkpoint
-from epochfence.protocol.partition import Ended
+from epochfence.protocol.partition import TableChanges
 from epochfence.protocol.records import CallRecord
 from epochfence.wire.codec import CHECKPOINT_KEY, encode_checkpoint, frame
 from epochfence.wire.own_codecs import own_encoder
@@ -80,7 +80,7 @@ def rows_of(changes: list[ChangedCall], checkpoint: Checkpoint) -> Iterator[Chan
     yield (CHECKPOINT_KEY, encode_checkpoint(checkpoint))
 
 
-def changes_of(ended: Ended) -> list[ChangedCall]:
+def changes_of(ended: TableChanges) -> list[ChangedCall]:
     """The changes of a transaction, changed calls before forgotten ones."""
     changes = [ChangedCall(call_id, record) for call_id, record in ended.changed.items()]
     changes += [ChangedCall(call_id, None) for call_id in dict.fromkeys(ended.forgotten)]

@@ -25,7 +25,7 @@ from epochfence.protocol.conventions.finishing import DoubtEnd, doubt_end_of
 from epochfence.protocol.decisions import Checkpoint, Decision, InputPosition, stated_topic_id
 from epochfence.protocol.events import Event, Input
 from epochfence.protocol.ledgers import is_about_ledger, is_ledger_key
-from epochfence.protocol.partition import Ended, Partition
+from epochfence.protocol.partition import Partition, TableChanges
 from epochfence.protocol.records import CallRecord
 from epochfence.protocol.seal import Head
 from epochfence.wire.codec import (
@@ -36,10 +36,10 @@ from epochfence.wire.codec import (
 from epochfence.wire.routing import lies_in
 
 
-class Committed(NamedTuple):
+class CommitResult(NamedTuple):
     """The result of a committed transaction."""
 
-    ended: Ended
+    ended: TableChanges
     """Its changes of the table."""
     decided: dict[Answered, int]
     """How many decisions of each kind, without those about ledgers."""
@@ -117,7 +117,7 @@ class PartitionTask:
         """The size of the later decisions, including the decisions of aborted transactions."""
         self._writes_table = False
         """Whether the last `seal` also wrote the table."""
-        self._ended = Ended({}, [])
+        self._ended = TableChanges({}, [])
         self._changes: list[ChangedCall] = []
         """The changes of `_ended`, with their bytes."""
         self._decided: dict[Answered, int] = {}
@@ -308,14 +308,14 @@ class PartitionTask:
             continues=self._chain.head.decisions if partition.rules_version > 1 else None,
         )
 
-    def committed(self) -> Committed:
+    def committed(self) -> CommitResult:
         """Call this after the commit of the transaction that `seal` has ended. Returns its result."""
         if self._writes_table:
             self._lag.clear()
             self._table_seq, self._bytes = self.seq, 0
         elif self._sealed is not None:
             self._lag.add(self._changes)
-        committed = Committed(self._ended, self._decided, self._fell_back, self._doubts_ended)
+        committed = CommitResult(self._ended, self._decided, self._fell_back, self._doubts_ended)
         self._begin_transaction()
         if self._sealed is not None:
             self._stored.commit()  # before the partition drops closed calls from memory
@@ -340,10 +340,13 @@ class PartitionTask:
         self.merge.clear(self._next_offsets)
 
     def _begin_transaction(self) -> None:
-        self._ended = Ended({}, [])
+        self._ended = TableChanges({}, [])
         self._changes = []
         self._decided = {}
         self._fell_back = 0
         self._doubts_ended = []
         if self._fused is not None:
             self._fused.move_counts_to({})  # an error may have interrupted `decide`
+
+
+Committed = CommitResult  # its name in the releases up to 0.3.0

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from itertools import count
 
-from epochfence.log.interface import History, TopicFacts
+from epochfence.log.interface import PartitionHistory, TopicFacts
 from epochfence.protocol.conventions.ledgers import KEY_PREFIX, RESOURCE_PREFIX
 from epochfence.protocol.conventions.questions import question_event
 from epochfence.protocol.decisions import Checkpoint, Decision
@@ -65,7 +65,7 @@ def is_of_archive(decision: Decision) -> bool:
 
 
 def stated_cuts(
-    history: History, facts: TopicFacts, decode: EventDecoder, outputs: OutputDecoder
+    history: PartitionHistory, facts: TopicFacts, decode: EventDecoder, outputs: OutputDecoder
 ) -> Iterator[Checkpoint]:
     """The checkpoints of these topics that the questions in a partition state. `decode` reads `timeouts`."""
     topic = facts.input_topics[TIMEOUTS]

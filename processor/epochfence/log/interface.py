@@ -69,7 +69,7 @@ def further_back(bounds: Bounds) -> Iterator[int]:
         step *= _STEP_GROWTH
 
 
-class History(Protocol):
+class PartitionHistory(Protocol):
     """The committed records of one partition of the topics."""
 
     def bounds(self, topic: str) -> Bounds:

@@ -17,7 +17,7 @@ def memory_facts(prefix: str, partition_count: int) -> TopicFacts:
 
 
 class MemoryLog:
-    """One partition of the topics in `facts`. It is a History, and the Sink of a task. One thread owns it.
+    """One partition of the topics in `facts`. It is a PartitionHistory, and a task's Sink. One thread owns it.
 
     Control records and the records of aborted transactions take offsets, but no reader gets them.
     """

@@ -7,7 +7,7 @@ readers that follow several partitions, and that must stop at a gap.
 from collections.abc import Iterable, Iterator
 from typing import TypeVar
 
-from epochfence.log.interface import Bounds, CommittedRecord, History, LogRecord, look_back_from
+from epochfence.log.interface import Bounds, CommittedRecord, LogRecord, PartitionHistory, look_back_from
 from epochfence.protocol.seal import Seal
 from epochfence.wire.codec import OutputDecoder
 from epochfence.wire.errors import DecodeError
@@ -43,7 +43,7 @@ class SealedRange:
     Iterate over it once. It decodes few of the records, and holds one transaction in memory.
     """
 
-    def __init__(self, history: History, topic: str, decoder: OutputDecoder, bounds: Bounds) -> None:
+    def __init__(self, history: PartitionHistory, topic: str, decoder: OutputDecoder, bounds: Bounds) -> None:
         self._history = history
         self._topic = topic
         self._decoder = decoder

@@ -57,18 +57,18 @@ def needed_message_bytes(max_body_bytes: int, name: str = DECISIONS) -> int:
     return BESIDE_BODIES_BYTES + (3 * max_body_bytes if name in (DECISIONS, EPOCH_TABLE) else BESIDE_BODIES_BYTES)
 
 
-class _Strict(BaseModel):
+class _TopicFilePart(BaseModel):
     model_config = ConfigDict(frozen=True, extra="forbid", strict=True)
 
 
-class BySize(_Strict):
+class BySize(_TopicFilePart):
     """A number for a cluster of one or two brokers, and one for a cluster of three or more."""
 
     laptop: int = Field(ge=1)
     cluster: int = Field(ge=1)
 
 
-class TopicSpec(_Strict):
+class TopicSpec(_TopicFilePart):
     """One file of topics/. `name` is without the prefix."""
 
     name: str

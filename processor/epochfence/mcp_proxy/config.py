@@ -77,11 +77,11 @@ Pattern = Annotated[str, AfterValidator(_pattern)]
 Arguments = Annotated[Template, AfterValidator(_template)]
 
 
-class _Table(BaseModel):
+class _TomlTable(BaseModel):
     model_config = ConfigDict(extra="forbid", frozen=True)
 
 
-class ToolConfig(_Table):
+class ToolConfig(_TomlTable):
     """The rules for one fenced tool."""
 
     in_doubt: Literal["undo", "finish"] = "undo"
@@ -185,7 +185,7 @@ class ToolConfig(_Table):
         return {key: (name, getattr(self, f"{key}_arguments")) for key, name in named.items() if name is not None}
 
 
-class OAuth(_Table):
+class OAuth(_TomlTable):
     """The settings for `epochfence mcp login`. Most servers need none."""
 
     account: str = Field(default="", pattern=r"^[\w.-]{0,64}$")
@@ -207,7 +207,7 @@ class OAuth(_Table):
         return self
 
 
-class ServerConfig(_Table):
+class ServerConfig(_TomlTable):
     """The real server: a command or a URL."""
 
     name: str = Field(pattern=r"^[\w.-]{1,64}$")
@@ -255,7 +255,7 @@ class ServerConfig(_Table):
 Server = ServerConfig  # its name up to release 0.3.0
 
 
-class Config(_Table):
+class Config(_TomlTable):
     """The whole file."""
 
     server: ServerConfig
@@ -298,7 +298,7 @@ def _misfits(error: ValidationError) -> Iterator[str]:
         depth = 2 if is_oauth or place[:1] == ["tools"] else 1
         table = place[:depth]
         key = ".".join(place[depth:])
-        model: type[_Table] = OAuth if is_oauth else ServerConfig if depth == 1 else ToolConfig
+        model: type[_TomlTable] = OAuth if is_oauth else ServerConfig if depth == 1 else ToolConfig
         where = f"[{'.'.join(table)}]" if table else "the file"
         if each["type"] == "extra_forbidden":
             if not key and depth == 1:

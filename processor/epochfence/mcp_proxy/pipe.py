@@ -19,7 +19,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from epochfence.errors import EpochfenceError, UsageError
-from epochfence.mcp_proxy.state_directory import KeeperFiles, Running, place_of
+from epochfence.mcp_proxy.state_directory import KeeperFiles, RunningKeeper, place_of
 from epochfence.system.detached import start_module
 from epochfence.system.locks import wait_for_lock
 from epochfence.text.input import CONFIG_VARIABLE
@@ -121,7 +121,7 @@ def _keeper(config: Path, place: KeeperFiles) -> socket.socket:
     return link
 
 
-def _connection(running: Running) -> socket.socket | None:
+def _connection(running: RunningKeeper) -> socket.socket | None:
     link = socket.socket(socket.AF_UNIX)
     try:
         link.connect(running.socket)
@@ -131,7 +131,7 @@ def _connection(running: Running) -> socket.socket | None:
     return link
 
 
-def _start(config: Path, place: KeeperFiles) -> Running:
+def _start(config: Path, place: KeeperFiles) -> RunningKeeper:
     """Start the keeper, and wait until it accepts clients. Raises its error."""
     told, tell = os.pipe()
     arguments = [str(config.resolve()), str(tell)]

@@ -20,7 +20,7 @@ _TEMPORARY = "epochfence-"
 """If the path of the socket would be too long, it gets a temporary directory with this prefix."""
 
 
-class Running(NamedTuple):
+class RunningKeeper(NamedTuple):
     """The file that a keeper writes when it accepts clients."""
 
     config: str
@@ -69,10 +69,10 @@ class KeeperFiles:
             ) from None
         return self
 
-    def running(self) -> Running | None:
+    def running(self) -> RunningKeeper | None:
         """The keeper that was started last. It may be dead."""
         try:
-            return Running(**json.loads(self._state.read_text("utf-8")))
+            return RunningKeeper(**json.loads(self._state.read_text("utf-8")))
         except (OSError, ValueError, TypeError):
             return None
 
@@ -88,7 +88,7 @@ class KeeperFiles:
         door.bind(str(address))  # only its owner can open the directory
         door.listen(128)
         door.setblocking(False)
-        self.write_running(Running(str(config), os.getpid(), str(address)))
+        self.write_running(RunningKeeper(str(config), os.getpid(), str(address)))
         return door
 
     def remove_socket(self, address: Path) -> None:
@@ -99,7 +99,7 @@ class KeeperFiles:
             if address.parent.name.startswith(_TEMPORARY):
                 address.parent.rmdir()
 
-    def write_running(self, running: Running) -> None:
+    def write_running(self, running: RunningKeeper) -> None:
         """Store the data with which clients find this keeper."""
         replace_file(self._state, json.dumps(running._asdict()))
 

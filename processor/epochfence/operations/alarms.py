@@ -50,7 +50,7 @@ class _Alarm(NamedTuple):
         return self.call_id, self.incarnation
 
 
-class _Memory(NamedTuple):
+class _AlarmState(NamedTuple):
     """The content of the state file."""
 
     told: set[_Alarm]
@@ -59,10 +59,10 @@ class _Memory(NamedTuple):
     """The alarms that a receiver has taken without their all-clear."""
 
 
-class _Queue:
+class _ReceiverQueue:
     """The alarms that one receiver has taken, and its pause after a failure."""
 
-    def __init__(self, receiver: Receiver, memory: _Memory) -> None:
+    def __init__(self, receiver: Receiver, memory: _AlarmState) -> None:
         self.receiver = receiver
         self.told = set(memory.told)
         self.uncleared = {alarm.call: alarm for alarm in memory.told | memory.uncleared}
@@ -105,10 +105,10 @@ class Alarms:
         self._notify = notify
         self._gives_all_clear = all_clear
         if state_file is None:
-            self._saved = _Memory(set(), set())
+            self._saved = _AlarmState(set(), set())
         else:
             self._saved = _read(state_file)
-        self._queues = [_Queue(receiver, self._saved) for receiver in receivers]
+        self._queues = [_ReceiverQueue(receiver, self._saved) for receiver in receivers]
         self._ended: dict[_Alarm, Story] = {}
         self._seen_open: set[_Alarm] = set()
         """Earlier alarms whose calls were being undone again at the last look. Only an OK can end them."""
@@ -128,7 +128,7 @@ class Alarms:
                 self._give(queue, queue.due(waiting, self._ended), stopping)
             if not self._gives_all_clear:
                 queue.uncleared.clear()
-        memory = _Memory(set(waiting).intersection(*(queue.told for queue in self._queues)), self._uncleared())
+        memory = _AlarmState(set(waiting).intersection(*(queue.told for queue in self._queues)), self._uncleared())
         if memory != self._saved:
             self._save(memory)
         return len(waiting) - len(memory.told) + len(memory.uncleared & self._ended.keys())
@@ -166,7 +166,7 @@ class Alarms:
         for queue in self._queues:
             queue.uncleared.pop(alarm.call, None)
 
-    def _give(self, queue: _Queue, due: Mapping[_Alarm, Story], stopping: Callable[[], bool]) -> None:
+    def _give(self, queue: _ReceiverQueue, due: Mapping[_Alarm, Story], stopping: Callable[[], bool]) -> None:
         """Give the due messages to one receiver. After a failure, its pause until the next turn doubles."""
         queue.failed = {alarm: at_s for alarm, at_s in queue.failed.items() if alarm in due}
         in_a_row = 0
@@ -194,7 +194,7 @@ class Alarms:
         if why:
             self._notify(f"{why}. Calls that it has not taken yet: {len(due) - taken:,}")
 
-    def _save(self, memory: _Memory) -> None:
+    def _save(self, memory: _AlarmState) -> None:
         if self._file is not None:
             try:
                 replace_file(self._file, json.dumps(_as_json(memory)), durable=True)
@@ -203,22 +203,24 @@ class Alarms:
         self._saved = memory
 
 
-def _as_json(memory: _Memory) -> dict[str, list[str]]:
+def _as_json(memory: _AlarmState) -> dict[str, list[str]]:
     content = {"told": sorted(map(str, memory.told))}
     if memory.uncleared - memory.told:
         content["uncleared"] = sorted(map(str, memory.uncleared - memory.told))
     return content
 
 
-def _read(path: Path) -> _Memory:
+def _read(path: Path) -> _AlarmState:
     """The content of the state file. A missing file is empty. Raises UsageError for any other content."""
     if path.exists() and not path.is_file():
         raise UsageError(f"{path} is no plain file: name another one with --state")
     try:
         content = json.loads(path.read_bytes() or b'{"told": []}')
-        return _Memory(set(map(_Alarm.parse, content["told"])), set(map(_Alarm.parse, content.get("uncleared", ()))))
+        return _AlarmState(
+            set(map(_Alarm.parse, content["told"])), set(map(_Alarm.parse, content.get("uncleared", ())))
+        )
     except FileNotFoundError:
-        return _Memory(set(), set())
+        return _AlarmState(set(), set())
     except OSError as error:
         raise UsageError(f"cannot read {path}: {error.strerror}") from None
     except (ValueError, KeyError, TypeError, AttributeError, RecursionError):

@@ -54,7 +54,7 @@ _ASK_EVERY_S = 0.25
 _NO_LIMIT = 1 << 62
 
 
-class _Need(NamedTuple):
+class _CutLimit(NamedTuple):
     """The cut must not be after this offset of `tool-calls`, and must be before this seq and this stream time."""
 
     offset: int = _NO_LIMIT
@@ -193,8 +193,8 @@ class ClusterArchiver:
             records = [one for one in records if not _is_key_ledger(one)]
         needs = {one.call_id: _need_of(one) for one in sorted(records, key=lambda one: one.opened_at_ms)}
         # A start needs the transaction of the table's checkpoint.
-        start = _Need(seq=last.seq + (now_ms is not None))
-        tightest = _Need(*map(min, zip(start, *needs.values(), strict=True)))
+        start = _CutLimit(seq=last.seq + (now_ms is not None))
+        tightest = _CutLimit(*map(min, zip(start, *needs.values(), strict=True)))
         to, allowed, oldest = begin, None, None
         for offset, oldest in checkpoints_in(self._log, number, begin, end):
             if tightest.allows(oldest):
@@ -317,14 +317,14 @@ def _is_key_ledger(record: CallRecord) -> bool:
     return is_open and record.call_id.startswith(ledgers.key_in_table(archive_marks.KEY_LEDGERS))
 
 
-def _need_of(record: CallRecord) -> _Need:
+def _need_of(record: CallRecord) -> _CutLimit:
     """A call needs all of its records. One that never opened has no ToolCall, so its time says where it began."""
     if record.incarnation is None:
-        return _Need(time_ms=record.opened_at_ms)
+        return _CutLimit(time_ms=record.opened_at_ms)
     name = record.call_id.removeprefix(ledgers.key_in_table(""))
     if ledgers.is_ledger_key(record.call_id) and archive_marks.needs_only_newest_entry(name) and record.commit_seq:
-        return _Need(seq=record.commit_seq)
-    return _Need(offset=record.incarnation)
+        return _CutLimit(seq=record.commit_seq)
+    return _CutLimit(offset=record.incarnation)
 
 
 def _held_by(needs: Iterable[open_work.Need], cuts: Iterable[_Cut]) -> list[str]:

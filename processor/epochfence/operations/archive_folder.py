@@ -26,7 +26,7 @@ from epochfence.audit.export_reading import (
 )
 from epochfence.audit.verify import prove
 from epochfence.errors import LogError, UsageError
-from epochfence.log.interface import Bounds, History, LogRecord
+from epochfence.log.interface import Bounds, LogRecord, PartitionHistory
 from epochfence.protocol.admission import ARCHIVED_AFTER_MS
 from epochfence.protocol.decisions import Checkpoint
 from epochfence.system.files import sync_to_disk
@@ -217,12 +217,12 @@ class _Until:
         self.prefix, self.facts, self.lookup = whole.prefix, whole.facts, whole.lookup
         self.partitions = extents
 
-    def partition(self, number: int) -> History:
+    def partition(self, number: int) -> PartitionHistory:
         return _HistoryUntil(self._whole.partition(number), self.facts.decisions_topic, self._ends[number])
 
 
 class _HistoryUntil:
-    def __init__(self, whole: History, topic: str, end: int) -> None:
+    def __init__(self, whole: PartitionHistory, topic: str, end: int) -> None:
         self._whole, self._topic, self._end = whole, topic, end
 
     def bounds(self, topic: str) -> Bounds:

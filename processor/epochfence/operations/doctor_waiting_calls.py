@@ -26,7 +26,7 @@ _LOOK_S = 10.0
 """The longest time to read the table, and to read the decisions."""
 
 
-class _Call(NamedTuple):
+class _CallSummary(NamedTuple):
     """The facts about a call that are kept."""
 
     partition: int
@@ -53,11 +53,11 @@ def examine_waiting_calls(settings: Settings, address: str, now_ms: int) -> Iter
     """
     topic = topic_name(settings.topic_prefix, "epoch-table")
     deadline_s = time.monotonic() + _LOOK_S
-    calls: list[_Call] = []
+    calls: list[_CallSummary] = []
     try:
         archive = archive_of(settings, address, lambda: time.monotonic() > deadline_s)
         for number in archive.partitions:
-            newest: dict[bytes | None, _Call] = {}
+            newest: dict[bytes | None, _CallSummary] = {}
             for found, record in unfinished_calls(archive, number):
                 newest.pop(found.key, None)
                 call = None
@@ -78,11 +78,11 @@ def examine_waiting_calls(settings: Settings, address: str, now_ms: int) -> Iter
         yield _waiting(waiting, topic, now_ms)
 
 
-def _call(partition: int, record: CallRecord, now_ms: int) -> _Call:
+def _call(partition: int, record: CallRecord, now_ms: int) -> _CallSummary:
     is_open = waits_for_compensator(record)
     is_old = now_ms - record.live_since_ms > WAITING_S * 1000
     is_flagged = record.has_flagged_effect
-    return _Call(
+    return _CallSummary(
         partition,
         record.call_id,
         record.tool,
@@ -99,7 +99,7 @@ def _call(partition: int, record: CallRecord, now_ms: int) -> _Call:
 # ---- effects that may still stand -----------------------------------------------------------------------------------
 
 
-def _standing(settings: Settings, bootstrap: str, calls: list[_Call], topic: str) -> Iterator[Diagnosis]:
+def _standing(settings: Settings, bootstrap: str, calls: list[_CallSummary], topic: str) -> Iterator[Diagnosis]:
     """Report the effects that may still stand. It is only a note if a compensator is working on all of them."""
     late = [call for call in calls if call.is_late]
     report = None
@@ -130,7 +130,7 @@ def _standing(settings: Settings, bootstrap: str, calls: list[_Call], topic: str
         yield Diagnosis(Severity.WARNING, DiagnosisKind.NOT_FINAL, f"tool {calls_of_tool.tool}", sentence)
 
 
-def _without_undo(settings: Settings, bootstrap: str, calls: Iterable[_Call]) -> set[str]:
+def _without_undo(settings: Settings, bootstrap: str, calls: Iterable[_CallSummary]) -> set[str]:
     deadline_s = time.monotonic() + _LOOK_S
     try:
         archive = archive_of(settings, bootstrap, lambda: time.monotonic() > deadline_s)
@@ -139,7 +139,7 @@ def _without_undo(settings: Settings, bootstrap: str, calls: Iterable[_Call]) ->
         return set()
 
 
-def _report(settings: Settings, bootstrap: str, calls: Iterable[_Call]) -> Report | None:
+def _report(settings: Settings, bootstrap: str, calls: Iterable[_CallSummary]) -> Report | None:
     """The report since the first of these calls opened; None if it takes too long."""
     deadline_s = time.monotonic() + _LOOK_S
     since_ms = min(call.opened_at_ms for call in calls)
@@ -153,7 +153,7 @@ def _report(settings: Settings, bootstrap: str, calls: Iterable[_Call]) -> Repor
 # ---- calls without a compensator ------------------------------------------------------------------------------------
 
 
-def _waiting(waiting: list[_Call], topic: str, now_ms: int) -> Diagnosis:
+def _waiting(waiting: list[_CallSummary], topic: str, now_ms: int) -> Diagnosis:
     oldest = min(waiting, key=lambda call: call.live_since_ms)
     if len(waiting) > 1:
         many = f"{len(waiting)} calls have"

@@ -21,12 +21,12 @@ from typing import Any, NamedTuple
 
 from confluent_kafka import Consumer, ConsumerGroupTopicPartitions, Producer, TopicPartition
 
-from epochfence.engine.kafka.transactions import AbortedError, ProducerSink, Transactions
+from epochfence.engine.kafka.transactions import ProducerSink, TransactionAbortedError, Transactions
 from epochfence.engine.process.assignment import GroupPlace, group_place, table_transactions
 from epochfence.engine.recovery_at_start import GapError, Recovered, Recovery, TableRewrite
 from epochfence.engine.task import PartitionTask
 from epochfence.errors import ClusterError, FencedError, LogError, TableFaultError, UsageError
-from epochfence.log.interface import History, Sink, TopicFacts
+from epochfence.log.interface import PartitionHistory, Sink, TopicFacts
 from epochfence.log.kafka.admin_requests import ANSWER_TIMEOUT_S, wait
 from epochfence.log.kafka.first_connection import open_admin
 from epochfence.log.kafka.group_exit import close_member
@@ -108,7 +108,9 @@ class RepairPlanner:
         self._decoders = decoders
         self._outputs = outputs
 
-    def plan(self, number: int, history: History, group_offsets: tuple[int, ...], named_seq: int | None = None) -> Plan:
+    def plan(
+        self, number: int, history: PartitionHistory, group_offsets: tuple[int, ...], named_seq: int | None = None
+    ) -> Plan:
         """The plan for a partition. Raises ClusterError if the cluster does not answer.
 
         `named_seq` as in Recovery.
@@ -145,7 +147,7 @@ class RepairPlanner:
             plan.gaps = list(self._gaps(history, plan.recovered))
         return plan
 
-    def _gaps(self, history: History, recovered: Recovered) -> Iterator[DeletedInputs]:
+    def _gaps(self, history: PartitionHistory, recovered: Recovered) -> Iterator[DeletedInputs]:
         for topic, next_offset in zip(self._facts.input_topics, recovered.state.next_offsets, strict=True):
             earliest = history.bounds(topic).earliest
             if earliest > next_offset:
@@ -168,7 +170,7 @@ class RepairPlanner:
 
     # ---- the records of a plan ------------------------------------------------------------------------------------
 
-    def transactions(self, plan: Plan, history: History, now_ms: int, sink: Sink) -> Iterator[list[int]]:
+    def transactions(self, plan: Plan, history: PartitionHistory, now_ms: int, sink: Sink) -> Iterator[list[int]]:
         """Write the plan into `sink`. At the end of each transaction this yields the next offsets of the inputs.
 
         After a crash at any point, a start can read the log or refuses as before. For that, the table comes first,
@@ -198,7 +200,7 @@ class RepairPlanner:
         task.seal(now_ms, sink)
         yield list(task.next_offsets)
 
-    def _other_keys(self, history: History, rewrite: TableRewrite) -> list[bytes]:
+    def _other_keys(self, history: PartitionHistory, rewrite: TableRewrite) -> list[bytes]:
         """Keys in the table that the repair does not write."""
         topic = self._facts.table_topic
         bounds = history.bounds(topic)
@@ -347,7 +349,7 @@ class Repairer:
                     pairs = zip(self._facts.input_topics, next_offsets, strict=True)
                     offsets = [TopicPartition(topic, plan.number, offset, last) for topic, offset in pairs]
                     transactions.commit(offsets, membership)
-        except (AbortedError, FencedError) as error:
+        except (TransactionAbortedError, FencedError) as error:
             raise FencedError(
                 f"the repair was interrupted, because it has lost its place in the group ({error}). Partitions that it "
                 "had finished stay repaired. Stop every processor, and run the repair again"

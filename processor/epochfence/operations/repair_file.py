@@ -72,12 +72,12 @@ class FileRepairer:
             lock.release()
 
     def _write(self, log: LogFile, plan: Plan) -> None:
-        sink = _Sink(log, self._decoder)
+        sink = _RepairSink(log, self._decoder)
         for _ in self._planner.transactions(plan, FileHistory(plan.number, log), wall_clock_ms(), sink):
             sink.write(plan.number)
 
 
-class _Sink:
+class _RepairSink:
     """Collects the decisions and table records of one step of a repair, until `write` stores them."""
 
     def __init__(self, log: LogFile, decoder: OutputDecoder) -> None:

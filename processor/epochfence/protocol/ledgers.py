@@ -40,7 +40,7 @@ _NO_TOOL: Final = "(a ledger, not a call)"
 """The tool in a ledger's record. A released `epochfence table` shows it."""
 
 
-class Said(StrEnum):
+class LedgerVerdict(StrEnum):
     """The first word of an answer."""
 
     ENTERED = "ENTERED"
@@ -54,7 +54,7 @@ class Said(StrEnum):
     EXPIRED = "EXPIRED"
 
 
-class Ledger(NamedTuple):
+class LedgerState(NamedTuple):
     """The state of a ledger. Without an incarnation there is no such ledger."""
 
     incarnation: int | None
@@ -65,15 +65,15 @@ class Ledger(NamedTuple):
     """The seq of the decision that has the newest entry; 0 without entries."""
 
 
-NO_LEDGER: Final = Ledger(None, 0, False, 0)
+NO_LEDGER: Final = LedgerState(None, 0, False, 0)
 
 
 class LedgerAnswer(NamedTuple):
     """A decision about a ledger. If `said` is ENTERED, `body` is the entry number `ledger.entries`."""
 
     name: str
-    said: Said
-    ledger: Ledger
+    said: LedgerVerdict
+    ledger: LedgerState
     """The state after the request."""
     previous_seq: int
     """`newest_seq` before the request."""
@@ -130,7 +130,7 @@ def is_request(event: Event | None) -> bool:
     return len(PREFIX) < len(event.call_id.encode()) <= MAX_CALL_ID_BYTES
 
 
-def _refusal(event: ToolCall, at: Input, parameters: Parameters) -> Said | None:
+def _refusal(event: ToolCall, at: Input, parameters: Parameters) -> LedgerVerdict | None:
     expected, body = event.idempotency_key, event.arguments
     if event.tool == APPEND:
         is_count = expected.isascii() and expected.isdecimal() and len(expected) <= _COUNT_DIGITS
@@ -138,11 +138,11 @@ def _refusal(event: ToolCall, at: Input, parameters: Parameters) -> Said | None:
     else:
         is_formed = event.tool in (HEAD, CLOSE) and body is None and not expected
     if not is_formed or not 0 <= event.timeout_ms <= MAX_KEEP_MS:
-        return Said.MALFORMED
+        return LedgerVerdict.MALFORMED
     if body is not None and len(body) > parameters.max_body_bytes:
-        return Said.OVERSIZED
+        return LedgerVerdict.OVERSIZED
     if at.timestamp_ms - event.occurred_at_ms > parameters.retention_ms:
-        return Said.EXPIRED
+        return LedgerVerdict.EXPIRED
     return None
 
 
@@ -159,15 +159,15 @@ def is_ledger_key(key: str) -> bool:
     return key.startswith(_KEY_START)
 
 
-def ledger_of(record: CallRecord | None) -> Ledger:
+def ledger_of(record: CallRecord | None) -> LedgerState:
     """The state in a ledger's record."""
     if record is None:
         return NO_LEDGER
-    return Ledger(record.incarnation, record.live_epoch, record.settled_epoch is not None, record.commit_seq or 0)
+    return LedgerState(record.incarnation, record.live_epoch, record.settled_epoch is not None, record.commit_seq or 0)
 
 
 def _record(
-    before: CallRecord | None, ledger: Ledger, newest: bytes | None, event: ToolCall, at: Input, seq: int
+    before: CallRecord | None, ledger: LedgerState, newest: bytes | None, event: ToolCall, at: Input, seq: int
 ) -> CallRecord:
     """`newest` is the digest of the request with the newest entry. The partition moves `closed_at_ms`."""
     record = cancelled(event, at, seq)
@@ -207,33 +207,33 @@ def fold_ledger(
     identity = None if event.arguments is None else _identity(event)
     said = _refusal(event, at, parameters) or _first_row(ledger, event, bool(event.event_id) and identity == newest)
     incarnation = at.offset if ledger.incarnation is None else ledger.incarnation
-    after: Ledger | None = None
-    if said is Said.ENTERED:
-        after, newest = Ledger(incarnation, ledger.entries + 1, False, seq), identity
-    elif said is Said.CLOSED:
-        after = Ledger(incarnation, ledger.entries, True, ledger.newest_seq)
-    elif said is Said.READ and before is not None and event.timeout_ms > 0:
+    after: LedgerState | None = None
+    if said is LedgerVerdict.ENTERED:
+        after, newest = LedgerState(incarnation, ledger.entries + 1, False, seq), identity
+    elif said is LedgerVerdict.CLOSED:
+        after = LedgerState(incarnation, ledger.entries, True, ledger.newest_seq)
+    elif said is LedgerVerdict.READ and before is not None and event.timeout_ms > 0:
         after = ledger
     decision = about_no_record(None, event.call_id, at, seq, Reason.NONE, False, rules_version)
     decision.event, decision.verdict = EventType.UNRECOGNIZED, Verdict.UNRECOGNIZED
     line = _line(said, ledger if after is None else after, ledger.newest_seq, parameters)
-    decision.payload = line + (event.arguments or b"") if said is Said.ENTERED else line
+    decision.payload = line + (event.arguments or b"") if said is LedgerVerdict.ENTERED else line
     return LedgerStep(None if after is None else _record(before, after, newest, event, at, seq), decision)
 
 
-def _first_row(ledger: Ledger, event: ToolCall, made_the_newest: bool) -> Said:
+def _first_row(ledger: LedgerState, event: ToolCall, made_the_newest: bool) -> LedgerVerdict:
     """The table of the protocol, after the rows that refuse. The first row that fits decides."""
     if event.tool == HEAD:
-        return Said.READ
+        return LedgerVerdict.READ
     if event.tool == CLOSE:
-        return Said.CLOSED
+        return LedgerVerdict.CLOSED
     if made_the_newest:
-        return Said.REPEATED
+        return LedgerVerdict.REPEATED
     if ledger.closed:
-        return Said.TOO_LATE
+        return LedgerVerdict.TOO_LATE
     if event.idempotency_key and int(event.idempotency_key) != ledger.entries:
-        return Said.OTHER_COUNT
-    return Said.ENTERED
+        return LedgerVerdict.OTHER_COUNT
+    return LedgerVerdict.ENTERED
 
 
 def _identity(event: ToolCall) -> bytes:
@@ -243,7 +243,7 @@ def _identity(event: ToolCall) -> bytes:
 # ---- answers ----------------------------------------------------------------------------------------------------
 
 
-def _line(said: Said, ledger: Ledger, previous_seq: int, parameters: Parameters) -> bytes:
+def _line(said: LedgerVerdict, ledger: LedgerState, previous_seq: int, parameters: Parameters) -> bytes:
     incarnation = -1 if ledger.incarnation is None else ledger.incarnation
     state = f"{incarnation} {ledger.entries} {'closed' if ledger.closed else 'open'}"
     return f"{said.value} {state} {previous_seq} {parameters.retention_ms} {parameters.max_body_bytes}\n".encode()
@@ -265,10 +265,17 @@ def ledger_answer(decision: Decision) -> LedgerAnswer | None:
     line, _, body = decision.payload.partition(b"\n")
     try:
         word, incarnation, entries, state, previous, retention_ms, max_body_bytes = line.decode().split(" ")[:7]
-        said, previous_seq = Said(word), int(previous)
-        newest_seq = decision.seq if said is Said.ENTERED else previous_seq
-        ledger = Ledger(None if incarnation == "-1" else int(incarnation), int(entries), state == "closed", newest_seq)
-        name, entry = decision.call_id.removeprefix(PREFIX), body if said is Said.ENTERED else None
+        said, previous_seq = LedgerVerdict(word), int(previous)
+        newest_seq = decision.seq if said is LedgerVerdict.ENTERED else previous_seq
+        ledger = LedgerState(
+            None if incarnation == "-1" else int(incarnation), int(entries), state == "closed", newest_seq
+        )
+        name, entry = decision.call_id.removeprefix(PREFIX), body if said is LedgerVerdict.ENTERED else None
         return LedgerAnswer(name, said, ledger, previous_seq, int(retention_ms), int(max_body_bytes), entry)
     except ValueError:
         return None  # a damaged decision, which `audit verify` reports
+
+
+# Their names in release 0.3.0.
+Ledger = LedgerState
+Said = LedgerVerdict

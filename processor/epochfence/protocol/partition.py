@@ -21,7 +21,7 @@ from epochfence.protocol.records import CallRecord
 from epochfence.protocol.vocabulary import Reason
 
 
-class Ended(NamedTuple):
+class TableChanges(NamedTuple):
     """The changes of a transaction: records that are new or different, and forgotten ones. Both include ledgers."""
 
     changed: dict[str, CallRecord]
@@ -189,7 +189,7 @@ class Partition:
         self.seq += 1
         return decision
 
-    def end_transaction(self, now_ms: int | None, parameters: Parameters | None = None) -> Ended:
+    def end_transaction(self, now_ms: int | None, parameters: Parameters | None = None) -> TableChanges:
         """Move the stream time, date the calls that have closed, and forget old ones.
 
         `now_ms` is the processor's clock, or None without a clock. Stream time never passes it. `parameters` apply from
@@ -212,7 +212,7 @@ class Partition:
             self.parameters = parameters
         for call_id in forgotten:
             changed.pop(call_id, None)
-        return Ended(changed, forgotten)
+        return TableChanges(changed, forgotten)
 
     def _date_ledgers(self) -> None:
         for key, keep_ms in self._keep_ms.items():
@@ -296,3 +296,6 @@ class Partition:
             if record is not None and record.closed_at_ms is not None:
                 del self.calls[call_id]
         self._closed.clear()
+
+
+Ended = TableChanges  # its name in the releases up to 0.3.0

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
-from epochfence.log.interface import Bounds, History, LogRecord
+from epochfence.log.interface import Bounds, LogRecord, PartitionHistory
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.seal import Head, Seal
 from epochfence.wire.codec import OutputDecoder
@@ -52,7 +52,7 @@ class DecisionRun(NamedTuple):
 class DecisionReader:
     """Reads the decisions of one partition. `topic` is the full name of `decisions`."""
 
-    def __init__(self, history: History, topic: str, decoder: OutputDecoder) -> None:
+    def __init__(self, history: PartitionHistory, topic: str, decoder: OutputDecoder) -> None:
         self._history, self._topic, self._decoder = history, topic, decoder
 
     def read(self, bounds: Bounds) -> Iterator[LoggedDecision]:

@@ -7,7 +7,7 @@ from functools import cache
 from itertools import chain
 from typing import NamedTuple
 
-from epochfence.log.interface import Bounds, History, LogRecord, TopicFacts
+from epochfence.log.interface import Bounds, LogRecord, PartitionHistory, TopicFacts
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Event, Input
 from epochfence.protocol.partition import Partition
@@ -50,7 +50,7 @@ class Inputs:
     `bounds` has, for each input, the first offset that still exists and the end.
     """
 
-    def __init__(self, history: History, topics: Sequence[str], bounds: Sequence[Bounds]) -> None:
+    def __init__(self, history: PartitionHistory, topics: Sequence[str], bounds: Sequence[Bounds]) -> None:
         self._history, self._topics = history, topics
         self.earliest = [bound.earliest for bound in bounds]
         """The first offset of each input that still exists. Earlier records were deleted."""
@@ -156,7 +156,7 @@ class InputSearch(Enum):
     """The topic or partition is not an input of this partition."""
 
 
-class InputRecord(NamedTuple):
+class FoldInput(NamedTuple):
     """An input record with what the fold needs."""
 
     number: int
@@ -179,7 +179,7 @@ class Answered(NamedTuple):
     """The record that a decision answers. `said` is set if `place` is NEXT."""
 
     place: InputSearch
-    said: InputRecord | None = None
+    said: FoldInput | None = None
     skipped: Skipped | None = None
     """Records before it that have no decision."""
 
@@ -225,19 +225,19 @@ class Walk:
         topics = self._facts.input_topics
         return topics.index(at.topic) if at.topic in topics and at.partition == self._number else None
 
-    def look_up(self, topic: str, offset: int) -> InputRecord | None:
+    def look_up(self, topic: str, offset: int) -> FoldInput | None:
         """A record of an input, independent of the walk, or None."""
         number = self._facts.input_topics.index(topic)
         record = self.inputs.look_up(number, offset)
         return None if record is None else self._said(number, record, None)
 
-    def _said(self, number: int, record: LogRecord, decision: Decision | None) -> InputRecord:
+    def _said(self, number: int, record: LogRecord, decision: Decision | None) -> FoldInput:
         event = self._decoders[number](record.key, record.value)
         if decision is not None and decision.reason is Reason.UNDECODABLE and not self._is_judged(record, decision):
             event = None
         call_id = undecodable_call_id(record.key, record.value) if event is None else event.call_id
         in_its_partition = lies_in(self._number, record.key, self._facts.partition_count)
-        return InputRecord(number, record, event, call_id, in_its_partition)
+        return FoldInput(number, record, event, call_id, in_its_partition)
 
     def _is_judged(self, record: LogRecord, decision: Decision) -> bool:
         number = self._facts.input_topics.index(decision.input.topic)

@@ -46,7 +46,7 @@ def explore_two(
     began = time.monotonic()
     one = Explorer(settings)
     levels = one.run().levels
-    watched = _Watched(one)
+    watched = _IndependenceCheck(one)
     frontier = [(one.start, one.start)]
     seen: set[tuple[State, State]] = set(frontier)
     depth = 0
@@ -63,7 +63,9 @@ def explore_two(
 Pair = tuple[State, State]
 
 
-def _level(frontier: list[Pair], seen: set[Pair], one: Explorer, watched: "_Watched") -> tuple[list[Pair], str | None]:
+def _level(
+    frontier: list[Pair], seen: set[Pair], one: Explorer, watched: "_IndependenceCheck"
+) -> tuple[list[Pair], str | None]:
     """The new pairs one step further, and the first broken property."""
     found: list[Pair] = []
     for left, right in frontier:
@@ -79,7 +81,7 @@ def _level(frontier: list[Pair], seen: set[Pair], one: Explorer, watched: "_Watc
     return found, None
 
 
-class _Watched:
+class _IndependenceCheck:
     """Checks the steps of one call in a partition with the other one, once for each pair of records."""
 
     def __init__(self, explorer: Explorer) -> None:

@@ -180,7 +180,7 @@ class Measured(NamedTuple):
 
 
 @dataclass(slots=True)
-class _Call:
+class _SimulatedCall:
     """The state of a call in the world."""
 
     number: int
@@ -238,13 +238,13 @@ Answered = Callable[[Outcome, str], None]
 """Gets an outcome and its execution."""
 
 
-class _World:
+class _SimulatedWorld:
     """The tool and the compensator of every call."""
 
     def __init__(self, clock: _Clock) -> None:
         self.clock = clock
 
-    def run_tool(self, call: _Call, answered: Answered) -> None:
+    def run_tool(self, call: _SimulatedCall, answered: Answered) -> None:
         """Run the next execution of the call."""
         execution = call.draw.executions[min(call.tool_runs, len(call.draw.executions) - 1)]
         call.tool_runs += 1
@@ -264,7 +264,7 @@ class _World:
 
         self.clock.after(execution.effect_after_ms, ran)
 
-    def compensate(self, call: _Call, key: str, answered: Answered) -> None:
+    def compensate(self, call: _SimulatedCall, key: str, answered: Answered) -> None:
         """Remove the effect, unless the key is already finished."""
         if key in call.done:
             self.clock.after(1, lambda: answered(Outcome.OK, call.done[key]))
@@ -285,40 +285,40 @@ class _World:
 class _LastWriterPlanner:
     """Sends at once, compensates at its deadline, and writes the state of every event."""
 
-    def __init__(self, clock: _Clock, world: _World, shape: Shape) -> None:
+    def __init__(self, clock: _Clock, world: _SimulatedWorld, shape: Shape) -> None:
         self._clock = clock
         self._world = world
         self._shape = shape
         self._writer = LastWriter()
 
-    def start(self, call: _Call) -> None:
+    def start(self, call: _SimulatedCall) -> None:
         self._hear(call, ToolCall, None)
         self._world.run_tool(call, lambda outcome, _: self._answered(call, outcome))
         self._clock.after(self._shape.deadline_ms, lambda: self._deadline(call))
 
-    def _answered(self, call: _Call, outcome: Outcome) -> None:
+    def _answered(self, call: _SimulatedCall, outcome: Outcome) -> None:
         self._hear(call, Result, outcome)
         call.end(self._clock.now_ms)
 
-    def _deadline(self, call: _Call) -> None:
+    def _deadline(self, call: _SimulatedCall) -> None:
         if call.outcome_ms is None:
             self._hear(call, Timeout, None)
             call.end(self._clock.now_ms)
             self._compensate(call)
 
-    def _compensate(self, call: _Call) -> None:
+    def _compensate(self, call: _SimulatedCall) -> None:
         key = f"{call.call_id}:release"
         self._world.compensate(call, key, lambda outcome, _: self._compensated(call, outcome))
 
-    def _compensated(self, call: _Call, outcome: Outcome) -> None:
+    def _compensated(self, call: _SimulatedCall, outcome: Outcome) -> None:
         self._hear(call, Compensation, outcome)
         if outcome is not Outcome.OK:
             self._compensate(call)
 
-    def _hear(self, call: _Call, kind: type, outcome: Outcome | None) -> None:
+    def _hear(self, call: _SimulatedCall, kind: type, outcome: Outcome | None) -> None:
         call.ghost |= self._writer.hear(call.call_id, EVENT_TYPES[kind], outcome).ghost
 
-    def contradicts(self, call: _Call) -> bool:
+    def contradicts(self, call: _SimulatedCall) -> bool:
         """Whether the last written state contradicts the world."""
         return call.effects != (self._writer.states[call.call_id] is NaiveState.HELD)
 
@@ -326,7 +326,9 @@ class _LastWriterPlanner:
 class _FencedPlanner:
     """Sends events, and acts only on decisions of the fold."""
 
-    def __init__(self, clock: _Clock, world: _World, shape: Shape, policy: Policy, asks_at_deadline: bool) -> None:
+    def __init__(
+        self, clock: _Clock, world: _SimulatedWorld, shape: Shape, policy: Policy, asks_at_deadline: bool
+    ) -> None:
         self._clock = clock
         self._world = world
         self._shape = shape
@@ -335,7 +337,7 @@ class _FencedPlanner:
         self._partition = Partition(Parameters())
         self._offset = 0
 
-    def start(self, call: _Call) -> None:
+    def start(self, call: _SimulatedCall) -> None:
         now_ms = self._clock.now_ms
         deadline_ms = self._shape.deadline_ms
         key = f"key of {call.call_id}"
@@ -343,7 +345,7 @@ class _FencedPlanner:
         orphans = Orphans.COMPENSATE
         self._say(call, ToolCall("", call.call_id, "t", None, key, deadline_ms, policy, orphans, 8, "g", "p", now_ms))
 
-    def _say(self, call: _Call, event: Event) -> None:
+    def _say(self, call: _SimulatedCall, event: Event) -> None:
         """Decide an event now. `DECISION_MS` later its decision is read, and its dispatch is sent."""
         topic = TOPIC_OF_EVENT[type(event)]
         at = Input(topic, 0, self._offset, self._clock.now_ms, "")
@@ -353,7 +355,7 @@ class _FencedPlanner:
         self._partition.commit()
         self._clock.after(DECISION_MS, lambda: self._read(call, decision))
 
-    def _read(self, call: _Call, decision: Decision) -> None:
+    def _read(self, call: _SimulatedCall, decision: Decision) -> None:
         if decision.verdict is Verdict.COMMIT:
             call.ghost |= call.released and decision.committed_outcome is Outcome.SUCCESS
             call.end(self._clock.now_ms)
@@ -371,12 +373,12 @@ class _FencedPlanner:
         if self._asks_at_deadline:
             self._clock.after(self._shape.deadline_ms, lambda: self._deadline(call, dispatch))
 
-    def _deadline(self, call: _Call, dispatch: Dispatch) -> None:
+    def _deadline(self, call: _SimulatedCall, dispatch: Dispatch) -> None:
         record = self._partition.calls[call.call_id]
         if record.live_epoch == dispatch.epoch and not record.live_epoch_is_done:
             self._say(call, Timeout("", call.call_id, dispatch.epoch, dispatch.incarnation, Cause.DEADLINE, "p", 0))
 
-    def contradicts(self, call: _Call) -> bool:
+    def contradicts(self, call: _SimulatedCall) -> bool:
         """Whether the commit contradicts the world and the call is neither unsettled nor escalated."""
         record = self._partition.calls[call.call_id]
         if record.unsettled or record.status is Status.ESCALATED or record.committed_epoch is None:
@@ -384,12 +386,12 @@ class _FencedPlanner:
         return call.effects != (record.committed_outcome is Outcome.SUCCESS)
 
 
-def _result(call: _Call, dispatch: Dispatch, outcome: Outcome, run: str) -> Result:
+def _result(call: _SimulatedCall, dispatch: Dispatch, outcome: Outcome, run: str) -> Result:
     payload = b"" if outcome is Outcome.SUCCESS else None
     return Result("", call.call_id, dispatch.epoch, dispatch.incarnation, run, outcome, payload, "g", 0)
 
 
-def _compensation(call: _Call, dispatch: Dispatch, outcome: Outcome, run: str) -> Compensation:
+def _compensation(call: _SimulatedCall, dispatch: Dispatch, outcome: Outcome, run: str) -> Compensation:
     return Compensation("", call.call_id, dispatch.epoch, dispatch.incarnation, run, outcome, None, "c", 0)
 
 
@@ -413,7 +415,7 @@ def side_by_side(seed: int, calls: int, shape: Shape | None = None) -> list[Meas
 def measure(draws: Sequence[CallDraw], shape: Shape, approach: Approach, tool_honours_key: bool) -> Measured:
     """Run one policy on the calls until no action is left."""
     clock = _Clock()
-    world = _World(clock)
+    world = _SimulatedWorld(clock)
     planner: _LastWriterPlanner | _FencedPlanner
     if approach is Approach.LAST_WRITER:
         planner = _LastWriterPlanner(clock, world, shape)
@@ -423,7 +425,7 @@ def measure(draws: Sequence[CallDraw], shape: Shape, approach: Approach, tool_ho
         else:
             policy = Policy.COMPENSATE
         planner = _FencedPlanner(clock, world, shape, policy, approach is not Approach.WAIT)
-    calls = [_Call(number, draw, tool_honours_key) for number, draw in enumerate(draws)]
+    calls = [_SimulatedCall(number, draw, tool_honours_key) for number, draw in enumerate(draws)]
     for call in calls:
         clock.after(call.draw.starts_ms, lambda call=call: planner.start(call))  # type: ignore[misc]
     clock.run()

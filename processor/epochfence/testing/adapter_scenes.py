@@ -98,7 +98,7 @@ class SoldOutError(Exception):
 
 
 @dataclass
-class _Stage:
+class _SceneSetup:
     """Seats, a tool that books them, and a conversation."""
 
     driver_of: Callable[[str], Driver]
@@ -155,7 +155,7 @@ _STOPS_THE_LOG = 94
 _DO_NOT_REPEAT = "Do not call it again"
 _TAKEN_BACK = "taken back"
 
-SCENES: dict[str, Callable[[_Stage], Awaitable[None]]] = {}
+SCENES: dict[str, Callable[[_SceneSetup], Awaitable[None]]] = {}
 """The scenes by their names."""
 
 
@@ -166,14 +166,14 @@ def play(scene: str, driver_of: Callable[[str], Driver]) -> None:
     """
 
     async def played() -> None:
-        stage = _Stage(driver_of)
+        stage = _SceneSetup(driver_of)
         await SCENES[scene](stage)
         _expect(stage.cluster.prove().holds, True, "the proof of the log")
 
     run(played())
 
 
-def _scene(function: Callable[[_Stage], Awaitable[None]]) -> Callable[[_Stage], Awaitable[None]]:
+def _scene(function: Callable[[_SceneSetup], Awaitable[None]]) -> Callable[[_SceneSetup], Awaitable[None]]:
     SCENES[function.__name__.strip("_").replace("_", " ")] = function
     return function
 
@@ -191,7 +191,7 @@ def _expect_read(script: Script, words: str, times: int = 1) -> None:
 
 
 @_scene
-async def _an_answer_in_time(stage: _Stage) -> None:
+async def _an_answer_in_time(stage: _SceneSetup) -> None:
     async with stage.process() as fence:
         script = await stage.turn(fence, stage.ask(seat=1), stage.ask(seat=2))
     _expect_read(script, "is yours", 2)
@@ -199,7 +199,7 @@ async def _an_answer_in_time(stage: _Stage) -> None:
 
 
 @_scene
-async def _a_late_effect_is_undone(stage: _Stage) -> None:
+async def _a_late_effect_is_undone(stage: _SceneSetup) -> None:
     async with stage.process() as fence:
         script = await stage.turn(fence, stage.ask(seat=_SLOW))
         _expect_read(script, _DO_NOT_REPEAT)
@@ -209,14 +209,14 @@ async def _a_late_effect_is_undone(stage: _Stage) -> None:
 
 
 @_scene
-async def _a_failure_after_the_effect_is_undone(stage: _Stage) -> None:
+async def _a_failure_after_the_effect_is_undone(stage: _SceneSetup) -> None:
     async with stage.process() as fence:
         _expect_read(await stage.turn(fence, stage.ask(seat=_BROKEN)), _DO_NOT_REPEAT)
     _expect((stage.starts, stage.seats), ([_BROKEN], []), "starts and seats")
 
 
 @_scene
-async def _a_failure_without_an_effect_is_explained(stage: _Stage) -> None:
+async def _a_failure_without_an_effect_is_explained(stage: _SceneSetup) -> None:
     async with stage.process() as fence:
         script = await stage.turn(fence, stage.ask(seat=_SOLD_OUT), stage.ask(seat=1))
     _expect_read(script, "had no effect: seat 93 is sold out")
@@ -224,7 +224,7 @@ async def _a_failure_without_an_effect_is_explained(stage: _Stage) -> None:
 
 
 @_scene
-async def _the_model_corrects_refused_arguments(stage: _Stage) -> None:
+async def _the_model_corrects_refused_arguments(stage: _SceneSetup) -> None:
     async with stage.process() as fence:
         script = await stage.turn(fence, stage.ask(), stage.ask(seat=1))
     _expect_read(script, _DO_NOT_REPEAT, 0)
@@ -232,7 +232,7 @@ async def _the_model_corrects_refused_arguments(stage: _Stage) -> None:
 
 
 @_scene
-async def _a_reused_tool_call_id_is_another_call(stage: _Stage) -> None:
+async def _a_reused_tool_call_id_is_another_call(stage: _SceneSetup) -> None:
     async with stage.process() as fence:
         for _ in range(2):
             await stage.turn(fence, Ask("book", {"seat": 1}, "call_0"))
@@ -240,7 +240,7 @@ async def _a_reused_tool_call_id_is_another_call(stage: _Stage) -> None:
 
 
 @_scene
-async def _a_renamed_tool_is_fenced_alike(stage: _Stage) -> None:
+async def _a_renamed_tool_is_fenced_alike(stage: _SceneSetup) -> None:
     async with stage.process() as fence:
         asks = [stage.ask("reserve", seat=seat) for seat in (1, _SLOW, _SOLD_OUT)]
         script = await stage.turn(fence, *asks, reserve=stage.book)
@@ -250,7 +250,7 @@ async def _a_renamed_tool_is_fenced_alike(stage: _Stage) -> None:
 
 
 @_scene
-async def _another_tool_makes_two_equal_calls(stage: _Stage) -> None:
+async def _another_tool_makes_two_equal_calls(stage: _SceneSetup) -> None:
     async def twice(seat: int) -> str:
         """Book a seat twice."""
         return f"{await stage.book(seat)}, and {await stage.book(seat)}"
@@ -264,7 +264,7 @@ async def _another_tool_makes_two_equal_calls(stage: _Stage) -> None:
 # ---- the log does not answer ----------------------------------------------------------------------------------------
 
 
-async def _expect_the_run_to_end(stage: _Stage, fence: Fence, ask: Ask, **tools: Any) -> None:
+async def _expect_the_run_to_end(stage: _SceneSetup, fence: Fence, ask: Ask, **tools: Any) -> None:
     script = Script(ask, stage.ask(seat=1))
     ended = False
     try:
@@ -276,13 +276,13 @@ async def _expect_the_run_to_end(stage: _Stage, fence: Fence, ask: Ask, **tools:
 
 
 @_scene
-async def _the_run_ends_if_the_log_is_away(stage: _Stage) -> None:
+async def _the_run_ends_if_the_log_is_away(stage: _SceneSetup) -> None:
     async with stage.process() as fence:
         await _expect_the_run_to_end(stage, fence, stage.ask(seat=_STOPS_THE_LOG))
 
 
 @_scene
-async def _the_run_ends_if_a_tool_hides_that_the_log_is_away(stage: _Stage) -> None:
+async def _the_run_ends_if_a_tool_hides_that_the_log_is_away(stage: _SceneSetup) -> None:
     async def hide(seat: int) -> str:
         """Book a seat, and never fail."""
         with suppress(Exception):
@@ -294,7 +294,7 @@ async def _the_run_ends_if_a_tool_hides_that_the_log_is_away(stage: _Stage) -> N
 
 
 @_scene
-async def _the_run_ends_if_the_log_is_away_in_a_sub_agent(stage: _Stage) -> None:
+async def _the_run_ends_if_the_log_is_away_in_a_sub_agent(stage: _SceneSetup) -> None:
     stage.need_history()
     async with stage.process() as fence:
         helper = stage.driver.sub_agent(fence, {"book": stage.book}, Script(stage.ask(seat=_STOPS_THE_LOG)))
@@ -304,7 +304,7 @@ async def _the_run_ends_if_the_log_is_away_in_a_sub_agent(stage: _Stage) -> None
 # ---- restoring ------------------------------------------------------------------------------------------------------
 
 
-async def _lose(stage: _Stage, *asks: Ask, **tools: Any) -> None:
+async def _lose(stage: _SceneSetup, *asks: Ask, **tools: Any) -> None:
     """Make calls in a process whose history is lost."""
     async with stage.process() as fence:
         saved = await stage.driver.save()
@@ -313,7 +313,7 @@ async def _lose(stage: _Stage, *asks: Ask, **tools: Any) -> None:
 
 
 @_scene
-async def _a_lost_call_is_restored_once(stage: _Stage) -> None:
+async def _a_lost_call_is_restored_once(stage: _SceneSetup) -> None:
     stage.need_history()
     async with stage.process() as fence:
         await stage.turn(fence, stage.ask(seat=1))
@@ -326,7 +326,7 @@ async def _a_lost_call_is_restored_once(stage: _Stage) -> None:
 
 
 @_scene
-async def _a_lost_call_with_a_reused_tool_call_id_is_restored(stage: _Stage) -> None:
+async def _a_lost_call_with_a_reused_tool_call_id_is_restored(stage: _SceneSetup) -> None:
     stage.need_history()
     async with stage.process() as fence:
         await stage.turn(fence, Ask("book", {"seat": 1}, "call_0"))
@@ -339,7 +339,7 @@ async def _a_lost_call_with_a_reused_tool_call_id_is_restored(stage: _Stage) -> 
 
 
 @_scene
-async def _the_lost_call_of_a_tool_that_the_agent_lacks_is_restored_as_a_note(stage: _Stage) -> None:
+async def _the_lost_call_of_a_tool_that_the_agent_lacks_is_restored_as_a_note(stage: _SceneSetup) -> None:
     stage.need_history()
     async with stage.process() as fence:
         await stage.turn(fence)
@@ -352,7 +352,7 @@ async def _the_lost_call_of_a_tool_that_the_agent_lacks_is_restored_as_a_note(st
 
 
 @_scene
-async def _the_model_fetches_the_answer_that_a_note_leaves_out(stage: _Stage) -> None:
+async def _the_model_fetches_the_answer_that_a_note_leaves_out(stage: _SceneSetup) -> None:
     stage.need_history()
     async with stage.process() as fence:
         await stage.turn(fence)
@@ -365,7 +365,7 @@ async def _the_model_fetches_the_answer_that_a_note_leaves_out(stage: _Stage) ->
 
 
 @_scene
-async def _a_trimmed_history_lacks_nothing(stage: _Stage) -> None:
+async def _a_trimmed_history_lacks_nothing(stage: _SceneSetup) -> None:
     stage.need_history()
     async with stage.process() as fence:
         await stage.turn(fence, stage.ask(seat=1))
@@ -375,7 +375,7 @@ async def _a_trimmed_history_lacks_nothing(stage: _Stage) -> None:
 
 
 @_scene
-async def _a_sub_agent_and_its_caller_keep_their_own_histories(stage: _Stage) -> None:
+async def _a_sub_agent_and_its_caller_keep_their_own_histories(stage: _SceneSetup) -> None:
     stage.need_history()
     async with stage.process() as fence:
         inner = Script(stage.ask(seat=2))
@@ -388,7 +388,7 @@ async def _a_sub_agent_and_its_caller_keep_their_own_histories(stage: _Stage) ->
 
 
 @_scene
-async def _the_lost_call_of_a_sub_agent_is_restored_as_a_note(stage: _Stage) -> None:
+async def _the_lost_call_of_a_sub_agent_is_restored_as_a_note(stage: _SceneSetup) -> None:
     stage.need_history()
     async with stage.process() as fence:
         await stage.turn(fence)
@@ -407,7 +407,7 @@ async def _the_lost_call_of_a_sub_agent_is_restored_as_a_note(stage: _Stage) -> 
 
 
 @_scene
-async def _the_model_is_told_once_what_was_taken_back(stage: _Stage) -> None:
+async def _the_model_is_told_once_what_was_taken_back(stage: _SceneSetup) -> None:
     async with stage.process() as fence:
         await stage.turn(fence, stage.ask(seat=1))
         await fence.rollback(stage.driver.conversation)
@@ -417,7 +417,7 @@ async def _the_model_is_told_once_what_was_taken_back(stage: _Stage) -> None:
 
 
 @_scene
-async def _a_sub_agent_is_told_that_its_call_was_taken_back(stage: _Stage) -> None:
+async def _a_sub_agent_is_told_that_its_call_was_taken_back(stage: _SceneSetup) -> None:
     stage.need_history()
 
     async def cancel() -> str:
@@ -439,7 +439,7 @@ async def _a_sub_agent_is_told_that_its_call_was_taken_back(stage: _Stage) -> No
 
 
 @_scene
-async def _a_rewind_takes_back_the_later_calls(stage: _Stage) -> None:
+async def _a_rewind_takes_back_the_later_calls(stage: _SceneSetup) -> None:
     stage.need_history()
     async with stage.process() as fence:
         await stage.turn(fence, stage.ask(seat=1))
@@ -453,7 +453,7 @@ async def _a_rewind_takes_back_the_later_calls(stage: _Stage) -> None:
 
 
 @_scene
-async def _a_rewind_needs_no_call_and_may_take_back_the_first(stage: _Stage) -> None:
+async def _a_rewind_needs_no_call_and_may_take_back_the_first(stage: _SceneSetup) -> None:
     stage.need_history()
     async with stage.process() as fence:
         await stage.turn(fence)
@@ -466,7 +466,7 @@ async def _a_rewind_needs_no_call_and_may_take_back_the_first(stage: _Stage) -> 
 
 
 @_scene
-async def _a_model_takes_back_its_own_call_and_no_other(stage: _Stage) -> None:
+async def _a_model_takes_back_its_own_call_and_no_other(stage: _SceneSetup) -> None:
     async with stage.process() as fence:
         other = Script(stage.ask(seat=8), stage.ask(seat=9), stage.ask(seat=10))
         await stage.driver_of("trip-8").turn(fence, {"book": stage.book}, other)

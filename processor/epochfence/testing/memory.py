@@ -17,7 +17,7 @@ from epochfence.clients.connections.log_reader import LogReader
 from epochfence.clients.reading.call_watches import CallWatch, Watches
 from epochfence.errors import ClusterError, LogError
 from epochfence.log.committed_decision import CommittedDecision
-from epochfence.log.interface import INPUT_MESSAGE_MAX_BYTES, History, TooLargeError
+from epochfence.log.interface import INPUT_MESSAGE_MAX_BYTES, PartitionHistory, TooLargeError
 from epochfence.log.memory import memory_facts
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.events import Event, ToolCall
@@ -127,7 +127,7 @@ class MemoryCluster:
         """The result of `epochfence audit verify`. A test can assert `proof.holds`."""
         return prove(self)
 
-    def partition(self, number: int) -> History:
+    def partition(self, number: int) -> PartitionHistory:
         """The records of a partition, as the audit reads them."""
         return self._partitions[number].log
 

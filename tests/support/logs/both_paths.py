@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 from epochfence.engine.memory_table import MemoryTable
 from epochfence.engine.stored_table import StoredTable
-from epochfence.engine.task import Committed, PartitionTask, TaskState
+from epochfence.engine.task import CommitResult, PartitionTask, TaskState
 from epochfence.log.interface import TopicFacts
 from epochfence.log.running_hash import RunningChain
 from epochfence.protocol import ledgers
@@ -73,7 +73,7 @@ class BothPaths:
         self._sides = (self.fused, self.folded)
         self.decisions: list[bytes] = []
         """The values of the committed decisions."""
-        self.committed: list[Committed] = []
+        self.committed: list[CommitResult] = []
         self.fell_back = 0
 
     def decide(self, record: Arrived, timestamp_ms: int, offset: int | None = None, now_ms: int = 0) -> None:

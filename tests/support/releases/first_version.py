@@ -30,7 +30,7 @@ TIMEOUTS = 1
 
 
 class Log:
-    """A History and a Sink."""
+    """A PartitionHistory and a Sink."""
 
     def __init__(self, topics: dict[str, list[tuple[Any, ...]]]) -> None:
         self.topics = {name: [LogRecord(*record) for record in records] for name, records in topics.items()}

@@ -12,7 +12,7 @@ from epochfence.engine.process.assignment import Restorer
 from epochfence.engine.task import PartitionTask
 from epochfence.errors import ClusterError, FencedError, LogError
 from epochfence.log.committed_decision import CommittedDecision
-from epochfence.log.interface import History
+from epochfence.log.interface import PartitionHistory
 from epochfence.protocol.events import Event
 from epochfence.testing import MemoryCluster, MemoryConnection
 from epochfence.wire.codec import encode_event
@@ -221,7 +221,7 @@ class SeededCluster(MemoryCluster):
         """See MemoryCluster."""
         return [found for found in self.logs[number].decisions if found.offset >= offset]
 
-    def partition(self, number: int) -> History:
+    def partition(self, number: int) -> PartitionHistory:
         """See MemoryCluster."""
         return self.logs[number]
 

@@ -24,7 +24,7 @@ from epochfence.log.committed_decision import CommittedDecision, decision_of
 from epochfence.log.file.database import PARTITIONS, TOPICS, LogFile
 from epochfence.log.file.history import FileHistory
 from epochfence.log.file.messages import DecisionRecord, EventToAppend
-from epochfence.log.interface import CommittedRecord, History
+from epochfence.log.interface import CommittedRecord, PartitionHistory
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.events import Event
 from epochfence.wire.codec import NoLookup, OutputDecoder, encode_event
@@ -180,7 +180,7 @@ class SeededFileCluster(SeededCluster):
         """See MemoryCluster."""
         return self._found[number][offset:]
 
-    def partition(self, number: int) -> History:
+    def partition(self, number: int) -> PartitionHistory:
         """See MemoryCluster."""
         return FileHistory(number, LogFile(self._path))
 

@@ -32,7 +32,7 @@ class _Written:
 
 
 class SeededLog:
-    """A History. Aborted records and control records take offsets and are never read.
+    """A PartitionHistory. Aborted records and control records take offsets and are never read.
 
     `broker_of`: of each topic the broker that leads this partition of it; the broker's clock is what it stamps.
     """
@@ -56,11 +56,11 @@ class SeededLog:
     # ---- History --------------------------------------------------------------------------------------------------
 
     def bounds(self, topic: str) -> Bounds:
-        """See History."""
+        """See PartitionHistory."""
         return Bounds(0, self._ends[topic])
 
     def read(self, topic: str, start: int, end: int) -> Iterator[LogRecord]:
-        """See History. Who reads to an end waits before that until `has_open` is not so any more."""
+        """See PartitionHistory. Who reads to an end waits before that until `has_open` is not so any more."""
         records = self._records[topic]
         first = bisect_left(records, start, key=_OFFSET)
         return iter(records[first : bisect_left(records, end, key=_OFFSET)])

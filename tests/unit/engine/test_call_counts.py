@@ -12,7 +12,7 @@ from epochfence.engine.task import PartitionTask, TaskState
 from epochfence.log.running_hash import RunningChain
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.events import Event
-from epochfence.protocol.partition import Ended, Partition
+from epochfence.protocol.partition import Partition, TableChanges
 from epochfence.protocol.records import CallRecord
 from epochfence.protocol.vocabulary import Orphans, Outcome, Reason, Status, Verdict
 from epochfence.wire.codec import NoLookup, OutputDecoder, encode_event, event_decoders
@@ -154,5 +154,5 @@ def test_a_call_that_rules_1_only_flagged_is_counted_until_it_is_forgotten() -> 
     log = Log(call(tool="charge"), timeout(1), compensation(2), result(1), parameters=parameters)
     standing = CallCounts([log.record])
     assert standing.may_stand() == {"charge": 1}
-    standing.committed(Ended({}, ["7"]))
+    standing.committed(TableChanges({}, ["7"]))
     assert standing.may_stand() == {"charge": 0}  # so that an alert ends

@@ -13,7 +13,7 @@ from epochfence.errors import TableFaultError
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.events import Input
 from epochfence.protocol.ledgers import is_ledger_key, request
-from epochfence.protocol.partition import Ended, Partition
+from epochfence.protocol.partition import Partition, TableChanges
 from epochfence.protocol.vocabulary import Cause
 from epochfence.wire.codec import encode_record
 from tests.support.logs.builders import Log, call, compensation, result, timeout
@@ -113,7 +113,7 @@ def test_its_memory_stays_level_while_calls_come_and_go():
         for second in range(60):
             closed = [replace(CLOSED, call_id=f"{second}/{n}", closed_at_ms=second * 1_000 + n) for n in range(100)]
             forgotten = [call_id for _, call_id in table.due((second - 10) * 1_000)]
-            table.stage(Ended({one.call_id: one for one in closed}, forgotten), [])
+            table.stage(TableChanges({one.call_id: one for one in closed}, forgotten), [])
             table.commit()
             used.append(tracemalloc.get_traced_memory()[0])
     finally:

@@ -6,7 +6,7 @@ from epochfence.engine.recovery_at_start import GapError, Recovery
 from epochfence.engine.stored_table import StoredTable
 from epochfence.errors import StoreError
 from epochfence.protocol.admission import Parameters
-from epochfence.protocol.partition import Ended
+from epochfence.protocol.partition import TableChanges
 from epochfence.protocol.vocabulary import Cause
 from epochfence.wire.codec import CHECKPOINT_KEY, NoLookup, OutputDecoder, encode_record, event_decoders
 from epochfence.wire.errors import DecodeError
@@ -59,7 +59,9 @@ def test_a_start_finds_the_closed_calls_with_an_effect_that_may_still_stand() ->
     assert stored.recall("7") == log.record
     log.say(timeout(2, Cause.OPERATOR))
     log.say(compensation(3))
-    stored.stage(Ended({"7": log.record}, []), [(b"", None), (b"7", encode_record(log.record)), (b"", checkpoint)])
+    stored.stage(
+        TableChanges({"7": log.record}, []), [(b"", None), (b"7", encode_record(log.record)), (b"", checkpoint)]
+    )
     stored.commit()
     assert stored.recall("7") == log.record
     assert list(stored.late_calls()) == []

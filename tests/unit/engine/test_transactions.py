@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 from confluent_kafka import KafkaError, KafkaException, TopicPartition
 
-from epochfence.engine.kafka.transactions import AbortedError, Transactions
+from epochfence.engine.kafka.transactions import TransactionAbortedError, Transactions
 from epochfence.errors import FencedError
 from epochfence.log.kafka.errors import RecordTooLargeError
 
@@ -118,7 +118,7 @@ def test_nothing_is_written_for_a_group_that_has_gone_on_without_us() -> None:
     gone = KafkaException(KafkaError(KafkaError.ILLEGAL_GENERATION, "gone", txn_requires_abort=True))
     transactions, told = recorded(offsets=gone)
     transactions.produce("decisions", 1, b"k", b"v")
-    with pytest.raises(AbortedError):
+    with pytest.raises(TransactionAbortedError):
         transactions.commit(OFFSETS, None)
     assert told == ["begin", "offsets", "abort", "init"], "and another producer has the id"
     assert transactions.records == 0
@@ -166,7 +166,7 @@ def test_another_producer_begins_where_a_request_may_be_left_or_the_cluster_has_
 def test_a_refused_transaction_is_aborted_and_a_new_producer_goes_on(step: str) -> None:
     transactions, told = recorded(**{step: KafkaException(KafkaError(KafkaError._TIMED_OUT, "no answer"))})
     transactions.produce("decisions", 1, b"k", b"v")
-    with pytest.raises(AbortedError, match="no answer"):
+    with pytest.raises(TransactionAbortedError, match="no answer"):
         transactions.commit(OFFSETS, None)
     assert told[-2:] == ["abort", "init"]
 
@@ -201,7 +201,7 @@ def test_one_that_is_far_too_long_is_written_again_with_more_time() -> None:
 
     recorder = Recorder({})
     transactions = Transactions(opened, {"transaction.timeout.ms": 10_000}, 10_000)  # type: ignore[arg-type]
-    with pytest.raises(AbortedError, match="given more time"):
+    with pytest.raises(TransactionAbortedError, match="given more time"):
         write(transactions, 200_001)
     assert (transactions.records, timeouts) == (0, [10_000, 900_000])
     write(transactions, 1)
@@ -227,7 +227,7 @@ def test_a_cluster_that_allows_no_long_one_gets_a_shorter_one() -> None:
         return recorder
 
     transactions = Transactions(opened, {"transaction.timeout.ms": 10_000}, 10_000)  # type: ignore[arg-type]
-    with pytest.raises(AbortedError, match="given more time"):
+    with pytest.raises(TransactionAbortedError, match="given more time"):
         write(transactions, 200_001)
     assert timeouts == [10_000, 900_000, 225_000, 56_250]
     write(transactions, 200_001)

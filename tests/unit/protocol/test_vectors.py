@@ -11,7 +11,7 @@ from typing import Any
 import fastavro
 import pytest
 
-from epochfence.protocol.ledgers import Said
+from epochfence.protocol.ledgers import LedgerVerdict
 from epochfence.protocol.vocabulary import Reason, Verdict
 from epochfence.simulation.traces import ALL
 from epochfence.wire import routing
@@ -284,7 +284,7 @@ def test_the_json_form_is_decided_the_same(story: Json) -> None:
 def test_every_row_of_the_table_decides_somewhere() -> None:
     rows = {row for log in LOGS for row, _, _ in refolded(log)}
     assert {row for row in rows if isinstance(row, int)} == set(range(1, 28))
-    assert {row for row in rows if str(row).startswith("ledger ")} == {f"ledger {said}" for said in Said}
+    assert {row for row in rows if str(row).startswith("ledger ")} == {f"ledger {said}" for said in LedgerVerdict}
 
 
 def test_every_verdict_and_reason_is_decided_somewhere() -> None:

@@ -26,7 +26,7 @@ from epochfence import Fence, fenced
 from epochfence.log.file.database import LogFile
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Event, Input, ToolCall
-from epochfence.protocol.ledgers import Said, is_request, ledger_answer
+from epochfence.protocol.ledgers import LedgerVerdict, is_request, ledger_answer
 from epochfence.protocol.partition import Partition
 from epochfence.protocol.vocabulary import Reason, Verdict
 from epochfence.wire.codec import DecisionEncoder, NoLookup, event_decoders
@@ -94,7 +94,10 @@ def test_the_profile_decides_every_record_and_none_falls_back(mix: Mix) -> None:
 def test_the_fenced_calls_are_decided_as_they_tell_and_no_request_is_refused() -> None:
     decisions, expected = decided(5_000, FENCED)
     assert first_fault(encoded(decisions), expected) is None
-    assert {answer.said for answer in map(ledger_answer, decisions) if answer} == {Said.ENTERED, Said.READ}
+    assert {answer.said for answer in map(ledger_answer, decisions) if answer} == {
+        LedgerVerdict.ENTERED,
+        LedgerVerdict.READ,
+    }
     assert Verdict.SETTLE in {decision.verdict for decision in decisions}
 
 

@@ -5,6 +5,7 @@ import json
 import re
 import subprocess
 import sys
+from collections import defaultdict
 from collections.abc import Iterator
 from functools import cache
 from graphlib import TopologicalSorter
@@ -208,6 +209,30 @@ def test_a_central_name_has_one_meaning(name: str) -> None:
 
     places = [name_of(path) for path in MODULES if any(map(is_defined_by, tree_of(path).body))]
     assert len(places) == 1, places
+
+
+SAME_NAME_ON_PURPOSE = {
+    # The blocking face of a client has the name of the client.
+    "Compensator": {"clients.blocking", "clients.compensator"},
+    "Decisions": {"clients.blocking", "clients.reading.decision_reader"},
+    "Planner": {"clients.blocking", "clients.planner"},
+    "ToolGateway": {"clients.blocking", "clients.gateway"},
+    # The same role in the adapters of two frameworks.
+    "FenceMiddleware": {"agents.fastmcp", "agents.langchain"},
+    "FencedToolset": {"agents.google_adk", "agents.pydantic_ai"},
+    "RunEndsError": {"agents.langchain", "agents.openai_agents"},
+}
+
+
+def test_a_class_name_has_one_meaning() -> None:
+    """A leading underscore does not make another name: a reader takes `_Call` for a `Call`."""
+    homes = defaultdict(set)
+    for path in MODULES:
+        for node in ast.walk(tree_of(path)):
+            if isinstance(node, ast.ClassDef):
+                homes[node.name.lstrip("_")].add(module_of(path).removeprefix("epochfence."))
+    shared = {name: modules for name, modules in homes.items() if len(modules) > 1}
+    assert shared == SAME_NAME_ON_PURPOSE, "give the less public class a name of its own"
 
 
 ENGINE_STOREYS = ("", "kafka", "process", "file")

@@ -19,13 +19,13 @@ _GAP = 0.15
 """The gap between bars, as a part of a bar's width."""
 
 
-class _Key(NamedTuple):
+class _LegendEntry(NamedTuple):
     style: str
     name: str
     total: int
 
 
-class _Box(NamedTuple):
+class _Rectangle(NamedTuple):
     style: str
     x: str
     y: str
@@ -35,7 +35,7 @@ class _Box(NamedTuple):
 
 class _Bar(NamedTuple):
     told: str
-    boxes: list[_Box]
+    boxes: list[_Rectangle]
 
 
 class Chart(NamedTuple):
@@ -43,7 +43,7 @@ class Chart(NamedTuple):
 
     about: str
     highest: int
-    keys: list[_Key]
+    keys: list[_LegendEntry]
     bars: list[_Bar]
     width: int
     height: int
@@ -82,7 +82,7 @@ def _chart(
     starts_ms = list(parts)
     if highest:
         totals = map(sum, zip(*parts.values(), strict=True))
-        keys = [_Key(*key) for key in zip(styles, names, totals, strict=True) if key[2]]
+        keys = [_LegendEntry(*key) for key in zip(styles, names, totals, strict=True) if key[2]]
         bars = [
             _Bar(f"{when(start_ms)}: {_counts_in_words(names, part)}", list(_boxes(number, part, styles, highest)))
             for number, (start_ms, part) in enumerate(parts.items())
@@ -91,14 +91,14 @@ def _chart(
         yield Chart(about, highest, keys, bars, len(parts), _HEIGHT, [starts_ms[0], starts_ms[-1]][: len(parts)])
 
 
-def _boxes(number: int, part: Sequence[int], styles: Sequence[str], highest: int) -> Iterator[_Box]:
+def _boxes(number: int, part: Sequence[int], styles: Sequence[str], highest: int) -> Iterator[_Rectangle]:
     """The boxes of a bar, from the bottom up."""
     top = float(_HEIGHT)
     for style, count in zip(styles, part, strict=True):
         if count:
             height = max(_HEIGHT * count / highest, 0.7)  # so that one among thousands is visible
             top = max(top - height, 0)
-            yield _Box(style, f"{number + _GAP / 2:g}", f"{top:g}", f"{1 - _GAP:g}", f"{height:g}")
+            yield _Rectangle(style, f"{number + _GAP / 2:g}", f"{top:g}", f"{1 - _GAP:g}", f"{height:g}")
 
 
 def _counts_in_words(names: Sequence[str], part: Sequence[int]) -> str:

@@ -93,7 +93,7 @@ class _Arrow(NamedTuple):
     anchor: str
 
 
-class _Box(NamedTuple):
+class _DecisionBox(NamedTuple):
     """The box of a decision in the processor's lane."""
 
     style: str
@@ -109,7 +109,7 @@ class _DrawnRow(NamedTuple):
     top: int
     height: int
     arrow: _Arrow
-    box: _Box
+    box: _DecisionBox
     released: _Arrow | None
 
 
@@ -134,7 +134,7 @@ def _rows(timeline: Timeline, places: dict[str, int]) -> Iterator[_DrawnRow]:
         style = "rejected" if words.is_rejected else "said"
         arrow = _arrow(style, places[moment.speaker], middle, y, text, crossed=words.is_rejected)
         box_style = _BOX_STYLES.get(moment.decision.verdict, "box")
-        box = _Box(box_style, middle - _BOX_HALF, y + 10, 2 * _BOX_HALF, _BOX_HEIGHT, middle)
+        box = _DecisionBox(box_style, middle - _BOX_HALF, y + 10, 2 * _BOX_HALF, _BOX_HEIGHT, middle)
         dispatch = moment.decision.dispatch
         released = None
         height = _ROW

@@ -16,7 +16,7 @@ from epochfence.calls.finishing import rules
 from epochfence.calls.finishing.ledger import Reading
 from epochfence.calls.finishing.one_try import OneTry, lease_ms, report_refusal
 from epochfence.calls.finishing.opened_call import Lookups, OpenedCall, pause_ms
-from epochfence.calls.finishing.rules import Action, Doubt
+from epochfence.calls.finishing.rules import Doubt, NextAction
 from epochfence.calls.request import Outcome, Request, Services
 from epochfence.calls.resources import Free
 from epochfence.calls.runs import Happened, Phase, Run, RunningCall, effect_of
@@ -35,7 +35,7 @@ from epochfence.protocol.events import Timeout, ToolCall
 from epochfence.protocol.vocabulary import Cause
 from epochfence.system.asyncio_compat import TimeLimit, timeout_at
 
-_ENDINGS = {Action.CLOSE: Ending.ABSENT, Action.UNDO: Ending.DROPPED}
+_ENDINGS = {NextAction.CLOSE: Ending.ABSENT, NextAction.UNDO: Ending.DROPPED}
 
 
 class Caller:
@@ -108,16 +108,16 @@ class Caller:
             action, until_ms = rules.next_step(self._call.means, doubt)
             if action in _ENDINGS and doubt.tries.ending is None:
                 await self._call.ledger.replace(self._reading, rules.end(doubt.tries, _ENDINGS[action]))
-            elif action in (*_ENDINGS, Action.ASK_A_PERSON):
+            elif action in (*_ENDINGS, NextAction.ASK_A_PERSON):
                 return await self._fenced(state)
-            elif isinstance(state, Compensated) and action is not Action.KEEP:
+            elif isinstance(state, Compensated) and action is not NextAction.KEEP:
                 return state
             elif self._loop.time() >= self._until_s:
                 return _as_under_way(await self._fenced(state))
-            elif action is Action.LOOK:
+            elif action is NextAction.LOOK:
                 await self._look()
-            elif action in (Action.RETRY, Action.RERUN):
-                await self._begin_try(is_retry=action is Action.RETRY)
+            elif action in (NextAction.RETRY, NextAction.RERUN):
+                await self._begin_try(is_retry=action is NextAction.RETRY)
             else:
                 state = await self._after_pause(state, self._on_loop_clock_s(until_ms))
 

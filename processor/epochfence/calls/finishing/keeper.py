@@ -13,7 +13,7 @@ from epochfence.calls.caretaker import Caretaker
 from epochfence.calls.finishing import rules
 from epochfence.calls.finishing.ledger import Reading
 from epochfence.calls.finishing.opened_call import Lookups, OpenedCall
-from epochfence.calls.finishing.rules import Action, Doubt
+from epochfence.calls.finishing.rules import Doubt, NextAction
 from epochfence.calls.tools import Effect, PersonNeeded, UndoFailedError
 from epochfence.calls.unfinished import Unfinished, UnfinishedCall
 from epochfence.clients.compensator import CompensationRun, NoAnswer
@@ -27,7 +27,7 @@ from epochfence.protocol.conventions.tries import Ending, Tries
 from epochfence.protocol.events import Compensation
 from epochfence.protocol.vocabulary import Outcome, Status
 
-_ENDINGS = {Action.KEEP: Ending.KEPT, Action.CLOSE: Ending.ABSENT, Action.UNDO: Ending.DROPPED}
+_ENDINGS = {NextAction.KEEP: Ending.KEPT, NextAction.CLOSE: Ending.ABSENT, NextAction.UNDO: Ending.DROPPED}
 
 
 class LateAnswerKeeper:
@@ -84,17 +84,17 @@ class LateAnswerKeeper:
         """Do what the rules say next: wait, ask `lookup`, ask a person, or record how the finishing has ended."""
         action, until_ms = rules.next_step(self._call.means, doubt)
         quiet_ms = rules.quiet_ms(doubt.tries, self._call.tool.settle_ms)
-        if action is Action.WAIT:
+        if action is NextAction.WAIT:
             await self._caretaker.pause(self._run, math.inf if until_ms is None else until_ms, quiet_ms)
-        elif action is Action.LOOK:
+        elif action is NextAction.LOOK:
             await self._look(effect, reading, is_last=doubt.now_ms >= quiet_ms)
-        elif action is Action.ASK_A_PERSON:
+        elif action is NextAction.ASK_A_PERSON:
             raise PersonNeeded(Why.NO_UNDO.value)
         else:
             released = self._caretaker.live(self._run).released
             assert released is not None, "a compensation has its decision"
             answer_seq = None
-            if action is Action.KEEP:
+            if action is NextAction.KEEP:
                 answer_seq = released.decision.seq
             await self._call.ledger.replace(reading, rules.end(reading.tries, _ENDINGS[action], answer_seq))
 

@@ -13,7 +13,7 @@ from epochfence.log.interface import TooLargeError
 from epochfence.logger import Log
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.finishing import FinishedBy, finished_why
-from epochfence.protocol.conventions.ledgers import CallRef, Start
+from epochfence.protocol.conventions.ledgers import CallRef, StartEntry
 from epochfence.protocol.conventions.remarks import Why
 from epochfence.protocol.conventions.tries import Ending
 from epochfence.protocol.decisions import Decision
@@ -47,10 +47,10 @@ class OpenedCall:
         """The options of the tool that the rules need."""
         return means_of(self.tool)
 
-    async def read_start(self) -> Start | None:
+    async def read_start(self) -> StartEntry | None:
         """The claims and the old state. None if the call has resources, and its tool has not started."""
         if not self.has_resources:
-            return Start({})
+            return StartEntry({})
         return await self.calls.ledger(ledgers.start(self.ref)).read_newest()
 
     async def send_answer(self, answer: bytes, by: FinishedBy | None) -> None:

@@ -63,7 +63,7 @@ class Doubt:
     has_inner_calls: bool = False
 
 
-class Action(Enum):
+class NextAction(Enum):
     """The next action of a process for a call in doubt."""
 
     WAIT = auto()
@@ -84,15 +84,15 @@ class Action(Enum):
 class FinishingStep(NamedTuple):
     """An action. A WAIT lasts until `until_ms` or until there is news. None: only news ends it."""
 
-    action: Action
+    action: NextAction
     until_ms: int | None = None
 
 
 _AFTER_ENDING = {
-    Ending.KEPT: Action.KEEP,
-    Ending.ABSENT: Action.CLOSE,
-    Ending.DROPPED: Action.UNDO,
-    Ending.TAKEN_BACK: Action.UNDO,
+    Ending.KEPT: NextAction.KEEP,
+    Ending.ABSENT: NextAction.CLOSE,
+    Ending.DROPPED: NextAction.UNDO,
+    Ending.TAKEN_BACK: NextAction.UNDO,
 }
 
 
@@ -101,43 +101,43 @@ def next_step(means: Means, doubt: Doubt) -> FinishingStep:
     if doubt.tries.ending is not None:
         return FinishingStep(_AFTER_ENDING[doubt.tries.ending])
     if doubt.has_answer:
-        return FinishingStep(Action.KEEP)
+        return FinishingStep(NextAction.KEEP)
     is_running = doubt.runs_here or doubt.now_ms < lease_end_ms(doubt.tries)
     if not doubt.has_started:
         if is_running:
-            return FinishingStep(Action.WAIT, lease_end_ms(doubt.tries))
-        return FinishingStep(Action.CLOSE)
+            return FinishingStep(NextAction.WAIT, lease_end_ms(doubt.tries))
+        return FinishingStep(NextAction.CLOSE)
     if not is_running and means.has_lookup and doubt.found_nothing_ms >= quiet_ms(doubt.tries, means.settle_ms):
-        return FinishingStep(Action.RERUN if doubt.may_try else Action.CLOSE)
+        return FinishingStep(NextAction.RERUN if doubt.may_try else NextAction.CLOSE)
 
     due = _due_actions(means, doubt, is_running=is_running)
     if not due and not doubt.runs_here:
-        return FinishingStep(Action.UNDO if means.has_undo or doubt.has_inner_calls else Action.ASK_A_PERSON)
+        return FinishingStep(NextAction.UNDO if means.has_undo or doubt.has_inner_calls else NextAction.ASK_A_PERSON)
     if not due:
-        return FinishingStep(Action.WAIT)
+        return FinishingStep(NextAction.WAIT)
     action = min(due, key=due.__getitem__)
     if due[action] <= doubt.now_ms:
         return FinishingStep(action)
-    return FinishingStep(Action.WAIT, due[action])
+    return FinishingStep(NextAction.WAIT, due[action])
 
 
-def _due_actions(means: Means, doubt: Doubt, *, is_running: bool) -> dict[Action, int]:
+def _due_actions(means: Means, doubt: Doubt, *, is_running: bool) -> dict[NextAction, int]:
     """The actions that may still end the doubt, each with its time. A WAIT stands for the time of a new decision."""
     due = {}
     lands_until_ms = quiet_ms(doubt.tries, means.settle_ms)
     if means.has_lookup:
-        due[Action.LOOK] = doubt.look_at_ms
+        due[NextAction.LOOK] = doubt.look_at_ms
         if not is_running and doubt.asked_ms < lands_until_ms:
-            due[Action.LOOK] = min(doubt.look_at_ms, lands_until_ms)
+            due[NextAction.LOOK] = min(doubt.look_at_ms, lands_until_ms)
     # A caller that takes over starts at once, because the try of the lease has most likely died with its process.
     is_its_turn = not is_running or not (doubt.has_tried or doubt.runs_here)
     is_key_known = means.is_idempotent and doubt.now_ms < doubt.opened_ms + KEY_LIFETIME_MS
     if is_key_known and doubt.may_try and is_its_turn:
-        due[Action.RETRY] = doubt.try_at_ms
+        due[NextAction.RETRY] = doubt.try_at_ms
     if is_running and not doubt.runs_here:
-        due[Action.WAIT] = lease_end_ms(doubt.tries)
+        due[NextAction.WAIT] = lease_end_ms(doubt.tries)
     elif means.is_idempotent and not is_running and doubt.now_ms < lands_until_ms:
-        due[Action.WAIT] = lands_until_ms  # a caller may still ask again
+        due[NextAction.WAIT] = lands_until_ms  # a caller may still ask again
     return due
 
 

@@ -89,7 +89,7 @@ _WORDS = {
 }
 
 
-class _Row(NamedTuple):
+class _StepOutlook(NamedTuple):
     """A step with its outlook. `undo` is the state of the compensation that undoes the call, if there is one."""
 
     step: UndoStep
@@ -122,7 +122,7 @@ class PersonsUndo:
         self._act_for("")
         self._scope = Scope(ScopeKind.ROLLBACK)
         self._chosen: RollbackRange | None = None
-        self._rows: dict[str, _Row] = {}
+        self._rows: dict[str, _StepOutlook] = {}
         """The rows of the preview, by call_id."""
 
     def _act_for(self, agent: str) -> None:
@@ -170,7 +170,7 @@ class PersonsUndo:
         keyed = [row for row in rows if row is not own and (row.is_held or row.step.within is None)]
         return [_line_of_one_call(own, rows, planning.facts), *(row.line() for row in keyed)]
 
-    async def _rows_of(self, steps: list[UndoStep]) -> list[_Row]:
+    async def _rows_of(self, steps: list[UndoStep]) -> list[_StepOutlook]:
         """A row for each step, with its outlook.
 
         An undo that is not over holds up the later steps, and an inner call that stays keeps its outer call.
@@ -193,18 +193,18 @@ class PersonsUndo:
             rows.append(row)
         return rows
 
-    async def _row_of(self, step: UndoStep, going: Collection[str]) -> _Row:
+    async def _row_of(self, step: UndoStep, going: Collection[str]) -> _StepOutlook:
         """`going`: the later calls that will be undone."""
         if step.found is None or step.obstacle is not None:
-            return _Row(step, _Outlook.STAYS, step.obstacle)
+            return _StepOutlook(step, _Outlook.STAYS, step.obstacle)
         undo = await self._compensation_of(step.found)
         if is_absent(undo):
             outlook = _Outlook.UNDONE
         elif isinstance(undo, Kept):
-            return _Row(step, _Outlook.STAYS, Obstacle(WhyNotUndone.KEPT_BY_A_PERSON), undo)
+            return _StepOutlook(step, _Outlook.STAYS, Obstacle(WhyNotUndone.KEPT_BY_A_PERSON), undo)
         elif has_no_undo(step.found.call):
             outlook = _Outlook.NEEDS_CLOSING if isinstance(undo, Escalated) else _Outlook.STAYS
-            return _Row(step, outlook, Obstacle(WhyNotUndone.NO_UNDO), undo)
+            return _StepOutlook(step, outlook, Obstacle(WhyNotUndone.NO_UNDO), undo)
         elif await self._resources.is_changed_since(ref_of(step.found.state), going):
             outlook = _Outlook.RESOURCE_CHANGED
         elif isinstance(undo, Escalated):
@@ -213,7 +213,7 @@ class PersonsUndo:
             outlook = _Outlook.BEING_UNDONE
         else:
             outlook = _Outlook.GOES
-        return _Row(step, outlook, None, undo)
+        return _StepOutlook(step, outlook, None, undo)
 
     async def _compensation_of(self, found: KnownCall) -> Standing | None:
         """The state of the call whose compensation removes the effect. None if no compensation was asked for."""
@@ -247,7 +247,7 @@ class PersonsUndo:
                     stuck = state
                 yield row.line(state, reason)
 
-    async def _ask(self, shown: list[_Row]) -> tuple[str | None, list[_Row]]:
+    async def _ask(self, shown: list[_StepOutlook]) -> tuple[str | None, list[_StepOutlook]]:
         """Make the request durable. Returns the call_id of the rollback if it is one, and the rows to watch.
 
         The plan of a rollback is made here, because an agent may start only after the log would have forgotten it.
@@ -274,7 +274,7 @@ class PersonsUndo:
         ended = [row._replace(outlook=_Outlook.UNDONE) for row in shown if _has_ended(row, planned, planning.facts)]
         return begun.call_id, ended + rows
 
-    async def _watch(self, row: _Row, rollback: str | None, wait_s: float) -> tuple[Progress, str]:
+    async def _watch(self, row: _StepOutlook, rollback: str | None, wait_s: float) -> tuple[Progress, str]:
         """Follow the undo of a call until its end, or for `wait_s`."""
         assert row.step.found is not None
         clock = asyncio.get_running_loop().time
@@ -311,7 +311,7 @@ class PersonsUndo:
         head = await self._calls.ledger(ledgers.undos(ref_of(undo))).head()
         return 0 if head is None else head.count
 
-    async def _has_agent_begun(self, row: _Row, undo: Standing | None, rollback: str | None) -> bool:
+    async def _has_agent_begun(self, row: _StepOutlook, undo: Standing | None, rollback: str | None) -> bool:
         """In a rollback the agent opens each undo. For one call, its first step is to close the inner calls."""
         assert row.step.found is not None
         if rollback is not None:
@@ -319,13 +319,13 @@ class PersonsUndo:
         return await self._calls.ledger(ledgers.inner(row.step.found.lineage)).is_closed()
 
 
-def _has_ended(shown: _Row, planned: Collection[str], facts: PlanFacts) -> bool:
+def _has_ended(shown: _StepOutlook, planned: Collection[str], facts: PlanFacts) -> bool:
     """Whether a call was given up and undone between the preview and the plan."""
     call_id = shown.step.listed.call_id
     return call_id not in planned and facts.calls.get(call_id) is Gone.ABSENT
 
 
-def _line_of_one_call(own: _Row, rows: list[_Row], facts: PlanFacts) -> Line:
+def _line_of_one_call(own: _StepOutlook, rows: list[_StepOutlook], facts: PlanFacts) -> Line:
     """The line of a call that is undone by its id, with a word about its inner calls and its holders."""
     if own.outlook is _Outlook.INNER_CALL_STAYS:
         first = next(row.line() for row in rows if row.line().state is CANNOT and not row.is_held)

@@ -20,7 +20,7 @@ from epochfence.protocol.conventions.holds import (
     Release,
     Repetition,
 )
-from epochfence.protocol.conventions.ledgers import KEEP_WHILE_UNDONE_MS, InnerCall, as_label
+from epochfence.protocol.conventions.ledgers import KEEP_WHILE_UNDONE_MS, InnerCallEntry, as_label
 from epochfence.protocol.conventions.relations import OUTER
 
 Change = Callable[[Holds], Release | Override | None]
@@ -60,7 +60,7 @@ async def _enter_outer_call(calls: CallLog, success: Committed, outer: Run) -> H
     """This comes before the hold, so that the outer call's undo finds each hold. None if that undo has begun."""
     lineage = as_label(str(outer.lineage))
     call = await calls.tool_call(success.call_id, success.incarnation)
-    entry = InnerCall(success.call_id, call.tool, outer.lineage.call_id)
+    entry = InnerCallEntry(success.call_id, call.tool, outer.lineage.call_id)
     entered = await calls.ledger(ledgers.inner(lineage)).append(entry, keep_ms=outer.tool.quiet_ms)
     if entered is None or not entered.accepted:
         return None

@@ -40,7 +40,7 @@ from epochfence.protocol.conventions.ledgers import (
     KEEP_WHILE_UNDONE_MS,
     NOTHING_TO_UNDO,
     CallRef,
-    InnerCall,
+    InnerCallEntry,
     Reach,
 )
 from epochfence.protocol.conventions.relations import CLAIMS, success_seq_of, undo_id
@@ -73,7 +73,7 @@ def note_of(state: Standing) -> int | None:
 async def note_inner_call(calls: CallLog, outer: Run, tool: str, ended: Standing) -> None:
     """Note the end of an inner call. Without the note, a forgotten inner call needs a person."""
     if calls.forgets_by_time:
-        entry = InnerCall(ended.call_id, tool, outer.lineage.call_id, note_of(ended))
+        entry = InnerCallEntry(ended.call_id, tool, outer.lineage.call_id, note_of(ended))
         with suppress(ClusterError):
             await calls.ledger(ledgers.inner(str(outer.lineage))).append(entry)
 

@@ -173,7 +173,7 @@ class UndoPlan(NamedTuple):
 
 def decide(scope: Scope, facts: PlanFacts) -> UndoPlan:
     """The plan for a request, as far as the facts allow."""
-    return _Decision(scope, facts).plan()
+    return _PlanMaker(scope, facts).plan()
 
 
 def left_to_others(steps: Sequence[UndoStep], facts: PlanFacts) -> list[UndoResult]:
@@ -191,7 +191,7 @@ def left_to_others(steps: Sequence[UndoStep], facts: PlanFacts) -> list[UndoResu
     return left
 
 
-class _Place(NamedTuple):
+class _EntryOrder(NamedTuple):
     """Orders the calls of several ledgers: by time, and within a millisecond by the numbers of the entries."""
 
     at_ms: int = 0
@@ -209,36 +209,36 @@ class _Reached(NamedTuple):
     """A call, and the way on which the request has come to it."""
 
     listed: Listed
-    place: _Place
+    place: _EntryOrder
     group: str
     within: str | None = None
 
 
-def _in_order(calls: Sequence[Listed], above: _Place, group: str, within: str | None) -> Iterator[_Reached]:
+def _in_order(calls: Sequence[Listed], above: _EntryOrder, group: str, within: str | None) -> Iterator[_Reached]:
     at_ms = above.at_ms
     for listed in calls:
         at_ms = max(at_ms, listed.at_ms or 0)  # the clocks of brokers differ
-        yield _Reached(listed, _Place(at_ms, (*above.numbers, listed.number)), group, within)
+        yield _Reached(listed, _EntryOrder(at_ms, (*above.numbers, listed.number)), group, within)
 
 
-class _Decision:
+class _PlanMaker:
     """One run of `decide`."""
 
     def __init__(self, scope: Scope, facts: PlanFacts) -> None:
         self._scope = scope
         self._facts = facts
         self._pending = Pending()
-        self._steps: dict[str, tuple[_Place, UndoStep]] = {}
+        self._steps: dict[str, tuple[_EntryOrder, UndoStep]] = {}
         self._going: set[str] = set()
         self._repeated: deque[tuple[KnownCall, str]] = deque()
         """The keyed calls whose answers a call that goes has got, each with the lineage of that call."""
-        self._chosen = {one.listed.call_id: one for one in _in_order(scope.listed, _Place(), scope.group, None)}
+        self._chosen = {one.listed.call_id: one for one in _in_order(scope.listed, _EntryOrder(), scope.group, None)}
 
     def plan(self) -> UndoPlan:
         for call_id in self._scope.asking:
             self._fact(Listed(call_id))  # it may be the run that goes on after a question
         if self._scope.kind is ScopeKind.INNER_CALLS:
-            self._release_inner_calls(self._scope.group, _Place(), is_ordered=True)
+            self._release_inner_calls(self._scope.group, _EntryOrder(), is_ordered=True)
         for reached in self._chosen.values():
             self._release_chosen(reached)
         self._take_up_last_releases()
@@ -292,7 +292,7 @@ class _Decision:
             self._pending.reads_last_released = True
             return
         for listed in self._facts.last_released:
-            found = self._effect_of(_Reached(listed, _Place(), ""))
+            found = self._effect_of(_Reached(listed, _EntryOrder(), ""))
             if found is not None:
                 self._repeated.append((found, _NO_LINEAGE))
 
@@ -307,7 +307,7 @@ class _Decision:
         is_asked_again = self._scope.kind is not ScopeKind.INNER_CALLS and holds.last_release.holder.lineage == lineage
         if is_ours or is_asked_again:
             listed = Listed(found.call.call_id, found.call.tool, found.call.occurred_at_ms)
-            self._let_go(_Reached(listed, _Place(found.call.occurred_at_ms, (0,)), ""), found)
+            self._let_go(_Reached(listed, _EntryOrder(found.call.occurred_at_ms, (0,)), ""), found)
 
     def _holds_after_release(self, found: KnownCall, opener: Holder | None, lineage: str = _NO_LINEAGE) -> Holds | None:
         """Release the hold of the opener or of a lineage, and the holds that are not needed. None while pending."""
@@ -345,7 +345,7 @@ class _Decision:
         is_ordered = bool(reached.group) or self._scope.kind is ScopeKind.ONE_CALL
         self._release_inner_calls(found.lineage, reached.place, is_ordered=is_ordered)
 
-    def _release_inner_calls(self, lineage: str, place: _Place, *, is_ordered: bool) -> None:
+    def _release_inner_calls(self, lineage: str, place: _EntryOrder, *, is_ordered: bool) -> None:
         """Release the calls that an outer call has made, and note the keyed calls that it has only repeated.
 
         If the list of its inner calls is not read yet, the plan asks for it.

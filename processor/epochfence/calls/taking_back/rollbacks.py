@@ -82,7 +82,7 @@ class Begun(NamedTuple):
     chosen: RollbackRange
 
 
-class _Ended(NamedTuple):
+class _RollbackResults(NamedTuple):
     """The results of a rollback. `lost`: the calls that the log has forgotten after the rollback began."""
 
     results: list[UndoResult]
@@ -143,10 +143,10 @@ class Rollbacks:
         self._agent = agent
         self._unfinished = unfinished
         self._taking_back = taking_back
-        self._running: dict[str, asyncio.Task[_Ended]] = {}
+        self._running: dict[str, asyncio.Task[_RollbackResults]] = {}
 
     @property
-    def tasks(self) -> list["asyncio.Task[_Ended]"]:
+    def tasks(self) -> list["asyncio.Task[_RollbackResults]"]:
         """The rollbacks that run."""
         return list(self._running.values())
 
@@ -270,14 +270,14 @@ class Rollbacks:
             more = f", and {len(lost) - 1} more" if lost[1:] else ""
             raise PersonNeeded(f"{lost[0].in_words()}{more}")
 
-    async def _ended(self, begun: Begun) -> _Ended:
+    async def _ended(self, begun: Begun) -> _RollbackResults:
         """The caller of a rollback and its compensation share one task."""
         if begun.call_id not in self._running:
             task = self._running[begun.call_id] = asyncio.create_task(self._carry_out(begun))
             task.add_done_callback(lambda _: self._running.pop(begun.call_id))
         return await asyncio.shield(self._running[begun.call_id])
 
-    async def _carry_out(self, begun: Begun) -> _Ended:
+    async def _carry_out(self, begun: Begun) -> _RollbackResults:
         """Undo the calls of a rollback that has begun.
 
         Returns all results, and the calls that were forgotten too early.
@@ -285,7 +285,7 @@ class Rollbacks:
         scope = await again_and_again(lambda: self.scope_of(begun.chosen, begun.call_id))
         if scope is None:
             everything = [UndoResult(f"conversation {begun.chosen.conversation}", "", _FORGOTTEN)]
-            return _Ended(everything, everything)
+            return _RollbackResults(everything, everything)
         keeping = asyncio.create_task(self._keep_conversation(begun.chosen.conversation))
         try:
             ends = await self._taking_back.carry_out(Planning(self._calls, scope, is_preview=False))
@@ -298,7 +298,7 @@ class Rollbacks:
             lost = [result for step, result in forgotten if (step.listed.at_ms or 0) > since_ms]
         for left in report_of(result for _, result in ends).not_undone:
             log.warning("a rollback has left an effect", rollback=begun.call_id, call_id=left.call_id, why=left.reason)
-        return _Ended([result for _, result in ends], lost)
+        return _RollbackResults([result for _, result in ends], lost)
 
     async def _keep_conversation(self, conversation: str) -> None:
         ledger = self._calls.ledger(ledgers.conversation(conversation))

@@ -38,7 +38,7 @@ from epochfence.clients.token import FenceToken
 from epochfence.errors import LogError
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.finishing import is_finishing
-from epochfence.protocol.conventions.ledgers import CallRef, Start
+from epochfence.protocol.conventions.ledgers import CallRef, StartEntry
 from epochfence.protocol.conventions.relations import CLAIMS, KEY, KEY_RUN, LINEAGE, ROLLBACK, TRANSACTION, is_undo
 from epochfence.protocol.conventions.remarks import Why
 from epochfence.protocol.conventions.right_to_start import HOLD_MAX_MS
@@ -154,7 +154,7 @@ class CompensationTry:
         self._tool = tool
         self._undone = undone
         self._effect = undone.effect
-        self._start: Start | None = None
+        self._start: StartEntry | None = None
         """The claims and the old state of a call with resources."""
         self._tries: Tries | None = None
         """The final state of the tries of a finishing call."""

@@ -183,7 +183,7 @@ class FileJournal:
             raise JournalError(message) from error
 
 
-class _File:
+class _JournalConnection:
     """This process's connection to the file of a journal. Use it inside `turn`."""
 
     def __init__(self, path: str) -> None:
@@ -401,23 +401,23 @@ class _File:
         self._connection.execute(f"PRAGMA busy_timeout = {int(BUSY_TIMEOUT_S * 1000)}")
 
 
-class _Files:
+class _JournalConnections:
     """The files of this process's journals."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._all: weakref.WeakValueDictionary[str, _File] = weakref.WeakValueDictionary()
+        self._all: weakref.WeakValueDictionary[str, _JournalConnection] = weakref.WeakValueDictionary()
         sqlite_use.before_fork.append(self._before_fork)
         os.register_at_fork(after_in_child=self._after_in_child)
 
-    def at(self, path: str) -> _File:
+    def at(self, path: str) -> _JournalConnection:
         """The file with this name. Journals in memory share nothing."""
         if path == ":memory:":
-            return _File(path)
+            return _JournalConnection(path)
         with sqlite_use, self._lock:
             file = self._all.get(path)
             if file is None or not file.is_in_place():
-                file = self._all[path] = _File(path)
+                file = self._all[path] = _JournalConnection(path)
             return file
 
     def _before_fork(self) -> None:
@@ -431,7 +431,7 @@ class _Files:
         self._all = weakref.WeakValueDictionary()
 
 
-_files = _Files()
+_files = _JournalConnections()
 
 
 def _absolute(path: str) -> str:

@@ -22,9 +22,9 @@ from epochfence.clients.journal.statements import (
     TABLES,
     Execute,
     Numbers,
-    Rows,
     SqlDoneJournal,
     SqlStartJournal,
+    StatementResult,
     Value,
 )
 from epochfence.clients.sql_transaction import SqlTransactions
@@ -52,14 +52,14 @@ _UNHEEDED_STANDBYS = """SELECT count(*) FROM pg_stat_replication
         (SELECT active_pid FROM pg_replication_slots WHERE slot_type = 'logical' AND active_pid IS NOT NULL)"""
 
 
-class _Server(NamedTuple):
+class _DatabaseServer(NamedTuple):
     """The server that has the journal. The same numbers are stored in the journal."""
 
     system: int
     timeline: int
     is_synchronous: int
 
-    def may_lose_writes_to(self, successor: "_Server") -> bool:
+    def may_lose_writes_to(self, successor: "_DatabaseServer") -> bool:
         """Whether another server has taken over, and this one did not wait for a standby at its commits."""
         is_same = (self.system, self.timeline) == (successor.system, successor.timeline)
         return not is_same and not self.is_synchronous
@@ -68,7 +68,7 @@ class _Server(NamedTuple):
 class _OtherServerError(Exception):
     """The journal is on another server than before."""
 
-    def __init__(self, server: _Server) -> None:
+    def __init__(self, server: _DatabaseServer) -> None:
         super().__init__(server)
         self.server = server
 
@@ -107,7 +107,7 @@ class SqlJournal:
         # AUTOCOMMIT.
         self._engine = engine.execution_options(isolation_level="READ COMMITTED")
         self._transactions = SqlTransactions(self._engine)
-        self._server: _Server | None = None
+        self._server: _DatabaseServer | None = None
         self._last_server = Numbers("", "server")
         self.losses = self.in_doubt_before_ms = 0
         try:
@@ -188,17 +188,17 @@ class SqlJournal:
             execute(_DURABLE, {})
             return work(execute)
         ((_, *where),) = execute(_DURABLE_AND_WHERE, {}).fetchall()
-        if None not in where and _Server(*where) != self._server:
-            raise _OtherServerError(_Server(*where))
+        if None not in where and _DatabaseServer(*where) != self._server:
+            raise _OtherServerError(_DatabaseServer(*where))
         return work(execute)
 
-    def _record_server(self, server: _Server, connection: Connection) -> int:
+    def _record_server(self, server: _DatabaseServer, connection: Connection) -> int:
         """Store this server in place of the last one. Returns the time before which starts may be lost."""
         execute = partial(_execute, connection)
         execute("SELECT pg_advisory_xact_lock(:lock)", {"lock": _MAKING})
         stored = self._last_server.read(execute)
         *last, in_doubt_before_ms = (stored.get(number, 0) for number in range(4))
-        was = _Server(*last)
+        was = _DatabaseServer(*last)
         if was.system and was.may_lose_writes_to(server):
             in_doubt_before_ms = wall_clock_ms()
             log.warning("another database server has taken over, and may lack the newest starts of the journal")
@@ -219,7 +219,7 @@ def _knows_server(connection: Connection) -> bool:
     return True
 
 
-def _execute(connection: Connection, statement: str, values: Mapping[str, Any]) -> Rows:
+def _execute(connection: Connection, statement: str, values: Mapping[str, Any]) -> StatementResult:
     return connection.execute(text(statement), dict(values))
 
 

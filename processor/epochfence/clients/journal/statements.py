@@ -69,7 +69,7 @@ _ENTRY = (
 )
 
 
-class Rows(Protocol):
+class StatementResult(Protocol):
     """The result of a statement: a cursor of sqlite3, or a result of SQLAlchemy."""
 
     @property
@@ -80,7 +80,7 @@ class Rows(Protocol):
         """The rows of a SELECT."""
 
 
-Execute = Callable[[str, Mapping[str, Any]], Rows]
+Execute = Callable[[str, Mapping[str, Any]], StatementResult]
 
 
 class Store(Protocol):

@@ -60,7 +60,7 @@ so its effects in other places may happen again."""
 _NAME_MAX = 200
 
 
-class _Position(NamedTuple):
+class _ViewPosition(NamedTuple):
     """The position after the last applied decision: the next offset, and the `seq` of this decision (0 if there is
     none)."""
 
@@ -68,14 +68,14 @@ class _Position(NamedTuple):
     seq: int
 
 
-_NO_POSITION = _Position(0, 0)
+_NO_POSITION = _ViewPosition(0, 0)
 
 
 class _PositionMovedError(Exception):
     """The position in the database is not the expected one."""
 
 
-class _AbortedError(Exception):
+class _TransactionEndedError(Exception):
     """The handler has caught an error after which PostgreSQL has ended the transaction."""
 
 
@@ -96,7 +96,7 @@ class ViewPositions:
         self._wanted = wanted
         self._savepoints = False
         """Whether each statement of the handler gets a savepoint."""
-        self._at: dict[int, _Position] = {}
+        self._at: dict[int, _ViewPosition] = {}
         self._lock = threading.RLock()
         """A position that changed during a batch would pass for the one that the batch continues."""
         self._table = Table(
@@ -149,20 +149,22 @@ class ViewPositions:
         if not fresh:
             return True
         self._require_gapless(number, fresh)
-        after = _Position(fresh[-1].offset + 1, fresh[-1].decision.seq)
+        after = _ViewPosition(fresh[-1].offset + 1, fresh[-1].decision.seq)
         try:
             self._transactions.run(lambda connection: self._apply(connection, number, fresh, after))
         except _PositionMovedError:
             self.positions([number])
             return False
-        except _AbortedError:
+        except _TransactionEndedError:
             log.info("the handler catches errors of the database: its statements get savepoints", view=self.name)
             self._savepoints = True
             return self.apply(number, fresh)
         self._at[number] = after
         return True
 
-    def _apply(self, connection: Connection, number: int, fresh: Sequence[CommittedDecision], after: _Position) -> None:
+    def _apply(
+        self, connection: Connection, number: int, fresh: Sequence[CommittedDecision], after: _ViewPosition
+    ) -> None:
         """The work of one transaction: move the position, call the handler, and check that the transaction still
         holds."""
         transaction = connection.get_transaction()
@@ -179,7 +181,7 @@ class ViewPositions:
                 raise swallowed()
         except Exception as error:
             if met_aborted(error) and not self._savepoints:
-                raise _AbortedError from None
+                raise _TransactionEndedError from None
             raise
 
     def _handle(self, connection: Connection, fresh: Sequence[CommittedDecision]) -> None:
@@ -189,7 +191,7 @@ class ViewPositions:
                 with statements_apart(connection) if self._savepoints else nullcontext():
                     self._handler(connection, committed)
 
-    def _move(self, connection: Connection, number: int, after: _Position) -> bool:
+    def _move(self, connection: Connection, number: int, after: _ViewPosition) -> bool:
         """Set the stored position to `after`. Returns False if it was not the one that this object has read last."""
         believed = self._at[number]
         values = {"next_offset": after.next_offset, "seq": after.seq}
@@ -207,7 +209,7 @@ class ViewPositions:
         )
         return bool(moved.rowcount)
 
-    def _read(self, connection: Connection, number: int) -> _Position:
+    def _read(self, connection: Connection, number: int) -> _ViewPosition:
         """The stored position of a partition. Raises LogError if it belongs to an earlier topic of the same name."""
         columns = self._table.c
         row = connection.execute(
@@ -221,7 +223,7 @@ class ViewPositions:
                 f"and created again since (its id is {self._topic_id}, it was {row.topic_id}). To build the view "
                 f"again, empty it and delete its rows from {self._table.name}"
             )
-        return _Position(row.next_offset, row.seq)
+        return _ViewPosition(row.next_offset, row.seq)
 
     def _key(self, number: int) -> Mapping[str, object]:
         """The primary key of a partition's position."""

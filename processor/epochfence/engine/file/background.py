@@ -22,7 +22,7 @@ LINGER_S = 5.0
 _MOST_BYTES = 1 << 20
 
 
-class _LogFile:
+class _ErrorFile:
     """Writes errors to a file beside the log. The file only exists after an error, and begins again when it is
     large."""
 
@@ -44,7 +44,7 @@ class _LogFile:
 def decide_in_background(path: str, lock: int, options: str) -> None:
     """Decide until no client needs it. Until it is ready or refuses, standard error is a pipe to the client."""
     place = Path(path)
-    configure_logs_later(WARNING, _LogFile(place.with_name(f"{place.name}-processor.log")))
+    configure_logs_later(WARNING, _ErrorFile(place.with_name(f"{place.name}-processor.log")))
     spare_the_collector()
     stopping = StopFlag()
     told = False

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from epochfence.engine.file import archiving
 from epochfence.engine.file.partition import FilePartition
-from epochfence.engine.task import Committed, PartitionTask
+from epochfence.engine.task import CommitResult, PartitionTask
 from epochfence.errors import EpochfenceError, LogError, UsageError
 from epochfence.log.archive_marks import TIMEOUTS, question
 from epochfence.log.file import archived
@@ -30,7 +30,7 @@ log = Log()
 _IDENTITY, _CLOCK = "identity", "clock"
 
 
-class Outcome(NamedTuple):
+class BatchResult(NamedTuple):
     """The result of a transaction."""
 
     taken: list[Taken]
@@ -96,7 +96,7 @@ class Decider:
             return False
         return (stands.st_dev, stands.st_ino) == self._file
 
-    def report_commits_to(self, listener: Callable[[int, Committed], None]) -> dict[int, PartitionTask]:
+    def report_commits_to(self, listener: Callable[[int, CommitResult], None]) -> dict[int, PartitionTask]:
         """Give each commit of a partition to `listener`, with its number. Returns the tasks by number."""
         return {each.number: each.report_commits_to(listener) for each in self._partitions}
 
@@ -107,7 +107,7 @@ class Decider:
         """
         self._log.require_side_files()
 
-    def decide(self, said: Sequence[EventToAppend]) -> Outcome:
+    def decide(self, said: Sequence[EventToAppend]) -> BatchResult:
         """Decide these events in one transaction. If it raises, nothing was written."""
         if not self.is_in_place:
             raise LogError(f"{self._path} was deleted or replaced while it was in use")
@@ -120,7 +120,7 @@ class Decider:
                 partition = partition_of(key, total)
                 places.append(Taken(number, partition, touched[partition].take(input, key, value, now_ms)))
 
-        return Outcome(places, self._commit_of(list(touched.values()), take))
+        return BatchResult(places, self._commit_of(list(touched.values()), take))
 
     def _commit_of(self, partitions: list[FilePartition], take: Callable[[int], object]) -> list[DecisionRecord]:
         now_ms, decided = wall_clock_ms(), list[DecisionRecord]()
@@ -251,7 +251,7 @@ def steady_ms_of(log: LogFile, then_ms: int) -> int:
     return then_ms - max(0, now_ms - SteadyClock(log.noted(_CLOCK)).now_ms(now_ms, since_boot_ms()))
 
 
-class _Step(NamedTuple):
+class _ClockStep(NamedTuple):
     offset_ms: int
     seen_ms: int
     """When it was first seen, since the boot."""
@@ -266,11 +266,11 @@ class SteadyClock:
 
     def __init__(self, text: str | None) -> None:
         self._offset_ms: int | None = None
-        self.step: _Step | None = None
+        self.step: _ClockStep | None = None
         """A step forward that does not count yet."""
         if text is not None:
             self._offset_ms, step = json.loads(text)
-            self.step = None if step is None else _Step(*step)
+            self.step = None if step is None else _ClockStep(*step)
 
     def to_text(self) -> str:
         """The clock's offset and its step as JSON, from which the next processor continues."""
@@ -282,7 +282,7 @@ class SteadyClock:
         if self._offset_ms is None or offset_ms - self._offset_ms <= _SMALL_MS:
             self._offset_ms, self.step = offset_ms, None
         elif self.step is None or abs(offset_ms - self.step.offset_ms) > _SMALL_MS:
-            self.step = _Step(offset_ms, since_boot_ms)
+            self.step = _ClockStep(offset_ms, since_boot_ms)
         elif since_boot_ms - self.step.seen_ms >= _LASTS_MS:
             self._offset_ms, self.step = offset_ms, None
         return since_boot_ms + self._offset_ms

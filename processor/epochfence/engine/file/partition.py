@@ -6,7 +6,7 @@ from functools import partial
 
 from epochfence.engine.file.table import FileTable, input_ends
 from epochfence.engine.recovery_at_start import Recovery
-from epochfence.engine.task import Committed, PartitionTask
+from epochfence.engine.task import CommitResult, PartitionTask
 from epochfence.engine.watchdog import Watchdog, timeout_of
 from epochfence.errors import ClusterError
 from epochfence.log.file.database import LogFile, Row
@@ -35,7 +35,7 @@ class FilePartition:
         self.number = number
         self._log = log
         self._now_ms = 0
-        self._listener: Callable[[int, Committed], None] | None = None
+        self._listener: Callable[[int, CommitResult], None] | None = None
         self._rows: tuple[list[Row], ...] = tuple([] for _ in INPUT_TOPICS)
         self._decisions: list[DecisionRecord] = []
         decoders, outputs = event_decoders(lookup), OutputDecoder(lookup)
@@ -119,7 +119,7 @@ class FilePartition:
             self._watchdog.observe(ended.changed.values(), time.monotonic(), begin_now=True)
             self._watchdog.forget(ended.forgotten)
 
-    def report_commits_to(self, listener: Callable[[int, Committed], None]) -> PartitionTask:
+    def report_commits_to(self, listener: Callable[[int, CommitResult], None]) -> PartitionTask:
         """Give each commit to `listener`, with the partition's number. Returns the partition's task."""
         self._listener = listener
         return self._task

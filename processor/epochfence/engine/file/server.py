@@ -42,7 +42,7 @@ _LOOK_EVERY_S = 1.0
 _FULL_PAUSE_S = 0.1
 
 
-class _Client:
+class _ClientSocket:
     """A client's connection."""
 
     def __init__(self, connection: socket.socket) -> None:
@@ -60,9 +60,9 @@ class Server:
 
     def __init__(self, decider: Decider, path: Path, linger_s: float | None) -> None:
         self._decider, self._path, self._linger_s = decider, path, linger_s
-        self._clients: dict[socket.socket, _Client] = {}
-        self._said: list[tuple[_Client | None, EventToAppend]] = []
-        self._orders: list[tuple[_Client, EventToAppend]] = []
+        self._clients: dict[socket.socket, _ClientSocket] = {}
+        self._said: list[tuple[_ClientSocket | None, EventToAppend]] = []
+        self._orders: list[tuple[_ClientSocket, EventToAppend]] = []
         self._alone_since_s = time.monotonic()
         self._looked_at_s = 0.0
         self._asked_at_s = 0.0
@@ -138,11 +138,11 @@ class Server:
                     time.sleep(_FULL_PAUSE_S)  # the client still waits, so the next look finds it at once
                 return  # otherwise no other client waits
             connection.setblocking(False)
-            client = self._clients[connection] = _Client(connection)
+            client = self._clients[connection] = _ClientSocket(connection)
             self._selector.register(connection, selectors.EVENT_READ)
             self._send(client, self._welcome)
 
-    def _attend(self, client: _Client) -> None:
+    def _attend(self, client: _ClientSocket) -> None:
         try:
             if client.unsent:
                 self._send(client, b"")
@@ -159,7 +159,7 @@ class Server:
         except (OSError, ClusterError):
             self._hang_up(client)
 
-    def _send(self, client: _Client, data: bytes) -> None:
+    def _send(self, client: _ClientSocket, data: bytes) -> None:
         if client.connection not in self._clients:
             return  # the client has closed the connection
         had_unsent = bool(client.unsent)
@@ -178,7 +178,7 @@ class Server:
             wanted = selectors.EVENT_READ | (selectors.EVENT_WRITE if client.unsent else 0)
             self._selector.modify(client.connection, wanted)
 
-    def _hang_up(self, client: _Client) -> None:
+    def _hang_up(self, client: _ClientSocket) -> None:
         if self._clients.pop(client.connection, None) is not None:
             self._selector.unregister(client.connection)
             client.connection.close()
@@ -200,7 +200,7 @@ class Server:
         if batch:
             self._decide_all(batch)
 
-    def _decide_all(self, batch: Sequence[tuple[_Client | None, EventToAppend]]) -> None:
+    def _decide_all(self, batch: Sequence[tuple[_ClientSocket | None, EventToAppend]]) -> None:
         try:
             outcome = self._decider.decide([said for _, said in batch])
         except DiskError:
@@ -220,14 +220,14 @@ class Server:
             self._refuse(batch, LogError(f"the event has found a bug in epochfence ({type(error).__name__}: {error})"))
             return
         decided = b"".join(map(messages.decided, outcome.decided))
-        own: dict[_Client, list[Taken]] = {}
+        own: dict[_ClientSocket, list[Taken]] = {}
         for (client, _), taken in zip(batch, outcome.taken, strict=True):
             if client is not None:
                 own.setdefault(client, []).append(taken)
         for client in list(self._clients.values()):
             self._send(client, b"".join(map(messages.taken, own.get(client, ()))) + decided)
 
-    def _carry_out(self, sender: _Client, order: EventToAppend) -> None:
+    def _carry_out(self, sender: _ClientSocket, order: EventToAppend) -> None:
         try:
             step, decisions = self._decider.carry_out(order.key, order.value)
         except EpochfenceError as error:
@@ -240,7 +240,7 @@ class Server:
         self._send(sender, messages.taken(Taken(order.number, step.has_more, step.result)))
         self._alone_since_s = time.monotonic()
 
-    def _refuse(self, batch: Sequence[tuple[_Client | None, EventToAppend]], error: EpochfenceError) -> None:
+    def _refuse(self, batch: Sequence[tuple[_ClientSocket | None, EventToAppend]], error: EpochfenceError) -> None:
         for client, said in batch:
             if client is not None:
                 self._send(client, messages.refused(Refused(said.number, error)))

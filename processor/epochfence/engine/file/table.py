@@ -12,7 +12,7 @@ from epochfence.engine.table_writing import Change
 from epochfence.log.file.database import LogFile, TableRow
 from epochfence.protocol.decisions import Checkpoint
 from epochfence.protocol.ledgers import is_ledger_key
-from epochfence.protocol.partition import Ended
+from epochfence.protocol.partition import TableChanges
 from epochfence.protocol.records import CallRecord
 from epochfence.wire.codec import CHECKPOINT_KEY, OutputDecoder, is_ledger_row
 from epochfence.wire.errors import DecodeError
@@ -86,7 +86,7 @@ class FileTable:
 
     # ---- a transaction --------------------------------------------------------------------------------------------
 
-    def stage(self, ended: Ended, rows: list[Change]) -> None:
+    def stage(self, ended: TableChanges, rows: list[Change]) -> None:
         """Write the changed records and the checkpoint, and delete the forgotten calls.
 
         `rows` are the `table_rows` of the transaction.

@@ -10,14 +10,14 @@ from epochfence.engine.fused.events import EventFields
 from epochfence.engine.fused.reading import UnusualError
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.events import Input
-from epochfence.protocol.ledgers import APPEND, CLOSE, HEAD, MAX_KEEP_MS, Said, fold_ledger, request
+from epochfence.protocol.ledgers import APPEND, CLOSE, HEAD, MAX_KEEP_MS, LedgerVerdict, fold_ledger, request
 from epochfence.protocol.records import CallRecord, copy_record
 from epochfence.protocol.vocabulary import RULES_VERSION
 
 _APPEND: Final = APPEND.encode()
 _HEAD: Final = HEAD.encode()
 _CLOSE: Final = CLOSE.encode()
-_WORDS: Final[dict[Said, bytes]] = {said: said.value.encode() for said in Said}
+_WORDS: Final[dict[LedgerVerdict, bytes]] = {said: said.value.encode() for said in LedgerVerdict}
 _COUNT_DIGITS: Final = 18
 
 
@@ -66,15 +66,15 @@ class LedgerRequest:
         after.call_seq += 1
         after.live_since_ms = timestamp_ms
         said = _apply(after, event)
-        is_prolonged = said is Said.READ and before is not None and event.timeout_ms > 0
-        is_changed = said is Said.ENTERED or said is Said.CLOSED or is_prolonged
+        is_prolonged = said is LedgerVerdict.READ and before is not None and event.timeout_ms > 0
+        is_changed = said is LedgerVerdict.ENTERED or said is LedgerVerdict.CLOSED or is_prolonged
         self.record = after if is_changed else None
         self._write_line(said, after, before is not None or is_changed, previous_seq)
-        if said is Said.ENTERED:
+        if said is LedgerVerdict.ENTERED:
             self._text.write(event.body or b"")
         self.answer = self._text.getvalue()
 
-    def _write_line(self, said: Said, after: CallRecord, exists: bool, previous_seq: int) -> None:
+    def _write_line(self, said: LedgerVerdict, after: CallRecord, exists: bool, previous_seq: int) -> None:
         text = self._text
         text.truncate(0)
         text.write(_WORDS[said])
@@ -88,36 +88,36 @@ class LedgerRequest:
         text.write(self._limits)
 
 
-def _apply(after: CallRecord, event: EventFields) -> Said:
+def _apply(after: CallRecord, event: EventFields) -> LedgerVerdict:
     body = event.body
     if body is not None and event.tool == _APPEND:
         return _append(after, event, body)
     if body is not None or event.idempotency_key:
         raise UnusualError
     if event.tool == _HEAD:
-        return Said.READ
+        return LedgerVerdict.READ
     if event.tool != _CLOSE:
         raise UnusualError
     after.settled_epoch = after.live_epoch
-    return Said.CLOSED
+    return LedgerVerdict.CLOSED
 
 
-def _append(after: CallRecord, event: EventFields, body: bytes) -> Said:
+def _append(after: CallRecord, event: EventFields, body: bytes) -> LedgerVerdict:
     expected = event.idempotency_key
     if expected and (len(expected) > _COUNT_DIGITS or not expected.isdigit()):
         raise UnusualError
     entry = digest_of_entry(event.event_id, body)
     newest = after.content_digest
     if event.event_id and newest is not None and entry == newest:
-        return Said.REPEATED
+        return LedgerVerdict.REPEATED
     if after.settled_epoch is not None:
-        return Said.TOO_LATE
+        return LedgerVerdict.TOO_LATE
     if expected and int(expected) != after.live_epoch:
-        return Said.OTHER_COUNT
+        return LedgerVerdict.OTHER_COUNT
     after.live_epoch += 1
     after.commit_seq = after.seq
     after.content_digest = entry
-    return Said.ENTERED
+    return LedgerVerdict.ENTERED
 
 
 def _write_decimal(text: BytesWriter, number: i64) -> None:

@@ -47,7 +47,7 @@ Here = tuple[int, int]
 
 
 @dataclass(slots=True)
-class _Doubt:
+class _DoubtedEnd:
     """An end that the high watermark contradicts."""
 
     high_watermark: int
@@ -109,7 +109,7 @@ class Fetcher:
         self._stopped: set[int] = set()
         self._ends: dict[Here, int] = {}
         """The offset of each end-of-partition event."""
-        self._doubts: dict[Here, _Doubt] = {}
+        self._doubts: dict[Here, _DoubtedEnd] = {}
         self._untold_since_s: dict[Here, float] = {}
         """When the end was asked for after a pause, for inputs without an answer yet."""
         self._waiting_since_s: dict[Here, float] = {}
@@ -241,7 +241,7 @@ class Fetcher:
         doubt = self._doubts.get(here)
         if doubt is not None and doubt.high_watermark == high_watermark:
             return False  # it has waited already: a transaction is open there
-        self._doubts[here] = _Doubt(high_watermark, now_s)
+        self._doubts[here] = _DoubtedEnd(high_watermark, now_s)
         return True
 
     def _has_doubted_enough(self, here: Here, now_s: float) -> bool:

@@ -109,7 +109,7 @@ def patience_s(transaction_timeout_ms: int) -> float:
     return max(_LEAST_PATIENCE_S, transaction_timeout_ms / 1000)
 
 
-class AbortedError(Exception):
+class TransactionAbortedError(Exception):
     """The transaction was aborted. Undo its changes in memory, and read the inputs again."""
 
 
@@ -279,10 +279,11 @@ class Transactions:
     def _make_long(self) -> None:
         """Abort the transaction, so that its records can be written again with a longer timeout.
 
-        Raises AbortedError. The usual timeout is short, because the transaction of a dead process blocks all readers.
+        Raises TransactionAbortedError. The usual timeout is short, because the transaction of a dead process blocks all
+        readers.
         """
         self._lengthen(self.abort)
-        raise AbortedError(f"more than {_LONG_RECORDS:,} records: it is given more time")
+        raise TransactionAbortedError(f"more than {_LONG_RECORDS:,} records: it is given more time")
 
     def _lengthen(self, take_over: Callable[[], None]) -> None:
         """Let `take_over` begin a producer with the longest timeout that the cluster allows."""
@@ -298,7 +299,7 @@ class Transactions:
                 take_over = partial(self._take_over, "with a shorter timeout")
 
     def produce(self, topic: str, partition: int, key: bytes, value: bytes | None) -> None:
-        """Write a record into the transaction. Raises AbortedError, or the errors of `commit`."""
+        """Write a record into the transaction. Raises TransactionAbortedError, or the errors of `commit`."""
         size = len(key) + len(value or b"")
         self.records += 1
         self.bytes += size
@@ -363,7 +364,8 @@ class Transactions:
     def commit(self, offsets: list[TopicPartition], group: Any) -> None:
         """Commit with the offsets of the inputs and the group's generation.
 
-        After an AbortedError undo and compare the partitions with the log, which may have the commit all the same.
+        After a TransactionAbortedError undo and compare the partitions with the log, which may have the commit all the
+        same.
         After a RecordTooLargeError abort first. After a FencedError or ClusterError the process must end.
         """
         if not self._is_begun:
@@ -442,7 +444,7 @@ class Transactions:
             if not self._is_long:
                 self._is_for_quota = True
                 self._lengthen(partial(self._take_over, "the next transaction gets more time under the quota"))
-        raise then or AbortedError(f"{step}: {why}")
+        raise then or TransactionAbortedError(f"{step}: {why}")
 
     def abort(self) -> None:
         """Abort the transaction and drop the kept records. A new producer takes over the transactional id.
@@ -524,3 +526,6 @@ class ProducerSink:
 
     def table(self, partition: int, key: bytes, value: bytes | None) -> None:
         self._transactions.produce(self._table, partition, key, value)
+
+
+AbortedError = TransactionAbortedError  # its name in the releases up to 0.3.0

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 from confluent_kafka import Consumer, KafkaException, TopicPartition
 from confluent_kafka.admin import AdminClient
 
-from epochfence.engine.kafka.transactions import AbortedError, Transactions
+from epochfence.engine.kafka.transactions import TransactionAbortedError, Transactions
 from epochfence.engine.process.metrics import Metrics
 from epochfence.engine.recovery_at_start import Recovery, TableRewrite
 from epochfence.engine.stored_table import StoredTable
@@ -120,7 +120,7 @@ class Restorer:
         knew_quota = self._transactions.pace.rate is not None
         try:
             return self._restore(number, group)
-        except AbortedError as error:
+        except TransactionAbortedError as error:
             if knew_quota or self._transactions.pace.rate is None:
                 raise ClusterError(f"could not complete the table of partition {number}: {error}") from None
         # A new start would meet the quota in the same way. This producer knows it now.
@@ -130,7 +130,7 @@ class Restorer:
         """The task of a partition after an aborted transaction with writes to it. The task has undone them.
 
         Usually the log has no part of the transaction, and the task continues. Otherwise the partition is restored.
-        This can also raise AbortedError.
+        This can also raise TransactionAbortedError.
         """
         if self._ends_with_last_commit(task):
             return task
@@ -223,7 +223,7 @@ class Restorer:
             log.info("restoring", partition=number, topic=topic, offsets_read=done, of=total)
 
     def _complete_table(self, task: PartitionTask, rewrite: TableRewrite) -> None:
-        """Write the result of the repeated fold to `epoch-table`. Raises AbortedError if the cluster refuses it."""
+        """Write the result of the repeated fold to `epoch-table`. A refusal raises TransactionAbortedError."""
         number = task.number
         log.info("completing the table", partition=number, records=len(rewrite.records), seq=task.seq)
         try:

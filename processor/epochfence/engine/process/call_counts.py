@@ -9,7 +9,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from epochfence.engine.watchdog import is_open
-from epochfence.protocol.partition import Ended
+from epochfence.protocol.partition import TableChanges
 from epochfence.protocol.records import CallRecord
 from epochfence.protocol.vocabulary import Status
 from epochfence.stories import State, state_of_record
@@ -34,7 +34,7 @@ class CallCounts:
         """All tools that ever had such a call. They are reported as 0, so that an alert can end."""
         self._observe(records)
 
-    def committed(self, ended: Ended) -> None:
+    def committed(self, ended: TableChanges) -> None:
         """Take over the changes of a committed transaction."""
         self._observe(ended.changed.values())
         for call_id in ended.forgotten:

@@ -19,7 +19,7 @@ from prometheus_client.registry import Collector
 from epochfence import __version__
 from epochfence.engine.process.call_counts import TOOLS, CallCounts
 from epochfence.engine.process.health import Health
-from epochfence.engine.task import Committed, PartitionTask
+from epochfence.engine.task import CommitResult, PartitionTask
 from epochfence.protocol.conventions.finishing import DoubtEnd
 from epochfence.protocol.vocabulary import RULES_VERSION, Reason
 from epochfence.system.clock import wall_clock_ms
@@ -117,7 +117,7 @@ class Metrics(Collector):
         self.assigned([])
         self.health.gone()
 
-    def committed(self, number: int, committed: Committed) -> None:
+    def committed(self, number: int, committed: CommitResult) -> None:
         """A transaction of the partition is committed."""
         with self._lock:
             self._fell_back += committed.fell_back

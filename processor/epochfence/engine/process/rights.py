@@ -115,7 +115,7 @@ def work(
     """
     health = metrics.health
     asked = health.turning(stopping)
-    with _Watch(settings, bootstrap, health) as watch:
+    with _RightsWatch(settings, bootstrap, health) as watch:
         while not asked():
             try:
                 leaving = lambda: stopping() or bool(watch.missing)  # noqa: E731
@@ -138,7 +138,7 @@ def work(
                 time.sleep(0.1)
 
 
-class _Watch:
+class _RightsWatch:
     """Checks the rights in a thread and reports them at /ready. A context manager."""
 
     def __init__(self, settings: Settings, bootstrap: str, health: Health) -> None:
@@ -148,7 +148,7 @@ class _Watch:
         self._admin = lasting_admin(admin_config(settings, bootstrap))
         self._over = threading.Event()
 
-    def __enter__(self) -> "_Watch":
+    def __enter__(self) -> "_RightsWatch":
         threading.Thread(target=self._look_on, name="rights", daemon=True).start()
         return self
 

@@ -13,7 +13,7 @@ from epochfence.engine.watchdog import Watchdog, timeout_of
 from epochfence.log.kafka.options import sender_config
 from epochfence.log.kafka.producer import EventProducer
 from epochfence.logger import Log
-from epochfence.protocol.partition import Ended
+from epochfence.protocol.partition import TableChanges
 from epochfence.protocol.records import CallRecord
 from epochfence.settings import Settings
 from epochfence.system.clock import wall_clock_ms
@@ -48,7 +48,7 @@ class Watchdogs:
         """The partition was restored again. Epochs that were open before keep their age."""
         self._dogs[task.number].observe(task.records, time.monotonic())
 
-    def committed(self, number: int, ended: Ended) -> None:
+    def committed(self, number: int, ended: TableChanges) -> None:
         """Take over the changes of a committed transaction."""
         dog = self._dogs.get(number)
         if dog is not None:

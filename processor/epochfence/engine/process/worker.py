@@ -33,7 +33,7 @@ from epochfence.engine.kafka.consumer_errors import PartitionFaultError, place_o
 from epochfence.engine.kafka.fetching import Fetcher
 from epochfence.engine.kafka.hang_guard import Overseer
 from epochfence.engine.kafka.membership import Membership
-from epochfence.engine.kafka.transactions import AbortedError, ProducerSink, Transactions
+from epochfence.engine.kafka.transactions import ProducerSink, TransactionAbortedError, Transactions
 from epochfence.engine.process.assignment import Restorer, group_offsets
 from epochfence.engine.process.health import Health
 from epochfence.engine.process.metrics import Metrics
@@ -91,20 +91,20 @@ class Halts:
             self.halt(task.number, str(fault))
         except RecordTooLargeError as error:
             self.halt(error.partition, str(error))
-        except (EpochfenceError, AbortedError, KafkaException):
+        except (EpochfenceError, TransactionAbortedError, KafkaException):
             raise
         except Exception as error:  # noqa: BLE001 - a broken invariant, or any other bug that this input has found
             self.halt(task.number, place_of_bug(error))
 
     def halt(self, number: int, why: str) -> NoReturn:
-        """Halt a partition: abort the transaction and decide nothing more. Raises AbortedError."""
+        """Halt a partition: abort the transaction and decide nothing more. Raises TransactionAbortedError."""
         log.critical("partition halted", partition=number, why=why)
         if number in self.reasons:
             self.stuck.add(number)
         self.reasons[number] = why
         self._health.halted(number, why)
         self._transactions.abort()
-        raise AbortedError(f"partition {number} is halted")
+        raise TransactionAbortedError(f"partition {number} is halted")
 
     def forget(self) -> None:
         """Another worker has the partitions now."""
@@ -323,7 +323,7 @@ class Worker:
                 self._metrics.watchdog_asked(self._watchdogs.look(self._tasks))
             if self._metrics.is_look_due():
                 self._metrics.look(self._tasks, self._fetcher.decided_to(self._tasks))
-        except AbortedError as error:
+        except TransactionAbortedError as error:
             self._take_back(str(error))
 
     def _decide_and_commit(self, fetched: int) -> None:
@@ -400,7 +400,7 @@ class Worker:
         return sum(self._fetcher.undecided(task) for task in running if task.blocked_by is None) >= BACKLOG_RECORDS
 
     def _commit(self, *, with_tables: bool = False) -> None:
-        """Commit all decisions, and the tables that are due. After an AbortedError the caller must undo and rewind.
+        """Commit all decisions, and the tables that are due. After a TransactionAbortedError, undo and rewind.
 
         `with_tables` writes all tables, even without new decisions.
         """
@@ -585,7 +585,7 @@ class Worker:
                 with suppress(Stopped):  # a long restore is left to the next owner
                     self._settle_doubts()
             self._commit(with_tables=True)
-        except AbortedError as error:
+        except TransactionAbortedError as error:
             log.info("aborted while giving up partitions: their next owner decides again", why=str(error))
             self._tasks, self._doubtful = {}, set()
 

@@ -132,7 +132,7 @@ class Records:
     ) -> Iterator[Row]:
         """The records from offset `start` to before `end`, or only those with one of `keys`, or with one of `parts` in
         their value. With `whole` it raises LogError if a part of the range is archived."""
-        wanted = _Wanted(keys, parts)
+        wanted = _SearchCondition(keys, parts)
         while start < end:
             with self.one_moment():
                 if whole and start < self.begin(topic, number):
@@ -193,7 +193,9 @@ class Records:
                 return int(min(offsets))
             return self.end(topic, number)
 
-    def _loose(self, topic: str, number: int, start: int, end: int, wanted: "_Wanted") -> tuple[list[Row], int]:
+    def _loose(
+        self, topic: str, number: int, start: int, end: int, wanted: "_SearchCondition"
+    ) -> tuple[list[Row], int]:
         """Some loose records, and the offset to go on with."""
         statement = f'SELECT * FROM "{topic}-{number}" WHERE "offset" >= ? AND "offset" < ? {wanted.sql} ORDER BY 1'
         rows = []
@@ -215,7 +217,9 @@ class Records:
         statement = f'SELECT start, "end", marks FROM "{topic}-{number}-packs" WHERE "end" > ? ORDER BY 2 LIMIT 1'
         return next(map(_Pack._make, self._db.execute(statement, (offset,)).fetchall()), None)
 
-    def _skip_from(self, topic: str, number: int, pack: _Pack, end: int, wanted: "_Wanted") -> tuple[_Pack, bool]:
+    def _skip_from(
+        self, topic: str, number: int, pack: _Pack, end: int, wanted: "_SearchCondition"
+    ) -> tuple[_Pack, bool]:
         """The first pack from this one on that may have a wanted record, or else the last one that was looked at."""
         if self._may_have(topic, number, pack, wanted):
             return pack, True
@@ -228,7 +232,7 @@ class Records:
                 return pack, True
         return pack, False
 
-    def _may_have(self, topic: str, number: int, pack: _Pack, wanted: "_Wanted") -> bool:
+    def _may_have(self, topic: str, number: int, pack: _Pack, wanted: "_SearchCondition") -> bool:
         if wanted.marks is not None:
             return packs.has_any(pack.marks, wanted.marks)
         if wanted.parts is None or topic == "decisions":  # a part of a decision may be in its loan
@@ -369,7 +373,7 @@ class Records:
         self._has_packs = False
 
 
-class _Wanted:
+class _SearchCondition:
     """The condition of a search, for SQL and for packs."""
 
     _MOST_IN_SQL = 30_000

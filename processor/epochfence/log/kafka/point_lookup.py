@@ -37,12 +37,12 @@ _NEAR = 1_000
 """The number of records before a decision that are searched first for the opening of its call."""
 
 
-class _Place(NamedTuple):
+class _SeqAtOffset(NamedTuple):
     seq: int
     offset: int
 
 
-class _Progress(NamedTuple):
+class _DecidedUpTo(NamedTuple):
     """The offset of a decision, and the offset of the first ToolCall that was not decided by then."""
 
     offset: int
@@ -69,7 +69,7 @@ class PointLookup:
             self._admin = admin
         self._readers: dict[str, CommittedReader] = {}
         """One reader for each topic."""
-        self._places: defaultdict[int, list[_Place]] = defaultdict(list)
+        self._places: defaultdict[int, list[_SeqAtOffset]] = defaultdict(list)
         """The places that earlier searches have found in each partition, in their order."""
         self._decoder = OutputDecoder(lookup)
         self._tool_calls = EventDecoder("tool-calls", lookup)
@@ -106,7 +106,7 @@ class PointLookup:
                     if first is None or first.offset >= high:
                         high = guess
                         continue
-                    place = _Place(decision_of(topic, first, self._decoder).decision.seq, first.offset)
+                    place = _SeqAtOffset(decision_of(topic, first, self._decoder).decision.seq, first.offset)
                     _remember(places, place)
                     if 0 <= seq - place.seq <= _READ_ON:
                         committed = self._read_on(chain([first], records), seq)
@@ -235,7 +235,7 @@ class PointLookup:
                 step = 0
         return low
 
-    def _first_progress(self, partition: int, offset: int, end: int) -> _Progress | None:
+    def _first_progress(self, partition: int, offset: int, end: int) -> _DecidedUpTo | None:
         """The first decision from here on that shows how far ToolCalls are decided, or None."""
         topic = self._facts.decisions_topic
         tool_calls = self._facts.input_topics[INPUT_TOPICS.index("tool-calls")]
@@ -245,10 +245,10 @@ class PointLookup:
                     break
                 decision = decision_of(topic, record, self._decoder).decision
                 if decision.input.topic == tool_calls:
-                    return _Progress(record.offset, decision.input.offset + 1)
+                    return _DecidedUpTo(record.offset, decision.input.offset + 1)
                 if decision.checkpoint is not None:
                     (next_offset,) = (at.next_offset for at in decision.checkpoint.inputs if at.topic == tool_calls)
-                    return _Progress(record.offset, next_offset)
+                    return _DecidedUpTo(record.offset, next_offset)
         return None
 
     def newest_checkpoint(self, partition: int) -> Checkpoint | None:
@@ -292,23 +292,23 @@ class PointLookup:
         raise no_answer(f"read {topic}[{partition}]@{offset}", "no record arrived")
 
 
-def _around(places: list[_Place], seq: int, low: int, high: int) -> tuple[_Place, _Place | None]:
+def _around(places: list[_SeqAtOffset], seq: int, low: int, high: int) -> tuple[_SeqAtOffset, _SeqAtOffset | None]:
     """The nearest known places at or before a seq, and after it."""
     at = bisect_right(places, seq, key=attrgetter("seq"))
-    before = _Place(0, min(low - 1, 0))
+    before = _SeqAtOffset(0, min(low - 1, 0))
     if at and low <= places[at - 1].offset < high:
         before = places[at - 1]
     is_after = at < len(places) and before.offset < places[at].offset < high  # a void decision may be out of order
     return before, places[at] if is_after else None
 
 
-def _remember(places: list[_Place], place: _Place) -> None:
+def _remember(places: list[_SeqAtOffset], place: _SeqAtOffset) -> None:
     if len(places) >= _PLACES:
         del places[::2]
     insort(places, place)
 
 
-def _guess(seq: int, before: _Place, after: _Place | None, low: int, high: int, *, halve: bool) -> int:
+def _guess(seq: int, before: _SeqAtOffset, after: _SeqAtOffset | None, low: int, high: int, *, halve: bool) -> int:
     """A guess for the offset of the decision, from `low` to before `high`."""
     if halve:
         return (low + high - 1) // 2

@@ -37,7 +37,7 @@ _ASK_EVERY_S = 3.0
 """A caller waits for the result, so this asks more often than a reader does."""
 
 
-class _Record(NamedTuple):
+class _ProduceArguments(NamedTuple):
     """The arguments of `produce`."""
 
     topic: str
@@ -58,9 +58,9 @@ class EventProducer(ClientOwner):
         self._producer: Producer | None = None
         self._is_open = threading.Event()
         """Set while there is a producer. The first event opens one."""
-        self._pending: dict[int, _Record] = {}
+        self._pending: dict[int, _ProduceArguments] = {}
         """Records without a result, in the order of sending."""
-        self._unsent: deque[_Record] = deque()
+        self._unsent: deque[_ProduceArguments] = deque()
         """Records of an earlier producer that the present one has not accepted yet."""
         self._ended: tuple[Producer, str] | None = None
         """A producer that was not replaced yet, and why it must be."""
@@ -80,9 +80,9 @@ class EventProducer(ClientOwner):
                 self._producer = open_client(Producer, self._config)
                 self._ask_at_s = time.monotonic() + _ASK_EVERY_S
                 self._is_open.set()
-            self._send(self._producer, _Record(topic, value, key, partition, on_delivery))
+            self._send(self._producer, _ProduceArguments(topic, value, key, partition, on_delivery))
 
-    def _send(self, producer: Producer, record: _Record) -> None:
+    def _send(self, producer: Producer, record: _ProduceArguments) -> None:
         self._count += 1
         number = self._count
         self._pending[number] = record
@@ -179,7 +179,7 @@ class EventProducer(ClientOwner):
 
     def _send_rest(self) -> None:
         """Send records of an earlier producer, as far as the present one has room for them."""
-        refused: list[tuple[_Record, KafkaError]] = []
+        refused: list[tuple[_ProduceArguments, KafkaError]] = []
         with self._lock:
             while self._unsent and self._producer is not None:
                 try:

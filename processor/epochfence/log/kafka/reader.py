@@ -137,7 +137,7 @@ class Stopped(Exception):  # noqa: N818 - a request to stop is not an error
 
 
 class KafkaHistory:
-    """The History of partition `number` on a cluster. `stop` is called now and then; True ends a read with Stopped.
+    """The records of partition `number` on a cluster. `stop` is called now and then; True ends a read with Stopped.
 
     With `readers`, the reader of each topic stays there for the next read, and the caller closes them.
     """

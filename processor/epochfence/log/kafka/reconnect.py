@@ -307,7 +307,7 @@ def close_admin(admin: AdminClient) -> None:
     cast(_LastingAdmin, admin).close()
 
 
-class _Requests:
+class _AdminRequests:
     """The open requests of one admin client.
 
     librdkafka's thread calls `_done`, so this object must not refer to the client. A client ends with its last
@@ -341,7 +341,7 @@ class _LastingAdmin(ClientOwner):
         self._config = config
         self._asked_at_s = time.monotonic()
         self._lock = threading.Lock()
-        self._requests = _Requests()
+        self._requests = _AdminRequests()
         self._clients = {} if first is None else {self._requests: first}
         """The present client, and earlier ones that still owe an answer."""
 
@@ -352,7 +352,7 @@ class _LastingAdmin(ClientOwner):
         if self.is_inherited:
             return
         with self._lock:
-            self._requests = _Requests()
+            self._requests = _AdminRequests()
             self._drop_earlier()
 
     def _drop_earlier(self) -> None:
@@ -366,7 +366,7 @@ class _LastingAdmin(ClientOwner):
         asking: Future[None] = Future()  # while it is open, no other thread drops the client
         with self._lock:
             if self._requests.had_no_answer or time.monotonic() - self._asked_at_s > _IDLE_S:
-                self._requests = _Requests()
+                self._requests = _AdminRequests()
             self._drop_earlier()
             requests = self._requests
             self._asked_at_s = time.monotonic()

@@ -120,7 +120,7 @@ class TopicComparison:
 
 
 @dataclass(frozen=True)
-class _Cluster:
+class _ClusterTopics:
     """The topics of this prefix on the cluster, by their names without the prefix."""
 
     brokers: list[int]
@@ -266,12 +266,12 @@ def refuse_two_copies(replication: int | None) -> None:
         raise UsageError("replication 2 can be safe or available, not both: use 1 on a laptop, otherwise 3 or more")
 
 
-def _describe(admin: AdminClient, prefix: str, where: str) -> _Cluster:
+def _describe(admin: AdminClient, prefix: str, where: str) -> _ClusterTopics:
     # Ask for each name, because a list of all topics leaves out those that this client may not see.
     names = {topic_name(prefix, name): name for name in load_topic_specs()}
     described = admin.describe_cluster(request_timeout=ANSWER_TIMEOUT_S)
     topics = admin.describe_topics(TopicCollection(list(names)), request_timeout=ANSWER_TIMEOUT_S)
-    return _Cluster(
+    return _ClusterTopics(
         brokers=[node.id for node in wait(f"reach the cluster at {where}", described).nodes],
         topics={
             names[full]: wait(f"describe {full}", topic, to_describe(full))
@@ -281,7 +281,7 @@ def _describe(admin: AdminClient, prefix: str, where: str) -> _Cluster:
     )
 
 
-def _count_for_new(cluster: _Cluster, prefix: str, wanted: int | None) -> int:
+def _count_for_new(cluster: _ClusterTopics, prefix: str, wanted: int | None) -> int:
     """The number of partitions for a new topic. The six topics of a call must have the same number."""
     there = {name: cluster.partitions(name) for name in CALL_TOPICS if name in cluster.topics}
     named = ", ".join(f"{topic_name(prefix, name)} has {count}" for name, count in there.items())
@@ -350,7 +350,7 @@ def _wait_for_leaders(admin: AdminClient, prefix: str, where: str) -> None:
         time.sleep(0.05)
 
 
-def _partition_differences(cluster: _Cluster, prefix: str, wanted: int | None) -> list[TopicDifference]:
+def _partition_differences(cluster: _ClusterTopics, prefix: str, wanted: int | None) -> list[TopicDifference]:
     """The topics with a wrong number of partitions. Without `wanted`, the most common number counts as right."""
     counts = {name: cluster.partitions(name) for name in CALL_TOPICS if name in cluster.topics}
     most_common = Counter(counts.values()).most_common(1)
@@ -371,7 +371,7 @@ def _partition_differences(cluster: _Cluster, prefix: str, wanted: int | None) -
     ]
 
 
-def _replication_differences(cluster: _Cluster, prefix: str, wanted: int | None) -> list[TopicDifference]:
+def _replication_differences(cluster: _ClusterTopics, prefix: str, wanted: int | None) -> list[TopicDifference]:
     """The topics with a wrong number of copies. Without `wanted`, too few are wrong, and two are always wrong."""
     differences = []
     for name in cluster.topics:
@@ -395,7 +395,7 @@ def _replication_differences(cluster: _Cluster, prefix: str, wanted: int | None)
     return differences
 
 
-def _compare_settings(admin: AdminClient, prefix: str, cluster: _Cluster, needs: TopicNeeds) -> TopicComparison:
+def _compare_settings(admin: AdminClient, prefix: str, cluster: _ClusterTopics, needs: TopicNeeds) -> TopicComparison:
     """Sort each setting of each topic into good, different, or not shown by the cluster."""
     compared = TopicComparison()
     names = {topic_name(prefix, name): name for name in cluster.topics}

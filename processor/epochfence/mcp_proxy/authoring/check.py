@@ -66,7 +66,7 @@ async def described(session: Session, path: Path) -> dict[str, ListedTool]:
     return {name: replace(tool, seen=seen.get(name, NOTHING_SEEN)) for name, tool in session.tools.items()}
 
 
-class ToolFinding(NamedTuple):
+class ToolAssessment(NamedTuple):
     """The result for one tool.
 
     `drafted`: a possible undo, judged by names and schemas. `active`: the keys that `--apply` writes for the tool.
@@ -125,7 +125,7 @@ def _how_it_is_undone(name: str, table: ToolConfig) -> str:
     return f"by {undo}, from its arguments"
 
 
-async def examine(path: Path, text: str = "") -> list[ToolFinding]:
+async def examine(path: Path, text: str = "") -> list[ToolAssessment]:
     """Start the server of a config and check its tools. No tool is called. `text`: the config, if there is no file
     yet."""
     text = text or read_file(path)
@@ -136,7 +136,7 @@ async def examine(path: Path, text: str = "") -> list[ToolFinding]:
     return _with_resources([_finding(path, text, config, tool, tools) for tool in (*tools.values(), *missing)])
 
 
-def _with_resources(findings: list[ToolFinding]) -> list[ToolFinding]:
+def _with_resources(findings: list[ToolAssessment]) -> list[ToolAssessment]:
     """Give each new table and each new undo its resources, also to the other tools that change the same things.
 
     A resource with a kind never meets one without. So a config that has resources without kinds gets more of these.
@@ -150,7 +150,7 @@ def _with_resources(findings: list[ToolFinding]) -> list[ToolFinding]:
     tables = [finding.fenced for finding in findings if finding.fenced is not None]
     uses_kinds = not any(table.resource and isinstance(table.resource, list) for table in tables)
 
-    def completed(finding: ToolFinding) -> ToolFinding:
+    def completed(finding: ToolAssessment) -> ToolAssessment:
         tool = finding.tool
         if not tool.has_effect or (finding.fenced is not None and finding.fenced.resource):
             return finding
@@ -166,7 +166,9 @@ def _with_resources(findings: list[ToolFinding]) -> list[ToolFinding]:
     return [completed(finding) for finding in findings]
 
 
-def _finding(path: Path, text: str, config: Config, tool: ListedTool, tools: Mapping[str, ListedTool]) -> ToolFinding:
+def _finding(
+    path: Path, text: str, config: Config, tool: ListedTool, tools: Mapping[str, ListedTool]
+) -> ToolAssessment:
     """Check one tool against its table in the config `text`. A guess counts only while the table has no undo."""
     fenced = config.tools.get(tool.name)
     guess = None
@@ -182,7 +184,7 @@ def _finding(path: Path, text: str, config: Config, tool: ListedTool, tools: Map
     else:
         comment = drafts.comment_lines(path, tool, guess)
     if fenced is None:
-        return ToolFinding(tool, None, guess, [], proven or {}, comment)
+        return ToolAssessment(tool, None, guess, [], proven or {}, comment)
     warnings = [
         *misfits.with_the_server(tool.name, fenced, tools),
         *misfits.in_itself(fenced),
@@ -191,13 +193,13 @@ def _finding(path: Path, text: str, config: Config, tool: ListedTool, tools: Map
     active = {key: value for key, value in (proven or {}).items() if key not in fenced.model_fields_set}
     if guess is None or (comment and comment[-1] in text):
         comment = []
-    return ToolFinding(tool, fenced, guess, warnings, active, comment)
+    return ToolAssessment(tool, fenced, guess, warnings, active, comment)
 
 
 # ---- a draft --------------------------------------------------------------------------------------------------------
 
 
-def draft(findings: list[ToolFinding]) -> str:
+def draft(findings: list[ToolAssessment]) -> str:
     """TOML for the tools that have an effect and are not fenced yet. Empty if there is none."""
     tables = []
     for finding in findings:
@@ -210,20 +212,20 @@ def draft(findings: list[ToolFinding]) -> str:
     return "".join(tables)
 
 
-def completions(findings: list[ToolFinding]) -> str:
+def completions(findings: list[ToolAssessment]) -> str:
     """The new lines for the tables of an earlier draft, each under the name of its table."""
     return "".join(_table(finding, []) for finding in _completed(findings))
 
 
-def _completed(findings: list[ToolFinding]) -> list[ToolFinding]:
+def _completed(findings: list[ToolAssessment]) -> list[ToolAssessment]:
     return [finding for finding in findings if finding.fenced is not None and (finding.active or finding.comment)]
 
 
-def _table(finding: ToolFinding, first: list[str]) -> str:
+def _table(finding: ToolAssessment, first: list[str]) -> str:
     return "\n".join(["", drafts.header(finding.tool.name), *first, *key_lines(finding.active), *finding.comment, ""])
 
 
-def apply_draft(path: Path, first: str, findings: list[ToolFinding]) -> None:
+def apply_draft(path: Path, first: str, findings: list[ToolAssessment]) -> None:
     """Write the draft and the completions. `first`: the first lines of a new config. Raises UsageError."""
     text = first or read_file(path)
     for finding in _completed(findings):

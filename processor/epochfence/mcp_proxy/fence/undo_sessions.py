@@ -29,16 +29,16 @@ class NoClientError(EpochfenceError):
     """No client of a call's account has connected to this keeper."""
 
 
-class _Client(NamedTuple):
+class _GreetedClient(NamedTuple):
     greeting: Greeting
     session: Session
 
 
-def _is_no_user(client: _Client) -> bool:
+def _is_no_user(client: _GreetedClient) -> bool:
     return not client.greeting.user and client.greeting.passed is None
 
 
-class _Caretaker(NamedTuple):
+class _UndoSession(NamedTuple):
     session: Session
     server: ServerConfig
     greeting: Greeting
@@ -49,9 +49,9 @@ class UndoSessions:
 
     def __init__(self, server: ServerConfig) -> None:
         self._server = server
-        self._clients: dict[str, _Client] = {}
+        self._clients: dict[str, _GreetedClient] = {}
         """The newest client of each account. The last one is the newest of all."""
-        self._caretakers: dict[str, _Caretaker] = {}
+        self._caretakers: dict[str, _UndoSession] = {}
         self._locks: dict[str, asyncio.Lock] = {}
         self._endings: dict[Session, asyncio.TimerHandle] = {}
         self._tasks: set[asyncio.Task[None]] = set()
@@ -60,7 +60,7 @@ class UndoSessions:
         """Remember a new client, and use its config from now on."""
         self._server = server
         self._clients.pop(environment, None)
-        self._clients[environment] = _Client(greeting._replace(errors=None), session)
+        self._clients[environment] = _GreetedClient(greeting._replace(errors=None), session)
         if len(self._clients) > _ACCOUNTS:
             oldest = next(iter(self._clients))
             del self._clients[oldest]
@@ -83,7 +83,7 @@ class UndoSessions:
             client = self._clients[environment]
             one = self._caretakers.get(environment)
             if one is None or not one.session.is_alive or (one.server, one.greeting) != (self._server, client.greeting):
-                one = self._caretakers[environment] = _Caretaker(
+                one = self._caretakers[environment] = _UndoSession(
                     await self._begin(client), self._server, client.greeting
                 )
             if one.session in self._endings:
@@ -91,7 +91,7 @@ class UndoSessions:
             self._endings[one.session] = asyncio.get_running_loop().call_later(_UNUSED_S, self._end, one.session)
             return one.session
 
-    async def _begin(self, client: _Client) -> Session:
+    async def _begin(self, client: _GreetedClient) -> Session:
         server = server_of(self._server, client.greeting)
         await server.start()
         session = Session(server, PassThrough(), None)

@@ -20,7 +20,7 @@ from epochfence.mcp_proxy.config import read_config
 from epochfence.mcp_proxy.transport import messages
 from epochfence.mcp_proxy.transport.credentials import NEW_TOKEN, has_own_authorization
 from epochfence.mcp_proxy.transport.listen_link import Receive, Send, User, open_link, refusal
-from epochfence.mcp_proxy.transport.listen_requests import Requests
+from epochfence.mcp_proxy.transport.listen_requests import SessionlessRequests
 from epochfence.mcp_proxy.transport.listen_sessions import SESSION_HEADER, Sessions
 from epochfence.mcp_proxy.transport.listen_users import METADATA_PATH, Users
 from epochfence.mcp_proxy.transport.messages import (
@@ -74,7 +74,7 @@ class HttpClients:
         self._security = _security(host, public_url, origins, has_token=self._token is not None)
         connect = partial(open_link, config, observe=observe)
         self._sessions = Sessions(connect)
-        self._requests = Requests(connect)
+        self._requests = SessionlessRequests(connect)
         self._users: Users | None = None
         self._read_at: object = None
         self._guarded_url: str | None = None

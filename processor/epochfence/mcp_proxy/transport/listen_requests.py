@@ -223,7 +223,7 @@ class _SharedLink:
             self._link.close()
 
 
-class Requests:
+class SessionlessRequests:
     """All requests without a session of one address."""
 
     def __init__(self, connect: Connect) -> None:

@@ -92,7 +92,7 @@ class _Stream:
         return bool(self.events) and self.events[-1].is_answer
 
 
-class Events(EventStore):
+class RecentEvents(EventStore):
     """The last events of a session's streams, for a client that resumes one with `Last-Event-ID`."""
 
     def __init__(self) -> None:
@@ -143,12 +143,12 @@ class Events(EventStore):
         return stream.name
 
 
-class _Session:
+class _HttpSession:
     """A client with a session."""
 
     def __init__(self, number: str, user: User | None, connect: Connect) -> None:
         self._connect = connect
-        self._events = Events()
+        self._events = RecentEvents()
         self.transport = StreamableHTTPServerTransport(number, event_store=self._events, retry_interval=_RETRY_MS)
         self.user = user
         self.ready = asyncio.Event()
@@ -477,7 +477,7 @@ class Sessions:
 
     def __init__(self, connect: Connect) -> None:
         self._connect = connect
-        self._sessions: dict[str, _Session] = {}
+        self._sessions: dict[str, _HttpSession] = {}
         self._running: set[asyncio.Task[None]] = set()
         self._sweeping: asyncio.Task[None] | None = None
 
@@ -510,9 +510,9 @@ class Sessions:
         await session.ready.wait()
         await session.handle(request, send, body, challenge)
 
-    def _begin(self, user: User | None) -> _Session:
+    def _begin(self, user: User | None) -> _HttpSession:
         number = secrets.token_hex(16)
-        session = self._sessions[number] = _Session(number, user, self._connect)
+        session = self._sessions[number] = _HttpSession(number, user, self._connect)
 
         async def run() -> None:
             try:

@@ -74,13 +74,13 @@ _READY: Final = {"jsonrpc": "2.0", "method": "notifications/initialized"}
 class _Incoming(NamedTuple):
     """A message and its link. Without a message, the link has ended. Without a link, all have ended."""
 
-    link: "_Link | None"
+    link: "_UrlSession | None"
     message: SessionMessage | None
     about: Exchange | None = None
     """The request on whose stream the message came."""
 
 
-class _Link:
+class _UrlSession:
     """One session with the server. It has its own task, because the SDK's transport must end in the task that began
     it.
 
@@ -187,7 +187,7 @@ class UrlServer:
 
     async def start(self) -> None:
         """Prepare the first session. If the server does not answer, each request gets an error."""
-        self._links = [_Link(self._url, self._access, self._incoming)]
+        self._links = [_UrlSession(self._url, self._access, self._incoming)]
 
     async def send(self, line: bytes) -> None:
         """Send a message. While the session is being renewed, the message waits."""
@@ -276,14 +276,14 @@ class UrlServer:
         """Whether a request has no answer yet."""
         return any(link.open for link in self._links) or any(isinstance(one, JSONRPCRequest) for one in self._waiting)
 
-    def _lost_with(self, link: _Link) -> list[Any]:
+    def _lost_with(self, link: _UrlSession) -> list[Any]:
         """Answers for the requests that were still open when their session ended."""
         lost = link.open.pop_all()
         if link in self._links:
             self._links.remove(link)
         return [fault_error(one.request.id, TransportFault.LOST, "the session has ended") for one in lost]
 
-    async def _for_client(self, link: _Link, found: SessionMessage, about: Exchange | None) -> list[Any]:
+    async def _for_client(self, link: _UrlSession, found: SessionMessage, about: Exchange | None) -> list[Any]:
         """The messages for the client that follow from a message of the server."""
         message = found.message
         if not isinstance(message, JSONRPCResponse | JSONRPCError):
@@ -362,7 +362,7 @@ class UrlServer:
             if isinstance(tool, dict) and isinstance(tool.get("name"), str):
                 self._parameter_headers[tool["name"]] = x_mcp_header_map(tool.get("inputSchema"))
 
-    async def _repeat(self, link: _Link, refused: JSONRPCRequest) -> None:
+    async def _repeat(self, link: _UrlSession, refused: JSONRPCRequest) -> None:
         """Send a request again that the server has refused, because it did not know the session."""
         self._repeated.add(str(refused.id))
         if self._is_greeted and link is not self._links[-1]:  # the session was renewed for another request
@@ -376,14 +376,14 @@ class UrlServer:
     async def _renew_session(self) -> None:
         assert self._initialize is not None, "only a session can be forgotten"
         log.info("the server has forgotten the session, and a new one is begun")
-        link = _Link(self._url, self._access, self._incoming)
+        link = _UrlSession(self._url, self._access, self._incoming)
         self._links.append(link)
         self._leave_former()
         self._version = None
         asyncio.get_running_loop().call_later(_GREETING_S, self._wait_no_longer, link)
         await self._send(self._initialize.model_copy(update={"id": _REPEATED_ID}))
 
-    def _wait_no_longer(self, link: _Link) -> None:
+    def _wait_no_longer(self, link: _UrlSession) -> None:
         if link.open.pop(_REPEATED_ID) is not None:
             error = fault_error(_REPEATED_ID, TransportFault.REFUSED, "the server does not begin a session")
             self._incoming.put_nowait(_Incoming(link, SessionMessage(JSONRPCError.model_validate(error))))

@@ -27,8 +27,8 @@ from epochfence.log.interface import (
     INPUT_MESSAGE_MAX_BYTES,
     Bounds,
     CommittedRecord,
-    History,
     LogRecord,
+    PartitionHistory,
     look_back_from,
 )
 from epochfence.log.kafka.admin_requests import ANSWER_TIMEOUT_S, as_person_reads, lost_topic, to_describe, wait
@@ -123,7 +123,7 @@ class _EventHistory:
             raise ClusterError(str(error)) from None
 
 
-class _Events:
+class _InputArchive:
     """An Archive with one consumer for each topic. A new one for each batch would connect several times a second."""
 
     def __init__(self, settings: Settings, bootstrap: str, admin: AdminClient, stop: Callable[[], bool]) -> None:
@@ -136,7 +136,7 @@ class _Events:
         self.partitions = all_partitions(self.facts)
         self.lookup = TopicSchemaLookup(settings, bootstrap, admin)
 
-    def partition(self, number: int) -> History:
+    def partition(self, number: int) -> PartitionHistory:
         """The committed records of one partition."""
         return _EventHistory(KafkaHistory(number, self._admin, self._config, self._stop, readers=self._readers))
 
@@ -164,7 +164,7 @@ class _Publisher:
         stack.callback(close_admin, admin)
         missing = missing_rights(admin, "publisher", settings.topic_prefix, (TOPIC,))
         refuse_without("publisher", [right for right in missing if right.operation != "CREATE"])
-        self._archive = stack.enter_context(closing(_Events(settings, bootstrap, admin, stopping)))
+        self._archive = stack.enter_context(closing(_InputArchive(settings, bootstrap, admin, stopping)))
         self._topic = provide_outcomes(admin, settings.topic_prefix, bootstrap, TopicNeeds.of(settings))
         asked = describe_topics(admin, [self._topic], ANSWER_TIMEOUT_S)[self._topic]
         described = wait(f"describe {self._topic}", asked, to_describe(self._topic))

@@ -261,7 +261,7 @@ def added(agent: str, name: str) -> Ledger[Addition]:
 
 
 @dataclass(frozen=True, slots=True)
-class InnerCall:
+class InnerCallEntry:
     """A request for a call within the call `outer`. A second entry has a `note` of the call's end."""
 
     call_id: str
@@ -279,16 +279,16 @@ class InnerCall:
         return cls(fields["call"], fields["tool"], fields["outer"], fields.get("note"))
 
 
-def inner(lineage: str) -> Ledger[InnerCall]:
+def inner(lineage: str) -> Ledger[InnerCallEntry]:
     """The ledger of a call's inner calls. `lineage` is the call's label `~lineage`, or else its CallRef."""
-    return Ledger(f"inner/{as_label(lineage)}", InnerCall.from_fields, serves_open_work=True)
+    return Ledger(f"inner/{as_label(lineage)}", InnerCallEntry.from_fields, serves_open_work=True)
 
 
 # ---- resource and start ---------------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
-class Position:
+class ClaimPosition:
     """The place of a call among the claims of one resource."""
 
     below: CallRef | None
@@ -311,7 +311,7 @@ class Claim:
     """The claim of a call on a resource. If the claimant is an undo, it `undoes` the call whose position it has."""
 
     call: CallRef
-    position: Position
+    position: ClaimPosition
     undoes: CallRef | None = None
     free_after_ms: int | None = None
     """A call without an undo holds the resource at most this long after it has been left to a person."""
@@ -325,7 +325,7 @@ class Claim:
     def from_fields(cls, fields: Fields) -> Self:
         """Read a stored entry."""
         undoes = _optional_ref(fields.get("undoes"))
-        return cls(CallRef(*fields["call"]), Position.from_fields(fields), undoes, fields.get("free_after_ms"))
+        return cls(CallRef(*fields["call"]), ClaimPosition.from_fields(fields), undoes, fields.get("free_after_ms"))
 
 
 def resource(name: str) -> Ledger[Claim]:
@@ -334,10 +334,10 @@ def resource(name: str) -> Ledger[Claim]:
 
 
 @dataclass(frozen=True, slots=True)
-class Start:
+class StartEntry:
     """The start of a tool with resources: its position on each resource, and the old state."""
 
-    claims: Mapping[str, Position]
+    claims: Mapping[str, ClaimPosition]
     before: bytes | None = None
 
     def to_fields(self) -> dict[str, Any]:
@@ -350,14 +350,14 @@ class Start:
     @classmethod
     def from_fields(cls, fields: Fields) -> Self:
         """Read a stored entry."""
-        claims = {name: Position.from_fields(position) for name, position in fields["claims"].items()}
+        claims = {name: ClaimPosition.from_fields(position) for name, position in fields["claims"].items()}
         before = fields.get("before")
         return cls(claims, None if before is None else before.encode())
 
 
-def start(call: CallRef) -> Ledger[Start]:
+def start(call: CallRef) -> Ledger[StartEntry]:
     """The ledger with the start of a call. The tool does not start after the undo has closed it."""
-    return Ledger(f"start/{call}", Start.from_fields, serves_open_work=True)
+    return Ledger(f"start/{call}", StartEntry.from_fields, serves_open_work=True)
 
 
 # ---- undos ----------------------------------------------------------------------------------------------------------
