@@ -178,13 +178,13 @@ class Unfinished:
 
     def _note_silence(self, call: UnfinishedCall) -> None:
         """Remember the target of a call whose tool never answered, because its request may still land."""
-        dispatch = None
-        if call.released is not None:
-            dispatch = call.released.decision.dispatch
-        target = None
-        if dispatch is not None:
-            target = target_of(call.tool, dispatch.arguments)
-        if target is not None and call.heard_ms is None and not is_undo(call.call_id):
+        if call.released is None or call.heard_ms is not None or is_undo(call.call_id):
+            return
+        dispatch = call.released.decision.dispatch
+        if dispatch is None:
+            return
+        target = target_of(call.tool, dispatch.arguments)
+        if target is not None:
             self._silent.setdefault(target, [])
             self._silent.move_to_end(target)
             if len(self._silent) > _SILENT:
