@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable
 from functools import partial
 
-from bench.calls import file_log, mcp_latency, release_comparison
+from bench.calls import file_log, mcp_latency, release_comparison, rollback
 from bench.calls.durable import compare
 from bench.harness import earlier_release, java_program, report, stage
 from bench.harness.workload import HUGE, LARGE, SMALL
@@ -24,6 +24,7 @@ SECTIONS: dict[str, Callable[[int, bool], str | None]] = {
     "large": partial(throughput.section, LARGE),
     "release": release.section,
     "call": release_comparison.section,
+    "rollback": rollback.section,
     "huge": partial(throughput.section, HUGE),
     "latency": latency.section,
     "scale": scale.section,
@@ -39,7 +40,7 @@ def prepare(sections: list[str]) -> None:
     stage.broker_jars()
     if {"small", "large", "latency"} & set(sections):
         java_program.command([])
-    if {"release", "call"} & set(sections):
+    if {"release", "call", "rollback", "mcp"} & set(sections):
         earlier_release.compiled_package()
     if "durable" in sections:
         compare.python_of_peers()

@@ -24,7 +24,7 @@ def quantiles(samples_s: Sequence[float]) -> dict[str, float]:
     """p50, p99, p99.9 and the largest, in ms."""
     cuts = statistics.quantiles(samples_s, n=1000, method="inclusive")
     named = {"p50": cuts[499], "p99": cuts[989], "p99.9": cuts[998], "max": max(samples_s)}
-    return {name: round(value * 1000, 2) for name, value in named.items()}
+    return {name: round(value * 1000, 3) for name, value in named.items()}
 
 
 async def measure(calls_per_s: int, seconds: float, prefix: str | None, bootstrap: str | None) -> dict[str, object]:

@@ -16,7 +16,7 @@ from pathlib import Path
 
 from bench.calls.client_latency import quantiles
 from bench.harness import machine
-from bench.harness.report import Cell, count, steady, table
+from bench.harness.report import Cell, count, figure, table
 from epochfence.clients import Committed, Planner, connect
 from epochfence.clients.handlers import ToolRun
 from epochfence.engine.file.decider import Decider
@@ -134,5 +134,5 @@ def section(rounds: int, few: bool) -> str | None:
         return None
     names = list(found[0][0])
     for calls, mine in found.items():
-        rows.append([calls, *(steady(one[name] for one in mine) for name in names)])
+        rows.append([calls, *(figure(one[name] for one in mine) for name in names)])
     return f"{table(['calls in the log', *names], rows)}\n{count(rounds, 'round')}. {machine.conditions(busy)}"

@@ -7,6 +7,7 @@ prints a table of milliseconds:
 """
 
 import argparse
+import itertools
 import json
 import os
 import signal
@@ -14,15 +15,20 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Sequence
+from collections.abc import Generator, Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 
+import epochfence
 from bench.calls.client_latency import quantiles
 from bench.harness import machine
-from bench.harness.report import count, positive, steady, table
+from bench.harness.earlier_release import RELEASE, compiled_package
+from bench.harness.report import Cell, count, figure, positive, table
 from epochfence.mcp_proxy.state_directory import KeeperFiles
 
 _WARM_UP = 50
+_TURN = 10
+_THIS = Path(epochfence.__file__).parents[1]
 _CONFIG = """[server]
 name = "bench"
 command = {command}
@@ -42,13 +48,12 @@ def server() -> None:
             print(json.dumps({"jsonrpc": "2.0", "id": message["id"], "result": result}), flush=True)
 
 
-def times_s(command: Sequence[str], tool: str, calls: int, environment: dict[str, str]) -> list[float]:
-    """Of so many calls, one after the other."""
+def times_s(command: Sequence[str], tool: str, environment: dict[str, str]) -> Generator[float, None, None]:
+    """Start a client, and yield the time of one call after the other."""
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=environment) as client:
         assert client.stdin is not None
         assert client.stdout is not None
-        found = []
-        for number in range(calls + _WARM_UP):
+        for number in itertools.count():
             method = "tools/call" if number else "initialize"
             params = {"name": tool, "arguments": {"number": number}} if number else {"protocolVersion": "2025-06-18"}
             line = json.dumps({"jsonrpc": "2.0", "id": number, "method": method, "params": params}).encode() + b"\n"
@@ -56,30 +61,41 @@ def times_s(command: Sequence[str], tool: str, calls: int, environment: dict[str
             client.stdin.write(line)
             client.stdin.flush()
             answer = client.stdout.readline()
-            if number >= _WARM_UP:
-                found.append(time.perf_counter() - before)
+            took_s = time.perf_counter() - before
+            assert b'"result"' in answer, answer
             assert b"isError" not in answer, answer
-        client.stdin.close()
-    return found
+            if number >= _WARM_UP:
+                yield took_s
 
 
-def measure(calls: int, bootstrap: str | None) -> dict[str, dict[str, float]]:
-    """The three waits in ms, each with its quantiles."""
-    with tempfile.TemporaryDirectory() as folder:
+@contextmanager
+def clients(package: Path, bootstrap: str | None) -> Iterator[dict[str, Iterator[float]]]:
+    """The three clients by what they call, with the proxy of this package."""
+    with tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
+        stack.callback(_end_keepers, Path(folder))
         config = Path(folder) / "fence.toml"
         bare = [sys.executable, "-m", "bench.calls.mcp_latency", "--server"]
-        config.write_text(_CONFIG.format(command=json.dumps(bare)))
+        config.write_text(_CONFIG.format(command=json.dumps(["env", f"PYTHONPATH={_THIS}", *bare])))
         log = {"EPOCHFENCE_BOOTSTRAP_SERVERS": bootstrap} if bootstrap else {"EPOCHFENCE_LOG": f"file:{folder}/log"}
-        environment = {**os.environ, **log, "XDG_STATE_HOME": folder}
+        environment = {**os.environ, **log, "XDG_STATE_HOME": folder, "PYTHONPATH": str(package)}
         proxy = [sys.executable, "-m", "epochfence", "mcp", str(config)]
-        try:
-            return {
-                "the server itself": quantiles(times_s(bare, "free", calls, environment)),
-                "a tool that is not fenced": quantiles(times_s(proxy, "free", calls, environment)),
-                "a fenced tool": quantiles(times_s(proxy, "fenced", calls, environment)),
-            }
-        finally:
-            _end_keepers(Path(folder))
+        started = {
+            "the server itself": times_s(bare, "free", dict(os.environ)),
+            "a tool that is not fenced": times_s(proxy, "free", environment),
+            "a fenced tool": times_s(proxy, "fenced", environment),
+        }
+        yield {name: stack.enter_context(closing(client)) for name, client in started.items()}
+
+
+def measure(packages: Sequence[Path], calls: int, bootstrap: str | None) -> list[dict[str, dict[str, float]]]:
+    """For each package, the three waits in ms with their quantiles. All clients take turns after a few calls."""
+    with ExitStack() as stack:
+        of_packages = [stack.enter_context(clients(package, bootstrap)) for package in packages]
+        took_s: dict[Iterator[float], list[float]] = {client: [] for own in of_packages for client in own.values()}
+        for done in range(0, calls, _TURN):
+            for client, times in took_s.items():
+                times += itertools.islice(client, min(_TURN, calls - done))
+    return [{name: quantiles(took_s[client]) for name, client in own.items()} for own in of_packages]
 
 
 def _end_keepers(state_home: Path) -> None:
@@ -96,13 +112,16 @@ def section(rounds: int, few: bool) -> str | None:
     busy, found = [], []
     for _ in range(rounds):
         busy.append(machine.busy_share())
-        found.append(measure(calls, None))
+        found.append(measure([_THIS, compiled_package()], calls, None))
     if not machine.was_quiet(busy):
         return None
-    names = ["p50", "p99"]
-    rows = [[wait, *(steady(one[wait][name] for one in found) for name in names)] for wait in found[0]]
+    rows: list[list[Cell]] = []
+    for wait in found[0][0]:
+        times_ms = [figure(now[wait][name] for now, _ in found) for name in ("p50", "p99")]
+        ratio = figure(now[wait]["p50"] / released[wait]["p50"] for now, released in found)
+        rows.append([wait, *times_ms, ratio])
     said = f"{count(rounds, 'round')} of {calls} calls. {machine.conditions(busy)}"
-    return f"{table(['call to', *(f'{name}, ms' for name in names)], rows)}\n{said}"
+    return f"{table(['call to', 'p50, ms', 'p99, ms', f'p50 beside {RELEASE}'], rows)}\n{said}"
 
 
 def main() -> None:
@@ -114,7 +133,7 @@ def main() -> None:
     if given.server:
         server()
         return
-    found = measure(given.calls, given.bootstrap_servers)
+    (found,) = measure([_THIS], given.calls, given.bootstrap_servers)
     print("| wait, ms | p50 | p99 |\n|---|---|---|")
     for name, times in found.items():
         print(f"| {name} | {times['p50']} | {times['p99']} |")

@@ -3,65 +3,39 @@
 It prints one line of JSON for each size, and exits with 1 if 1,000 calls take longer than 15 s. With --against, this
 tree and a commit take turns, each time in a new process. It then exits with 1 if this tree is slower by over a tenth.
 
+    python -m bench rollback    # the section of the page
     python -m bench.calls.rollback [1000 10000]
     python -m bench.calls.rollback 1000 --against b1735d7
 """
 
 import argparse
-import asyncio
 import json
 import os
-import resource
 import statistics
 import subprocess
 import sys
 import tempfile
-import time
 from pathlib import Path
 
-from bench.harness.earlier_release import unpack
+import epochfence
+from bench.harness import machine
+from bench.harness.earlier_release import RELEASE, compiled_package, unpack
 from bench.harness.processes import ROOT
-from bench.harness.report import positive
-from epochfence import Fence, fenced
-from epochfence.agents import Undo
+from bench.harness.report import Cell, count, figure, positive, table
 
 SIZES = (1_000, 10_000)
 LIMIT_S_A_CALL = 0.015
 LIMIT_BESIDE_A_COMMIT = 1.1
+_THIS = Path(epochfence.__file__).parents[1]
 
 
-async def no_undo(undo: Undo) -> None:
-    """An undo."""
-
-
-@fenced(undo=no_undo)
-async def nothing(number: int) -> None:
-    """A tool."""
-
-
-async def measure(folder: str, calls: int) -> dict[str, float]:
-    """Make so many calls in one conversation, and roll it back. The memory is the peak of this process so far."""
-    async with Fence.open([nothing], connection=f"file:{folder}/log", journal=f"{folder}/journal") as fence:
-        for number in range(calls):
-            with fence.step("bench", step=number, tool_call_id="call_0"):
-                await nothing(number)
-        before = time.perf_counter()
-        cpu_before = time.process_time()
-        report = await fence.rollback("bench")
-        took_s = time.perf_counter() - before
-        cpu_s = time.process_time() - cpu_before
-    assert len(report.undone) == calls
-    peak_mib = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 1024
-    return {"calls": calls, "seconds": round(took_s, 1), "cpu_seconds": round(cpu_s, 1), "peak_mib": round(peak_mib)}
-
-
-def measure_in(tree: Path, calls: int) -> dict[str, float]:
-    """Measure with the source of a tree, in a process of its own."""
-    variables = {**os.environ, "PYTHONPATH": str(tree / "processor")}
-    command = [sys.executable, "-m", "bench.calls.rollback", str(calls)]
+def measure_in(package: Path, calls: int) -> dict[str, float]:
+    """Measure with the package in this folder, in a process of its own."""
+    variables = {**os.environ, "PYTHONPATH": str(package)}
+    command = [sys.executable, "-m", "bench.calls.timed_rollback", str(calls)]
     ended = subprocess.run(command, cwd=ROOT, env=variables, stdout=subprocess.PIPE, check=False)
     if not ended.stdout:
-        raise SystemExit(f"the rollback with the source in {tree} has failed")
+        raise SystemExit(f"the rollback with the package in {package} has failed")
     return dict(json.loads(ended.stdout))
 
 
@@ -74,12 +48,34 @@ def compare(commit: str, calls: int, rounds: int) -> float:
         for _ in range(rounds):
             trees.reverse()
             for name, tree in trees:
-                measured = measure_in(tree, calls)
+                measured = measure_in(tree / "processor", calls)
                 seconds[name].append(measured["seconds"])
                 print(json.dumps({"source": name, **measured}), flush=True)
     ratio = statistics.median(seconds["this tree"]) / max(statistics.median(seconds[commit]), 0.1)
     print(json.dumps({"calls": calls, "ratio": round(ratio, 2)}))
     return ratio
+
+
+def section(rounds: int, few: bool) -> str | None:
+    """For the page: the package that this program has imported, beside the last release. None on a busy machine."""
+    calls = 20 if few else SIZES[0]
+    packages = [(RELEASE, compiled_package()), ("this version", _THIS)]
+    measured: dict[str, list[dict[str, float]]] = {name: [] for name, _ in packages}
+    busy = []
+    for _ in range(rounds):
+        busy.append(machine.busy_share())
+        for name, package in packages:
+            measured[name].append(measure_in(package, calls))
+        packages.reverse()
+    if not machine.was_quiet(busy):
+        return None
+    rows: list[list[Cell]] = []
+    for name, own in measured.items():
+        ratio = figure(now["seconds"] / then["seconds"] for now, then in zip(own, measured[RELEASE], strict=True))
+        seconds, cpu_s, peak_mib = (figure(one[key] for one in own) for key in ("seconds", "cpu_seconds", "peak_mib"))
+        rows.append([name, seconds, ratio, cpu_s, peak_mib])
+    head = ["rollback", "time, s", "ratio", "agent's CPU, s", "agent's memory, MiB"]
+    return f"{table(head, rows)}\n{count(rounds, 'round')} of {calls:,} calls. {machine.conditions(busy)}"
 
 
 def main() -> None:
@@ -93,8 +89,7 @@ def main() -> None:
         raise SystemExit(0 if max(ratios) <= LIMIT_BESIDE_A_COMMIT else 1)
     is_quick = True
     for calls in given.calls:
-        with tempfile.TemporaryDirectory() as folder:
-            measured = asyncio.run(measure(folder, calls))
+        measured = measure_in(_THIS, calls)
         print(json.dumps(measured), flush=True)
         is_quick &= measured["seconds"] <= calls * LIMIT_S_A_CALL
     raise SystemExit(0 if is_quick else 1)

@@ -1,4 +1,4 @@
-"""How figures get into docs/performance.md: each section stands between two markers, and noise is left out."""
+"""How figures get into docs/performance.md: each section stands between two markers, and noise is shown as a range."""
 
 import argparse
 import re
@@ -9,11 +9,11 @@ from bench.harness.processes import ROOT
 
 PAGE = ROOT / "docs" / "performance.md"
 README = ROOT / "README.md"
-RATIO_TO_STREAMS = re.compile(r"[\d.]+ times the warm rate of Kafka Streams")
+RATIO_TO_STREAMS = re.compile(r"[\d.]+(?: to [\d.]+)? times the warm rate of Kafka Streams")
 """The README repeats these words of the section `small`."""
 END = "<!-- end of the measured part -->"
 MOST_SPREAD = 1.3
-"""A figure is noise if its highest round is more than this times its lowest."""
+"""A median is noise if its highest round is more than this times its lowest."""
 
 Cell = str | int | float | None
 
@@ -46,6 +46,15 @@ def steady(rounds: Iterable[float | None]) -> float | None:
     if not values or len(values) < len(given) or min(values) <= 0 or max(values) > MOST_SPREAD * min(values):
         return None
     return float(statistics.median(values))
+
+
+def figure(rounds: Iterable[float | None]) -> Cell:
+    """The median of the rounds, or their range if they differ too much. None if a round has no figure."""
+    given = list(rounds)
+    values = [float(value) for value in given if value is not None and value > 0]
+    if not values or len(values) < len(given):
+        return None
+    return steady(values) or f"{cell(min(values))} to {cell(max(values))}"
 
 
 def table(head: Sequence[str], rows: Sequence[Sequence[Cell]]) -> str:

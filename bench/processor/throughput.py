@@ -9,6 +9,7 @@ processes, and is the steadier figure on a machine that others use too. After ea
 
 import argparse
 import json
+import statistics
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -18,7 +19,7 @@ from bench.harness import machine
 from bench.harness.backlog import Backlog, fill
 from bench.harness.contestants import Contestant, kafka_streams, ours, pass_through, profiled
 from bench.harness.processes import running
-from bench.harness.report import Cell, cell, count, positive, steady, table
+from bench.harness.report import Cell, cell, count, figure, positive, table
 from bench.harness.stage import broker, new_stage
 from bench.harness.watching import second_half, wait_until_decided
 from bench.harness.workload import FENCED, HUGE, LARGE, SMALL, Mix
@@ -28,6 +29,9 @@ MIXES = {"small": SMALL, "large": LARGE, "huge": HUGE, "fenced": FENCED}
 EVENTS = {SMALL: 2_000_000, LARGE: 800_000, HUGE: 60_000, FENCED: 500_000}
 """The JVM is warm after half of these. With HUGE it would need 13 GB of inputs, so Kafka Streams does not take part.
 It knows no ledgers, so it does not take part with FENCED either."""
+
+Rounds = dict[str, list[float]]
+"""By the name of a contestant: its figure in each round. It is empty if there is no such figure."""
 
 
 @dataclass(frozen=True)
@@ -62,11 +66,19 @@ def bench(who: list[Contestant], mixes: dict[Mix, int], rounds: int, bootstrap: 
     runs = []
     for mix, events in mixes.items():
         backlog = fill(new_stage("bench", bootstrap), mix, events)
+        _warm_broker(backlog, directory)
         for _ in range(rounds):
             for contestant in who:
                 runs.append(measure(backlog, contestant, directory))
                 print(describe(runs[-1]), flush=True)
     return runs
+
+
+def _warm_broker(backlog: Backlog, directory: Path) -> None:
+    """A run that does not count. In its first run, the broker's JVM takes a tenth of the cores to compile its code."""
+    stage, who = backlog.stage, ours(2)
+    with running(who.name, who.command(stage, directory), directory, 1, who.environment) as process:
+        wait_until_decided(stage, process, backlog.events)
 
 
 def describe(run: Run) -> str:
@@ -109,11 +121,14 @@ def render(runs: list[Run], *versions: str) -> str:
     """The table of the runs on one mix, and the ratio of each program in its best row."""
     busy = [run.busy_share for run in runs]
     names = list(dict.fromkeys(run.who for run in runs))
-    cpus = {name: steady(run.cpu_us_per_event for run in runs if run.who == name) for name in names}
-    rates = {name: steady(run.events_per_s for run in runs if run.who == name) for name in names}
-    if not machine.was_quiet(busy):
-        rates = dict.fromkeys(names)
-    rows = [[name, rates[name], cpus[name]] for name in names]
+    cpus: Rounds = {name: [] for name in names}
+    rates: Rounds = {name: [] for name in names}
+    for run in runs:
+        if run.cpu_us_per_event is not None:
+            cpus[run.who].append(run.cpu_us_per_event)
+        if machine.was_quiet(busy):
+            rates[run.who].append(run.events_per_s)
+    rows = [[name, figure(rates[name]), figure(cpus[name])] for name in names]
     said = [f"{count(len(runs) // len(names), 'round')} of {runs[0].events:,} events."]
     if ratio := _ratio_of_best(rates, max, "pass-through"):
         said.append(f"The best row of epochfence has {cell(ratio)} of the rate of the pass-through.")
@@ -125,15 +140,15 @@ def render(runs: list[Run], *versions: str) -> str:
     return f"{table(['program', 'warm events/s', 'CPU µs/event'], rows)}\n{' '.join(said)}"
 
 
-def _ratio_of_best(figures: dict[str, float | None], best: Callable[[list[float]], float], peer: str) -> float | None:
-    """None if a figure is missing, because that one could be the best."""
+def _ratio_of_best(figures: Rounds, best: Callable[..., list[float]], peer: str) -> Cell:
+    """Compares the best rows round by round. None if a row has no figure, because that row could be the best."""
     bests = []
     for program in ("epochfence", peer):
-        own = [figure for name, figure in figures.items() if name.startswith(program)]
-        if not own or None in own:
+        own = [rounds for name, rounds in figures.items() if name.startswith(program)]
+        if not own or not all(own):
             return None
-        bests.append(best([figure for figure in own if figure is not None]))
-    return bests[0] / bests[1]
+        bests.append(best(own, key=statistics.median))
+    return figure(mine / theirs for mine, theirs in zip(*bests, strict=False))
 
 
 def parts(mix: Mix, events: int, bootstrap: str, directory: Path) -> str:

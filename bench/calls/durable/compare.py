@@ -23,7 +23,7 @@ from bench.calls.durable.lanes import AT_ONCE
 from bench.harness import machine
 from bench.harness.backlog import WrongRunError
 from bench.harness.processes import ROOT, leave_on_sigterm
-from bench.harness.report import count, steady, table
+from bench.harness.report import count, figure, table
 
 _REQUIREMENTS = Path(__file__).with_name("requirements.txt")
 _VENV = ROOT / "build" / "durable"
@@ -121,7 +121,7 @@ def section(rounds: int, few: bool) -> str:
             mine.append(measure(peer, _WINDOW_S / (8 if few else 1)))
             print(f"{peer.name}: {mine[-1]['call_ms']:.1f} ms a call, other load {busy[-1]:.0%}", flush=True)
     columns = {**(_TIMES if machine.was_quiet(busy) else {}), **_COSTS}
-    rows = [[peer.name, *(steady(one[name] for one in mine) for name in columns)] for peer, mine in found.items()]
+    rows = [[peer.name, *(figure(one[name] for one in mine) for name in columns)] for peer, mine in found.items()]
     said = [f"{count(rounds, 'round')} of {_WINDOW_S:g} s."]
     said += [f"{peer.name} is left out, because `{peer.program}` was not installed." for peer in missing]
     said.append(machine.conditions(busy, *(version for peer in found for version in _versions(peer))))

@@ -188,11 +188,12 @@ def test_a_fenced_call_is_counted_in_bare_transactions_of_the_lowest_rate() -> N
     assert lines[-1].endswith("| 18 | 50 | 3.6 |")
 
 
-def test_rounds_that_differ_much_give_no_figure_and_no_ratio() -> None:
+def test_rounds_that_differ_much_give_their_range_and_no_median() -> None:
     streams = runs("Kafka Streams, 1 thread", 27_000, 62_000) + runs("Kafka Streams, 2 threads", 20_000, 20_000)
     text = throughput.render(runs("epochfence, 1 worker", 50_000, 52_000) + streams)
-    assert "| Kafka Streams, 1 thread | – | – |" in text
-    assert "times the" not in text
+    assert "| Kafka Streams, 1 thread | 27,000 to 62,000 | 16 to 37 |" in text
+    assert report.RATIO_TO_STREAMS.search(text)[0] == "0.84 to 1.9 times the warm rate of Kafka Streams"
+    assert report.figure([-0.44]) is None
     assert report.steady([-0.44]) is None
 
 
