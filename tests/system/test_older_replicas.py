@@ -38,6 +38,10 @@ def test_a_rolling_upgrade_from_0_2_0_loses_no_undo_and_then_refuses_that_versio
     new = fleet.start()
     assert (new.ask("in_step('old', book, 'room')"), fleet.items()) == ("booked", ["room"])
     check_late_effect_is_removed(fleet, new)
+    assert new.ask("visa('visa')") == "granted"
+    assert "was undone" in new.ask("fence.undo_blocking('key/visa/visa')")
+    assert (old.ask("visa('visa')"), fleet.items()) == ("granted", ["room"])
+    until(lambda: "which was taken back" in new.logged(), "the report of the wrong answer")
     old.kill()
     assert "end the processor" in new.ask("fence.rollback_blocking('old')")
     end_processors(path)

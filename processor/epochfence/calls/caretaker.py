@@ -16,11 +16,11 @@ from contextlib import suppress
 from typing import Any, NoReturn
 
 from epochfence.calls.call_log import NOBODY, CallLog
-from epochfence.calls.finishing.ledger import TriesLedger, first_try
+from epochfence.calls.finishing.ledger import TriesLedger, bar_older_replicas, first_try
 from epochfence.calls.finishing.rules import lease_end_ms, quiet_ms
 from epochfence.calls.labels import is_of_agent
 from epochfence.calls.never_started import close_if_never_started
-from epochfence.calls.older_replicas import closed_early, reopen
+from epochfence.calls.older_replicas import OlderReplicas
 from epochfence.calls.runs import HEARTBEATS_APART_MS
 from epochfence.calls.unfinished import Unfinished, UnfinishedCall
 from epochfence.clients.attention import Attention, AttentionFunction
@@ -78,6 +78,7 @@ class Caretaker(Compensator):
         )
         self._calls = calls
         self._unfinished = unfinished
+        self._older_replicas = OlderReplicas(calls, unfinished)
         self._attention = Attention(calls.connection, on_attention, self._raises_alarms_for, self._moved.set)
         self._agent = agent
         self._grace_ms = CLOSING_MS
@@ -118,9 +119,9 @@ class Caretaker(Compensator):
         A call whose undo has used up its epochs stays open here, so that its undo is tried on, unless no try can help.
         """
         super()._read_back(found)
-        early = closed_early(self._unfinished, found)
-        if early is not None:
-            self.beside_the_undos(reopen(self._calls, self._unfinished, *early))
+        work = self._older_replicas.work_after(found)
+        if work is not None:
+            self.beside_the_undos(work)
         call = self._unfinished.take(found)
         decision = found.decision
         if call is not None and decision.verdict is Verdict.ESCALATE and decision.event is EventType.COMPENSATION:
@@ -237,7 +238,9 @@ class Caretaker(Compensator):
         timeout_ms, longest_ms = call.timeouts_ms
         opened_ms = call.opened_ms or 0
         ref = CallRef(call.call_id, call.token.incarnation)
-        tries, _ = await TriesLedger(self._calls, ref, first_try(opened_ms, timeout_ms)).read()
+        tries, entries = await TriesLedger(self._calls, ref, first_try(opened_ms, timeout_ms)).read()
+        if not entries:  # its process has died within the first try
+            await bar_older_replicas(self._calls, ref)
         if tries.ending is not None:
             return 0
         return min(max(lease_end_ms(tries), quiet_ms(tries, call.tool.settle_ms)), opened_ms + longest_ms)

@@ -1,7 +1,7 @@
 """All that a request writes before its tool may start.
 
 1. Its entries in its conversation and in its outer call. They travel with the ToolCall. A rollback and the undo of the
-   outer call find the call by them.
+   outer call find the call by them. During an upgrade, a finishing call also bars the older replicas.
 2. Its claims on its resources.
 3. The old state, in its `start` ledger.
 
@@ -14,6 +14,7 @@ from collections.abc import Awaitable
 from typing import Any
 
 from epochfence.calls.finishing.equal_calls import target_digest
+from epochfence.calls.finishing.ledger import bar_older_replicas
 from epochfence.calls.identity import Identity, newest_run
 from epochfence.calls.request import OuterCallEndedError, Request, Services
 from epochfence.calls.resources import Free
@@ -212,6 +213,8 @@ class Entering:
         """Returns None if an entry or a claim was refused."""
         if not await (self._entries or self._write_entries(run.call_id)):
             return None
+        if self._needs_bar() and not await bar_older_replicas(self._calls, CallRef(run.call_id, run.incarnation)):
+            return None
         if not free:
             await self._warn_later_undos(run)
             return StartEntry({})
@@ -223,6 +226,12 @@ class Entering:
         starts = self._calls.ledger(ledgers.start(CallRef(run.call_id, run.incarnation)))
         entered = await starts.append(start, keep_ms=max(around.tool.quiet_ms for around in run.chain))
         return start if entered is not None and entered.accepted else None
+
+    def _needs_bar(self) -> bool:
+        """The bar costs a request. So outside of an upgrade, a call gets it only when it is in doubt."""
+        if not self._tool.finishes:
+            return False
+        return self._services.unfinished.may_have_older_replicas(self._tool, self._calls.now_ms())
 
     async def _warn_later_undos(self, run: Run) -> None:
         """An equal call may still answer, and be undone again by a process that has not read of this call yet."""

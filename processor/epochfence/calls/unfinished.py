@@ -23,6 +23,8 @@ _SILENT = 10_000
 """The number of targets whose late answers are looked out for."""
 _SINCE = 16
 """The number of later calls that are remembered for each of these targets."""
+_UPGRADE_MS = 7 * 24 * 3_600_000
+"""The time after its last call in which an older replica may still run, or come back."""
 
 Target = tuple[str, bytes]
 """A tool and the digest of its arguments. The undo of a call may remove the effect of a call with the same target."""
@@ -98,6 +100,8 @@ class Unfinished:
         """The calls that a task of this process opens, follows or takes back."""
         self.lacking_tools: set[str] = set()
         """The tools that this process lacks, and for whose calls it has asked a person."""
+        self._opened_without_finishing_ms: dict[str, int] = {}
+        """For a tool that finishes here: the time of its newest call that was opened to be undone in doubt."""
         self._with_target: dict[Target, set[str]] = {}
         self._targets: dict[str, Target] = {}
         self._silent: OrderedDict[Target, list[tuple[int, str]]] = OrderedDict()
@@ -125,6 +129,11 @@ class Unfinished:
         """Whether the tool of the call runs in this process, or its end is not in the log yet."""
         run = self.runs.get(call_id)
         return run is not None and run.is_at_work
+
+    def may_have_older_replicas(self, tool: Tool, now_ms: int) -> bool:
+        """Whether a tool that finishes here has lately been called by a replica that may not know finishing."""
+        opened_ms = self._opened_without_finishing_ms.get(tool.name)
+        return opened_ms is not None and now_ms < opened_ms + _UPGRADE_MS
 
     def note_try(self, run: Run) -> None:
         """`run.task` is a new try of a finishing call. Its end wakes the call's compensation."""
@@ -232,6 +241,11 @@ class Unfinished:
         del self.calls[call.call_id]
         self.forget_if_over(call.call_id)
 
+    def _note_mode(self, call: UnfinishedCall, opened_ms: int) -> None:
+        if call.tool.finishes and not call.finishes and not is_undo(call.call_id):
+            newest_ms = self._opened_without_finishing_ms.get(call.tool.name, 0)
+            self._opened_without_finishing_ms[call.tool.name] = max(newest_ms, opened_ms)
+
     def _answered_after_its_alarm(self, found: CommittedDecision) -> UnfinishedCall | None:
         """Take up a finishing call that was left to a person, and whose answer has come after all."""
         decision = found.decision
@@ -266,6 +280,7 @@ class Unfinished:
             call.opened_ms = found.timestamp_ms
             call.opening = facts_of(found)
             call.finishes = opens_finishing_call(found.decision)
+            self._note_mode(call, found.timestamp_ms)
             self._note_equal_call(call, dispatch.arguments, found.timestamp_ms)
         else:
             call.given_up_ms = call.given_up_ms or found.timestamp_ms

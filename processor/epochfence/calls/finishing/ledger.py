@@ -4,10 +4,10 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import NamedTuple
 
-from epochfence.calls.call_log import KEEP_WHILE_UNDONE_MS, CallLog, TypedLedger
+from epochfence.calls.call_log import KEEP_WHILE_UNDONE_MS, CallLog, Numbered, TypedLedger
 from epochfence.calls.finishing import rules
 from epochfence.protocol.conventions import ledgers
-from epochfence.protocol.conventions.ledgers import CallRef
+from epochfence.protocol.conventions.ledgers import CallRef, UndoTurn
 from epochfence.protocol.conventions.tries import BARS_OLDER_REPLICAS, FIRST_LEASE, Ending, Tries, tries
 
 START_DELAY_MS = 1_000
@@ -34,6 +34,23 @@ async def stored_ending(calls: CallLog, call: CallRef) -> Ending | None:
     return stored.ending
 
 
+async def bar_older_replicas(calls: CallLog, call: CallRef) -> bool:
+    """Keep version 0.3.0 from undoing the call. Returns False if it has begun. Then the call must not be finished."""
+    turns = calls.ledger(ledgers.undos(call))
+    head = await turns.append(BARS_OLDER_REPLICAS, expect=0, keep_ms=KEEP_WHILE_UNDONE_MS)
+    return _begins_with_the_bar(await turns.entries(head))
+
+
+async def has_barred_older_replicas(calls: CallLog, call: CallRef) -> bool:
+    """Whether `bar_older_replicas` has succeeded for the call."""
+    turns = calls.ledger(ledgers.undos(call))
+    return _begins_with_the_bar(await turns.entries(await turns.head()))
+
+
+def _begins_with_the_bar(turns: list[Numbered[UndoTurn]]) -> bool:
+    return bool(turns) and turns[0].entry == BARS_OLDER_REPLICAS
+
+
 class TriesLedger:
     """The ledger of one call. `first` is its state while it has no entry. Its methods raise ClusterError."""
 
@@ -58,7 +75,7 @@ class TriesLedger:
     async def replace(self, reading: Reading, changed: Tries) -> bool:
         """Store a state that was decided from `reading`. Returns False if the ledger now has another state."""
         stored = changed
-        if not reading.entries and not await self._bar_older_replicas():
+        if not reading.entries and not await bar_older_replicas(self._calls, self._call):
             stored = replace(reading.tries, ending=Ending.TAKEN_BACK)
         head = await self._ledger.append(stored, expect=reading.entries, keep_ms=KEEP_WHILE_UNDONE_MS)
         return head is not None and head.accepted and stored == changed
@@ -74,10 +91,3 @@ class TriesLedger:
     async def end(self, ending: Ending) -> Tries:
         """Ask for an ending. Returns the state with the ending that counts."""
         return await self.change(lambda state: rules.end(state, ending))
-
-    async def _bar_older_replicas(self) -> bool:
-        """Returns False if an older replica has begun to undo the call. Then the call must not be finished."""
-        turns = self._calls.ledger(ledgers.undos(self._call))
-        head = await turns.append(BARS_OLDER_REPLICAS, expect=0, keep_ms=KEEP_WHILE_UNDONE_MS)
-        entries = await turns.entries(head)
-        return bool(entries) and entries[0].entry == BARS_OLDER_REPLICAS

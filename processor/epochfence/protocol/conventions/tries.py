@@ -17,7 +17,7 @@ The first try then keeps the lease that it had without an entry.
 """
 
 BARS_OLDER_REPLICAS = UndoTurn(runs_until_ms=2**62)
-"""The first entry in the call's ledger `undos`, written before the first entry of its tries.
+"""The first entry in the call's ledger `undos`, written before the first entry of its tries, or earlier.
 
 It is a turn that never ends. Version 0.3.0 does not know finishing, and it runs no undo during another process's turn.
 """
