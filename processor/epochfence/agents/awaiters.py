@@ -1,7 +1,8 @@
 """Finds the futures and tasks that wait for the running code. Python has no public way to ask for them.
 
-A transaction needs them in two cases. A task may have stopped waiting for a thread, as in `wait_for(to_thread(tool))`,
-and that thread goes on. And a task may work for the reader of a generator, although it has the generator's context.
+A transaction needs them in three cases. A task may have stopped waiting for a thread, as in `wait_for(to_thread(f))`,
+and that thread goes on. A block may stop waiting without a cancellation, as `asyncio.wait` and `Future.result` do at
+their timeouts. And a task may work for the reader of a generator, although it has the generator's context.
 
 A future holds its waiters in its callbacks, and a pool's thread holds its future in a frame. Both are private names of
 Python and AnyIO. If they change, no waiter is found, and a call stays in the block that its context names.
@@ -21,6 +22,14 @@ from typing import Any, TypeAlias
 AnyFuture: TypeAlias = "Future[Any] | asyncio.Future[Any]"
 
 _LONGEST_TURN_S = 1.0
+
+
+def running_future() -> "AnyFuture | None":
+    """The future that gets the result of the running code: its task, or else the future of its thread."""
+    try:
+        return asyncio.current_task()
+    except RuntimeError:
+        return future_of_this_thread()
 
 
 def future_of_this_thread() -> "AnyFuture | None":
@@ -59,15 +68,43 @@ def is_awaited_by(task: "asyncio.Task[Any]") -> bool:
         running = future_of_this_thread()
         if running is not None:
             _wait_for_a_turn(task.get_loop())  # the thread may be faster than the task that is about to await it
-    if running is None:
-        return False
-    found = {running}
-    unvisited = [running]
+    return running is not None and task in _with_its_waiters(running)
+
+
+class Waits:
+    """The waits for the future `running`, on the way up to the future `of_block`. Any thread may call the methods."""
+
+    def __init__(self, running: AnyFuture, of_block: object) -> None:
+        self._running = running
+        self._of_block = of_block
+        self._most: dict[AnyFuture, int] = {}
+
+    def count(self) -> None:
+        """Remember the waits that exist now."""
+        for future in _with_its_waiters(self._running, without=self._of_block):
+            self._most[future] = max(self._most.get(future, 0), _number_of_waits(future))
+
+    def has_one_ended(self) -> bool:
+        """Whether a counted wait has ended before its future, and no other wait has taken its place."""
+        return any(_number_of_waits(future) < most and not future.done() for future, most in self._most.copy().items())
+
+
+def _number_of_waits(future: AnyFuture) -> int:
+    if isinstance(future, Future):
+        in_result = getattr(getattr(future, "_condition", None), "_waiters", ())
+        return len(in_result) + len(getattr(future, "_waiters", ()))
+    return len(getattr(future, "_callbacks", None) or ())
+
+
+def _with_its_waiters(future: AnyFuture, without: object = None) -> set[AnyFuture]:
+    """The future, its waiters, and theirs. The search does not enter the future `without`."""
+    found = {future}
+    unvisited = [future]
     while unvisited:
-        new = set(_direct_waiters(unvisited.pop())) - found
+        new = {waiter for waiter in _direct_waiters(unvisited.pop()) if waiter is not without} - found
         found |= new
         unvisited += new
-    return task in found
+    return found
 
 
 def _wait_for_a_turn(loop: asyncio.AbstractEventLoop) -> None:

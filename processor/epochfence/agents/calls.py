@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 
 from epochfence.agents import places
 from epochfence.agents.arguments import Given
-from epochfence.agents.awaiters import future_of_this_thread, is_forsaken
+from epochfence.agents.awaiters import Waits, future_of_this_thread, is_forsaken, running_future
 from epochfence.agents.core_access import Core, running_loop
 from epochfence.agents.declared import NOT_SAID, Door, FencedTool
 from epochfence.agents.hosts import warn_of_unknown_place
@@ -114,6 +114,7 @@ class FencedCall:
         self._transaction = place.transaction if place is not None and place.outer_fence is fence else None
         self._in_transaction: InnerCall | None = None
         self._of_thread = None if self._transaction is None else future_of_this_thread()
+        self._waits = self._waits_of_block()
         self._is_waiting_in_home = False
         if self._identity.is_key:
             self._key_id = self._identity.first_id
@@ -122,6 +123,17 @@ class FencedCall:
         if self._asked is not None:
             self._asked.inside.append(self)
         warn_of_unknown_place(core, tool, place)
+
+    def _waits_of_block(self) -> Waits | None:
+        """For a call that a transaction's block makes in another task or thread. A framework answers its own calls."""
+        if self._transaction is None or self._asked is not None:
+            return None
+        running = running_future()
+        if running is None or running is self._transaction.future_of_block:
+            return None
+        waits = Waits(running, self._transaction.future_of_block)
+        waits.count()
+        return waits
 
     # ---- the request ------------------------------------------------------------------------------------------------
 
@@ -271,6 +283,8 @@ class FencedCall:
                 del callers[self._key_id]
             if not started.task.done():
                 self._abandon_in_transaction()
+            if self._in_transaction is not None and self._waits is not None and self._waits.has_one_ended():
+                self._in_transaction.is_left_running = True
             if self._transaction is not None:
                 self._transaction.checks_of_callers.discard(self._abandon_if_thread_is_forsaken)
                 self._abandon_if_thread_is_forsaken()
@@ -357,6 +371,8 @@ class FencedCall:
 
     def inside(self, call: RunningCall) -> AbstractContextManager[None]:
         """Around the tool's function. Fenced functions that it calls are its inner calls."""
+        if self._waits is not None:
+            self._waits.count()  # a thread may have made the call before the block began to wait for it
         is_new_run = call.run.is_later_run
         return places.at(places.of_tool(self._fence, call, self.tool.name, self._place, is_new_run=is_new_run))
 

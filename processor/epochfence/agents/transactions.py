@@ -6,6 +6,7 @@ from functools import partial
 from types import FrameType, TracebackType
 
 from epochfence.agents import places
+from epochfence.agents.awaiters import running_future
 from epochfence.agents.blocks import Block, frame_of_block
 from epochfence.agents.core_access import Core, running_loop
 from epochfence.agents.declared import Door
@@ -72,6 +73,7 @@ class TransactionBlock:
     def _enter(self, around: places.Place | None, frame: FrameType) -> "TransactionBlock":
         assert self._transaction.outer is not None
         self.call_id = self._transaction.outer.call_id
+        self._transaction.future_of_block = running_future()
         place = places.of_transaction(self._fence, self._transaction, around)
         self._opened = places.OpenBlock(place, around, Block(frame, holds_reader=False))
         self._core.calls_outside[self] = self._calls_outside
@@ -113,6 +115,7 @@ class TransactionBlock:
     def _leave(self, error: BaseException | None) -> None:
         assert self._opened is not None
         self._opened.close()
+        self._transaction.future_of_block = None  # a task's error refers to this object, and a cycle is costly to free
         del self._core.calls_outside[self]
         if not self._transaction.is_repeated:
             return

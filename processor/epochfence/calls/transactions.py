@@ -6,6 +6,9 @@ A transaction commits with nothing in flight:
    durable, so that its undo cannot remove their effects.
 2. The end waits for each call whose caller still waits.
 3. The end takes back each call that may still get an effect of which no caller knows.
+
+A block may also stop waiting for a task or a thread, and not cancel it. That caller gets its answer, and the block may
+still read it. So the effect stands, and the commit names the call in a warning.
 """
 
 import asyncio
@@ -45,6 +48,8 @@ class InnerCall:
     task: "asyncio.Task[Ended]"
     take_back: Callable[[], Coroutine[Any, Any, Ended | None]]
     is_abandoned: bool = False
+    is_left_running: bool = False
+    """Its caller waits for it, but the block has stopped waiting for that caller."""
     taking_back: "asyncio.Task[Ended | None] | None" = None
 
     @property
@@ -69,6 +74,8 @@ class Transaction:
         self._takings_back: list[asyncio.Task[Ended | None]] = []
         self.checks_of_callers: set[Callable[[], None]] = set()
         """For each open call whose caller cannot say that it has left: a function that abandons the call if it has."""
+        self.future_of_block: object = None
+        """The task, or the future of the thread, that has opened the block."""
         self.outer: Run | None = None
         """The run for the block's calls, after `begin`."""
         self.is_repeated = False
@@ -169,7 +176,8 @@ class Transaction:
         """Take the steps 2 and 3. The deadline ends the wait, because it undoes all calls."""
         await asyncio.sleep(0)  # a task that the block's last line has made starts now
         self._check_callers()
-        self._warn_of_calls_in_flight()
+        for call in self._inner:
+            call.is_left_running |= not call.task.done()
         while not self._whole.done() and not self._block.done():
             awaited: list[asyncio.Future[Any]] = [call.task for call in self._inner if not call.is_abandoned]
             pending = [task for task in (*awaited, *self._takings_back) if not task.done()]
@@ -185,15 +193,24 @@ class Transaction:
         for call in self._inner:
             self._check_taken_back(call)
 
-    def _warn_of_calls_in_flight(self) -> None:
-        """The block may have given up on such a call unseen, as `asyncio.wait` and `Future.result` do at a timeout."""
-        tools = [call.tool for call in self._inner if not call.is_abandoned and not call.task.done()]
-        if tools and not self._whole.done():
+    def _warn_of_calls_left_running(self) -> None:
+        """Name the successes whose answers the block may not have read."""
+        left = {}
+        awaited = set()
+        for call in self._inner:
+            if call.is_abandoned or call.ended is None or not isinstance(call.ended.outcome, Committed):
+                continue
+            if call.is_left_running:
+                left[call.ended.outcome.call_id] = call.tool
+            else:
+                awaited.add(call.ended.outcome.call_id)
+        calls = [f"{tool} ({call_id})" for call_id, tool in left.items() if call_id not in awaited]
+        if calls:
             log.warning(
-                "a transaction's block has not waited for some calls. Its end waits for them, and their effects stand",
+                "a transaction's block has not waited for some calls, and has not cancelled them. Their effects stand",
                 transaction=self.name,
-                tools=", ".join(sorted(set(tools))),
-                what_to_do="wait for each call, or cancel its task if it is not wanted any more",
+                calls=", ".join(calls),
+                what_to_do="undo each unwanted call. In the block, cancel its task, or use the tool's timeout",
             )
 
     def _calls_unknown_to_the_block(self) -> list[InnerCall]:
@@ -248,6 +265,8 @@ class Transaction:
         self._end_block(error)
         ended = await asyncio.shield(self._whole)
         state = ended.outcome
+        if isinstance(state, Committed):
+            self._warn_of_calls_left_running()
         if not isinstance(state, Compensating | Escalated):
             return ended, None
         with suppress(TimeoutError):

@@ -1,6 +1,7 @@
 """A transaction meets Python: cancelled callers, tasks, generators, threads, and ends in another context."""
 
 import asyncio
+import concurrent.futures
 import contextvars
 import threading
 from collections import Counter
@@ -15,6 +16,7 @@ from epochfence.agents import Fence, NotDone, carry, fenced, this_call
 from epochfence.agents.adapter import CallIdentity, ModelCall
 from epochfence.errors import UsageError
 from epochfence.testing import MemoryCluster
+from tests.support.logs.file_log import until
 from tests.support.logs.shop import scene
 
 
@@ -123,6 +125,64 @@ async def test_the_end_waits_for_the_tasks_that_the_block_has_not_awaited(shop, 
         task = asyncio.create_task(both())
     assert (task.result(), shop.changed) == (["a", "b"], {"a": 1, "b": 1})
     assert caplog.text.count("has not waited for") == 1
+
+
+async def by_wait(task):
+    await asyncio.wait([task], timeout=1)
+
+
+async def by_shield(task):
+    with suppress(TimeoutError):
+        await asyncio.wait_for(asyncio.shield(task), 1)
+
+
+async def through_gather(task):
+    await asyncio.wait([asyncio.gather(task)], timeout=1)
+
+
+@pytest.mark.parametrize("stop_waiting", [by_wait, by_shield, through_gather])
+@pytest.mark.parametrize("fallback_takes", [0.1, 5], ids=["open at the end", "over before the end"])
+@scene
+async def test_the_commit_names_a_call_that_the_block_has_left_running(shop, caplog, stop_waiting, fallback_takes):
+    fence = await shop.open(book := keyed(shop))
+    async with fence.transaction("trip"):
+        await stop_waiting(asyncio.create_task(book("slow", takes=3)))
+        await book("other", takes=fallback_takes)
+    assert shop.changed == {"slow": 1, "other": 1}
+    assert (caplog.text.count("book (key/book/slow)"), "key/book/other" in caplog.text) == (1, False)
+
+
+@scene
+async def test_a_failed_block_undoes_a_call_that_it_has_left_running_and_claims_no_effect(shop, caplog):
+    fence = await shop.open(book := booking(shop))
+    with suppress(NotDone):
+        async with fence.transaction("trip", timeout=2):
+            await by_wait(slow := asyncio.create_task(book("slow", takes=3)))
+    await asyncio.sleep(60)
+    assert (shop.changed, type(slow.exception()), "effects stand" in caplog.text) == ({}, NotDone, False)
+
+
+@scene
+async def test_a_block_that_reads_all_answers_gets_no_warning(shop, caplog):
+    fence = await shop.open(book := booking(shop))
+
+    async def block():
+        async with fence.transaction("trip"):
+            await asyncio.gather(book("a"), book("b"), asyncio.wait_for(book("c"), 5))
+            async with asyncio.TaskGroup() as group:
+                group.create_task(book("d"))
+                group.create_task(book("e"))
+            early = asyncio.create_task(book("f"))
+            await book("g", takes=1)
+            await early
+            pending = {asyncio.create_task(book(hotel, takes=2.5)) for hotel in "hi"}
+            while pending:
+                _, pending = await asyncio.wait(pending, timeout=1, return_when=asyncio.FIRST_COMPLETED)
+
+    await asyncio.wait([whole := asyncio.create_task(block())], timeout=0.05)
+    await asyncio.sleep(60)
+    await whole
+    assert (len(shop.changed), caplog.text) == (9, "")
 
 
 @pytest.mark.parametrize("deadline", [2, 60])
@@ -472,6 +532,33 @@ def test_a_plain_tool_whose_thread_the_block_stops_waiting_for_is_undone(to_thre
 
     asyncio.run(trip())
     assert rooms == {"other"}
+
+
+@pytest.mark.parametrize("by", ["result", "wait"])
+def test_the_commit_names_a_call_whose_thread_the_block_has_left_running(caplog, by):
+    has_started, may_land = threading.Event(), threading.Event()
+
+    @fenced(undo=print, key=lambda args: args["hotel"])
+    def book(hotel: str) -> None:
+        if hotel == "slow":
+            has_started.set()
+            may_land.wait(60)
+
+    def book_when_awaited(futures):
+        until(lambda: futures and (futures[0]._waiters or futures[0]._condition._waiters), "the block's wait")
+        book("slow")
+
+    with Fence.start([book], connection=MemoryCluster().connect()) as fence, ThreadPoolExecutor() as pool:
+        with fence.transaction("trip"):
+            futures = []
+            futures.append(pool.submit(carry(book_when_awaited), futures))
+            while not has_started.is_set():
+                with suppress(TimeoutError):
+                    futures[0].result(0.2) if by == "result" else concurrent.futures.wait(futures, 0.2)
+            book("other")
+            may_land.set()
+            until(futures[0].done, "the end of the slow call")
+        assert (caplog.text.count("book (key/book/slow)"), "key/book/other" in caplog.text) == (1, False)
 
 
 def test_outside_of_any_place_there_is_nothing_to_carry():
