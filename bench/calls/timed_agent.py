@@ -19,7 +19,7 @@ from epochfence.settings import load_settings
 _OF_THE_LOOP = {asyncio.BaseEventLoop.create_task.__code__: "tasks", asyncio.BaseEventLoop.call_at.__code__: "timers"}
 _OPTIONS: dict[str, dict[str, Any]] = {
     "undo": {},
-    "finish": {"in_doubt": "finish", "idempotent": True},
+    "finish": {"in_doubt": "finish", "idempotent": True, "name": "echo_finished"},  # one name would mean an upgrade
     "resource": {"resource": lambda args: f"order/{args['number'] % 10}"},
 }
 
