@@ -114,7 +114,7 @@ def _wait_for_a_turn(loop: asyncio.AbstractEventLoop) -> None:
         has_turned.wait(_LONGEST_TURN_S)
 
 
-def _direct_waiters(future: AnyFuture) -> Iterator["asyncio.Future[Any]"]:
+def _direct_waiters(future: AnyFuture) -> Iterator[AnyFuture]:
     """The futures and tasks to which asyncio's own callbacks pass on the end of a future."""
     if isinstance(future, Future):
         callbacks = list(getattr(future, "_done_callbacks", ()))
@@ -122,14 +122,14 @@ def _direct_waiters(future: AnyFuture) -> Iterator["asyncio.Future[Any]"]:
         callbacks = [callback for callback, _ in list(getattr(future, "_callbacks", None) or ())]
     for callback in callbacks:
         for held in _held_by(callback):
-            if isinstance(held, asyncio.Future):
+            if isinstance(held, Future | asyncio.Future):
                 yield held
 
 
 def _held_by(callback: Any) -> list[object]:
     if isinstance(callback, partial):  # of `wait_for`
         return list(callback.args)
-    if inspect.isfunction(callback):  # of `gather`, `wait`, `shield` and `to_thread`
+    if inspect.isfunction(callback):  # of `gather`, `wait`, `shield`, `to_thread` and `run_coroutine_threadsafe`
         if str(callback.__module__).startswith("asyncio."):
             return _closure_of(callback)
         return []
