@@ -10,7 +10,7 @@ from typing import Any, TypeVar
 from epochfence.agents import places
 from epochfence.agents.arguments import Given
 from epochfence.agents.awaiters import Waits, future_of_this_thread, is_forsaken, running_future
-from epochfence.agents.core_access import Core, running_loop
+from epochfence.agents.core_access import Core
 from epochfence.agents.declared import NOT_SAID, Door, FencedTool
 from epochfence.agents.hosts import warn_of_unknown_place
 from epochfence.agents.identities import identity_of, what_of
@@ -37,6 +37,7 @@ from epochfence.clients.round_trip import CallRefusedError
 from epochfence.errors import EpochfenceError, MisplacedError, UsageError
 from epochfence.log.interface import TooLargeError
 from epochfence.protocol.vocabulary import Reason
+from epochfence.system.event_loops import running_loop
 from epochfence.wire.jsonl import canonical_json
 
 Value = TypeVar("Value")

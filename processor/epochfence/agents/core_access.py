@@ -1,9 +1,7 @@
 """The way from a caller's thread or event loop to the core, which runs in the event loop of its fence."""
 
-import asyncio
 from collections import Counter
 from collections.abc import Callable, Coroutine
-from concurrent.futures import CancelledError
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, TypeVar
@@ -13,6 +11,7 @@ from epochfence.agents.model_messages import FenceAwayError
 from epochfence.calls import Calls
 from epochfence.clients.connections.interface import ConnectionClosedError, Home
 from epochfence.errors import ClusterError, MisplacedError
+from epochfence.system.event_loops import running_loop, wait_for_coroutine
 
 Value = TypeVar("Value")
 
@@ -62,23 +61,9 @@ class Core:
             )
         coroutine = work()
         try:
-            return self._wait_in_thread(coroutine)
+            return wait_for_coroutine(coroutine, self.home.loop, closed_error=ConnectionClosedError)
         except (ClusterError, ConnectionClosedError) as error:
             raise _report_away(name, error) from error
-
-    def _wait_in_thread(self, coroutine: Coroutine[Any, Any, Value]) -> Value:
-        try:
-            future = asyncio.run_coroutine_threadsafe(coroutine, self.home.loop)
-        except RuntimeError:  # the loop is closed
-            coroutine.close()
-            raise ConnectionClosedError from None
-        try:
-            return future.result()
-        except CancelledError:
-            raise ConnectionClosedError from None
-        except BaseException:
-            future.cancel()
-            raise
 
 
 def _report_away(name: str, error: ClusterError | ConnectionClosedError) -> FenceAwayError:
@@ -89,11 +74,3 @@ def _report_away(name: str, error: ClusterError | ConnectionClosedError) -> Fenc
         for asked in place.asked:
             asked.away = asked.away or away
     return away
-
-
-def running_loop() -> asyncio.AbstractEventLoop | None:
-    """The event loop of this thread, if one runs."""
-    try:
-        return asyncio.get_running_loop()
-    except RuntimeError:
-        return None

@@ -19,7 +19,6 @@ import queue
 import selectors
 import threading
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Coroutine, Iterator, Mapping
-from concurrent.futures import CancelledError
 from contextlib import contextmanager, suppress
 from functools import wraps
 from types import TracebackType
@@ -39,6 +38,7 @@ from epochfence.clients.reading.decision_filter import EVERY_DECISION, DecisionF
 from epochfence.clients.round_trip import end_tasks
 from epochfence.errors import MisplacedError
 from epochfence.log.committed_decision import CommittedDecision
+from epochfence.system.event_loops import running_loop, wait_for_coroutine
 from epochfence.system.lazy_types import lazy_type
 from epochfence.system.thread_pool import ThreadPool, keep_spare_threads
 
@@ -79,28 +79,16 @@ class BlockingConnection:
         except MisplacedError:
             work.close()
             raise
-        try:
-            future = asyncio.run_coroutine_threadsafe(work, self._loop)
-        except RuntimeError:  # the loop is closed
-            work.close()
-            raise ConnectionClosedError from None
-        try:
-            return future.result()
-        except CancelledError:
-            raise ConnectionClosedError from None
-        except BaseException:
-            future.cancel()
-            raise
+        return wait_for_coroutine(work, self._loop, closed_error=ConnectionClosedError)
 
     def _require_another_thread(self) -> None:
         """Raise MisplacedError in the connection's own event loop, where a blocking call would wait for ever."""
-        with suppress(RuntimeError):  # no event loop runs in this thread
-            if asyncio.get_running_loop() is self._loop:
-                raise MisplacedError(
-                    "a blocking client was called in a coroutine that its own thread runs, and would wait for itself. "
-                    "Write a plain function (`def`, not `async def`), or await an `epochfence.clients.Planner` on "
-                    "`connection.connection`"
-                )
+        if running_loop() is self._loop:
+            raise MisplacedError(
+                "a blocking client was called in a coroutine that its own thread runs, and would wait for itself. "
+                "Write a plain function (`def`, not `async def`), or await an `epochfence.clients.Planner` on "
+                "`connection.connection`"
+            )
 
     def soon(self, act: Callable[..., object], *args: object) -> None:
         """Call a function in the connection's thread, without waiting for it."""
@@ -169,13 +157,14 @@ def _run_until(ends: threading.Event, loop: asyncio.AbstractEventLoop) -> None:
 
 
 async def _end_all() -> None:
+    """Cancel all other tasks of the running loop, and wait until they have ended."""
     await end_tasks(task for task in asyncio.all_tasks() if task is not asyncio.current_task())
 
 
 def waiting(
     method: "Callable[Concatenate[planner.Planner, Parameters], Coroutine[Any, Any, Value]]",
 ) -> "Callable[Concatenate[Planner, Parameters], Value]":
-    """The method with the same name and parameters, which waits for the answer."""
+    """Turn a method of the asynchronous planner into a method of the blocking one, with the same parameters."""
 
     @wraps(method)
     def wait(self: "Planner", /, *args: Parameters.args, **named: Parameters.kwargs) -> Value:
