@@ -145,11 +145,6 @@ def read_sealed(archive: Archive, number: int, bounds: Bounds) -> SealedRange:
     return SealedRange(archive.partition(number), archive.facts.decisions_topic, OutputDecoder(archive.lookup), bounds)
 
 
-def read_to_checkpoint(archive: Archive, number: int, start: int) -> Iterator[LoggedDecision]:
-    """The decisions of a partition from the offset `start` on, up to the end of their transaction."""
-    return decision_reader(archive, number).read_to_checkpoint(start)
-
-
 def read_records_at(history: PartitionHistory, topic: str, offsets: Iterable[int]) -> Iterator[LogRecord]:
     """The records at these offsets, as far as they exist."""
     wanted = set(offsets)

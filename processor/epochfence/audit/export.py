@@ -10,7 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from epochfence import __version__
-from epochfence.audit.archive import Archive, decision_reader, read_to_checkpoint
+from epochfence.audit.archive import Archive, decision_reader
 from epochfence.audit.export_files import ContainerWriter, RecordEncoder, record_schema
 from epochfence.audit.export_manifest import (
     ExportedFile,
@@ -29,9 +29,8 @@ from epochfence.errors import LogError, UsageError
 from epochfence.log.interface import Bounds, LogRecord, TopicFacts
 from epochfence.log.topics import DECISIONS, EPOCH_TABLE, INPUT_TOPICS, SCHEMAS, topic_name
 from epochfence.protocol.decisions import Checkpoint
-from epochfence.protocol.seal import Head, Seal
+from epochfence.protocol.seal import Head
 from epochfence.protocol.vocabulary import RULES_VERSION
-from epochfence.replay.sealed_runs import LoggedDecision
 from epochfence.system.files import sync_to_disk
 from epochfence.wire.codec import CHECKPOINT_KEY, OutputDecoder, SchemaLookup
 from epochfence.wire.errors import DecodeError
@@ -256,24 +255,16 @@ class _PartitionExport:
         return None
 
     def _decisions(self, bounds: Bounds) -> Iterator[LogRecord]:
-        """All records of `decisions`, including void ones."""
-        before = self._begins_after
-        seal: Seal[None] = Seal(None if before is None else Head(before.seq, before.chain.decisions))
-        for logged in decision_reader(self._archive, self._number).read(bounds):
-            self._note(logged, seal)
+        """All records of `decisions`, including void ones. Notes the newest rules, and the last sealing checkpoint."""
+        head = None
+        if self._begins_after is not None:
+            head = Head(self._begins_after.seq, self._begins_after.chain.decisions)
+        for logged, seals_a_run in decision_reader(self._archive, self._number).whole_transactions(bounds, head):
+            if logged.decision is not None:
+                self.rules_version = max(self.rules_version, logged.decision.rules_version)
+                if seals_a_run:
+                    self._last = logged.decision.checkpoint
             yield logged.record
-        if seal.unsealed:
-            for logged in read_to_checkpoint(self._archive, self._number, bounds.high_watermark):
-                self._note(logged, seal)
-                yield logged.record
-
-    def _note(self, logged: LoggedDecision, seal: Seal[None]) -> None:
-        decision = logged.decision
-        if decision is None:
-            return
-        self.rules_version = max(self.rules_version, decision.rules_version)
-        if seal.take(None, decision.seq, decision.checkpoint):
-            self._last = decision.checkpoint
 
     def _input_bounds(self, number: int, topic: str, to_the_end: bool) -> Bounds:
         """The offsets of an input that the decisions answer. `to_the_end` includes records without a decision."""

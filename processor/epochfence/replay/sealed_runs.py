@@ -49,6 +49,13 @@ class DecisionRun(NamedTuple):
     """The first missing seq, if everything since is void because of it (`Seal.cut_off`)."""
 
 
+class MarkedDecision(NamedTuple):
+    """A record of `decisions`, and whether it has a checkpoint that counts."""
+
+    logged: LoggedDecision
+    seals_a_run: bool
+
+
 class DecisionReader:
     """Reads the decisions of one partition. `topic` is the full name of `decisions`."""
 
@@ -89,6 +96,26 @@ class DecisionReader:
                 yield from _completed_runs(seal, logged)
         if seal.unsealed:
             yield DecisionRun(seal.unsealed, False, seal.cut_off)
+
+    def whole_transactions(self, bounds: Bounds, head: Head | None) -> Iterator[MarkedDecision]:
+        """Every record in these offsets and in the rest of their last transaction, void ones too, in the log's order.
+
+        `head` is the checkpoint before them, if it is known.
+        """
+        seal = Seal[None](head)
+        for logged in self.read(bounds):
+            yield _mark(seal, logged)
+        if seal.unsealed:
+            for logged in self.read_to_checkpoint(bounds.high_watermark):
+                yield _mark(seal, logged)
+
+
+def _mark(seal: Seal[None], logged: LoggedDecision) -> MarkedDecision:
+    """Give the next record to the seal, and note whether it seals a run."""
+    if logged.decision is None:
+        return MarkedDecision(logged, seals_a_run=False)
+    sealed = seal.take(None, logged.decision.seq, logged.decision.checkpoint)
+    return MarkedDecision(logged, seals_a_run=bool(sealed))
 
 
 def _completed_runs(seal: Seal[LoggedDecision], logged: LoggedDecision) -> Iterator[DecisionRun]:

@@ -235,6 +235,19 @@ def test_a_class_name_has_one_meaning() -> None:
     assert shared == SAME_NAME_ON_PURPOSE, "give the less public class a name of its own"
 
 
+def test_only_the_readers_of_the_log_use_the_seal() -> None:
+    """Other code takes its decisions from one of these readers."""
+    users = {module_of(path) for path in MODULES if re.search(r"import .*\bSeal\b", path.read_text("utf-8"))}
+    assert {module.removeprefix("epochfence.") for module in users} == {
+        "log.sealed_records",  # follows several partitions
+        "log.sealed_range",  # reads a range of one partition
+        "replay.sealed_runs",  # decodes each decision, and also gives the void ones
+        "engine.recovery_at_start",  # searches backwards for the last checkpoint
+        "clients.faust",  # Faust fetches the records
+        "simulation.seal_model",  # checks the rule itself
+    }
+
+
 ENGINE_STOREYS = ("", "kafka", "process", "file")
 """Of the engine, from the ground up: what to do, how librdkafka does it, the processes, the same on a file."""
 
