@@ -37,7 +37,7 @@ from epochfence.clients.journal.interfaces import Journal
 from epochfence.clients.outcomes import Committed, Compensating, Escalated, state_of
 from epochfence.clients.planner import DEFAULT_TIMEOUT_MS
 from epochfence.clients.round_trip import end_tasks
-from epochfence.errors import ClusterError, EpochfenceError, UsageError
+from epochfence.errors import ClusterError, EpochfenceError, UsageError, must_be
 from epochfence.logger import Log
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import CallRef
@@ -374,6 +374,7 @@ class Calls:
 
         `asking`: the calls whose tools ask for this undo. A tool that undoes its own inner call keeps its answer.
         """
+        must_be(str, call_id=call_id)
         return await self._services.taking_back.undo(call_id, wait=wait, asking=set(asking))
 
     async def rollback(
@@ -383,6 +384,7 @@ class Calls:
 
         `asking`: the calls whose tools wait for this rollback. They are left out.
         """
+        must_be(str, conversation=conversation)
         seen = 0
         if bookmark is not None:
             head = await self.log.ledger(ledgers.conversation(conversation)).require_head("a rollback")
@@ -391,6 +393,7 @@ class Calls:
 
     async def calls_of(self, conversation: str) -> list[conversations.Seen]:
         """The calls that this agent has made in a conversation, oldest first."""
+        must_be(str, conversation=conversation)
         return await conversations.calls_of(self.log, self._services.agent, conversation)
 
     async def unseen(

@@ -2,6 +2,7 @@
 
 import asyncio
 from contextlib import suppress
+from functools import partial
 
 import pytest
 
@@ -462,8 +463,16 @@ async def test_a_transaction_leaves_a_keyed_call_to_the_other_transaction_that_h
 @scene
 async def test_the_name_of_a_conversation_must_be_a_text(shop, name):
     fence, _ = await shop.replica()
-    with pytest.raises(UsageError, match="it must be a str"):
-        await fence.rollback(name)
+    for ask in (fence.rollback, partial(fence.rollback, bookmark=""), fence.calls_of):
+        with pytest.raises(UsageError, match=f"conversation is {name!r}: it must be a str"):
+            await ask(name)
+
+
+@scene
+async def test_the_call_id_of_an_undo_must_be_a_text(shop):
+    fence, _ = await shop.replica()
+    with pytest.raises(UsageError, match="call_id is 7: it must be a str"):
+        await fence.undo(7)
 
 
 @scene
