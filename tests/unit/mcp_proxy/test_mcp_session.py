@@ -5,6 +5,7 @@ import json
 
 import pytest
 
+from epochfence.errors import EpochfenceError
 from epochfence.mcp_proxy.transport.messages import Message, to_line
 from epochfence.mcp_proxy.transport.session import PassThrough, Session
 from epochfence.testing import run
@@ -166,3 +167,34 @@ def test_a_request_with_the_id_of_a_call_that_still_runs_is_refused(method: str)
         relaying.cancel()
 
     run(scene())
+
+
+class PagedServer(AskingServer):
+    """Lists one tool on each of its pages."""
+
+    def __init__(self, pages: int) -> None:
+        super().__init__()
+        self.pages = pages
+
+    async def send(self, line: bytes) -> None:
+        request = json.loads(line)
+        page = int(request["params"].get("cursor", 1))
+        result = {"tools": [{"name": f"tool_{page}"}]}
+        if page < self.pages:
+            result["nextCursor"] = str(page + 1)
+        self.says(to_line({"jsonrpc": "2.0", "id": request["id"], "result": result}))
+
+
+def test_a_list_of_tools_is_read_whole_or_refused() -> None:
+    async def listed(pages: int) -> int:
+        session = Session(PagedServer(pages), PassThrough(), None)
+        relaying = asyncio.create_task(session.relay())
+        try:
+            await session.list_tools()
+        finally:
+            relaying.cancel()
+        return len(session.tools)
+
+    assert run(listed(100)) == 100
+    with pytest.raises(EpochfenceError, match="has not ended after 100 pages"):
+        run(listed(101))

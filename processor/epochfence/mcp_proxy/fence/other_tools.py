@@ -12,11 +12,14 @@ from pathlib import Path
 from weakref import WeakKeyDictionary
 
 from epochfence.errors import EpochfenceError
+from epochfence.logger import Log
 from epochfence.mcp_proxy.config import ToolConfig
 from epochfence.mcp_proxy.transport.session import ServerGoneError, Session
 from epochfence.mcp_proxy.transport.tool_list import ListedTool
 from epochfence.system.asyncio_compat import timeout
 from epochfence.system.files import replace_file
+
+log = Log()
 
 FINISHED = ToolConfig(in_doubt="finish")
 """The table that each of these tools has."""
@@ -57,9 +60,13 @@ class OtherTools:
 
 
 async def _list_tools(session: Session) -> None:
-    with suppress(EpochfenceError, ServerGoneError, TimeoutError):  # then the tool's name decides
+    """Fill `session.tools`, as far as the server lists them in time. An unlisted tool is judged by its name."""
+    try:
         async with timeout(_LIST_S):
             await session.list_tools()
+    except (EpochfenceError, ServerGoneError, TimeoutError) as error:
+        # The error's text may quote the server, so only its class is logged.
+        log.warning("the list of tools is incomplete", listed=len(session.tools), kind=type(error).__name__)
 
 
 def may_have_effect(session: Session, name: str) -> bool:

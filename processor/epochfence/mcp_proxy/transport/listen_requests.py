@@ -45,6 +45,7 @@ from epochfence.mcp_proxy.transport.open_requests import (
     progress_token_of,
     remove_request_key,
 )
+from epochfence.mcp_proxy.transport.tool_list import MAX_TOOL_PAGES
 from epochfence.system.asyncio_compat import timeout
 
 with extra("mcp"):
@@ -73,7 +74,6 @@ PING_S = 15.0
 _SCHEMAS_S = 30.0
 """The time for which the list of tools is trusted, and the longest wait for it."""
 _SWEEP_S = 1.0
-_PAGES = 100
 _LOG_LEVEL: Final = "io.modelcontextprotocol/logLevel"
 _STREAM_HEADERS: Final = {"Cache-Control": "no-cache, no-transform", "X-Accel-Buffering": "no"}
 
@@ -195,26 +195,25 @@ class _SharedLink:
         if not is_fresh or validate_mcp_param_headers(self._schemas.get(name), arguments, headers):
             with suppress(TimeoutError):
                 async with timeout(_SCHEMAS_S):
-                    self._schemas = await self._list(sender_in(params["_meta"]))
+                    self._schemas = await self._list_schemas(sender_in(params["_meta"]))
             self._listed_s = time.monotonic()
         return validate_mcp_param_headers(self._schemas.get(name), arguments, headers)
 
-    async def _list(self, meta: dict[str, Any]) -> dict[str, Any]:
+    async def _list_schemas(self, meta: dict[str, Any]) -> dict[str, Any]:
+        """Ask the server for its tools, as the sender in `meta`. Returns the input schema of each tool by its name."""
         schemas: dict[str, Any] = {}
         params: dict[str, Any] = {"_meta": meta}
-        for _ in range(_PAGES):
-            said = [
-                one async for one in self.answers({"jsonrpc": "2.0", "id": 0, "method": "tools/list", "params": params})
-            ]
-            result = object_in(said[-1] or {}, "result")
+        for _ in range(MAX_TOOL_PAGES):
+            request = {"jsonrpc": "2.0", "id": 0, "method": "tools/list", "params": params}
+            received = [message async for message in self.answers(request)]
+            result = object_in(received[-1] or {}, "result")  # the answer comes last
             if isinstance(result.get("tools"), list):
-                tools = result["tools"]
-            else:
-                tools = []
-            schemas |= {str(one.get("name")): one.get("inputSchema") for one in tools if isinstance(one, dict)}
+                tools = [tool for tool in result["tools"] if isinstance(tool, dict)]
+                schemas |= {str(tool.get("name")): tool.get("inputSchema") for tool in tools}
             if not result.get("nextCursor"):
-                break
+                return schemas
             params = {"_meta": meta, "cursor": result["nextCursor"]}
+        log.warning("the list of tools is too long: headers of later tools are not checked", pages=MAX_TOOL_PAGES)
         return schemas
 
     def close(self) -> None:

@@ -35,7 +35,7 @@ from epochfence.mcp_proxy.transport.messages import (
 )
 from epochfence.mcp_proxy.transport.open_requests import OpenRequest, OpenRequests, progress_token_of
 from epochfence.mcp_proxy.transport.presence import ONE_TURN_S, PRESENCE_NOTICE, STREAM_NOTICE, Presence
-from epochfence.mcp_proxy.transport.tool_list import ListedTool, tool_of
+from epochfence.mcp_proxy.transport.tool_list import MAX_TOOL_PAGES, ListedTool, tool_of
 from epochfence.system.asyncio_compat import timeout
 
 PERSON_S = 1_800
@@ -44,7 +44,6 @@ _DISCOVER_S = 15.0
 _ABOUT_A_TASK = ("tasks/get", "tasks/cancel")
 _ABOUT_TOOLS = ("tools/call", "tools/list")
 _FREE_TASKS = 1_000
-_PAGES = 100
 _OPEN_REQUESTS = 10_000
 """With more open requests than this, the oldest one that nobody waits for is forgotten."""
 
@@ -597,9 +596,13 @@ class Session:
             self._spawn(self._server.send(to_line(cancellation)))
 
     async def list_tools(self) -> None:
-        """Ask for all pages of the server's tools, which fills `tools`. Raises EpochfenceError and ServerGoneError."""
+        """Ask for all pages of the server's tools, which fills `tools`.
+
+        Raises ServerGoneError. Raises EpochfenceError if the server refuses, or if the list has too many pages. `tools`
+        keeps the pages that were read.
+        """
         params: dict[str, Any] = {}
-        for _ in range(_PAGES):
+        for _ in range(MAX_TOOL_PAGES):
             answer = await self.ask("tools/list", params)
             if "error" in answer.message:
                 why = object_in(answer.message, "error").get("message")
@@ -607,6 +610,10 @@ class Session:
             if not answer.result.get("nextCursor"):
                 return
             params = {"cursor": answer.result["nextCursor"]}
+        raise EpochfenceError(
+            f"the server's list of tools has not ended after {MAX_TOOL_PAGES} pages, so some tools are not known. "
+            "Let the server offer fewer tools, or write the config by hand"
+        )
 
     async def call_tool(self, name: str, arguments: dict[str, Any]) -> ServerAnswer:
         """Call a tool for epochfence itself, to read data or to undo a call."""

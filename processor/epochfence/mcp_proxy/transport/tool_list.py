@@ -7,6 +7,9 @@ from itertools import pairwise
 from typing import Any, Final, NamedTuple
 
 Schema = Mapping[str, Any]
+
+MAX_TOOL_PAGES: Final = 100
+"""The proxy reads at most this many pages of `tools/list` for itself, because a server's cursors may never end."""
 _READING = (
     "check count describe diff download echo explain export fetch find get grep help inspect list lookup open "
     "ping preview print query read resolve search select show status tail tree validate view whoami"

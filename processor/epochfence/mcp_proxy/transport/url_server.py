@@ -28,6 +28,7 @@ from epochfence.mcp_proxy.transport.messages import (
 )
 from epochfence.mcp_proxy.transport.odd_text import masked, unmasked
 from epochfence.mcp_proxy.transport.open_requests import OpenRequests
+from epochfence.mcp_proxy.transport.tool_list import MAX_TOOL_PAGES
 from epochfence.mcp_proxy.transport.url_exchange import (
     EXCHANGE,
     OLD_TRANSPORT,
@@ -64,7 +65,6 @@ log = Log()
 
 _LEAVE_S = 5.0
 _GREETING_S = 60.0
-_PAGES = 100
 _LISTING_ID: Final = f"{OWN_ID}tools"
 _REPEATED_ID: Final = f"{OWN_ID}again"
 """The id of a repeated `initialize`."""
@@ -345,10 +345,12 @@ class UrlServer:
             result = {}
         self._learn(result)
         self._pages += 1
-        if result.get("nextCursor") and self._pages < _PAGES:
+        if result.get("nextCursor") and self._pages < MAX_TOOL_PAGES:
             params = {**(request.params or {}), "cursor": result["nextCursor"]}
             await self._send(request.model_copy(update={"params": params}))
             return
+        if result.get("nextCursor"):
+            log.warning("the list of tools is too long: calls of later tools lack their headers", pages=self._pages)
         waiting = self._without_headers
         self._without_headers = []
         for call in waiting:
