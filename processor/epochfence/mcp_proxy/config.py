@@ -30,6 +30,7 @@ Template = dict[str, Any]
 
 
 def _pattern(text: str) -> str:
+    """Return the text if it is a regular expression. Otherwise raise ValueError, which pydantic reports."""
     try:
         re.compile(text)
     except (re.error, OverflowError, RecursionError) as error:
@@ -38,6 +39,7 @@ def _pattern(text: str) -> str:
 
 
 def _path(text: str) -> str:
+    """Return the text if it is a valid path. Otherwise raise ValueError, which pydantic reports."""
     if not is_path(text):
         raise ValueError("must be a path, as $.arguments.order")
     _template({"": text})
@@ -52,6 +54,7 @@ def _resources(value: object) -> object:
 
 
 def _texts(value: object) -> list[str]:
+    """A text or a list of texts as a list. Raises ValueError for any other value."""
     if isinstance(value, str):
         return [value]
     if isinstance(value, list) and all(isinstance(text, str) for text in value):
@@ -60,6 +63,7 @@ def _texts(value: object) -> list[str]:
 
 
 def _template(template: Any) -> Any:
+    """Return the template if all its paths and its `$match` patterns are valid. Otherwise raise ValueError."""
     for path in paths_in(template):
         try:
             steps_of(path)
@@ -135,6 +139,7 @@ class ToolConfig(_TomlTable):
 
     @model_validator(mode="after")
     def _fits_together(self) -> "ToolConfig":
+        """Raise ValueError if a key lacks another key that it needs, or uses a value that is not known in time."""
         undo = "undo_new" if self.undo_new else "undo"
         needs = {
             "undo_arguments": "undo",
@@ -199,6 +204,7 @@ class OAuth(_TomlTable):
 
     @model_validator(mode="after")
     def _names_a_client(self) -> "OAuth":
+        """Raise ValueError unless the keys of a registered client are given together."""
         if (self.client_id is None) != (self.issuer is None):
             raise ValueError("`client_id` and `issuer` need each other")
         for name in ("client_secret", "redirect_uri"):
@@ -237,6 +243,7 @@ class ServerConfig(_TomlTable):
 
     @model_validator(mode="after")
     def _is_somewhere(self) -> "ServerConfig":
+        """Raise ValueError unless there is either a command or a URL, with only the keys that fit it."""
         if (self.command is None) == (self.url is None):
             raise ValueError('needs either `command`, as ["npx", "-y", "some-server"], or `url`')
         if self.headers and self.url is None:
@@ -264,6 +271,7 @@ class Config(_TomlTable):
     @field_validator("tools")
     @classmethod
     def _with_defaults(cls, tools: dict[str, ToolConfig], known: ValidationInfo) -> dict[str, ToolConfig]:
+        """Give the server's `doubtful` to each tool that has none of its own."""
         doubtful = None
         if "server" in known.data:
             doubtful = known.data["server"].doubtful
@@ -291,16 +299,20 @@ def config_of(text: str, path: Path) -> Config:
 
 
 def _misfits(error: ValidationError) -> Iterator[str]:
-    """The errors without the values, which may be secrets."""
-    for each in error.errors():
-        place = [str(step) for step in each["loc"]]
-        is_oauth = place[:2] == ["server", "oauth"]
-        depth = 2 if is_oauth or place[:1] == ["tools"] else 1
-        table = place[:depth]
-        key = ".".join(place[depth:])
-        model: type[_TomlTable] = OAuth if is_oauth else ServerConfig if depth == 1 else ToolConfig
+    """A sentence for each of pydantic's errors, with its table and key. Values are left out: they may be secrets."""
+    for detail in error.errors():
+        location = [str(step) for step in detail["loc"]]
+        is_oauth = location[:2] == ["server", "oauth"]
+        depth = 2 if is_oauth or location[:1] == ["tools"] else 1
+        table = location[:depth]
+        key = ".".join(location[depth:])
+        model: type[_TomlTable] = ToolConfig
+        if is_oauth:
+            model = OAuth
+        elif depth == 1:
+            model = ServerConfig
         where = f"[{'.'.join(table)}]" if table else "the file"
-        if each["type"] == "extra_forbidden":
+        if detail["type"] == "extra_forbidden":
             if not key and depth == 1:
                 known = Config.model_fields
             else:
@@ -312,10 +324,12 @@ def _misfits(error: ValidationError) -> Iterator[str]:
             else:
                 hint = f"; there are {', '.join(known)}"
             yield f"{where if key else 'the file'} has `{name}`, which is not a key{hint}"
-        elif each["type"] == "missing" and not key:
+        elif detail["type"] == "missing" and not key:
             yield f"{where} is missing"
-        elif each["type"] == "missing":
+        elif detail["type"] == "missing":
             yield f"{where} has no `{key}`" + (", the name of its tools in the log" if key == "name" else "")
         else:
-            said = each["msg"].removeprefix("Value error, ")
-            yield f"{where} {f'`{key}`: ' if key else ''}{said}"
+            message = detail["msg"].removeprefix("Value error, ")
+            if key:
+                message = f"`{key}`: {message}"
+            yield f"{where} {message}"

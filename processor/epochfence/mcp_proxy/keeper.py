@@ -46,38 +46,38 @@ _CHUNK_BYTES = 1 << 16
 class Keeper:
     """Starts a server for each client of one config, and holds the fence for all of them."""
 
-    def __init__(self, path: Path, config: Config, place: KeeperFiles) -> None:
+    def __init__(self, path: Path, config: Config, files: KeeperFiles) -> None:
         self._path = path
         self._config = config
-        self._place = place
+        self._files = files
         self._fence: asyncio.Future[ProxyFence] = asyncio.get_running_loop().create_future()
         self._clients: set[asyncio.Task[None]] = set()
         self._fenced_tasks: dict[str, dict[str, FollowedTask]] = {}
-        self._caretakers = UndoSessions(config.server)
+        self._undo_sessions = UndoSessions(config.server)
 
     # ---- start and end ------------------------------------------------------------------------------------------
 
-    async def run(self, door: socket.socket) -> None:
+    async def run(self, listener: socket.socket) -> None:
         """Serve clients until there was no work for a minute."""
-        if self._place.servers.is_dir():
-            left_behind = list(self._place.servers.iterdir())
+        if self._files.servers.is_dir():
+            left_behind = list(self._files.servers.iterdir())
         else:
             left_behind = []
         ending = asyncio.create_task(end_left_behind(left_behind))
-        entering = asyncio.create_task(self._let_in(door))
+        accepting = asyncio.create_task(self._accept_clients(listener))
         fence = await self._load()
         await ending  # their calls must end before they are undone
         holding = asyncio.create_task(fence.run())
-        with self._place.start_lock.open("w") as lock:  # no client can connect while the keeper has this lock
-            while not (await self._was_idle(fence) and try_lock(lock) and await self._is_alone(fence, door)):
+        with self._files.start_lock.open("w") as lock:  # no client can connect while the keeper has this lock
+            while not (await self._was_idle(fence) and try_lock(lock) and await self._is_alone(fence, listener)):
                 unlock(lock)
-            entering.cancel()
-            address = door.getsockname()
-            door.close()
-            self._place.remove_socket(Path(address))
+            accepting.cancel()
+            address = listener.getsockname()
+            listener.close()
+            self._files.remove_socket(Path(address))
         fence.leave()
         await holding
-        await self._caretakers.close()
+        await self._undo_sessions.close()
         log.info("the keeper ends, because there is no work")
 
     async def _load(self) -> "ProxyFence":
@@ -85,7 +85,7 @@ class Keeper:
         module = await asyncio.get_running_loop().run_in_executor(
             None, import_module, "epochfence.mcp_proxy.fence.proxy_fence"
         )
-        fence: ProxyFence = module.ProxyFence(self._config, self._place, self._caretakers.session_for)
+        fence: ProxyFence = module.ProxyFence(self._config, self._files, self._undo_sessions.session_for)
         self._fence.set_result(fence)
         return fence
 
@@ -99,18 +99,19 @@ class Keeper:
             await asyncio.sleep(1)
         return not self._clients and fence.is_idle
 
-    async def _is_alone(self, fence: "ProxyFence", door: socket.socket) -> bool:
+    async def _is_alone(self, fence: "ProxyFence", listener: socket.socket) -> bool:
         """Whether no client has connected since. Call this only while the start lock is held."""
-        is_awaited = bool(select.select([door], [], [], 0)[0])
+        is_awaited = bool(select.select([listener], [], [], 0)[0])
         await asyncio.sleep(0)  # now a client that has just connected is in `_clients`
         return not is_awaited and not self._clients and fence.is_idle
 
     # ---- clients --------------------------------------------------------------------------------------------------
 
-    async def _let_in(self, door: socket.socket) -> None:
+    async def _accept_clients(self, listener: socket.socket) -> None:
+        """Serve each client that connects in a task of its own. Runs until it is cancelled."""
         loop = asyncio.get_running_loop()
         while True:
-            link, _ = await loop.sock_accept(door)
+            link, _ = await loop.sock_accept(listener)
             client = asyncio.create_task(self._serve(link))
             self._clients.add(client)
             client.add_done_callback(self._clients.discard)
@@ -123,25 +124,27 @@ class Keeper:
             link.close()
             return
         reader, writer = await asyncio.open_unix_connection(sock=link, limit=MESSAGE_MAX_BYTES)
-        last = b"1"
+        ending = b"1"  # the exit code for the client's pipe, and perhaps the reason
         says_why = False
         try:
-            said = json.loads(await reader.readline())
-            says_why = bool(said.get("says_why"))
-            theirs = os.fdopen(os.dup(errors), "wb", buffering=0)
-            greeting = Greeting(said["environment"], said["directory"], theirs, self._place.servers)
+            first_line = json.loads(await reader.readline())
+            says_why = bool(first_line.get("says_why"))
+            errors_file = os.fdopen(os.dup(errors), "wb", buffering=0)
+            greeting = Greeting(first_line["environment"], first_line["directory"], errors_file, self._files.servers)
             greeting = greeting._replace(over_http=says_why)
-            greeting = with_user(read_config(self._path).server, greeting, said.get("passed"))
-            await self._run_session(greeting, reader, writer, partial(_warn, errors), observe=bool(said.get("observe")))
-            last = b"0"
+            greeting = with_user(read_config(self._path).server, greeting, first_line.get("passed"))
+            await self._run_session(
+                greeting, reader, writer, partial(_warn, errors), observe=bool(first_line.get("observe"))
+            )
+            ending = b"0"
         except (EpochfenceError, ConnectionError, ValueError) as error:
             log.warning("a client was not served", why=str(error))
-            last += str(error).encode() if says_why else b""
+            ending += str(error).encode() if says_why else b""
             with suppress(OSError):
                 os.write(errors, f"epochfence: {error}\n".encode())
         finally:
             with suppress(ConnectionError, TimeoutError):
-                writer.write(END + last)
+                writer.write(END + ending)
                 writer.write_eof()
                 async with timeout(_LAST_WORDS_S):
                     while await reader.read(_CHUNK_BYTES):  # unread, it would take our last words with it
@@ -158,8 +161,13 @@ class Keeper:
         *,
         observe: bool,
     ) -> None:
+        """Start a server for a client, and relay between both until one ends. Then end the server.
+
+        `warn` writes to the client's standard error. With `observe` nothing is fenced, and the answers are noted for a
+        draft.
+        """
         config = read_config(self._path)  # the file may have changed
-        warnings = ConfigWarnings(self._path, config, self._place, warn)
+        warnings = ConfigWarnings(self._path, config, self._files, warn)
         warnings.at_the_start()
         account = await asyncio.get_running_loop().run_in_executor(None, account_of, config.server, greeting)
         server = server_of(config.server, greeting)
@@ -175,13 +183,13 @@ class Keeper:
 
         session = Session(server, PassThrough() if observe else fence, to_client)
         if observe:
-            session.on_unfenced_answer = partial(note_answer, self._place.observed)
+            session.on_unfenced_answer = partial(note_answer, self._files.observed)
         session.account = account
         session.is_over_http = greeting.over_http
         session.on_tools = warnings.compare_with
         session.warn = warnings.of_a_call
         session.tasks = self._fenced_tasks.setdefault(account.environment, {})
-        self._caretakers.meet(config.server, account.environment, greeting, session)
+        self._undo_sessions.meet(config.server, account.environment, greeting, session)
         relaying = asyncio.create_task(session.relay())
         reading = asyncio.create_task(_read(reader, session, config.server.linger_s))
         await asyncio.wait([relaying, reading], return_when=asyncio.FIRST_COMPLETED)
@@ -222,6 +230,7 @@ async def _read(reader: asyncio.StreamReader, session: Session, linger_s: float)
 
 
 async def _end(server: RealServer, relaying: "asyncio.Task[None]") -> None:
+    """End a server, and give `relaying` a moment to pass on its last lines."""
     await server.close()
     await asyncio.wait([relaying], timeout=_LAST_WORDS_S)
     relaying.cancel()
@@ -233,37 +242,38 @@ async def _end(server: RealServer, relaying: "asyncio.Task[None]") -> None:
 def _receive_file(link: socket.socket) -> int:
     """The file descriptor that a client sends first."""
     link.setblocking(True)
-    _, files, _, _ = socket.recv_fds(link, 1, 1)
-    if not files:
+    _, descriptors, _, _ = socket.recv_fds(link, 1, 1)
+    if not descriptors:
         raise ConnectionError
-    return files[0]
+    return descriptors[0]
 
 
 def main() -> None:
     """`python -m epochfence.mcp_proxy.keeper CONFIG DESCRIPTOR` writes `ready` or an error to DESCRIPTOR."""
     path = Path(sys.argv[1])
-    answer = int(sys.argv[2])
+    report_to = int(sys.argv[2])
     configure_logs()
     # Look for the log's settings beside the config, wherever the client was started.
     os.chdir(path.parent)
     try:
         config = read_config(path)
-        place = place_of(path)
-        door = place.open_socket(path)
-        said = "ready"
+        files = place_of(path)
+        listener = files.open_socket(path)
+        report = "ready"
     except (EpochfenceError, OSError) as error:
-        said = str(error)
+        report = str(error)
     try:
-        os.write(answer, said.encode())
+        os.write(report_to, report.encode())
     except BrokenPipeError:  # the client was killed and may already start another keeper
         return
-    os.close(answer)
-    if said == "ready":
-        asyncio.run(_run(path, config, place, door))
+    os.close(report_to)
+    if report == "ready":
+        asyncio.run(_run(path, config, files, listener))
 
 
-async def _run(path: Path, config: Config, place: KeeperFiles, door: socket.socket) -> None:
-    await Keeper(path, config, place).run(door)
+async def _run(path: Path, config: Config, files: KeeperFiles, listener: socket.socket) -> None:
+    """Make the keeper inside the event loop, which it needs, and run it."""
+    await Keeper(path, config, files).run(listener)
 
 
 if __name__ == "__main__":

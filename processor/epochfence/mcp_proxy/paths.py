@@ -57,13 +57,15 @@ def is_optional(value: object) -> bool:
 def steps_of(path: str) -> tuple[str, ...]:
     """The steps of a path. Raises PathError."""
     steps = []
-    at = 1
-    while at < len(path.removesuffix("?")):
-        found = _STEP.match(path, at)
-        if found is None:
-            raise PathError(f"{path!r} is not understood from {path[at:]!r} on: write .name, [0], [*] or ['any name']")
-        steps.append(found[1] or found[2] or found[3])
-        at = found.end()
+    position = 1
+    while position < len(path.removesuffix("?")):
+        match = _STEP.match(path, position)
+        if match is None:
+            raise PathError(
+                f"{path!r} is not understood from {path[position:]!r} on: write .name, [0], [*] or ['any name']"
+            )
+        steps.append(match[1] or match[2] or match[3])
+        position = match.end()
     if not steps or steps[0] not in ROOTS:
         raise PathError(f"{path!r} must begin with one of " + ", ".join(f"$.{root}" for root in ROOTS))
     return tuple(steps)
@@ -87,52 +89,59 @@ def uses(template: Any, root: str) -> bool:
     return any(steps_of(path)[0] == root for path in paths_in(template))
 
 
-def fill(template: Any, world: dict[str, Any]) -> Any:
-    """Replace the paths in a template by their values in `world`. Returns MISSING if a value is missing."""
+def fill(template: Any, roots: dict[str, Any]) -> Any:
+    """Replace the paths in a template by their values. Returns MISSING if a value is missing.
+
+    `roots` has a value for each first step of a path, such as "arguments" or "result".
+    """
     if is_path(template):
-        return _walk(world, steps_of(template))
+        return _walk(roots, steps_of(template))
     if isinstance(template, dict) and EACH in template:
-        items = fill(template[EACH], world)
+        items = fill(template[EACH], roots)
         if isinstance(items, list):
-            return fill_each(template.get(MAKE, "$.item"), items, world)
+            return fill_each(template.get(MAKE, "$.item"), items, roots)
         return MISSING
     if isinstance(template, dict) and IN in template:
-        return _part(fill(template[IN], world), template[MATCH])
+        return _first_group(fill(template[IN], roots), template[MATCH])
     if isinstance(template, dict):
-        filled = {name: fill(value, world) for name, value in template.items()}
-        filled = {name: one for name, one in filled.items() if one is not MISSING or not is_optional(template[name])}
+        filled = {name: fill(value, roots) for name, value in template.items()}
+        filled = {
+            name: value for name, value in filled.items() if value is not MISSING or not is_optional(template[name])
+        }
         if MISSING in filled.values():
             return MISSING
         return filled
     if isinstance(template, list):
-        items = [fill(value, world) for value in template]
+        items = [fill(value, roots) for value in template]
         if MISSING in items:
             return MISSING
         return items
     return template
 
 
-def fill_each(template: Any, items: list[Any], world: dict[str, Any]) -> Any:
+def fill_each(template: Any, items: list[Any], roots: dict[str, Any]) -> Any:
     """Fill the template once for each item."""
-    made = [fill(template, {**world, "item": item}) for item in items]
+    made = [fill(template, {**roots, "item": item}) for item in items]
     if MISSING in made:
         return MISSING
     return made
 
 
-def _part(text: Any, pattern: str) -> Any:
+def _first_group(text: Any, pattern: str) -> Any:
+    """The part of a text that the pattern's first group matches. MISSING if it does not match, or is too slow."""
     try:
-        found = None
+        match = None
         if isinstance(text, str):
-            found = find(pattern, text)
+            match = find(pattern, text)
     except TooSlowError:
         return MISSING
-    if found is None or found[1] is None:
+    if match is None or match[1] is None:
         return MISSING
-    return found[1]
+    return match[1]
 
 
 def _walk(value: Any, steps: Sequence[str]) -> Any:
+    """The value that these steps lead to, or MISSING. In a tool's result, `json` and `text` read its texts."""
     if not steps or value is MISSING:
         return value
     step = steps[0]
@@ -143,8 +152,7 @@ def _walk(value: Any, steps: Sequence[str]) -> Any:
             if MISSING in items:
                 return MISSING
             return items
-        within = step.isdigit() and int(step) < len(value)
-        if within:
+        if step.isdigit() and int(step) < len(value):
             return _walk(value[int(step)], rest)
         return MISSING
     if not isinstance(value, dict):
@@ -163,6 +171,7 @@ def text_of(result: dict[str, Any]) -> str:
 
 
 def _texts(result: dict[str, Any]) -> Iterator[str]:
+    """The texts of the parts in a tool's result."""
     content = result.get("content")
     for part in content if isinstance(content, list) else []:
         if isinstance(part, dict) and isinstance(part.get("text"), str):

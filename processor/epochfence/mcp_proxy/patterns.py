@@ -59,7 +59,10 @@ def is_slow(pattern: str) -> bool:
 
 @contextmanager
 def _limited() -> Iterator[None]:
-    """`re` holds the interpreter while it matches, but it runs signal handlers. Only the main thread gets signals."""
+    """Raise TooSlowError in a block that uses more processor time than the limit. In other threads there is no limit.
+
+    `re` holds the interpreter while it matches, but it runs signal handlers. Only the main thread gets signals.
+    """
     if threading.current_thread() is not threading.main_thread():
         yield
         return
@@ -73,4 +76,5 @@ def _limited() -> Iterator[None]:
 
 
 def _stop(*_: object) -> None:
+    """The handler of the timer's signal. It ends the match that is running."""
     raise TooSlowError

@@ -33,26 +33,26 @@ def attach(config: Path, *, observe: bool = False) -> int:
 
     `observe`: do not fence this client's calls, and observe them for a draft of the config.
     """
-    place = place_of(config).make()
-    link = link_to_keeper(config, place, observe=observe)
+    files = place_of(config).make()
+    link = link_to_keeper(config, files, observe=observe)
     threading.Thread(target=_send_input, args=[link], daemon=True).start()
     threading.Thread(target=_leave_with_the_reader, daemon=True).start()
-    last = b""
+    ending = b""  # the keeper's END and its exit code, which may come in two chunks
     with suppress(ConnectionError):
         while chunk := link.recv(_CHUNK_BYTES):
-            chunk, mark, code = chunk.partition(END)
+            chunk, end_mark, after_mark = chunk.partition(END)
             _write(chunk)
-            if mark or last:
-                last += mark + code
-    if len(last) > 1:
-        return int(last[1:])
-    print(f"epochfence: the process that holds the fence has ended: see {place.log}", file=sys.stderr)
+            if end_mark or ending:
+                ending += end_mark + after_mark
+    if len(ending) > 1:
+        return int(ending[1:])
+    print(f"epochfence: the process that holds the fence has ended: see {files.log}", file=sys.stderr)
     return 1
 
 
 def link_to_keeper(
     config: Path,
-    place: KeeperFiles,
+    files: KeeperFiles,
     *,
     observe: bool = False,
     says_why: bool = False,
@@ -60,7 +60,8 @@ def link_to_keeper(
 ) -> socket.socket:
     """Connect to the keeper for one client. After this, the connection carries the protocol, line by line.
 
-    `passed`: the user and the token of a client behind `--listen`.
+    With `says_why` the keeper sends the reason for a failure after its exit code. `passed`: the user and the token of a
+    client behind `--listen`.
     """
     if named := os.environ.get(CONFIG_VARIABLE):
         os.environ[CONFIG_VARIABLE] = str(Path(named).absolute())  # the keeper has another working directory
@@ -68,7 +69,7 @@ def link_to_keeper(
         directory = str(Path.cwd())
     except FileNotFoundError:
         raise UsageError("the working directory was deleted: start the client in another one") from None
-    link = _keeper(config, place)
+    link = _keeper(config, files)
     # The client gets the real server's errors, as without epochfence.
     socket.send_fds(link, [b"\n"], [2])
     # Clients pass secrets to their servers in the environment.
@@ -84,6 +85,7 @@ def link_to_keeper(
 
 
 def _write(chunk: bytes) -> None:
+    """Write all these bytes to the client, on standard output. End the process if the client has closed it."""
     while chunk:
         try:
             chunk = chunk[os.write(1, chunk) :]
@@ -92,6 +94,7 @@ def _write(chunk: bytes) -> None:
 
 
 def _send_input(link: socket.socket) -> None:
+    """Copy standard input to the keeper, and send END after its last byte."""
     with suppress(OSError):
         while chunk := os.read(0, _CHUNK_BYTES):
             link.sendall(chunk)
@@ -109,19 +112,20 @@ def _leave_with_the_reader() -> None:
 # ---- the keeper -------------------------------------------------------------------------------------------------
 
 
-def _keeper(config: Path, place: KeeperFiles) -> socket.socket:
+def _keeper(config: Path, files: KeeperFiles) -> socket.socket:
     """Connect to the keeper. If several clients start at once, one of them starts the keeper."""
-    with place.start_lock.open("w") as lock:
+    with files.start_lock.open("w") as lock:
         wait_for_lock(lock)
-        running = place.running()
+        running = files.running()
         if running is None or (link := _connection(running)) is None:
-            link = _connection(_start(config, place))
+            link = _connection(_start(config, files))
     if link is None:
-        raise EpochfenceError(f"the process that holds the fence does not answer: see {place.log}")
+        raise EpochfenceError(f"the process that holds the fence does not answer: see {files.log}")
     return link
 
 
 def _connection(running: RunningKeeper) -> socket.socket | None:
+    """A socket that is connected to this keeper. None if the keeper does not listen any more."""
     link = socket.socket(socket.AF_UNIX)
     try:
         link.connect(running.socket)
@@ -131,17 +135,17 @@ def _connection(running: RunningKeeper) -> socket.socket | None:
     return link
 
 
-def _start(config: Path, place: KeeperFiles) -> RunningKeeper:
+def _start(config: Path, files: KeeperFiles) -> RunningKeeper:
     """Start the keeper, and wait until it accepts clients. Raises its error."""
-    told, tell = os.pipe()
-    arguments = [str(config.resolve()), str(tell)]
-    with place.log.open("ab") as log:
-        keeper = start_module("epochfence.mcp_proxy.keeper", arguments, inherited=[tell], stdout=log, stderr=log)
+    read_end, write_end = os.pipe()
+    arguments = [str(config.resolve()), str(write_end)]
+    with files.log.open("ab") as log:
+        keeper = start_module("epochfence.mcp_proxy.keeper", arguments, inherited=[write_end], stdout=log, stderr=log)
     threading.Thread(target=keeper.wait, daemon=True).start()  # `--listen` outlives keepers: leave no zombie
-    os.close(tell)
-    with os.fdopen(told, "rb") as answer:
-        said = answer.read()
-    running = place.running()
-    if said != b"ready" or running is None:
-        raise EpochfenceError(said.decode("utf-8", "replace") or f"the fence could not be started: see {place.log}")
+    os.close(write_end)
+    with os.fdopen(read_end, "rb") as answer:
+        report = answer.read()
+    running = files.running()
+    if report != b"ready" or running is None:
+        raise EpochfenceError(report.decode("utf-8", "replace") or f"the fence could not be started: see {files.log}")
     return running

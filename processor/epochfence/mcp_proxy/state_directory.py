@@ -21,7 +21,7 @@ _TEMPORARY = "epochfence-"
 
 
 class RunningKeeper(NamedTuple):
-    """The file that a keeper writes when it accepts clients."""
+    """The content of the file that a keeper writes when it accepts clients."""
 
     config: str
     pid: int
@@ -84,12 +84,12 @@ class KeeperFiles:
         if len(os.fsencode(address)) >= _SOCKET_PATH_MAX_BYTES:
             address = Path(tempfile.mkdtemp(prefix=_TEMPORARY)) / "door"
         address.unlink(missing_ok=True)
-        door = socket.socket(socket.AF_UNIX)
-        door.bind(str(address))  # only its owner can open the directory
-        door.listen(128)
-        door.setblocking(False)
+        listener = socket.socket(socket.AF_UNIX)
+        listener.bind(str(address))  # only its owner can open the directory
+        listener.listen(128)
+        listener.setblocking(False)
         self.write_running(RunningKeeper(str(config), os.getpid(), str(address)))
-        return door
+        return listener
 
     def remove_socket(self, address: Path) -> None:
         """Remove a socket, and its temporary directory if it has one."""
@@ -114,12 +114,12 @@ class KeeperFiles:
 
 
 def place_of(config: Path) -> KeeperFiles:
-    """The place of a config. Different paths to the same file give the same place."""
+    """The directory of the keeper of a config. Different paths to the same file give the same directory."""
     return KeeperFiles(_root() / hashlib.sha256(os.fsencode(config.resolve())).hexdigest()[:16])
 
 
 def all_places() -> Iterator[KeeperFiles]:
-    """The places of all configs that this user has used on this machine."""
+    """The keepers' directories of all configs that this user has used on this machine."""
     root = _root()
     for folder in sorted(root.iterdir()) if root.is_dir() else []:
         if folder.is_dir():
@@ -137,5 +137,6 @@ def written_configs_folder() -> Path:
 
 
 def _root() -> Path:
+    """The directory that holds the directories of all keepers."""
     state_home = os.environ.get("XDG_STATE_HOME") or "~/.local/state"
     return at_home(Path(state_home)) / "epochfence" / "mcp"

@@ -43,8 +43,10 @@ class OpenCall(NamedTuple):
 
 
 class ConfigStatus(NamedTuple):
-    """The state of one config: whether its keeper runs, and its open calls. `why`: the reason if the log does not
-    answer."""
+    """The state of one config: whether its keeper runs, and its open calls.
+
+    `why`: the reason if the log does not answer.
+    """
 
     config: str
     keeper_runs: bool
@@ -54,49 +56,54 @@ class ConfigStatus(NamedTuple):
 
 async def statuses(config: Path | None) -> list[ConfigStatus]:
     """The states of all configs that were used on this machine, or of one config."""
-    return [await _status_of(path, place) for path, place in _configs(config)]
+    return [await _status_of(path, files) for path, files in _configs(config)]
 
 
 def _configs(config: Path | None) -> Iterator[tuple[Path, KeeperFiles]]:
+    """The path of a config and its keeper's directory: of the given config, or of each that still exists."""
     if config is not None:
         read_config(config)  # a wrong file raises UsageError
         yield config.resolve(), place_of(config)
         return
-    for place in all_places():
-        running = place.running()
+    for files in all_places():
+        running = files.running()
         if running is not None and Path(running.config).exists():
-            yield Path(running.config), place
+            yield Path(running.config), files
 
 
-async def _status_of(path: Path, place: KeeperFiles) -> ConfigStatus:
-    running = place.running()
-    runs = running is not None and running.is_alive
+async def _status_of(path: Path, files: KeeperFiles) -> ConfigStatus:
+    """The status of one config, from the log. If the log does not answer, the keeper's own file names the calls."""
+    running = files.running()
+    keeper_runs = running is not None and running.is_alive
     try:
-        name = read_config(path).server.name
+        server_name = read_config(path).server.name
         # The keeper reads the settings beside its config, so this must do the same.
         with contextlib.chdir(path.parent):
             async with timeout(_LOG_S):
-                calls = await _in_log(name, {one.call_id: one.waits for one in owed_in(place)})
+                calls = await _in_log(server_name, {call.call_id: call.waits for call in owed_in(files)})
     except UsageError as error:
-        return ConfigStatus(str(path), runs, [], str(error))
+        return ConfigStatus(str(path), keeper_runs, [], str(error))
     except (TimeoutError, ClusterError) as error:
         calls = [
-            OpenCall(one.call_id, one.tool, one.since_ms, place.keeper_name(), "is not known") for one in owed_in(place)
+            OpenCall(call.call_id, call.tool, call.since_ms, files.keeper_name(), "is not known")
+            for call in owed_in(files)
         ]
-        return ConfigStatus(str(path), runs, calls, str(error) or "the log does not answer")
-    if running is not None and not runs:
-        calls = [_left_behind(one) if one.by in (place.keeper_name(), NOBODY) else one for one in calls]
-    return ConfigStatus(str(path), runs, calls, None)
+        return ConfigStatus(str(path), keeper_runs, calls, str(error) or "the log does not answer")
+    if running is not None and not keeper_runs:
+        calls = [_left_behind(call) if call.by in (files.keeper_name(), NOBODY) else call for call in calls]
+    return ConfigStatus(str(path), keeper_runs, calls, None)
 
 
 def _left_behind(call: OpenCall) -> OpenCall:
-    """The log does not know that a keeper has ended. Nothing happens to its calls until the next one starts."""
+    """A call of a keeper that has ended, with words that say so. Nothing happens to it until the next keeper starts."""
     if call.state not in _WITHOUT_A_KEEPER:
         return call
     return call._replace(state=_WITHOUT_A_KEEPER[call.state], waits=_START_A_CLIENT)
 
 
 async def _in_log(server: str, waiting: dict[str, str | None]) -> list[OpenCall]:
+    """The open calls of a server's tools in the log, oldest first. `waiting`: call_id -> what its undo waits for."""
+
     def is_open(record: CallRecord) -> bool:
         return not record.closed and record.tool.startswith(f"{server}/")
 
@@ -106,12 +113,12 @@ async def _in_log(server: str, waiting: dict[str, str | None]) -> list[OpenCall]
         records = await connection.calls(is_open)
     return [
         OpenCall(
-            one.call_id,
-            one.tool,
-            one.opened_at_ms,
-            one.runner,
-            _STATES.get(one.status, str(one.status)),
-            waiting.get(one.call_id),
+            record.call_id,
+            record.tool,
+            record.opened_at_ms,
+            record.runner,
+            _STATES.get(record.status, str(record.status)),
+            waiting.get(record.call_id),
         )
-        for one in sorted(records, key=lambda one: one.opened_at_ms)
+        for record in sorted(records, key=lambda record: record.opened_at_ms)
     ]

@@ -58,7 +58,7 @@ async def session_with(url: str, era: dict | None = ERA) -> AsyncIterator[Sessio
     server = UrlServer(url, {})
     await server.start()
     session = Session(server, PassThrough(), None)
-    session.era = era or {}
+    session.sender_meta = era or {}
     relaying = asyncio.create_task(session.relay())
     try:
         async with asyncio.timeout(60):
@@ -196,7 +196,7 @@ def test_a_client_that_falls_back_to_a_session_leaves_no_version_on_our_requests
         session = Session(Silent(), PassThrough(), None)
         await session.from_client(to_line({"id": 1, "method": "server/discover", "params": {"_meta": ERA}}))
         await session.from_client(to_line({"id": 2, "method": "initialize", "params": {}}))
-        return session.era
+        return session.sender_meta
 
     assert asyncio.run(scene()) == {}
 

@@ -34,16 +34,20 @@ _ANSWER_S = 60.0
 @asynccontextmanager
 async def greeted(
     config: Config,
-    behind: Callable[[RealServer], RealServer] = lambda server: server,
-    fenced: SessionFence | None = None,
+    wrap_server: Callable[[RealServer], RealServer] = lambda server: server,
+    fence: SessionFence | None = None,
     to_client: Callable[[bytes], Awaitable[None]] | None = None,
 ) -> AsyncIterator[Session]:
-    """Start the server of a config, and open a session with it. `behind` may wrap the server."""
+    """Start the server of a config, and yield a session that has done the handshake with it.
+
+    `wrap_server` may put something between the session and the server. `fence` gets the calls of fenced tools; without
+    it all calls pass. `to_client` gets the lines for a client. Raises EpochfenceError if the server ends or is silent.
+    """
     errors = os.fdopen(os.dup(sys.stderr.fileno()), "wb", buffering=0)  # npx writes its errors there
     greeting = with_user(config.server, Greeting(dict(os.environ), str(Path.cwd()), errors))
     server = server_of(config.server, greeting)
     await server.start()
-    session = Session(behind(server), fenced or PassThrough(), to_client)
+    session = Session(wrap_server(server), fence or PassThrough(), to_client)
     relaying = asyncio.create_task(session.relay())
     try:
         async with timeout(_ANSWER_S):
@@ -62,15 +66,17 @@ async def greeted(
 async def described(session: Session, path: Path) -> dict[str, ListedTool]:
     """The server's tools by their names, with what `serve --observe` has seen of them."""
     await session.list_tools()
-    seen = seen_in(place_of(path).observed)
-    return {name: replace(tool, seen=seen.get(name, NOTHING_SEEN)) for name, tool in session.tools.items()}
+    observed = seen_in(place_of(path).observed)
+    return {name: replace(tool, seen=observed.get(name, NOTHING_SEEN)) for name, tool in session.tools.items()}
 
 
 class ToolAssessment(NamedTuple):
-    """The result for one tool.
+    """What `check` has found out about one tool.
 
-    `drafted`: a possible undo, judged by names and schemas. `active`: the keys that `--apply` writes for the tool.
-    `comment`: the lines that it writes if there is no active undo.
+    - `fenced`: its table in the config, or None.
+    - `drafted`: a possible undo, judged by names and schemas.
+    - `active`: the keys that `--apply` writes into its table.
+    - `comment`: the lines that `--apply` writes if there is no active undo.
     """
 
     tool: ListedTool
@@ -117,6 +123,7 @@ class ToolAssessment(NamedTuple):
 
 
 def _how_it_is_undone(name: str, table: ToolConfig) -> str:
+    """A few words for the undo in the table of the tool `name`, and for the source of its arguments."""
     undo = table.undo or table.undo_new
     if misfits.is_write_back(name, undo, table.undo_arguments):
         return "written back"
@@ -126,8 +133,10 @@ def _how_it_is_undone(name: str, table: ToolConfig) -> str:
 
 
 async def examine(path: Path, text: str = "") -> list[ToolAssessment]:
-    """Start the server of a config and check its tools. No tool is called. `text`: the config, if there is no file
-    yet."""
+    """Start the server of a config and check its tools. No tool is called.
+
+    `text` is the config, if there is no file yet. Tools that only the config names are checked too.
+    """
     text = text or read_file(path)
     config = config_of(text, path)
     async with greeted(config) as session:
@@ -141,20 +150,20 @@ def _with_resources(findings: list[ToolAssessment]) -> list[ToolAssessment]:
 
     A resource with a kind never meets one without. So a config that has resources without kinds gets more of these.
     """
-    of_undos = {
+    undo_resources = {
         finding.tool.name: resource_of(finding.tool, finding.drafted)
         for finding in findings
         if finding.active and finding.drafted
     }
-    protected = [name for names in of_undos.values() for name in names]
+    protected = [name for names in undo_resources.values() for name in names]
     tables = [finding.fenced for finding in findings if finding.fenced is not None]
     uses_kinds = not any(table.resource and isinstance(table.resource, list) for table in tables)
 
-    def completed(finding: ToolAssessment) -> ToolAssessment:
+    def with_resource(finding: ToolAssessment) -> ToolAssessment:
         tool = finding.tool
         if not tool.has_effect or (finding.fenced is not None and finding.fenced.resource):
             return finding
-        names = of_undos.get(tool.name, []) + shared_resource(tool, protected)
+        names = undo_resources.get(tool.name, []) + shared_resource(tool, protected)
         if finding.fenced is None:
             names += named_things(tool)
         names = list(dict.fromkeys(names))
@@ -163,37 +172,37 @@ def _with_resources(findings: list[ToolAssessment]) -> list[ToolAssessment]:
         resource = by_kind(tool, names) if uses_kinds else names
         return finding._replace(active={"resource": resource} | finding.active)
 
-    return [completed(finding) for finding in findings]
+    return [with_resource(finding) for finding in findings]
 
 
 def _finding(
     path: Path, text: str, config: Config, tool: ListedTool, tools: Mapping[str, ListedTool]
 ) -> ToolAssessment:
     """Check one tool against its table in the config `text`. A guess counts only while the table has no undo."""
-    fenced = config.tools.get(tool.name)
+    table = config.tools.get(tool.name)
     guess = None
     proven = None
-    if tool.has_effect and tool.name in tools and (fenced is None or not (fenced.has_undo or fenced.before)):
+    if tool.has_effect and tool.name in tools and (table is None or not (table.has_undo or table.before)):
         guess = undo_of(tool, tools)
     if guess is not None:
         proven = proofs.proof_of(path, config.server, tool.name, guess)
-    if proven is None and fenced is not None and not drafts.is_untouched(text, tool.name):
+    if proven is None and table is not None and not drafts.is_untouched(text, tool.name):
         guess = None  # a person has removed the suggestion
     if proven:
         comment = []
     else:
         comment = drafts.comment_lines(path, tool, guess)
-    if fenced is None:
+    if table is None:
         return ToolAssessment(tool, None, guess, [], proven or {}, comment)
     warnings = [
-        *misfits.with_the_server(tool.name, fenced, tools),
-        *misfits.in_itself(fenced),
-        *misfits.risks(tool, fenced),
+        *misfits.with_the_server(tool.name, table, tools),
+        *misfits.in_itself(table),
+        *misfits.risks(tool, table),
     ]
-    active = {key: value for key, value in (proven or {}).items() if key not in fenced.model_fields_set}
+    active = {key: value for key, value in (proven or {}).items() if key not in table.model_fields_set}
     if guess is None or (comment and comment[-1] in text):
         comment = []
-    return ToolAssessment(tool, fenced, guess, warnings, active, comment)
+    return ToolAssessment(tool, table, guess, warnings, active, comment)
 
 
 # ---- a draft --------------------------------------------------------------------------------------------------------
@@ -205,10 +214,10 @@ def draft(findings: list[ToolAssessment]) -> str:
     for finding in findings:
         if finding.fenced is None and finding.tool.has_effect:
             if ToolConfig(**finding.active).has_undo:
-                first = []
+                first_lines = []
             else:
-                first = [drafts.FINISH]
-            tables.append(_table(finding, first + drafts.deadline_lines(finding.tool)))
+                first_lines = [drafts.FINISH]
+            tables.append(_table(finding, first_lines + drafts.deadline_lines(finding.tool)))
     return "".join(tables)
 
 
@@ -218,31 +227,40 @@ def completions(findings: list[ToolAssessment]) -> str:
 
 
 def _completed(findings: list[ToolAssessment]) -> list[ToolAssessment]:
+    """The findings that add keys or a comment to a table that the config has already."""
     return [finding for finding in findings if finding.fenced is not None and (finding.active or finding.comment)]
 
 
-def _table(finding: ToolAssessment, first: list[str]) -> str:
-    return "\n".join(["", drafts.header(finding.tool.name), *first, *key_lines(finding.active), *finding.comment, ""])
+def _table(finding: ToolAssessment, first_lines: list[str]) -> str:
+    """The TOML of a tool's table: its header, `first_lines`, its active keys and its comment."""
+    return "\n".join(
+        ["", drafts.header(finding.tool.name), *first_lines, *key_lines(finding.active), *finding.comment, ""]
+    )
 
 
-def apply_draft(path: Path, first: str, findings: list[ToolAssessment]) -> None:
-    """Write the draft and the completions. `first`: the first lines of a new config. Raises UsageError."""
-    text = first or read_file(path)
+def apply_draft(path: Path, new_config: str, findings: list[ToolAssessment]) -> None:
+    """Write new tables and new keys into the config. Raises UsageError.
+
+    `new_config` is the `[server]` table if there is no file yet, and otherwise empty.
+    """
+    text = new_config or read_file(path)
     for finding in _completed(findings):
         has_undo = ToolConfig(**finding.active).has_undo
         keep_comment = not finding.comment and not has_undo
         lines = [*key_lines(finding.active), *finding.comment]
         text = drafts.with_lines(text, finding.tool.name, lines, keep_comment=keep_comment, has_undo=has_undo)
-    if first or completions(findings) or draft(findings):
+    if new_config or completions(findings) or draft(findings):
         drafts.write_config(path, text + draft(findings))
 
 
-def require_its_server(path: Path, first: str) -> None:
-    """Raise UsageError if a config exists and names another server than these first lines, if there are any."""
-    if not first:
+def require_its_server(path: Path, new_config: str) -> None:
+    """Raise UsageError if `new_config` is given, and the config at `path` names another server than that text."""
+    if not new_config:
         return
     server = read_config(path).server
-    given = config_of(first, path).server
+    given = config_of(new_config, path).server
     if (server.command, server.url) != (given.command, given.url):
-        place = shlex.join(server.command or [server.url or ""])
-        raise UsageError(f"{path} exists and names another server: {place}. Change it there, or leave the command out")
+        address = shlex.join(server.command or [server.url or ""])
+        raise UsageError(
+            f"{path} exists and names another server: {address}. Change it there, or leave the command out"
+        )

@@ -18,27 +18,27 @@ log = Log()
 class ConfigWarnings:
     """The warnings for one client. `say` gets each line for the client's standard error."""
 
-    def __init__(self, path: Path, config: Config, place: KeeperFiles, say: Callable[[str], None]) -> None:
+    def __init__(self, path: Path, config: Config, files: KeeperFiles, say: Callable[[str], None]) -> None:
         self._path = path
         self._config = config
-        self._place = place
+        self._files = files
         self._say = say
         self._told: set[str] = set()
 
     def at_the_start(self) -> None:
         """Tell the mistakes that show without the server."""
-        for name, fenced in self._config.tools.items():
-            self._tell(name, misfits.in_itself(fenced))
-            if misfits.may_be_a_guess(fenced) and not proofs.is_proven(self._path, self._config.server, name, fenced):
-                self._tell_once_of_a_guess(name, fenced)
+        for name, table in self._config.tools.items():
+            self._tell(name, misfits.in_itself(table))
+            if misfits.may_be_a_guess(table) and not proofs.is_proven(self._path, self._config.server, name, table):
+                self._tell_once_of_a_guess(name, table)
 
     def compare_with(self, tools: Mapping[str, ListedTool]) -> None:
         """Tell the mistakes that the server's list of tools shows."""
-        for name, fenced in self._config.tools.items():
-            self._tell(name, misfits.with_the_server(name, fenced, tools))
+        for name, table in self._config.tools.items():
+            self._tell(name, misfits.with_the_server(name, table, tools))
 
     def of_a_call(self, warning: str) -> None:
-        """Tell a doubt about a call."""
+        """Write a warning that a call may take effect twice to the log and to the client's standard error."""
         log.warning("a call may take effect twice", doubt=printable(warning))
         self._say(f"epochfence: {printable(warning)}\n")
 
@@ -46,22 +46,23 @@ class ConfigWarnings:
         """Write no more lines to the client's standard error, which is closed next."""
         self._say = lambda _: None
 
-    def _tell_once_of_a_guess(self, name: str, fenced: ToolConfig) -> None:
+    def _tell_once_of_a_guess(self, name: str, table: ToolConfig) -> None:
         """Warn the first client that this undo may be a guess.
 
         A file in the keeper's directory remembers the warning.
         """
-        mark = self._place.warned / hashlib.sha256(repr((name, fenced.calls)).encode()).hexdigest()[:16]
+        mark = self._files.warned / hashlib.sha256(repr((name, table.calls)).encode()).hexdigest()[:16]
         if mark.exists():
             return
         with suppress(OSError):
             mark.parent.mkdir(exist_ok=True)
             mark.touch()
-        guess = f"{fenced.undo} is called with arguments that may be a guess of an older `check`"
+        guess = f"{table.undo} is called with arguments that may be a guess of an older `check`"
         self._tell(name, [f"{guess}. An unproven undo can destroy data. Try it with `epochfence mcp probe`"])
 
     def _tell(self, name: str, warnings: Iterable[str]) -> None:
-        for line in (printable(f"[tools.{name}]: {one}") for one in warnings):
+        """Write each warning about the tool `name` to the log and to the client, once for each client."""
+        for line in (printable(f"[tools.{name}]: {warning}") for warning in warnings):
             if line not in self._told:
                 self._told.add(line)
                 log.warning("the config may have a mistake", mistake=line)

@@ -73,25 +73,28 @@ def deadline_lines(tool: ListedTool) -> list[str]:
 
 
 def comment_lines(path: Path, tool: ListedTool, guess: UndoGuess | None) -> list[str]:
-    """The comment for a tool without an active undo."""
+    """The comment for a tool without an active undo. It shows the guess, and the command that tries it."""
     if guess is None:
         return [_NO_UNDO]
     if guess.arguments is None:
-        tools = f"{as_key(guess.tool)} may undo it, but the server does not describe the answer of {as_key(tool.name)}"
-        return [f"# {tools}.", _OBSERVE]
-    used = [
-        steps_of(path)[1] for path in paths_in(guess.arguments) if uses(path, "arguments") and not is_optional(path)
+        doubt = f"{as_key(guess.tool)} may undo it, but the server does not describe the answer of {as_key(tool.name)}"
+        return [f"# {doubt}.", _OBSERVE]
+    needed_by_undo = [
+        steps_of(source)[1]
+        for source in paths_in(guess.arguments)
+        if uses(source, "arguments") and not is_optional(source)
     ]
-    example = {name: _example(tool.parameters[name]) for name in (*tool.required, *used)}
+    example = {name: _example(tool.parameters[name]) for name in (*tool.required, *needed_by_undo)}
     command = shlex.join(["epochfence", "mcp", "probe", str(path), tool.name, json.dumps(example), "--apply"])
     return [
         _GUESS,
         "#   " + re.sub(r"[\x00-\x1f\x7f]", "?", command),
-        *(f"# {one}" for one in key_lines(guess.as_table())),
+        *(f"# {line}" for line in key_lines(guess.as_table())),
     ]
 
 
 def _example(schema: Mapping[str, Any]) -> Any:
+    """A value that fits a parameter's schema, for the sample command in a comment."""
     if isinstance(schema.get("enum"), list) and schema["enum"]:
         return schema["enum"][0]
     examples = {"integer": 1, "number": 1, "boolean": False, "array": [], "object": {}}
@@ -104,29 +107,36 @@ def _example(schema: Mapping[str, Any]) -> Any:
 def is_untouched(text: str, name: str) -> bool:
     """Whether a table still has the comment of an earlier check. A person who removes it wants no suggestion."""
     lines = text.splitlines()
-    return any(_OUR_COMMENT.fullmatch(lines[at]) for at in _lines_of_table(lines, name))
+    return any(_OUR_COMMENT.fullmatch(lines[index]) for index in _lines_of_table(lines, name))
 
 
 def _lines_of_table(lines: list[str], name: str) -> range:
-    """The numbers of a table's lines after its header. It begins at 0 if the table has no header of its own."""
+    """The indexes of the lines after the header `[tools.NAME]`, up to the next header.
+
+    `range(0)` without that header.
+    """
     for start, line in enumerate(lines, 1):
         with suppress(tomllib.TOMLDecodeError):
             if line.lstrip().startswith("[") and tomllib.loads(line) == {"tools": {name: {}}}:
-                ends = (at for at in range(start, len(lines)) if lines[at].lstrip().startswith("["))
+                ends = (index for index in range(start, len(lines)) if lines[index].lstrip().startswith("["))
                 return range(start, next(ends, len(lines)))
     return range(0)
 
 
-def with_lines(text: str, name: str, new: list[str], *, keep_comment: bool, has_undo: bool) -> str:
-    """The config with more lines in a tool's table. They replace an earlier check's comment, and an undo its FINISH."""
+def with_lines(text: str, name: str, new_lines: list[str], *, keep_comment: bool, has_undo: bool) -> str:
+    """The text of a config, with `new_lines` at the top of the table of the tool `name`. Raises UsageError.
+
+    The comment of an earlier check is removed unless `keep_comment` is set. If the table `has_undo` now, the drafted
+    line `in_doubt = "finish"` is removed too.
+    """
     lines = text.splitlines()
     table = _lines_of_table(lines, name)
     if not table.start:
-        raise UsageError(f"the config has no line {header(name)}: add these keys yourself: {'; '.join(new)}")
-    kept = [lines[at] for at in table if keep_comment or not _OUR_COMMENT.fullmatch(lines[at])]
+        raise UsageError(f"the config has no line {header(name)}: add these keys yourself: {'; '.join(new_lines)}")
+    kept = [lines[index] for index in table if keep_comment or not _OUR_COMMENT.fullmatch(lines[index])]
     if has_undo:
         kept = [line for line in kept if line != FINISH]
-    return "\n".join([*lines[: table.start], *new, *kept, *lines[table.stop :]]) + "\n"
+    return "\n".join([*lines[: table.start], *new_lines, *kept, *lines[table.stop :]]) + "\n"
 
 
 def write_config(path: Path, text: str) -> None:

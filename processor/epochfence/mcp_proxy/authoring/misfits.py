@@ -25,9 +25,9 @@ _PATTERNS = (
 )
 
 
-def in_itself(fenced: ToolConfig) -> Iterator[str]:
-    """The mistakes that show without the server."""
-    for template in fenced.templates:
+def in_itself(table: ToolConfig) -> Iterator[str]:
+    """The mistakes that a tool's table shows without the server: wrong paths, and patterns that are too slow."""
+    for template in table.templates:
         for value in parts_of(template):
             if isinstance(value, str) and not is_path(value) and _LIKE_A_PATH.search(value):
                 yield f"{value!r} is sent as this very text. A path is a whole value, and begins with `$.`"
@@ -35,24 +35,28 @@ def in_itself(fenced: ToolConfig) -> Iterator[str]:
         if _has_a_loose_item(template):
             yield f"$.item has a value only in `{MAKE}`, beside `{EACH}`"
     for key in _PATTERNS:
-        if (pattern := getattr(fenced, key)) is not None and is_slow(pattern):
+        if (pattern := getattr(table, key)) is not None and is_slow(pattern):
             yield f"`{key}` is too slow on ordinary texts, and is stopped. Remove the repetition inside a repetition"
 
 
 def _never_has_a_value(path: str) -> str | None:
+    """A warning if a path into `$.result` or `$.before` cannot fit any answer of MCP. None if it may fit."""
     root, *steps = steps_of(path)
     if root not in ("result", "before") or not steps:
         return None
     if steps[0] not in _IN_AN_ANSWER:
         return f"{path}: an answer has no {steps[0]!r}. Begin with $.{root}.structuredContent or $.{root}.json"
-    if steps[0] == "content" and steps[1:] and steps[1] != "*" and not steps[1].isdigit():
-        return f"{path}: the content of an answer is a list. Write $.{root}.text or $.{root}.json"
-    if "text" in (steps[:-1][:1] if steps[0] != "content" else steps[2:-1][:1]):
+    if steps[0] == "content":
+        if len(steps) > 1 and steps[1] != "*" and not steps[1].isdigit():
+            return f"{path}: the content of an answer is a list. Write $.{root}.text or $.{root}.json"
+        steps = steps[2:]  # the steps within one part of the content
+    if len(steps) > 1 and steps[0] == "text":
         return f"{path}: a text has no parts. $.{root}.json parses it"
     return None
 
 
 def _has_a_loose_item(template: Any) -> bool:
+    """Whether a template uses `$.item` outside of the `$make` of an `$each`, where it has no value."""
     if isinstance(template, dict):
         return _has_a_loose_item(template[EACH] if EACH in template else list(template.values()))
     if isinstance(template, list):
@@ -60,29 +64,29 @@ def _has_a_loose_item(template: Any) -> bool:
     return uses(template, "item")
 
 
-def with_the_server(name: str, fenced: ToolConfig, tools: Mapping[str, ListedTool]) -> Iterator[str]:
-    """The mistakes that the server's list of tools shows."""
+def with_the_server(name: str, table: ToolConfig, tools: Mapping[str, ListedTool]) -> Iterator[str]:
+    """The mistakes in the table of the tool `name` that the server's list of `tools` shows."""
     tool = tools.get(name)
     if tool is None:
         alike = get_close_matches(name, tools, n=1)
         yield "the server has no such tool, so this table fences nothing" + (f". It has {alike[0]!r}" if alike else "")
         return
-    for key, (other, arguments) in fenced.calls.items():
-        if other not in tools:
-            yield f"`{key}`: the server has no tool {other!r}"
+    for key, (called_tool, arguments) in table.calls.items():
+        if called_tool not in tools:
+            yield f"`{key}`: the server has no tool {called_tool!r}"
         else:
-            yield from (f"`{key}_arguments`: {why}" for why in _wrong_arguments(tools[other], arguments))
-    for key, one in dropped_options(tool, fenced, tools):
-        yield f'`{key}_arguments`: {one!r} of the call is not passed on. Add {one} = "$.arguments.{one}?"'
+            yield from (f"`{key}_arguments`: {why}" for why in _wrong_arguments(tools[called_tool], arguments))
+    for key, option in dropped_options(tool, table, tools):
+        yield f'`{key}_arguments`: {option!r} of the call is not passed on. Add {option} = "$.arguments.{option}?"'
     expiry = expiry_in(tools)
-    if expiry and expiry not in fenced.undo_arguments and is_write_back(name, fenced.undo, fenced.undo_arguments):
+    if expiry and expiry not in table.undo_arguments and is_write_back(name, table.undo, table.undo_arguments):
         yield f"the server has {expiry!r}, and the undo writes an old value back without its expiry"
-    for path in dict.fromkeys(paths_in(fenced.templates)):
-        reader = tools.get(fenced.before or "")
+    for path in dict.fromkeys(paths_in(table.templates)):
+        reader = tools.get(table.before or "")
         if why := _not_in_the_schema(path, tool, reader):
             yield why
-    for path in dict.fromkeys(paths_in([arguments for _, arguments in fenced.calls.values()])):
-        if _may_be_left_out(path, tool) and fenced.undo_covers is None:
+    for path in dict.fromkeys(paths_in([arguments for _, arguments in table.calls.values()])):
+        if _may_be_left_out(path, tool) and table.undo_covers is None:
             yield f"{path}: a call may leave it out, and then a person is asked. With `?` at its end, it is optional"
 
 
@@ -107,27 +111,38 @@ def lost_by_write_back(
     return expiry
 
 
-def _wrong_arguments(other: ListedTool, arguments: Mapping[str, Any]) -> Iterator[str]:
-    if other.parameters:
-        yield from (f"{other.name} takes no {one!r}" for one in arguments if one not in other.parameters)
-    if other.takes.get("required"):
-        yield from (f"{other.name} needs {one!r}" for one in other.required if one not in arguments)
+def _wrong_arguments(tool: ListedTool, arguments: Mapping[str, Any]) -> Iterator[str]:
+    """A warning for each argument that the tool does not take, and for each required one that is missing."""
+    if tool.parameters:
+        yield from (f"{tool.name} takes no {name!r}" for name in arguments if name not in tool.parameters)
+    if tool.takes.get("required"):
+        yield from (f"{tool.name} needs {name!r}" for name in tool.required if name not in arguments)
 
 
-def dropped_options(tool: ListedTool, fenced: ToolConfig, tools: Mapping[str, ListedTool]) -> Iterator[tuple[str, str]]:
-    """The optional arguments that say where or how much, and that a reading or an undo from arguments does not get."""
-    for key, (other, arguments) in fenced.calls.items():
-        if other in tools and other != tool.name and not uses(arguments, "result") and not uses(arguments, "before"):
-            yield from ((key, one) for one in tool.options_shared_with(tools[other]) if one not in arguments)
+def dropped_options(tool: ListedTool, table: ToolConfig, tools: Mapping[str, ListedTool]) -> Iterator[tuple[str, str]]:
+    """The optional parameters, such as `branch`, that the table does not pass on to its reading, lookup or undo.
+
+    Each item is the key in the table, such as "undo", and the name of the parameter. A request that takes values from
+    an answer is left out, because those values name the thing.
+    """
+    for key, (called_tool, arguments) in table.calls.items():
+        is_from_an_answer = uses(arguments, "result") or uses(arguments, "before")
+        if called_tool not in tools or called_tool == tool.name or is_from_an_answer:
+            continue
+        for option in tool.options_shared_with(tools[called_tool]):
+            if option not in arguments:
+                yield key, option
 
 
 def _may_be_left_out(path: str, tool: ListedTool) -> bool:
+    """Whether a path without `?` at its end names an argument that the tool does not require."""
     root, *steps = steps_of(path)
     is_argument = root == "arguments" and steps and steps[0] in tool.parameters
     return bool(is_argument) and steps[0] not in tool.required and not is_optional(path)
 
 
 def _not_in_the_schema(path: str, tool: ListedTool, reader: ListedTool | None) -> str | None:
+    """A warning if a path names a field that the tool's schemas rule out. `reader` is the tool `before`."""
     root, *steps = steps_of(path)
     schema = {"arguments": tool.takes, "result": tool.gives, "before": reader.gives if reader else None}.get(root)
     if root != "arguments":
@@ -151,27 +166,27 @@ def _not_in_the_schema(path: str, tool: ListedTool, reader: ListedTool | None) -
     return None
 
 
-def risks(tool: ListedTool, fenced: ToolConfig) -> Iterator[str]:
+def risks(tool: ListedTool, table: ToolConfig) -> Iterator[str]:
     """The ways in which a config that fits its server could take away too much."""
     if tool.is_read_only:
         yield "the server says that it only reads, so there is nothing to undo"
-    if fenced.undo not in (None, tool.name) and tool.makes_something and not fenced.needs_result and not fenced.before:
+    if table.undo not in (None, tool.name) and tool.makes_something and not table.needs_result and not table.before:
         yield (
-            f"{fenced.undo} is called with $.arguments alone, so it also removes what existed before the call. "
+            f"{table.undo} is called with $.arguments alone, so it also removes what existed before the call. "
             "Use values from $.result, or `before` with `undo_new`"
         )
-    if uses(fenced.undo_arguments, "before") and fenced.before_absent is None:
+    if uses(table.undo_arguments, "before") and table.before_absent is None:
         yield "the undo overwrites what others write after the call"
 
 
-def may_be_a_guess(fenced: ToolConfig) -> bool:
+def may_be_a_guess(table: ToolConfig) -> bool:
     """Whether a table has a form in which `check` of an earlier release made an undo active without a proof."""
-    keys = fenced.model_fields_set - {"timeout_s", "doubtful"}
-    if uses(fenced.undo_arguments, "result"):  # 0.2.0 and 0.3.0 trusted the names of an answer's fields
+    keys = table.model_fields_set - {"timeout_s", "doubtful"}
+    if uses(table.undo_arguments, "result"):  # 0.2.0 and 0.3.0 trusted the names of an answer's fields
         return keys <= {"undo", "undo_arguments", "undo_covers", "resource"}
     if keys - {"before", "before_arguments"} != {"undo", "undo_arguments"}:
         return False
-    for value in fenced.undo_arguments.values():  # 0.2.0 also trusted the names of the arguments
+    for value in table.undo_arguments.values():  # 0.2.0 also trusted the names of the arguments
         is_argument = is_path(value) and uses(value, "arguments") and not is_optional(value)
         if not is_argument and value != "$.before.text":
             return False

@@ -17,6 +17,8 @@ from epochfence.system.files import replace_file
 
 _STARTS_A_PROGRAM = re.compile(r"bunx?|deno|dlx|docker|env|exec|node|npm|npx|pipx|pnpm|python[\d.]*|run|tool|uvx?|yarn")
 """These words of a command line do not name the server. A later word does."""
+_OPTIONS_WITHOUT_A_VALUE = ("-y", "--yes", "-m", "-i", "--rm")
+"""The word after one of these options may be the server's name."""
 _NAME_CHARACTERS = 40
 
 
@@ -61,10 +63,15 @@ def _name_in(command: list[str]) -> str:
 
 
 def _program_in(command: list[str]) -> str:
-    follows_an_option = False
+    """The first word of a command line that names the server, without its folder, file ending or version.
+
+    Options, their values, variables and launchers such as `npx` are skipped. Empty if no word is left.
+    """
+    is_value_of_option = False
     for word in command:
         name = PurePath(word).name
-        if not (follows_an_option or word.startswith("-") or "=" in word or _STARTS_A_PROGRAM.fullmatch(name)):
+        is_option = word.startswith("-")
+        if not (is_value_of_option or is_option or "=" in word or _STARTS_A_PROGRAM.fullmatch(name)):
             return re.sub(r"(\.[cm]?[jt]s|\.py|@.*|:.*)$", "", name)
-        follows_an_option = word.startswith("-") and "=" not in word and word not in ("-y", "--yes", "-m", "-i", "--rm")
+        is_value_of_option = is_option and "=" not in word and word not in _OPTIONS_WITHOUT_A_VALUE
     return ""

@@ -15,7 +15,7 @@ from epochfence.mcp_proxy.transport.tool_list import NOTHING_SEEN, ObservedCalls
 from epochfence.system.files import replace_file
 
 _DEPTH = 4
-_PLACES = 60
+_MOST_PATHS = 60
 
 
 def note_answer(path: Path, tool: str, took_s: float, answer: ServerAnswer) -> None:
@@ -23,36 +23,39 @@ def note_answer(path: Path, tool: str, took_s: float, answer: ServerAnswer) -> N
     if not answer.result or answer.result.get("isError"):
         return
     tools = seen_in(path)
-    before = tools.get(tool, NOTHING_SEEN)
-    places = dict.fromkeys((*before.answers, *_places(answer.result)))
-    slowest_s = max(before.slowest_s, round(took_s, 3))
-    tools[tool] = ObservedCalls(before.calls + 1, slowest_s, tuple(places)[:_PLACES])
+    earlier = tools.get(tool, NOTHING_SEEN)
+    value_paths = dict.fromkeys((*earlier.answers, *_value_paths(answer.result)))
+    slowest_s = max(earlier.slowest_s, round(took_s, 3))
+    tools[tool] = ObservedCalls(earlier.calls + 1, slowest_s, tuple(value_paths)[:_MOST_PATHS])
     replace_file(path, json.dumps({name: seen._asdict() for name, seen in tools.items()}))
 
 
 def seen_in(path: Path) -> dict[str, ObservedCalls]:
-    """Read the file. Returns an empty dict if there is none."""
+    """The observations in the file at `path`, by the names of the tools. Empty if the file is missing or damaged."""
     with suppress(OSError, ValueError, TypeError):
         tools = json.loads(path.read_text("utf-8"))
         return {
-            name: ObservedCalls(one["calls"], one["slowest_s"], tuple(one["answers"])) for name, one in tools.items()
+            name: ObservedCalls(stored["calls"], stored["slowest_s"], tuple(stored["answers"]))
+            for name, stored in tools.items()
         }
     return {}
 
 
-def _places(result: dict[str, Any]) -> Iterator[str]:
+def _value_paths(result: dict[str, Any]) -> Iterator[str]:
+    """The path of each value in a tool's result: in its `structuredContent`, or else in its first text that is JSON."""
     structured = result.get("structuredContent")
     if isinstance(structured, dict):
-        yield from _within(structured, "$.result.structuredContent", _DEPTH)
+        yield from _paths_below(structured, "$.result.structuredContent", _DEPTH)
         return
-    yield from _within(json_in(result), "$.result.json", _DEPTH)
+    yield from _paths_below(json_in(result), "$.result.json", _DEPTH)
 
 
-def _within(value: Any, path: str, depth: int) -> Iterator[str]:
+def _paths_below(value: Any, path: str, depth: int) -> Iterator[str]:
+    """The paths of the texts and numbers in a value, down to `depth`. The first item of a list stands for all."""
     if depth and isinstance(value, dict):
-        for name, one in value.items():
-            yield from _within(one, step(path, name), depth - 1)
+        for name, part in value.items():
+            yield from _paths_below(part, step(path, name), depth - 1)
     elif depth and isinstance(value, list):
-        yield from _within(value[0] if value else None, f"{path}[*]", depth - 1)
+        yield from _paths_below(value[0] if value else None, f"{path}[*]", depth - 1)
     elif isinstance(value, str | int | float):
         yield path

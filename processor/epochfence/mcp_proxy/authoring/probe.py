@@ -48,9 +48,10 @@ class ProbeStep(NamedTuple):
 
 
 class Held:
-    """The real server behind a network that can hold back a call.
+    """The real server behind a network that can hold back a call of the tool named `tool`.
 
-    `tell` gets each call that reaches the server, and each answer, unless the tool is in `quiet`.
+    `tell(who, what)` gets a step for each call that reaches the server, and for each answer. Tools in `quiet` are left
+    out.
     """
 
     def __init__(self, server: RealServer, tool: str, tell: Callable[[str, str], None]) -> None:
@@ -79,6 +80,7 @@ class Held:
             await self._pass(message, line)
 
     async def _pass(self, message: Message, line: bytes) -> None:
+        """Send a call to the server, and report that. Its id is noted, so that `lines` can report its answer too."""
         name = message["params"]["name"]
         self._called[str(message["id"])] = name
         self._tell("server", f"gets {name} {json.dumps(message['params'].get('arguments'), ensure_ascii=False)}")
@@ -97,8 +99,10 @@ class Held:
             message = message_in(line) or {"method": None}
             if "method" not in message and (name := self._called.pop(str(message.get("id")), None)):
                 answer = ServerAnswer(message, line)
-                said = error_of(answer)
-                self._tell("server", f"{name} {'says' if said is None else 'fails'}: {said or text_of(answer.result)}")
+                error = error_of(answer)
+                self._tell(
+                    "server", f"{name} {'says' if error is None else 'fails'}: {error or text_of(answer.result)}"
+                )
             yield line
 
     def end_input(self) -> None:
@@ -111,9 +115,9 @@ class Held:
 
 
 class Probe:
-    """Both halves of the probe. `show` gets each step as it happens.
+    """Both halves of the probe: `without` and then `fenced`. `show` gets each step as it happens.
 
-    `asked`: more calls that read the state. `ignored`: reading tools that are not called.
+    `asked`: the user's own calls that read the state (`--read`). `ignored`: reading tools that are not called.
     """
 
     def __init__(
@@ -126,21 +130,22 @@ class Probe:
         ignored: Collection[str] = (),
     ) -> None:
         self._config = read_config(path)
-        fenced = self._config.tools.get(tool)
-        if fenced is None:
+        table = self._config.tools.get(tool)
+        if table is None:
             raise UsageError(f"{path} does not fence {tool!r}: it has {', '.join(self._config.tools) or 'no tool'}")
         self._path = path
         self._tool = tool
         self._arguments = arguments
         self._show = show
-        self._fenced = fenced
+        self._table = table
         self._asked = asked or []
         self._ignored = ignored
         self._since_s = time.monotonic()
-        self.undo = fenced.undo or fenced.undo_new
+        self.undo = table.undo or table.undo_new
         """The tool that undoes the probed tool. None if the probe tries a guess."""
 
     def _tell(self, who: str, what: str) -> None:
+        """Show a step of the probe with its time. `who` is the actor, such as "client", and `what` is its act."""
         self._show(ProbeStep(time.monotonic() - self._since_s, who, what))
 
     @property
@@ -153,7 +158,7 @@ class Probe:
         if not self.is_proven:
             return
         trial = self._trial
-        table = trial.learned or {"undo": self._fenced.undo, "undo_arguments": self._fenced.undo_arguments}
+        table = trial.learned or {"undo": self._table.undo, "undo_arguments": self._table.undo_arguments}
         remember_proof(self._path, self._config.server, self._tool, trial.guess, table)
 
     # ---- without ----------------------------------------------------------------------------------------------------
@@ -162,20 +167,21 @@ class Probe:
         """The half without a fence: the client gives up, and the effect comes. Raises the errors of `Trial.run`."""
         async with self._greeted() as (session, held):
             tools = await described(session, self._path)
-            for name in (self._tool, *(one.tool for one in self._asked)):
+            for name in (self._tool, *(request.tool for request in self._asked)):
                 if name not in tools:
                     raise UsageError(f"the server has no tool {name!r}")
             guess = None
             if not self.undo:
                 guess = undo_of(tools[self._tool], tools)
-            if not self.undo and (guess is None or guess.arguments is None or self._fenced.before):
+            if not self.undo and (guess is None or guess.arguments is None or self._table.before):
                 raise UsageError(f"nothing undoes {self._tool!r}, so the probe could not undo its call")
             tell = partial(self._tell, "probe")
-            self._trial = Trial(session, self._tool, tools, self._fenced, guess, self._asked, self._ignored, tell)
-            held.quiet = {one.tool for one in self._trial.readings_for(self._arguments)}
+            self._trial = Trial(session, self._tool, tools, self._table, guess, self._asked, self._ignored, tell)
+            held.quiet = {request.tool for request in self._trial.readings_for(self._arguments)}
             await self._trial.run(self._arguments, partial(self._given_up, session, held))
 
     async def _given_up(self, session: Session, held: Held, arguments: dict[str, Any]) -> ServerAnswer:
+        """Make a call that is held back beyond the client's deadline. Returns the server's late answer."""
         held.holds_next = True
         calling = asyncio.create_task(answer_to(session, ToolRequest(self._tool, arguments)))
         await asyncio.sleep(DEADLINE_S)
@@ -195,12 +201,12 @@ class Probe:
         config = self._config.model_copy(update={"tools": {self._tool: tool}})
         with tempfile.TemporaryDirectory(prefix="epochfence-probe-") as folder:
             settings = load_settings(log=f"file:{folder}/probe.epochfence", bootstrap_servers=None)
-            fence = ProxyFence(config, KeeperFiles(Path(folder) / "place").make(), self._caretaker, settings)
+            fence = ProxyFence(config, KeeperFiles(Path(folder) / "place").make(), self._refuse_new_session, settings)
             holding = asyncio.create_task(fence.run())
             try:
                 async with timeout(_WAIT_S):
                     await fence.wait_until_held()
-                    left = await self._late_call(fence)
+                    difference_left = await self._late_call(fence)
             except TimeoutError:
                 raise EpochfenceError(f"the call was not undone within {_WAIT_S:.0f} s. Check its effect") from None
             async with connect(settings) as connection:
@@ -208,53 +214,60 @@ class Probe:
                 needs_a_person = bool(await connection.calls(lambda record: not record.closed))
             fence.leave()
             await holding
-        if left is not None and not needs_a_person:
-            raise WrongUndoError(not_restored(left))
+        if difference_left is not None and not needs_a_person:
+            raise WrongUndoError(not_restored(difference_left))
         return needs_a_person
 
     async def _late_call(self, fence: ProxyFence) -> str | None:
-        """Returns the difference between the state before the call and after its undo."""
-        said: asyncio.Queue[Message] = asyncio.Queue()
+        """Make a late call through the fence, and wait until the fence has undone it.
+
+        Returns the words for a difference between the state before the call and after its undo, or None if there is
+        none.
+        """
+        for_client: asyncio.Queue[Message] = asyncio.Queue()
 
         async def to_client(line: bytes) -> None:
-            said.put_nowait(message_in(line) or {})
+            for_client.put_nowait(message_in(line) or {})
 
         async with self._greeted(fence, to_client) as (session, held):
-            asked = self._trial.readings_for(self._arguments)
-            held.quiet = {one.tool for one in asked}
+            readings = self._trial.readings_for(self._arguments)
+            held.quiet = {reading.tool for reading in readings}
             held.holds_next = True
-            asked, state = await steady(session, asked)
-            params = {
-                "name": self._tool,
-                "arguments": self._arguments,
-                **({"_meta": session.era} if session.era else {}),
-            }
+            readings, state = await steady(session, readings)
+            params = {"name": self._tool, "arguments": self._arguments}
+            if session.sender_meta:
+                params["_meta"] = session.sender_meta
             while held.holds_next:  # on a busy machine the short deadline may pass before the call starts
                 await session.from_client(
                     to_line({"jsonrpc": "2.0", "id": _CALL, "method": "tools/call", "params": params})
                 )
-                while (answer := await said.get()).get("id") != _CALL:
+                while (answer := await for_client.get()).get("id") != _CALL:
                     pass
                 self._tell("client", f"is told: {text_of(answer['result'])}")
                 await asyncio.sleep(_POLL_S)
             await held.let_go()
             while not fence.is_idle:
                 await asyncio.sleep(_POLL_S)
-            return difference(state, await read_state(session, asked))
+            return difference(state, await read_state(session, readings))
 
-    async def _caretaker(self, _: str | None) -> Session:
+    async def _refuse_new_session(self, _: str | None) -> Session:
+        """The fence asks for a new session only if the call's own server has ended. A probe fails then."""
         raise EpochfenceError("the server has ended during the probe")
 
     @asynccontextmanager
     async def _greeted(
-        self, fenced: SessionFence | None = None, to_client: Callable[[bytes], Awaitable[None]] | None = None
+        self, fence: SessionFence | None = None, to_client: Callable[[bytes], Awaitable[None]] | None = None
     ) -> AsyncIterator[tuple[Session, Held]]:
+        """Start the server behind a `Held`, and yield the session and that `Held`.
+
+        The clock of the steps starts anew.
+        """
         held: list[Held] = []
 
-        def behind(server: RealServer) -> RealServer:
+        def wrap_server(server: RealServer) -> RealServer:
             held.append(Held(server, self._tool, self._tell))
             return held[0]
 
-        async with greeted(self._config, behind, fenced, to_client) as session:
+        async with greeted(self._config, wrap_server, fence, to_client) as session:
             self._since_s = time.monotonic()
             yield session, held[0]

@@ -34,21 +34,26 @@ def proof_of(path: Path, server: ServerConfig, name: str, guess: UndoGuess) -> d
     return dict(proof["table"])
 
 
-def is_proven(path: Path, server: ServerConfig, name: str, fenced: ToolConfig) -> bool:
+def is_proven(path: Path, server: ServerConfig, name: str, configured: ToolConfig) -> bool:
     """Whether a probe with this server has shown the `undo` of this table right."""
     proof = _proofs(path).get(name, {})
     if proof.get("server") != _digest(server, None):
         return False
-    table = proof["table"]
-    return (table.get("undo"), table.get("undo_arguments", {})) == (fenced.undo, fenced.undo_arguments)
+    proven_keys = proof["table"]
+    return (proven_keys.get("undo"), proven_keys.get("undo_arguments", {})) == (
+        configured.undo,
+        configured.undo_arguments,
+    )
 
 
 def _proofs(path: Path) -> dict[str, Any]:
+    """The stored proofs for the config at `path`, by the names of the tools. Empty if the file cannot be read."""
     with suppress(OSError, ValueError, TypeError):
         return dict(json.loads(place_of(path).proven.read_text("utf-8")))
     return {}
 
 
 def _digest(server: ServerConfig, guess: UndoGuess | None) -> str:
+    """A digest of the server and a guess. A proof counts only while both are the same as in its probe."""
     text = json.dumps([_PROBE_VERSION, server.command, server.url, guess], sort_keys=True)
     return hashlib.sha256(text.encode()).hexdigest()

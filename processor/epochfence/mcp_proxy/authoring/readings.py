@@ -16,7 +16,7 @@ from epochfence.mcp_proxy.transport.tasks import call_to_the_end
 from epochfence.mcp_proxy.transport.tool_list import BODIES, NAMES, ListedTool
 from epochfence.system.asyncio_compat import timeout
 
-State = dict[str, str]
+ServerState = dict[str, str]
 """A reading's tool and arguments -> its answer."""
 
 _READINGS = 25
@@ -35,17 +35,23 @@ _TIME = re.compile(
 
 
 def readings_for(arguments: dict[str, Any], tools: Mapping[str, ListedTool]) -> list[ToolRequest]:
-    """The calls of reading tools that can be made from the arguments of a call. The most specific ones come first."""
-    names = [value for name, value in arguments.items() if isinstance(value, str) and name not in BODIES]
-    found = []
-    for tool in (one for one in tools.values() if one.is_safe_to_call):
-        known = {name: value for name, value in arguments.items() if name in tool.parameters and name not in BODIES}
+    """The calls of reading tools that can be made from the arguments of a call. The most specific ones come first.
+
+    If a reading tool lacks only the name of a thing, each text among the arguments is tried as that name.
+    """
+    without_content = {name: value for name, value in arguments.items() if name not in BODIES}
+    texts = [value for value in without_content.values() if isinstance(value, str)]
+    readings = []
+    for tool in tools.values():
+        if not tool.is_safe_to_call:
+            continue
+        known = {name: value for name, value in without_content.items() if name in tool.parameters}
         lacking = [name for name in tool.takes.get("required") or [] if name not in known]
         if not lacking:
-            found.append(ToolRequest(tool.name, known))
+            readings.append(ToolRequest(tool.name, known))
         elif len(lacking) == 1 and lacking[0] in NAMES:
-            found += [ToolRequest(tool.name, known | {lacking[0]: name}) for name in names]
-    return sorted(found, key=lambda one: -len(one.arguments))[:_READINGS]
+            readings += [ToolRequest(tool.name, known | {lacking[0]: text}) for text in texts]
+    return sorted(readings, key=lambda reading: -len(reading.arguments))[:_READINGS]
 
 
 async def answer_to(session: Session, request: ToolRequest) -> ServerAnswer:
@@ -62,31 +68,32 @@ def words_in(answer: ServerAnswer) -> str:
     return error_of(answer) or text_of(answer.result)
 
 
-async def read_state(session: Session, readings: list[ToolRequest]) -> State:
+async def read_state(session: Session, readings: list[ToolRequest]) -> ServerState:
     """The answers of the readings, without times. Binary parts are left out, because they may hold times."""
     state = {}
-    for one in readings:
-        answer = await answer_to(session, one)
+    for reading in readings:
+        answer = await answer_to(session, reading)
         embedded = [object_in(part, "resource").get("text") for part in answer.result.get("content") or []]
-        others = filter(None, [*embedded, answer.result.get("structuredContent")])
-        text = " ".join([words_in(answer), *(json.dumps(part, sort_keys=True) for part in others)])
-        state[_label(one)] = _TIME.sub("(a time)", text)
+        other_parts = filter(None, [*embedded, answer.result.get("structuredContent")])
+        text = " ".join([words_in(answer), *(json.dumps(part, sort_keys=True) for part in other_parts)])
+        state[_label(reading)] = _TIME.sub("(a time)", text)
     return state
 
 
-async def steady(session: Session, readings: list[ToolRequest]) -> tuple[list[ToolRequest], State]:
+async def steady(session: Session, readings: list[ToolRequest]) -> tuple[list[ToolRequest], ServerState]:
     """The readings that give the same answer twice, and their answers. The others can prove nothing."""
     first = await read_state(session, readings)
     second = await read_state(session, readings)
-    kept = [one for one in readings if first[_label(one)] == second[_label(one)]]
-    return kept, {_label(one): first[_label(one)] for one in kept}
+    kept = [reading for reading in readings if first[_label(reading)] == second[_label(reading)]]
+    return kept, {_label(reading): first[_label(reading)] for reading in kept}
 
 
 def _label(reading: ToolRequest) -> str:
+    """The key of a reading in a `ServerState`: its tool and its arguments."""
     return f"{reading.tool} {json.dumps(reading.arguments, ensure_ascii=False)}"
 
 
-def difference(before: State, after: State) -> str | None:
+def difference(before: ServerState, after: ServerState) -> str | None:
     """The first reading whose answer has changed, with both answers. None if all are equal."""
     for label, text in before.items():
         if after[label] != text:
@@ -94,7 +101,7 @@ def difference(before: State, after: State) -> str | None:
     return None
 
 
-def is_named_in(state: State, arguments: dict[str, Any]) -> bool:
+def is_named_in(state: ServerState, arguments: dict[str, Any]) -> bool:
     """Whether the arguments are all texts, and the readings without arguments show each of them."""
     listed = " ".join(text for label, text in state.items() if label.endswith(" {}"))
     values = single_values(arguments)
@@ -106,7 +113,7 @@ def single_values(whole: Any) -> list[Any]:
     return [part for part in parts_of(whole) if not isinstance(part, dict | list)]
 
 
-def names_an_old_thing(value: Any, given: list[Any], before: State, after: State) -> bool:
+def names_an_old_thing(value: Any, given: list[Any], before: ServerState, after: ServerState) -> bool:
     """Whether a value in a call's answer names a thing that was there before. `given`: the values of its arguments.
 
     A value that the call was given may only say where, as the name of a list does. A number stands in many readings by
@@ -161,6 +168,7 @@ def pattern_for_success(text: str, arguments: dict[str, Any]) -> str:
 
 
 def _pattern_for_sentence(text: str, arguments: dict[str, Any]) -> str:
+    """A pattern for the first line of a text. The call's arguments and all words with digits may differ."""
     values = {value for value in single_values(arguments) if isinstance(value, str) and value}
     for value in sorted(values, key=len, reverse=True):
         text = re.sub(rf"(?<![^\W_]){re.escape(value)}(?![^\W_])", _ANY_TEXT, text)
@@ -177,20 +185,25 @@ def _blank_out_number(word: re.Match[str]) -> str:
 
 
 def place_of_value(value: Any, result: dict[str, Any], arguments: dict[str, Any]) -> Any:
-    """The template that takes a value out of an answer of `before`. None if the answer does not hold the value."""
+    """The template that takes `value` out of `result`, an answer of the tool `before`. None if none does.
+
+    It tries the whole text, each field of the answer, and a pattern for the words around the value. `arguments` are
+    those of the reading.
+    """
     text = text_of(result)
-    places: list[Any] = ["$.before.text"]
-    places += _places(result.get("structuredContent", MISSING), "$.before.structuredContent")
-    places += _places(json_in(result), "$.before.json")
+    templates: list[Any] = ["$.before.text"]
+    templates += _paths_in_object(result.get("structuredContent", MISSING), "$.before.structuredContent")
+    templates += _paths_in_object(json_in(result), "$.before.json")
     if isinstance(value, str) and value in text:
         start, _, end = text.rpartition(value)
         pattern = rf"\A{pattern_for(start, arguments).replace('.*', '.*?')}([\s\S]*){pattern_for(end, arguments)}\Z"
-        places.append({IN: "$.before.text", MATCH: pattern})
-    return next((place for place in places if fill(place, {"before": result}) == value), None)
+        templates.append({IN: "$.before.text", MATCH: pattern})
+    return next((template for template in templates if fill(template, {"before": result}) == value), None)
 
 
-def _places(value: Any, path: str) -> Iterator[str]:
+def _paths_in_object(value: Any, path: str) -> Iterator[str]:
+    """The path of a value, and the paths of all fields in it at any depth. Lists are not entered."""
     yield path
     if isinstance(value, dict):
         for name in filter(lambda name: name and "'" not in name, value):
-            yield from _places(value[name], step(path, name))
+            yield from _paths_in_object(value[name], step(path, name))

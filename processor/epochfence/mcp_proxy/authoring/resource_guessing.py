@@ -17,17 +17,20 @@ _NAMES_A_FILE: Final = frozenset(["dir", "directory", "file", "filename", "filep
 def resource_of(tool: ListedTool, undo: UndoGuess) -> list[str]:
     """The thing that a call changes, so that no other call changes it before a late call's undo.
 
-    If no argument names a thing, it is the tool's subject as a whole, such as all rows.
+    The result has paths into the call's arguments. If no argument names a thing, it has the last word of the tool's
+    name, which stands for all such things.
     """
-    if undo.is_from_answer:
+    if undo.is_from_answer:  # the caller names only the items of a list; a single new thing has no name yet
         lists = [path.replace("$.result.structuredContent", "$.arguments") for path in paths_in(undo.arguments)]
         return [path for path in lists if "[*]" in path and _is_in_items(steps_of(path)[1:], tool)]
-    if undo.tool == tool.name and not uses(undo.arguments, "before"):
+    if undo.tool == tool.name and not uses(undo.arguments, "before"):  # a move changes both of its places
         return [step("$.arguments", name) for name in from_and_to(tool) or ()]
-    passed = [name for name in tool.required if name in (undo.arguments or {}) and name not in BODIES]
-    texts = [name for name in passed if tool.parameters[name].get("type", "string") == "string"]
-    name = next((one for one in NAMES if one in texts), texts[0] if texts else None)
-    return [tool.words[-1] if name is None else step("$.arguments", name)]
+    passed_to_undo = [name for name in tool.required if name in (undo.arguments or {}) and name not in BODIES]
+    texts = [name for name in passed_to_undo if tool.parameters[name].get("type", "string") == "string"]
+    if not texts:
+        return [tool.words[-1]]
+    naming = next((name for name in NAMES if name in texts), texts[0])
+    return [step("$.arguments", naming)]
 
 
 def _is_in_items(steps: tuple[str, ...], tool: ListedTool) -> bool:
@@ -42,10 +45,13 @@ def named_things(tool: ListedTool) -> list[str]:
 
 
 def shared_resource(tool: ListedTool, resources: Iterable[str]) -> list[str]:
-    """The parameters and subjects of a tool that are like the resources of other tools."""
-    paths = {one for one in resources if is_path(one)}
-    things = {word for one in paths if len(steps_of(one)) == 2 for word in words_of(one)[-1:]}
-    alike = [step("$.arguments", name) for name in tool.parameters if things.intersection(words_of(name)[-1:])]
+    """The resources of a tool that match the `resources` of other tools.
+
+    A parameter matches a path if both end in the same word. A word of the tool's name matches an equal plain name.
+    """
+    paths = {resource for resource in resources if is_path(resource)}
+    last_words = {word for resource in paths if len(steps_of(resource)) == 2 for word in words_of(resource)[-1:]}
+    alike = [step("$.arguments", name) for name in tool.parameters if last_words.intersection(words_of(name)[-1:])]
     return alike + sorted(set(resources).intersection(tool.words))
 
 

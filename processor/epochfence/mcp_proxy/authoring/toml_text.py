@@ -12,8 +12,12 @@ def key_lines(table: Mapping[str, Any]) -> list[str]:
 
 
 def _value(value: Any) -> str:
+    """A JSON value as TOML in one line.
+
+    A text with backslashes gets single quotes, so that a pattern stays readable.
+    """
     if isinstance(value, Mapping):
-        pairs = ", ".join(f"{as_key(name)} = {_value(one)}" for name, one in value.items())
+        pairs = ", ".join(f"{as_key(name)} = {_value(part)}" for name, part in value.items())
         if value:
             return f"{{ {pairs} }}"
         return "{}"

@@ -9,13 +9,13 @@ import secrets
 import time
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
 from contextlib import suppress
-from typing import Any
+from typing import Any, NamedTuple
 
 from epochfence.errors import EpochfenceError, UsageError
 from epochfence.mcp_proxy.authoring import readings
 from epochfence.mcp_proxy.authoring.drafts import Table
 from epochfence.mcp_proxy.authoring.misfits import dropped_options, is_write_back, lost_by_write_back
-from epochfence.mcp_proxy.authoring.readings import State, answer_to, difference, read_state, words_in
+from epochfence.mcp_proxy.authoring.readings import ServerState, answer_to, difference, read_state, words_in
 from epochfence.mcp_proxy.authoring.toml_text import key_lines
 from epochfence.mcp_proxy.authoring.undo_guessing import UndoGuess
 from epochfence.mcp_proxy.config import ToolConfig
@@ -44,7 +44,15 @@ _VARIANTS = 4
 """The largest number of calls that put another item beside the probe's own."""
 
 Arguments = dict[str, Any]
-Call = Callable[[Arguments], Awaitable[ServerAnswer]]
+MakeCall = Callable[[Arguments], Awaitable[ServerAnswer]]
+"""Calls the tool under trial with these arguments."""
+
+
+class _Absence(NamedTuple):
+    """How a server says that a thing does not exist: a pattern, and the values of the answers that it was made from."""
+
+    pattern: str
+    answers: list[Values]
 
 
 class WrongUndoError(EpochfenceError):
@@ -52,7 +60,7 @@ class WrongUndoError(EpochfenceError):
 
 
 def not_restored(left: str) -> str:
-    """The text for a difference between the state before a call and after its undo."""
+    """The text for `left`, the difference between the state before a call and after its undo."""
     return f"the undo has NOT RESTORED the state: {left}. Restore it yourself, or use --ignore if this does not matter"
 
 
@@ -61,8 +69,13 @@ class RefusedCallError(EpochfenceError):
 
 
 class Trial:
-    """The trial of one tool's undo. `guess`: the undo to try if the table has none. `asked`: the user's readings.
-    `ignored`: reading tools that are not called. `tell` gets a few words about each step."""
+    """The trial of the undo of the tool `name`, whose table in the config is `fenced`.
+
+    - `guess`: the undo to try if the table has none.
+    - `asked`: the user's own calls that read the state.
+    - `ignored`: reading tools that are not called.
+    - `tell` gets a few words about each step.
+    """
 
     def __init__(
         self,
@@ -83,7 +96,7 @@ class Trial:
         self._tell = tell
         self.slowest_reading_s = 0.0
         """The longest time that the tool `before` has taken."""
-        self._own: Table = fenced.model_dump(exclude_unset=True)
+        self._configured: Table = fenced.model_dump(exclude_unset=True)
         self.guess = guess
         self.learned: Table = {} if guess is None else guess.as_table()
         """The keys that the trial adds to the table."""
@@ -94,21 +107,22 @@ class Trial:
     @property
     def fenced(self) -> ToolConfig:
         """The table as it is tried."""
-        return ToolConfig(**(self.learned | self._own))
+        return ToolConfig(**(self.learned | self._configured))
 
     def readings_for(self, arguments: Arguments) -> list[ToolRequest]:
         """The calls that read the state around a call."""
-        before = self._reading(arguments)
+        before = self._before_request(arguments)
         return [*self._asked, *filter(None, [before]), *readings.readings_for(arguments, self._readers)]
 
-    def _reading(self, arguments: Arguments) -> ToolRequest | None:
-        table = self.learned | self._own
-        asked = fill(table.get("before_arguments", {}), {"arguments": arguments})
-        if "before" not in table or asked is MISSING:
+    def _before_request(self, arguments: Arguments) -> ToolRequest | None:
+        """The call of the table's tool `before` for a call with these arguments. None if there is none."""
+        table = self.learned | self._configured
+        before_arguments = fill(table.get("before_arguments", {}), {"arguments": arguments})
+        if "before" not in table or before_arguments is MISSING:
             return None
-        return ToolRequest(table["before"], asked)
+        return ToolRequest(table["before"], before_arguments)
 
-    async def run(self, arguments: Arguments, call: Call) -> None:
+    async def run(self, arguments: Arguments, call: MakeCall) -> None:
         """Try the undo. `call` makes the call with the user's own arguments.
 
         Raises UsageError before anything has changed, and EpochfenceError if the undo is wrong.
@@ -124,7 +138,7 @@ class Trial:
         if self.guess is not None and uses(self.guess.arguments, "before") and not self._was_written_back:
             self._forget("undo", "undo_arguments")
         if self.guess is not None and "undo" in self.learned:
-            self._cover(arguments)
+            self._learn_undo_covers(arguments)
         if self.guess is not None and (switches := _switches_of(self._tools[self._name], arguments, self.fenced)):
             self.learned["undo_only_if"] = switches
 
@@ -141,8 +155,8 @@ class Trial:
         self._tell(f"{why}, so only the undo of a new thing is tried")
         self._forget("undo", "undo_arguments")
 
-    def _cover(self, arguments: Arguments) -> None:
-        """The proof holds for the arguments that were tried, and for those that the undo gets."""
+    def _learn_undo_covers(self, arguments: Arguments) -> None:
+        """Limit the undo to the arguments that the probe has tried, and to those that the undo gets."""
         tried = {name for name, value in arguments.items() if value is not None and value is not False}
         tried |= {steps_of(path)[1] for path in paths_in(self.fenced.undo_arguments) if uses(path, "arguments")}
         parameters = self._tools[self._name].parameters
@@ -151,57 +165,74 @@ class Trial:
 
     # ---- before any change ------------------------------------------------------------------------------------------
 
-    async def _absence(self, arguments: Arguments) -> tuple[str, list[Values]] | None:
-        """The pattern for the server's answers about things that cannot exist, and some of these answers.
+    async def _absence(self, arguments: Arguments) -> _Absence | None:
+        """Find out how the tool `before` answers about things that cannot exist. None if that does not show.
 
-        Each name is made up in turn, because a missing file and a missing sheet in a file have their own words.
+        Each name is made up in turn, because a missing file and a missing sheet in a file have their own words. A
+        pattern counts only if two made-up names give the same one.
         """
-        reading = self._reading(arguments)
+        reading = self._before_request(arguments)
         if reading is None:
             return None
-        found = {}
+        answers_by_pattern = {}
         for name in reading.arguments:
             first = await self._read_made_up(reading, name)
             second = await self._read_made_up(reading, name)
-            if first is not None and second is not None and first[0] == second[0]:
-                found[first[0]] = first[1]
-        if not found:
+            if first is not None and second is not None and first.pattern == second.pattern:
+                answers_by_pattern[first.pattern] = first.answers[0]
+        if not answers_by_pattern:
             return None
-        return ("|".join(found), list(found.values()))
+        return _Absence("|".join(answers_by_pattern), list(answers_by_pattern.values()))
 
-    async def _read_made_up(self, reading: ToolRequest, name: str) -> tuple[str, Values] | None:
-        """An error may have any cause, so it counts only if it reads like "not found"."""
+    async def _read_made_up(self, reading: ToolRequest, name: str) -> _Absence | None:
+        """Make a reading with a made-up value for the argument `name`. None if its answer is no notice of absence.
+
+        An error may have any cause, so it counts only if it reads like "not found" to a person.
+        """
         made_up = with_another_name(reading.arguments, [name])
         if made_up is None:
             return None
         answer = await answer_to(self._session, ToolRequest(reading.tool, made_up))
-        said = words_in(answer)
+        text = words_in(answer)
         if error_of(answer) is not None:
-            said = said.partition(". ")[0]  # the next sentence often lists the things that exist
-        is_error = error_of(answer) is not None or said.lower().startswith("error")
-        if not said.strip() or (is_error and not says_nothing_is_there(said)):
+            text = text.partition(". ")[0]  # the next sentence often lists the things that exist
+        is_error = error_of(answer) is not None or text.lower().startswith("error")
+        if not text.strip() or (is_error and not says_nothing_is_there(text)):
             return None
-        return pattern_for(said, made_up, any_number=False), read_values(answer)
+        return _Absence(pattern_for(text, made_up, any_number=False), [read_values(answer)])
 
     async def _require_no_notice_as_value(self, arguments: Arguments) -> None:
-        """No reading would show this fault: a stored "not found" reads like the real one."""
-        if uses(self.fenced.undo_arguments, "before") and (absence := await self._absence(arguments)) is not None:
-            for values in (one | {"arguments": arguments} for one in absence[1]):
-                if not was_absent(self.fenced, values) and self._has_an_undo(values):
-                    line = key_lines({"before_absent": absence[0]})[0]
-                    raise WrongUndoError(
-                        "the undo is WRONG for a thing that does not exist: it would store the server's notice as the "
-                        f"value. The probe changed nothing. Add {line}"
-                    )
+        """Raise WrongUndoError if the undo would write the server's "not found" back as the old value.
+
+        No later reading would show this fault, because a stored "not found" reads like the real one.
+        """
+        if not uses(self.fenced.undo_arguments, "before"):
+            return
+        absence = await self._absence(arguments)
+        if absence is None:
+            return
+        for answer in absence.answers:
+            values = answer | {"arguments": arguments}
+            if not was_absent(self.fenced, values) and self._has_an_undo(values):
+                line = key_lines({"before_absent": absence.pattern})[0]
+                raise WrongUndoError(
+                    "the undo is WRONG for a thing that does not exist: it would store the server's notice as the "
+                    f"value. The probe changed nothing. Add {line}"
+                )
 
     def _has_an_undo(self, values: Values) -> bool:
+        """Whether the fence would send an undo for a call with these values, and would not ask a person."""
         with suppress(NeedsPersonError):
             return undo_request(self.fenced, values) is not None
         return False
 
     async def _learn_absence(self, guess: UndoGuess, arguments: Arguments) -> None:
+        """Learn `before_absent` for a guessed undo. If the server does not show it, drop the keys that need it.
+
+        Raises UsageError if the guess is unsafe without it.
+        """
         if (absence := await self._absence(arguments)) is not None:
-            self.learned["before_absent"] = absence[0]
+            self.learned["before_absent"] = absence.pattern
         elif uses(guess.arguments, "before"):
             self._forget("undo_new", "undo_new_arguments")
         elif guess.tool == self._name:
@@ -210,17 +241,18 @@ class Trial:
             self.learned = guess._replace(before=None).as_table()
 
     def _forget(self, *keys: str) -> None:
+        """Remove these keys from those that the trial adds to the table."""
         self.learned = {key: value for key, value in self.learned.items() if key not in keys}
 
     async def _values_for_undo(self, arguments: Arguments) -> Values:
-        """Raises UsageError if the probe could not undo a call with these arguments."""
-        fenced = self.fenced
+        """The values that an undo knows before the call. Raises UsageError if the probe could not undo the call."""
+        table = self.fenced
         advice = "so the probe could not undo this call. It changed nothing"
         values = await self._values_before(arguments)
         try:
-            _, template = undo_for(fenced, values)
+            _, template = undo_for(table, values)
         except NeedsPersonError as error:
-            if fenced.undo:
+            if table.undo:
                 other = "one that exists"
             else:
                 other = "one that does not exist"
@@ -228,7 +260,7 @@ class Trial:
         for path in paths_in(template):
             if steps_of(path)[0] not in ("result", "item") and not is_optional(path) and fill(path, values) is MISSING:
                 raise UsageError(f"{path} has no value, {advice}")
-        for key, name in dropped_options(self._tools[self._name], fenced, self._tools):
+        for key, name in dropped_options(self._tools[self._name], table, self._tools):
             if name in arguments:
                 raise UsageError(f"`{key}_arguments` does not pass {name!r} on, {advice}")
         return values
@@ -240,15 +272,17 @@ class Trial:
         self.slowest_reading_s = max(self.slowest_reading_s, time.monotonic() - began_s)
         return values
 
-    def _require_only_new_things(self, values: Values, before: State, after: State) -> None:
+    def _require_only_new_things(self, values: Values, before: ServerState, after: ServerState) -> None:
         """Raise WrongUndoError before an undo from the answer removes a thing that was there before the call."""
         paths = [path for path in paths_in(self.fenced.undo_arguments) if uses(path, "result")]
         if not paths or not self._has_an_undo(values):
             return
-        request = self._request(values)
-        taken = [request.arguments[name] for name, one in self.fenced.undo_arguments.items() if uses(one, "result")]
+        request = self._undo_request(values)
+        from_answer = [
+            request.arguments[name] for name, template in self.fenced.undo_arguments.items() if uses(template, "result")
+        ]
         given = readings.single_values(values["arguments"])
-        for value in readings.single_values(taken):
+        for value in readings.single_values(from_answer):
             if readings.names_an_old_thing(value, given, before, after):
                 if after == before:
                     advice = "The call changed nothing"
@@ -259,23 +293,30 @@ class Trial:
                     f"It was not sent. {advice}"
                 )
 
-    def _require_a_safe_start(self, state: State, values: Values) -> None:
+    def _require_a_safe_start(self, state: ServerState, values: Values) -> None:
+        """Raise before the first call if no reading could judge a guess, or if the undo would remove an old thing."""
         if self.guess is not None and not state:
             raise EpochfenceError(
                 f"no tool is known that reads what {self._name} changes, so the probe has proved nothing. "
                 "It changed nothing. Name such a tool with --read"
             )
-        named: Any = fill(self.fenced.undo_arguments, values) if self._is_from_arguments else MISSING
-        if named is not MISSING and self._tools[self._name].makes_something and readings.is_named_in(state, named):
+        undo_arguments: Any = fill(self.fenced.undo_arguments, values) if self._is_from_arguments else MISSING
+        if (
+            undo_arguments is not MISSING
+            and self._tools[self._name].makes_something
+            and readings.is_named_in(state, undo_arguments)
+        ):
             raise UsageError(f"this thing seems to exist, and {self.fenced.undo} would remove it. Name a new one")
 
     @property
     def _is_from_arguments(self) -> bool:
+        """Whether the undo is made from the call's arguments alone, without a reading and without the answer."""
         return self.fenced.before is None and not uses(self.fenced.undo_arguments, "result")
 
     # ---- the scenes -------------------------------------------------------------------------------------------------
 
     async def _call(self, arguments: Arguments) -> ServerAnswer:
+        """Call the tool under trial at once, without a delay."""
         return await answer_to(self._session, ToolRequest(self._name, arguments))
 
     async def _try_another_name(self, arguments: Arguments) -> None:
@@ -290,62 +331,62 @@ class Trial:
         self._tell("could not make a new thing")
         self._forget("undo_new", "undo_new_arguments")
 
-    async def _try(self, arguments: Arguments, call: Call) -> None:
+    async def _try(self, arguments: Arguments, call: MakeCall) -> None:
         """Call the tool, call it again on the thing that exists then, and undo both calls."""
         values = await self._values_for_undo(arguments)
-        asked, first = await readings.steady(self._session, self.readings_for(arguments))
-        self._require_a_safe_start(first, values)
+        state_readings, state_before = await readings.steady(self._session, self.readings_for(arguments))
+        self._require_a_safe_start(state_before, values)
         answer = await call(arguments)
-        changed = await read_state(self._session, asked)
-        if (said := error_of(answer)) is not None:
-            left = difference(first, changed)
-            after = ""
-            if left:
-                after = f". The error came after an effect: {left}"
-            raise (WrongUndoError if left else RefusedCallError)(
-                f"{self._name} fails with these arguments: {said}{after}"
-            )
+        state_after = await read_state(self._session, state_readings)
+        if (error := error_of(answer)) is not None:
+            effect = difference(state_before, state_after)
+            failure = f"{self._name} fails with these arguments: {error}"
+            if effect:
+                raise WrongUndoError(f"{failure}. The error came after an effect: {effect}")
+            raise RefusedCallError(failure)
         values["result"] = answer.result
-        self._require_only_new_things(values, first, changed)
+        self._require_only_new_things(values, state_before, state_after)
         if "needs_answer" in self.learned:
             self.learned["needs_answer"] = readings.pattern_for_success(words_in(answer), arguments)
         if (
-            changed == first
+            state_after == state_before
             and self._is_from_arguments
-            and readings.is_named_in(first, self._request(values).arguments)
+            and readings.is_named_in(state_before, self._undo_request(values).arguments)
         ):
             raise EpochfenceError(
                 f"{self._name} changed nothing that a tool reads, so it is not undone. Nothing is proved"
             )
-        self.is_seen = self.is_seen or changed != first
+        self.is_seen = self.is_seen or state_after != state_before
         try:
             await self._find_old_value(arguments, values)
-            if changed != first:
-                await self._try_beside(arguments, values, asked, changed)
+            if state_after != state_before:
+                await self._try_beside(arguments, values, state_readings, state_after)
         finally:
-            if changed == first or await read_state(self._session, asked) != first:
-                await self._clean_up(values, asked, first)
+            if state_after == state_before or await read_state(self._session, state_readings) != state_before:
+                await self._clean_up(values, state_readings, state_before)
 
-    async def _try_beside(self, arguments: Arguments, values: Values, asked: list[ToolRequest], state: State) -> None:
+    async def _try_beside(
+        self, arguments: Arguments, values: Values, state_readings: list[ToolRequest], state: ServerState
+    ) -> None:
         """The probe's own thing exists now. Make the further calls whose undos could harm it."""
         self._tell("tries a thing that exists")
         other_content = _with_other_content(arguments)
-        await self._try_again(other_content, asked, state)
+        await self._try_again(other_content, state_readings, state)
         if not uses(self.fenced.undo_arguments, "result"):
             return
         if other_content != arguments:  # a server may answer an equal call with the thing that it has already
-            await self._try_again(arguments, asked, state)
+            await self._try_again(arguments, state_readings, state)
         lists = [fill(path, values) for path in paths_in(self.fenced.undo_arguments) if uses(path, "result")]
         if not any(isinstance(value, list) for value in lists):
             return
         self._tell("tries another item, because the list in the answer may also have the old ones")
         successes = 0
         for variant in list(_with_one_other_text(arguments))[-_VARIANTS:]:
-            successes += await self._try_again(variant, asked, state)
+            successes += await self._try_again(variant, state_readings, state)
         if not successes:
             raise EpochfenceError(f"{self._name} takes no other item, so the probe has proved nothing about its list")
 
-    async def _try_again(self, arguments: Arguments, asked: list[ToolRequest], state: State) -> bool:
+    async def _try_again(self, arguments: Arguments, state_readings: list[ToolRequest], state: ServerState) -> bool:
         """Make a call and undo it. Returns whether it succeeded. Raises WrongUndoError unless `state` is back."""
         values = await self._values_before(arguments)
         answer = await self._call(arguments)
@@ -360,13 +401,17 @@ class Trial:
             except NeedsPersonError as error:
                 self._tell(f"a person would be asked: {error}")
                 return False
-        if (left := difference(state, await read_state(self._session, asked))) is not None:
+        if (remains := difference(state, await read_state(self._session, state_readings))) is not None:
             raise WrongUndoError(
-                f"the undo is WRONG for a thing that existed before the call: {left}. See also --ignore"
+                f"the undo is WRONG for a thing that existed before the call: {remains}. See also --ignore"
             )
         return error_of(answer) is None
 
-    async def _clean_up(self, values: Values, asked: list[ToolRequest], state: State) -> None:
+    async def _clean_up(self, values: Values, state_readings: list[ToolRequest], state: ServerState) -> None:
+        """Undo the probe's own call. Raises WrongUndoError unless the readings show `state` again.
+
+        For a guess it also learns `absent`: the error of an undo that finds nothing.
+        """
         self._tell("cleans up")
         try:
             await self._undo(values)
@@ -374,19 +419,19 @@ class Trial:
             raise WrongUndoError(f"{error}. Undo this call of {self._name} yourself") from None
         if self.guess is not None and self.fenced.undo_new and was_absent(self.fenced, values):
             # A call without an answer is undone twice, so the second undo finds nothing.
-            again = self._request(values)
-            if (said := failure_of_undo(self.fenced, await answer_to(self._session, again))) and says_nothing_is_there(
-                said
-            ):
-                self.learned["absent"] = pattern_for(said, again.arguments)
-        if (left := difference(state, await read_state(self._session, asked))) is not None:
-            raise WrongUndoError(not_restored(left))
+            again = self._undo_request(values)
+            failure = failure_of_undo(self.fenced, await answer_to(self._session, again))
+            if failure and says_nothing_is_there(failure):
+                self.learned["absent"] = pattern_for(failure, again.arguments)
+        if (remains := difference(state, await read_state(self._session, state_readings))) is not None:
+            raise WrongUndoError(not_restored(remains))
 
-    def _request(self, values: Values) -> ToolRequest:
+    def _undo_request(self, values: Values) -> ToolRequest:
+        """The request that undoes a call with these values. It is empty if the call has made nothing."""
         return undo_request(self.fenced, values) or ToolRequest("", {})
 
     async def _undo(self, values: Values) -> None:
-        """Raises NeedsPersonError and WrongUndoError."""
+        """Send the undo of a call with these values, if it needs one. Raises NeedsPersonError and WrongUndoError."""
         request = undo_request(self.fenced, values)
         if request is not None:
             if (failure := failure_of_undo(self.fenced, await answer_to(self._session, request))) is not None:
@@ -398,26 +443,28 @@ class Trial:
 
         Otherwise it would store the server's words around the value too. Raises WrongUndoError.
         """
-        reading = self._reading(arguments)
+        reading = self._before_request(arguments)
         template = dict(self.fenced.undo_arguments)
         if reading is None or self.fenced.undo != self._name:
             return
-        now = read_values(await answer_to(self._session, reading))
-        whole = [name for name in template if name in BODIES and name in arguments and uses(template[name], "before")]
-        for name in (name for name in whole if fill(template[name], now) != arguments[name]):
-            place = readings.place_of_value(arguments[name], now.get("before", {}), reading.arguments)
-            if place is not None and self.guess is not None:
-                self.learned["undo_arguments"] = template | {name: place}
-            elif place is not None:
-                self._own["undo_arguments"] = template | {name: place}  # for the cleaning up
-                line = key_lines({"undo_arguments": template | {name: place}})[0]
+        read_now = read_values(await answer_to(self._session, reading))
+        contents = [
+            name for name in template if name in BODIES and name in arguments and uses(template[name], "before")
+        ]
+        for name in (name for name in contents if fill(template[name], read_now) != arguments[name]):
+            source = readings.place_of_value(arguments[name], read_now.get("before", {}), reading.arguments)
+            if source is not None and self.guess is not None:
+                self.learned["undo_arguments"] = template | {name: source}
+            elif source is not None:
+                self._configured["undo_arguments"] = template | {name: source}  # for the cleaning up
+                line = key_lines({"undo_arguments": template | {name: source}})[0]
                 raise WrongUndoError(f"the undo is WRONG: it would store more than the old value. Write {line}")
             elif self.guess is not None and was_absent(self.fenced, values):
                 self._forget("undo", "undo_arguments")
 
 
 def _with_other_content(arguments: Arguments) -> Arguments:
-    """The new content has characters that some servers escape in their answers."""
+    """The same arguments with a longer content. It gets characters that some servers escape in their answers."""
     return {
         name: f'{value}\n"é" \\ 2' if name in BODIES and isinstance(value, str) and value[:1] not in "{[" else value
         for name, value in arguments.items()
@@ -437,10 +484,13 @@ def _with_one_other_text(value: Any) -> Iterator[Any]:
                 yield value | {name: variant}
 
 
-def _switches_of(tool: ListedTool, arguments: Arguments, fenced: ToolConfig) -> dict[str, Any]:
-    """The value of `undo_only_if`. A switch, such as `mode` or `overwrite`, changes what a tool does. So a proof holds
-    only for the value that the switch had in the probe, unless the undo gets the switch too."""
-    passed = {steps_of(path)[1:2] for path in paths_in(fenced.templates) if uses(path, "arguments")}
+def _switches_of(tool: ListedTool, arguments: Arguments, table: ToolConfig) -> dict[str, Any]:
+    """The value of `undo_only_if`: each switch of the tool, with the value that it had in the probe.
+
+    A switch, such as `mode` or `overwrite`, changes what a tool does. So a proof holds only for that value, unless the
+    undo gets the switch too.
+    """
+    passed = {steps_of(path)[1:2] for path in paths_in(table.templates) if uses(path, "arguments")}
     switches = {}
     for name, schema in tool.parameters.items():
         choices = [choice for choice in (schema, *schema.get("anyOf", [])) if isinstance(choice, dict)]
@@ -454,5 +504,6 @@ def _switches_of(tool: ListedTool, arguments: Arguments, fenced: ToolConfig) -> 
         tried = arguments.get(name, default)
         if isinstance(tried, str | int):
             may_be_left_out = tried == default and name not in tool.takes.get("required", [])
-            switches[name + "?" * may_be_left_out] = tried
+            key = f"{name}?" if may_be_left_out else name
+            switches[key] = tried
     return switches

@@ -69,8 +69,11 @@ _THERE_AND_BACK: Final = (
 
 
 class UndoGuess(NamedTuple):
-    """A possible undo, as in the config. `arguments`: None if they need the tool's answer, and its form is not
-    known. `remove`: the tool and its arguments for a write-back that has found nothing."""
+    """A possible undo, with the keys of the config.
+
+    - `arguments`: None if they need the tool's answer, and its form is not known.
+    - `remove`: the tool and the arguments that undo a write if `before` has found no old value.
+    """
 
     tool: str
     arguments: dict[str, Any] | None
@@ -121,7 +124,11 @@ def expiry_in(tools: Mapping[str, ListedTool]) -> str | None:
 
 
 def _by_its_opposite(tool: ListedTool, tools: Mapping[str, ListedTool]) -> UndoGuess | None:
-    vague = None
+    """An undo by a tool with the opposite verb, such as `delete_issue` for `create_issue`.
+
+    If the undo's arguments may be in an answer whose form is not known, the guess has no arguments.
+    """
+    without_arguments = None
     for verb in tool.words:
         for opposite in _UNDOES.get(verb, "").split():
             for other in tools.values():
@@ -130,8 +137,8 @@ def _by_its_opposite(tool: ListedTool, tools: Mapping[str, ListedTool]) -> UndoG
                     if arguments is not None:
                         return _if_it_was_not_there(UndoGuess(other.name, arguments), tool, tools)
                     if not properties_of(tool.gives or {}) and not tool.seen.calls:
-                        vague = vague or UndoGuess(other.name, None)
-    return vague
+                        without_arguments = without_arguments or UndoGuess(other.name, None)
+    return without_arguments
 
 
 def _if_it_was_not_there(undo: UndoGuess, tool: ListedTool, tools: Mapping[str, ListedTool]) -> UndoGuess:
@@ -146,10 +153,15 @@ def _if_it_was_not_there(undo: UndoGuess, tool: ListedTool, tools: Mapping[str, 
 
 
 def _reader_of(names: set[str], things: set[str], tools: Mapping[str, ListedTool]) -> ListedTool | None:
-    """The tool that reads the thing with these parameters. Its name must have the words `things`."""
-    readers = [one for one in tools.values() if one.is_safe_to_call and _takes(one, names) and things <= set(one.words)]
+    """The reading tool that takes the parameters `names`, and has the words `things` in its name. None if none fits.
+
+    Of several, a tool that gives text comes first, and then the one with the shortest name.
+    """
+    readers = [
+        tool for tool in tools.values() if tool.is_safe_to_call and _takes(tool, names) and things <= set(tool.words)
+    ]
     if names and readers:
-        return min(readers, key=lambda one: ("text" not in one.words, len(one.words)))
+        return min(readers, key=lambda tool: ("text" not in tool.words, len(tool.words)))
     return None
 
 
@@ -159,12 +171,13 @@ def _takes(tool: ListedTool, names: set[str]) -> bool:
 
 
 def _passed(tool: ListedTool, other: ListedTool) -> dict[str, Any]:
-    """The arguments of a call that another tool takes too."""
+    """The template that passes a call of `tool` on to `other`: the parameters that both have, as paths."""
     names = [name for name in other.required if name in tool.parameters]
     return {name: _in_arguments(name, tool) for name in names} | _options(tool, other)
 
 
 def _options(tool: ListedTool, other: ListedTool) -> dict[str, Any]:
+    """The part of a template that passes the optional parameters of both tools on, each as an optional path."""
     return {name: step("$.arguments", name) + "?" for name in tool.options_shared_with(other)}
 
 
@@ -175,33 +188,37 @@ def _same_thing(tool: ListedTool, verb: str, other: ListedTool, opposite: str) -
     return ours == theirs or (not ours and all(word.startswith(verb) for word in theirs))
 
 
-def _arguments_for(other: ListedTool, tool: ListedTool) -> dict[str, Any] | None:
-    """The arguments for the undo, from the tool's answer if possible, else from its arguments. None if one is
-    missing."""
-    found: dict[str, Any] = {}
-    for name in other.required:
-        value = _in_answer(name, other.parameters[name], tool)
+def _arguments_for(undo: ListedTool, tool: ListedTool) -> dict[str, Any] | None:
+    """The template of the arguments with which `undo` undoes `tool`. None if a required value has no source.
+
+    A value comes from the tool's answer if possible, and otherwise from its arguments.
+    """
+    template: dict[str, Any] = {}
+    for name in undo.required:
+        value = _in_answer(name, undo.parameters[name], tool)
         if value is None or _repeats_an_argument(name, value, tool):
             value = _in_arguments(name, tool) or _echoed(value, tool) or _as_new_name(name, tool)
         if value is None:
             return None
-        found[name] = value
-    return found | _options(tool, other)
+        template[name] = value
+    return template | _options(tool, undo)
 
 
 def _repeats_an_argument(name: str, value: Any, tool: ListedTool) -> bool:
-    """An answer that repeats the caller's name for a thing does not show that the thing is new. A list may: it has the
-    items that were added."""
+    """Whether `value`, the path in the answer for the undo's parameter `name`, only repeats an argument of the call.
+
+    Such a value does not show that the thing is new. A list may show it, because it has the items that were added.
+    """
     return _echoed(value, tool) is not None or (
         name in tool.parameters and tool.parameters[name].get("type") != "array"
     )
 
 
 def _echoed(value: Any, tool: ListedTool) -> Any:
-    """The argument with the name of this single value in the answer."""
+    """The path of the argument that has the same name as the path `value` in the answer. None if there is none."""
     if isinstance(value, list):
-        if one := _echoed(value[0], tool):
-            return [one]
+        if argument := _echoed(value[0], tool):
+            return [argument]
         return None
     if not isinstance(value, str) or "[*]" in value:
         return None
@@ -212,69 +229,95 @@ def _echoed(value: Any, tool: ListedTool) -> Any:
 
 
 def _as_new_name(name: str, tool: ListedTool) -> str | None:
-    """`delete_sheet` takes as `sheet` what `create_sheet` takes as `name` or `new_name`."""
-    named = [one for one in tool.required if words_of(one) in (["name"], ["new", "name"])]
+    """The path of the argument that names a new thing, if the undo's parameter `name` is about that thing.
+
+    For example, `delete_sheet` takes as `sheet` what `create_sheet` takes as `name` or `new_name`.
+    """
+    named = [parameter for parameter in tool.required if words_of(parameter) in (["name"], ["new", "name"])]
     if named and set(words_of(name)) - {"name"} <= set(tool.words):
         return step("$.arguments", named[0])
     return None
 
 
 def _in_arguments(name: str, tool: ListedTool) -> str | None:
+    """The path `$.arguments.NAME`, or None if the tool has no such parameter."""
     if name not in tool.parameters:
         return None
     return step("$.arguments", name)
 
 
 def _in_answer(name: str, wanted: Schema, tool: ListedTool) -> Any:
-    """The template that takes the undo's parameter `name` out of the tool's answer. None if no value fits."""
-    described = list(_places(tool.gives or {}, "$.result.structuredContent"))
-    places = [place for place in described + _seen(tool) if not _is_about_another_thing(place, name, tool)]
-    places.sort(key=lambda place: len(steps_of(place.path)))
-    is_list = wanted.get("type") == "array"
-    wants = set(words_of(name))
-    things = set(tool.words)
-    best: tuple[int, Any] = (0, None)
-    for place in places:
-        has = set(words_of(place.name))
-        if is_list != (place.is_list or "[*]" in place.path):
-            if is_list and "[*]" not in place.path and has == {"id"} and wants <= things | has:
-                best = max(best, (2, [place.path]), key=_score)  # the undo takes several objects at once
+    """The template that takes the undo's parameter `name` out of the tool's answer. None if no value fits.
+
+    `wanted` is the parameter's schema. The field whose name fits best wins, and of equal ones the outermost.
+    """
+    described = list(_fields_in(tool.gives or {}, "$.result.structuredContent"))
+    fields = [field for field in described + _observed_fields(tool) if not _is_about_another_thing(field, name, tool)]
+    fields.sort(key=lambda field: len(steps_of(field.path)))
+    wants_a_list = wanted.get("type") == "array"
+    wanted_words = set(words_of(name))
+    is_id_of_the_thing = wanted_words <= {*tool.words, "id"}
+    candidates = []
+    for field in fields:
+        field_words = set(words_of(field.name))
+        is_in_a_list = "[*]" in field.path
+        if wants_a_list != (field.is_list or is_in_a_list):
+            if wants_a_list and not is_in_a_list and field_words == {"id"} and is_id_of_the_thing:
+                candidates.append(_Candidate(_RESHAPED, [field.path]))  # the undo takes several objects at once
             continue
-        near = has | set(words_of(place.around))
-        if has == wants:
-            best = max(best, (4, place.path), key=_score)
-        elif wants == near or (place.name.lower() == "id" and wants <= things | {"id"}):
-            best = max(best, (3, place.path), key=_score)
-        elif place.is_list and (item := _each(as_object(wanted.get("items")), place)) is not None:
-            best = max(best, (2, item), key=_score)
-    return best[1]
+        words_with_parent = field_words | set(words_of(field.around))
+        if field_words == wanted_words:
+            candidates.append(_Candidate(_SAME_NAME, field.path))
+        elif wanted_words == words_with_parent or (field.name.lower() == "id" and is_id_of_the_thing):
+            candidates.append(_Candidate(_SIMILAR_NAME, field.path))
+        elif field.is_list and (template := _each(as_object(wanted.get("items")), field)) is not None:
+            candidates.append(_Candidate(_RESHAPED, template))
+    if not candidates:
+        return None
+    return max(candidates, key=lambda candidate: candidate.fit).template
 
 
-def _is_about_another_thing(place: "AnswerField", wanted: str, tool: ListedTool) -> bool:
-    """True for the `author.id` in the answer of `create_comment`."""
-    around = set(words_of(place.around)) - _WRAPPERS
+class _Candidate(NamedTuple):
+    """A template for a parameter of an undo. `fit` is one of the three numbers below, and the highest is the best."""
+
+    fit: int
+    template: Any
+
+
+_SAME_NAME: Final = 3
+_SIMILAR_NAME: Final = 2
+_RESHAPED: Final = 1
+
+
+def _is_about_another_thing(field: "AnswerField", wanted: str, tool: ListedTool) -> bool:
+    """Whether a field lies in an object that neither the tool's name nor the undo's parameter `wanted` mentions.
+
+    An example is `author.id` in the answer of `create_comment`.
+    """
+    around = set(words_of(field.around)) - _WRAPPERS
     return bool(around) and around.isdisjoint([*tool.words, *words_of(wanted)])
 
 
-def _score(found: tuple[int, Any]) -> int:
-    return found[0]
+def _each(wanted: Schema, list_field: "AnswerField") -> dict[str, Any] | None:
+    """An `$each` template that renames the fields of a list's items to those of the schema `wanted`.
 
-
-def _each(wanted: Schema, place: "AnswerField") -> dict[str, Any] | None:
-    """A template for a list of objects whose fields have other names in the answer. None if a field is missing."""
+    None if a field is missing, or if the items need no renaming.
+    """
     fields = properties_of(wanted)
-    made: dict[str, str] = {}
+    template: dict[str, str] = {}
     for name in fields:
-        like = [its for its in place.fields if set(words_of(name)) <= set(words_of(its))]
-        if not like:
+        similar = [field_name for field_name in list_field.fields if set(words_of(name)) <= set(words_of(field_name))]
+        if not similar:
             return None
-        made[name] = step("$.item", min(like, key=len))
-    if not made:
+        template[name] = step("$.item", min(similar, key=len))
+    if not template:
         return None
-    same = all(value == step("$.item", name) for name, value in made.items()) and set(place.fields) == set(made)
-    if same:
+    is_unchanged = all(value == step("$.item", name) for name, value in template.items()) and set(
+        list_field.fields
+    ) == set(template)
+    if is_unchanged:
         return None
-    return {"$each": place.path, "$make": made}
+    return {"$each": list_field.path, "$make": template}
 
 
 class AnswerField(NamedTuple):
@@ -287,26 +330,30 @@ class AnswerField(NamedTuple):
     fields: tuple[str, ...] = ()
 
 
-def _places(schema: Schema, path: str, around: str = "") -> Iterator[AnswerField]:
+def _fields_in(schema: Schema, path: str, around: str = "") -> Iterator[AnswerField]:
+    """All fields that the schema of an answer describes, at any depth. `path` leads to the schema's object."""
     for name, value in properties_of(schema).items():
         here = step(path, name)
         if value.get("type") == "array":
             items = as_object(value.get("items"))
             yield AnswerField(here, name, around, True, tuple(properties_of(items)))
-            yield from _places(items, f"{here}[*]", name)
+            yield from _fields_in(items, f"{here}[*]", name)
         else:
             yield AnswerField(here, name, around, False)
-            yield from _places(value, here, name)
+            yield from _fields_in(value, here, name)
 
 
-def _seen(tool: ListedTool) -> list[AnswerField]:
+def _observed_fields(tool: ListedTool) -> list[AnswerField]:
     """The values in the observed answers."""
     return [AnswerField(path, *_last_names(path), False) for path in tool.seen.answers if path.startswith("$.result.")]
 
 
 def _last_names(path: str) -> tuple[str, str]:
+    """The name of the value at a path, and of the object around it. That is empty at the top of the answer."""
     names = re.findall(r"[\w-]+", path.replace("[*]", ""))
-    return names[-1], names[-2] if len(names) > 3 else ""
+    if len(names) > 3:  # the first two are `result`, and `json` or `structuredContent`
+        return names[-1], names[-2]
+    return names[-1], ""
 
 
 # ---- by itself ------------------------------------------------------------------------------------------------------
@@ -319,7 +366,10 @@ def from_and_to(tool: ListedTool) -> tuple[str, str] | None:
 
 
 def _by_moving_back(tool: ListedTool, tools: Mapping[str, ListedTool]) -> UndoGuess | None:
-    """A move may overwrite its destination. So the destination is read first, if a tool can."""
+    """An undo of a move or a rename by the same tool, with its two places swapped. None for any other tool.
+
+    A move may overwrite its destination. So the destination is read first, if a tool can read it.
+    """
     pair = from_and_to(tool)
     if pair is None or not _MOVES.intersection(tool.words):
         return None
@@ -334,7 +384,7 @@ def _by_moving_back(tool: ListedTool, tools: Mapping[str, ListedTool]) -> UndoGu
 
 
 def _by_writing_back(tool: ListedTool, tools: Mapping[str, ListedTool]) -> UndoGuess | None:
-    """For a tool that replaces a whole value, if another tool can read the value."""
+    """An undo that writes the old value back, for a tool that replaces a whole value. None if no tool reads it."""
     bodies = [name for name in tool.required if name in BODIES]
     names = set(tool.required) - BODIES
     things = set(tool.words) - _REPLACES
@@ -344,15 +394,15 @@ def _by_writing_back(tool: ListedTool, tools: Mapping[str, ListedTool]) -> UndoG
     if reader is None:
         return None
     removers = [
-        one
-        for one in tools.values()
-        if _REMOVES.intersection(one.words) and set(one.words) - _REMOVES == things and _takes(one, names)
+        other
+        for other in tools.values()
+        if _REMOVES.intersection(other.words) and set(other.words) - _REMOVES == things and _takes(other, names)
     ]
     remove = None
     if removers:
         remove = (removers[0].name, _passed(tool, removers[0]))
-    place = _passed(tool, reader)
-    return UndoGuess(tool.name, {**place, bodies[0]: "$.before.text"}, reader.name, place, remove)
+    naming = _passed(tool, reader)
+    return UndoGuess(tool.name, {**naming, bodies[0]: "$.before.text"}, reader.name, naming, remove)
 
 
 # ---- names ----------------------------------------------------------------------------------------------------------

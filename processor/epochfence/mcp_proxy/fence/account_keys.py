@@ -33,9 +33,11 @@ class PerhapsRepeatedError(EpochfenceError):
 class AccountKey(Key):
     """The key of a call within one account. It refuses a call that may repeat the same key under a new token.
 
-    Without an account, the call_ids are the same as in version 0.2.0. `body`: the call's arguments in the log. `whole`
-    reads the arguments of another call. `is_in_use` says whether a client of an account is still connected with a token
-    that works.
+    Without an account, the call_ids are the same as in version 0.2.0.
+
+    - `body`: the call's arguments in the log.
+    - `read_body` reads the arguments of another call from their bytes in the log.
+    - `is_in_use` says whether a client of an account is still connected with a token that works.
     """
 
     def __init__(
@@ -45,26 +47,30 @@ class AccountKey(Key):
         key: str,
         session: Session,
         body: Values,
-        whole: Callable[[bytes | None], Values],
+        read_body: Callable[[bytes | None], Values],
         is_in_use: Callable[[str], Awaitable[bool]],
     ) -> None:
         self._tool = tool
         self._key = key
         self._session = session
         self._body = body
-        self._whole = whole
+        self._read_body = read_body
         self._is_in_use = is_in_use
-        self._scope = session.account.name
+        self._account_name = session.account.name
         self._entry = {"account": session.account.name, "lasting": session.account.lasting, "by": server.account}
         self._has_chosen = False
         super().__init__(self.run_id(0))
 
-    def _id(self, account: str, number: int) -> str:
+    def _call_id(self, account: str, number: int) -> str:
+        """The call_id of this key's run with this number in an account.
+
+        An empty `account` gives that of version 0.2.0.
+        """
         return call_ids.for_business_key(self._tool, self._key, str(number), *([account] if account else []))
 
     def run_id(self, number: int) -> str:
         """The call_id of this key's run with this number, in the client's account."""
-        return self._id(self._scope, number)
+        return self._call_id(self._account_name, number)
 
     async def choose(self, calls: CallLog) -> None:
         """Decide in which account the key counts, before the call opens. Raises PerhapsRepeatedError."""
@@ -72,44 +78,48 @@ class AccountKey(Key):
             return
         self._has_chosen = True
         others, _ = await asyncio.gather(self._enter(calls), self._keep_released_id(calls))
-        if others and await self._standing(calls, self._scope) is None:
+        if others and await self._standing(calls, self._account_name) is None:
             for other in others:
                 if (state := await self._standing(calls, other["account"])) is not None:
                     await self._judge(calls, other, state)
 
     async def _keep_released_id(self, calls: CallLog) -> None:
-        """Version 0.2.0 knew no accounts. Its call keeps the key while that may have an effect."""
+        """Use the call_ids without an account, if a call of version 0.2.0 has this key and may still have an effect."""
         state = None
-        if self._scope:
-            state = await standing_run(calls, partial(self._id, ""))
+        if self._account_name:
+            state = await standing_run(calls, partial(self._call_id, ""))
         if state is not None and "account" not in read(await _arguments_of(calls, state)):
-            self._scope = ""
+            self._account_name = ""
             self.first_id = self.run_id(0)
 
     async def _enter(self, calls: CallLog) -> list[dict[str, Any]]:
-        """Enter this account into the key's ledger. Returns the entries of the other accounts."""
-        name = f"accounts/{self._id('', 0)}"
+        """Enter this account into the key's ledger. Returns the newest entry of each other account."""
+        name = f"accounts/{self._call_id('', 0)}"
         head = await calls.append(name, self._entry, expect=0, keep_ms=_KEEP_MS)
-        if head is None or head.accepted:
+        if head is None or head.accepted:  # the log has no ledgers, or this is the first entry
             return []
-        entries = [one.fields for one in await calls.entries(head, max(head.count - _ACCOUNTS, 0))]
+        entries = [entry.fields for entry in await calls.entries(head, max(head.count - _ACCOUNTS, 0))]
         if self._entry in entries:
-            await calls.head(name, keep_ms=_KEEP_MS)
+            await calls.head(name, keep_ms=_KEEP_MS)  # this only keeps the ledger for longer
         else:
             await calls.append(name, self._entry, keep_ms=_KEEP_MS)
-        return list({one["account"]: one for one in entries if one["account"] != self._entry["account"]}.values())
+        others = {entry["account"]: entry for entry in entries if entry["account"] != self._entry["account"]}
+        return list(others.values())
 
     async def _standing(self, calls: CallLog, account: str) -> Standing | None:
         """The call of an account with this key, if its effect may stand."""
-        state = await standing_run(calls, partial(self._id, account), await newest_run(calls, self._id(account, 0)))
+        state = await standing_run(
+            calls, partial(self._call_id, account), await newest_run(calls, self._call_id(account, 0))
+        )
         if state is not None and await calls.has_effect(state.call_id):
             return state
         return None
 
     async def _judge(self, calls: CallLog, other: dict[str, Any], state: Standing) -> None:
+        """Refuse this call or warn of it, by the module's two rules. `other` is the entry of the account of `state`."""
         # Names that were made by another `account` of the config cannot be compared.
         may_be_ours = other["lasting"] == self._entry["lasting"] or other["by"] != self._entry["by"]
-        is_equal = self._whole(await _arguments_of(calls, state)).get("arguments") == self._body["arguments"]
+        is_equal = self._read_body(await _arguments_of(calls, state)).get("arguments") == self._body["arguments"]
         if may_be_ours and is_equal and not await self._is_in_use(other["account"]):
             raise PerhapsRepeatedError("a client with another token has made the same call")
         if may_be_ours or is_equal:
@@ -126,6 +136,7 @@ class AccountKey(Key):
 
 
 async def _arguments_of(calls: CallLog, state: Standing) -> bytes | None:
+    """The arguments of a call as the log has them. None for a call that was cancelled before it opened."""
     if isinstance(state, Cancelled):
         return None
     return (await calls.tool_call(state.call_id, state.incarnation)).arguments

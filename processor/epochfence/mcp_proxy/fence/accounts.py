@@ -47,21 +47,28 @@ _DIGEST_BYTES = 8
 
 
 def account_of(server: ServerConfig, greeting: Greeting) -> Account:
-    """The account of a client. It takes some 100 ms the first time. Raises ServerNotStartedError."""
+    """The account of a client. It takes some 100 ms the first time. Raises ServerNotStartedError.
+
+    `naming` are the values that name an account, and `relevant` all values that may matter (kinds 2 and 3 above).
+    """
     variables = {**environment_for(server, greeting), "PWD": greeting.directory}
     if server.account is not None:
-        certain = named = {name: variables[name] for name in server.account if name in variables}
+        relevant = naming = {name: variables[name] for name in server.account if name in variables}
     elif server.command is None:
-        certain = named = {name.lower(): value for name, value in headers_for(server, greeting).items()}
+        relevant = naming = {name.lower(): value for name, value in headers_for(server, greeting).items()}
     else:
-        certain = {name: value for name, value in variables.items() if name == "PWD" or not _IGNORED.fullmatch(name)}
-        named = {name: value for name, value in certain.items() if _NAMES_AN_ACCOUNT.search(name)}
+        relevant = {name: value for name, value in variables.items() if name == "PWD" or not _IGNORED.fullmatch(name)}
+        naming = {name: value for name, value in relevant.items() if _NAMES_AN_ACCOUNT.search(name)}
     user = {_USER: greeting.user} if greeting.user else {}
     if server.account is None:
-        lasting = _lasting(named | user)
+        lasting = _lasting(naming | user)
     else:
-        lasting = _users(named) | _lasting(user)
-    return Account(*(_digest(server.name, one) for one in (_users(named) | user, _users(certain) | user, lasting)))
+        lasting = _users(naming) | _lasting(user)
+    return Account(
+        name=_digest(server.name, _users(naming) | user),
+        environment=_digest(server.name, _users(relevant) | user),
+        lasting=_digest(server.name, lasting),
+    )
 
 
 def _users(values: dict[str, str]) -> dict[str, str]:
@@ -70,6 +77,7 @@ def _users(values: dict[str, str]) -> dict[str, str]:
 
 
 def _user_of(value: str) -> str | None:
+    """The user whom a JWT names, with or without "Bearer" in front. None for any other value."""
     claims = claims_of(value) or claims_of(f"Bearer {value}")
     if not claims:
         return None
@@ -77,9 +85,11 @@ def _user_of(value: str) -> str | None:
 
 
 def _lasting(values: dict[str, str]) -> dict[str, str]:
+    """The part of the values that stays when a token is replaced: users' names, and values without their secrets."""
     lasting = {}
     for name, value in values.items():
-        if user := value if name == _USER else _user_of(value):
+        user = value if name == _USER else _user_of(value)
+        if user:
             lasting[name] = without_digest(user)
         elif not _IS_A_SECRET.search(name):
             lasting[name] = _PASSWORD_IN_A_URL.sub(r"\1@", value)
@@ -87,6 +97,7 @@ def _lasting(values: dict[str, str]) -> dict[str, str]:
 
 
 def _digest(server: str, values: dict[str, str]) -> str:
+    """A short digest of the values for the server with this name. Empty if there are no values."""
     if not values:
         return ""
     return _slow_digest(server, json.dumps(values, sort_keys=True))
@@ -94,6 +105,6 @@ def _digest(server: str, values: dict[str, str]) -> str:
 
 @lru_cache(maxsize=1_000)
 def _slow_digest(server: str, text: str) -> str:
-    """The salt is the server's name, because machines that share a log must get the same digest."""
+    """The scrypt digest of a text. The salt is the server's name, so that all machines of a log get the same."""
     salt = f"epochfence/{server}".encode()
     return hashlib.scrypt(text.encode(), salt=salt, n=1 << 13, r=8, p=1, dklen=_DIGEST_BYTES).hex()

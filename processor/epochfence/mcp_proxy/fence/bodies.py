@@ -11,7 +11,7 @@ import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from epochfence.system.threads import in_thread
 from epochfence.wire.jsonl import canonical_json
@@ -22,6 +22,15 @@ _SMALL_BYTES = 10_000
 _TOO_LARGE = b" " * (_SMALL_BYTES + 1)
 _WHOLE = "epochfence/whole"
 """The key for the digest of the whole body, in a body that stands for it."""
+
+
+class _Note(NamedTuple):
+    """A file that says which call of which log has a body. `noted_s` is in seconds since 1970."""
+
+    noted_s: float
+    path: Path
+    log_id: str
+    call_id: str
 
 
 class Bodies:
@@ -36,7 +45,7 @@ class Bodies:
         """A new call may store a body while its file is deleted."""
 
     async def note_call(self, call_id: str, *bodies: bytes | None) -> None:
-        """Let the files of these results of `for_log` end with this call."""
+        """Write a note that ties the file of each body to this call. `bodies` are results of `for_log`."""
         for body in bodies:
             if body and _WHOLE.encode() in body and _is_digest(digest := json.loads(body).get(_WHOLE)):
                 note = self._folder / f"{digest}.{hashlib.sha256(call_id.encode()).hexdigest()[:16]}"
@@ -46,23 +55,26 @@ class Bodies:
     async def delete_forgotten(
         self, is_unfinished: Callable[[str], bool], is_remembered: Callable[[str], Awaitable[bool]]
     ) -> None:
-        """Delete the files of forgotten calls. A log forgets its finished calls in their order, and each question is an
-        event. So this stops at the first call that is remembered."""
-        for noted_s, note, log_id, call_id in await in_thread(self._notes):
+        """Delete the files of the calls that the log has forgotten.
+
+        `is_remembered` asks the log, which costs an event. A log forgets its finished calls in their order, so this
+        stops at the first call that is remembered.
+        """
+        for noted_s, note, log_id, call_id in await in_thread(self._read_notes):
             if is_unfinished(call_id) or (log_id != self._log_id and noted_s > time.time() - REMEMBER_S):
                 continue  # the config may return to the other log
             if await is_remembered(call_id):
                 break
             await in_thread(self._delete, note, noted_s)
 
-    def _notes(self) -> list[tuple[float, Path, str, str]]:
-        """(time, path, log, call_id) of the notes, oldest first. This also deletes old files without one."""
+    def _read_notes(self) -> list[_Note]:
+        """The notes in the folder, oldest first. This also deletes old files that no note names."""
         notes = []
         for note in self._folder.glob("*.*"):
             with suppress(ValueError, TypeError):  # a killed keeper has left it empty
                 log_id, call_id = json.loads(note.read_bytes())
-                notes.append((note.stat().st_mtime, note, log_id, call_id))
-        noted = {note.stem for _, note, _, _ in notes}
+                notes.append(_Note(note.stat().st_mtime, note, log_id, call_id))
+        noted = {note.path.stem for note in notes}
         with self._lock:
             for file in self._folder.iterdir():
                 if file.stem not in noted and file.stat().st_mtime < time.time() - REMEMBER_S:
@@ -70,6 +82,7 @@ class Bodies:
         return sorted(notes)
 
     def _delete(self, note: Path, noted_s: float) -> None:
+        """Delete a note, and its body's file if no other note names it. A file written after `noted_s` stays."""
         file = note.with_suffix("")
         with self._lock, suppress(FileNotFoundError):
             if note.stat().st_mtime > noted_s:
@@ -80,14 +93,18 @@ class Bodies:
             note.unlink()
 
     async def for_log(self, body: dict[str, Any], share: int = 1) -> bytes:
-        """The body for the log. A body without canonical JSON, for instance with half a surrogate pair, is stored in a
-        file too. `share`: the body may take only this part of the room, such as a sixth."""
+        """The bytes that the log gets for a body: its canonical JSON, or a stand-in for a file that holds it.
+
+        A body goes into a file if it is too large, or has no canonical JSON, for instance with half a surrogate pair.
+        With `share=6` it may take only a sixth of the log's limit.
+        """
         text = as_canonical(body)
         if text is not None and len(text) * share <= self._max_bytes:
             return text
-        return await in_thread(self._stored, body)
+        return await in_thread(self._store_in_file, body)
 
-    def _stored(self, body: dict[str, Any]) -> bytes:
+    def _store_in_file(self, body: dict[str, Any]) -> bytes:
+        """Write a body into a file. Returns its stand-in for the log: its small parts and the file's digest."""
         whole = json.dumps(body).encode()
         digest = hashlib.sha256(whole).hexdigest()
         with self._lock:
@@ -99,7 +116,7 @@ class Bodies:
         return canonical_json({**small, _WHOLE: digest}).encode()
 
     def whole(self, text: bytes | None) -> dict[str, Any]:
-        """The whole body. If the file is on another machine, only its small parts."""
+        """The body for these bytes of the log, from its file if it has one. Without that file, only its small parts."""
         body = json.loads(text or b"{}")
         digest = body.pop(_WHOLE, None)
         if digest is not None and (self._folder / digest).exists():
@@ -110,10 +127,12 @@ class Bodies:
 
 
 def _is_digest(value: object) -> bool:
+    """Whether a value has the form of a SHA-256 digest, and so is safe as the name of a file."""
     return isinstance(value, str) and len(value) == 64 and value.isalnum()
 
 
 def _small_parts(body: dict[str, Any]) -> dict[str, Any]:
+    """The body without the values that are too large for its stand-in, at any depth."""
     parts = {name: _small_parts(value) if isinstance(value, dict) else value for name, value in body.items()}
     return {name: value for name, value in parts.items() if len(as_canonical(value) or _TOO_LARGE) <= _SMALL_BYTES}
 

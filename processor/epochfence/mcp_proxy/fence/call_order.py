@@ -27,7 +27,10 @@ class PlaceInLine:
             await asyncio.wait([self._earlier], timeout=_LONGEST_WAIT_S)
 
     def leave(self) -> None:
-        """The call is sent now, or no later call shall wait for it."""
+        """Let the later calls go on: this call is sent now, or shall not hold them up.
+
+        They still wait for earlier calls.
+        """
         if self._has_left:
             return
         self._has_left = True

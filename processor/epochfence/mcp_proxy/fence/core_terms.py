@@ -64,7 +64,7 @@ class PausingTool(Tool):
 
 
 def times_of(server: ServerConfig, tool: ToolConfig) -> dict[str, Any]:
-    """The options of a PausingTool that are times."""
+    """The keyword arguments of a PausingTool that follow from the config's times and its `in_doubt`."""
     is_finished = tool.in_doubt == "finish"
     pause_ms = FINISH_S * 1000 if is_finished else _PAUSE_MS
     return {
@@ -108,10 +108,11 @@ def digest_of(value: Any) -> bytes:
 
 
 def _plain(value: Any) -> Any:
+    """A JSON value with each number and switch as a text, so that 7, 7.0 and "7" are equal. MISSING becomes None."""
     if isinstance(value, dict):
-        return {name: _plain(one) for name, one in value.items()}
+        return {name: _plain(part) for name, part in value.items()}
     if isinstance(value, list):
-        return [_plain(one) for one in value]
+        return [_plain(part) for part in value]
     if isinstance(value, float) and value.is_integer():
         return str(int(value))
     if value is None or value is MISSING:

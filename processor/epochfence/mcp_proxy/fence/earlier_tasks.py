@@ -28,20 +28,23 @@ _KEPT = ("createdAt", "lastUpdatedAt", "ttlMs", "pollIntervalMs")
 _ENTER_S = 10.0
 
 
-def _ledger(server: ServerConfig, task_id: str) -> str:
-    """Some servers show a task to anybody who has its id, so the log gets only a digest."""
+def _ledger_name(server: ServerConfig, task_id: str) -> str:
+    """The name of a task's ledger. It has only a digest of the id, because the id may be enough to read the task."""
     return f"task/{server.name}/{digest(task_id)}"
 
 
 async def enter_task(calls: CallLog, server: ServerConfig, run: Run, task: ServerTask) -> bool:
-    """Write down the call of a task. Returns whether the client may get the handle."""
+    """Enter the call of a task into the task's ledger. Returns False if the log does not take it in time.
+
+    The client must not get the task's handle then, because a later keeper could not answer for it.
+    """
     account = task.session.account
     state = {name: task.state[name] for name in _KEPT if name in task.state}
     entry = {"call": [run.call_id, run.incarnation], "tool": run.tool.name, "task": state}
     entry |= {"environment": account.environment, "lasting": account.lasting}
     with suppress(ClusterError, TimeoutError):
         async with timeout(_ENTER_S):
-            await calls.append(_ledger(server, task.task_id), entry, keep_ms=task.kept_ms)
+            await calls.append(_ledger_name(server, task.task_id), entry, keep_ms=task.kept_ms)
         return True
     return False
 
@@ -59,45 +62,47 @@ class EarlierTask:
 
 
 async def earlier_task(
-    calls: Calls, server: ServerConfig, session: Session, task_id: str, whole: Callable[[bytes | None], Values]
+    calls: Calls, server: ServerConfig, session: Session, task_id: str, read_body: Callable[[bytes | None], Values]
 ) -> EarlierTask | None:
     """The task with this id. None if the server's own answer is right. Raises ClusterError and ServerGoneError."""
-    head = await calls.log.head(_ledger(server, task_id))
+    head = await calls.log.head(_ledger_name(server, task_id))
     if head is None:
         entries = []
     else:
         entries = await calls.log.entries(head, max(head.count - _ENTRIES, 0))
     lasting = session.account.lasting
-    alike = [one.fields for one in entries if one.fields["lasting"] == lasting or server.account == []]
-    own = [one for one in alike if one["environment"] == session.account.environment]
-    shown: Message = {}
-    if alike and not own:  # only the server knows whether this client may see the task
+    # These entries may be of this client with an earlier token. Those of its environment certainly are its own.
+    of_account = [entry.fields for entry in entries if entry.fields["lasting"] == lasting or server.account == []]
+    of_environment = [entry for entry in of_account if entry["environment"] == session.account.environment]
+    servers_state: Message = {}
+    if of_account and not of_environment:  # only the server knows whether this client may see the task
         with suppress(SignInNeededError):
-            shown = (await session.ask("tasks/get", {"taskId": task_id})).result
-    if not own and not shown:
+            servers_state = (await session.ask("tasks/get", {"taskId": task_id})).result
+    if not of_environment and not servers_state:
         return None
-    entry = (own or alike)[-1]
+    entry = (of_environment or of_account)[-1]
     call_id, incarnation = entry["call"]
     task = {"taskId": task_id, **entry["task"]}
     state, undo = await calls.log.with_undo(await calls.log.state(call_id))
     if isinstance(state, Permit) and state.incarnation == incarnation:
-        if shown.get("status") in RUNNING:
-            running = shown
+        if servers_state.get("status") in RUNNING:
+            running = servers_state
         else:
             running = task | {"status": "working"}
         return EarlierTask(running, lambda: calls.give_up(call_id))
     if getattr(state, "incarnation", None) != incarnation:
         state = undo = None
     if isinstance(state, Committed) and undo is None:
-        if not own:
+        if not of_environment:
             return None
-        result = whole(state.payload)
+        result = read_body(state.payload)
     else:
         result = replies.error_result(_words(entry["tool"].partition("/")[2], state, undo))
     return EarlierTask(task | {"status": "completed", "result": {"resultType": "complete", **result}}, lambda: None)
 
 
 def _words(tool: str, state: Standing | None, undo: Standing | None) -> str:
+    """The text for the model about a task whose call does not count. `undo`: the call that has taken it back."""
     if state is None:
         return replies.forgotten(tool)
     if isinstance(state, Failed):
@@ -108,4 +113,6 @@ def _words(tool: str, state: Standing | None, undo: Standing | None) -> str:
         why = "it was taken back"
     if isinstance(undo or state, Escalated):
         return replies.nobody_knows(tool, why)
-    return (replies.undone if is_absent(undo or state) else replies.being_undone)(tool, why)
+    if is_absent(undo or state):
+        return replies.undone(tool, why)
+    return replies.being_undone(tool, why)

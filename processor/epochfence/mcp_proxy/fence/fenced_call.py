@@ -113,6 +113,7 @@ class ProxiedCall(ABC):
         return await bodies.for_log(self.answer.result)
 
     def _end_waiting(self) -> None:
+        """Note that the fence waits for the server's answer no longer. The server may be ended from now on."""
         if not self.waiting_ended.done():
             self.waiting_ended.set_result(None)
 
@@ -146,14 +147,15 @@ class ProxiedCall(ABC):
             self.reply.set_result(self._as_line(reply))
 
     def _as_line(self, reply: bytes | str) -> bytes:
+        """The line for the client. A text becomes an error result of the tool, and a line stays as it is."""
         if isinstance(reply, str):
-            return replies.refusal(self.request, reply, self.session.era)
+            return replies.refusal(self.request, reply, self.session.sender_meta)
         return reply
 
     def line_for(self, answer: Message) -> bytes:
         """The answer of another request, or the end of a task, as the answer to this request."""
         if "result" in answer:
-            return replies.result_line(self.request, answer["result"], self.session.era)
+            return replies.result_line(self.request, answer["result"], self.session.sender_meta)
         return to_line({"jsonrpc": "2.0", "id": self.request["id"], "error": answer.get("error")})
 
     def servers_line(self) -> bytes:
@@ -188,6 +190,7 @@ class ProxiedCall(ABC):
         return replies.being_undone(self.name, why)
 
     def _why_it_does_not_count(self) -> str:
+        """The reason, in words for the model, why the log has not accepted a success of this call."""
         if self.run is None:
             return "an earlier call with the same key was given up"
         if self.is_cancelled:

@@ -24,7 +24,7 @@ from epochfence.mcp_proxy.transport.session import Session
 
 log = Log()
 
-Core = asyncio.Future[Ended]
+CoreWork = asyncio.Future[Ended]
 """The core's work on a call. Its result is the call's outcome in the log."""
 
 
@@ -59,6 +59,7 @@ class Finishing:
         return min(candidates, key=self._count_repeats, default=None)
 
     def _count_repeats(self, news: CallNews) -> int:
+        """The number of repeats that wait for this call now."""
         first = self._running.get(news)
         if first is None:
             return 0
@@ -102,25 +103,25 @@ class Finishing:
             self._tell(repeat, news, replies.not_repeated(repeat.name))
 
     def _tell(self, call: FinishingCall, news: CallNews, reply: bytes | str) -> None:
-        """Answer a call with the news about itself, or about the call that it repeats."""
+        """Send `reply` to a call's client, and note that this tells the model the `news`, if the client reads it."""
         call.tell(reply)
         self.untold.note_sent(news, call.session, call.request["id"])
 
     # ---- a call that runs -------------------------------------------------------------------------------------------
 
-    async def follow(self, call: FinishingCall, core: Core) -> None:
+    async def follow(self, call: FinishingCall, core_work: CoreWork) -> None:
         """Follow a call that the core is opening to its end. Raises the core's error if the tool has not started."""
-        first_of: list[asyncio.Future[Any]] = [core, call.started]
+        start_or_end: list[asyncio.Future[Any]] = [core_work, call.started]
         self._running[call.news] = call
         try:
-            await asyncio.wait(first_of, return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait(start_or_end, return_when=asyncio.FIRST_COMPLETED)
             if not call.started.done():
-                call.tell(call.reply_for(core.result(), self._read_body))
+                call.tell(call.reply_for(core_work.result(), self._read_body))
                 return
             await self._wait_for_server(call)
             lookup_s = call.settle_s if call.tool.lookup else 0
-            await asyncio.wait([core], timeout=DECISION_S + lookup_s)
-            self._conclude(call, _outcome_of(core))
+            await asyncio.wait([core_work], timeout=DECISION_S + lookup_s)
+            self._conclude(call, _outcome_of(core_work))
         finally:
             del self._running[call.news]
             call.concluded.set_result(None)
@@ -173,6 +174,9 @@ class Finishing:
         return Fate.NOT_KNOWN, {}
 
     def _reply_for(self, call: FinishingCall, ended: Ended | None) -> bytes | str:
+        """The line or the text for a client that still waits: the server's own answer if that counts, or else the
+        log's.
+        """
         if call.answer is not None and call.news.answer is call.answer.message:
             return call.servers_line()
         if ended is None:
@@ -206,7 +210,11 @@ class Finishing:
 
 
 def _needs_note(call: FinishingCall, *, is_untold: bool) -> bool:
-    """Whether the model must read the end of a call whose client waits no longer."""
+    """Whether the model must read the end of a call whose client waits no longer.
+
+    A success always needs a note. A failure needs one only if the model was told to wait, and a doubt only if no undo
+    follows. The client of a task asks for the end itself.
+    """
     if call.has_task_handle:
         return False
     if call.news.fate is Fate.FAILED:
@@ -216,11 +224,11 @@ def _needs_note(call: FinishingCall, *, is_untold: bool) -> bool:
     return True
 
 
-def _outcome_of(core: Core) -> Ended | None:
+def _outcome_of(core_work: CoreWork) -> Ended | None:
     """The call's outcome in the log. None if the log has not decided it."""
-    if not core.done() or core.cancelled():
+    if not core_work.done() or core_work.cancelled():
         return None
-    if (error := core.exception()) is not None:
+    if (error := core_work.exception()) is not None:
         log.warning("a call was not decided", kind=type(error).__name__)
         return None
-    return core.result()
+    return core_work.result()

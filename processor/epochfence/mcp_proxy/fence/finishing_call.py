@@ -106,7 +106,10 @@ class FinishingCall(ProxiedCall):
         return answer
 
     def _show_progress_to_repeats(self, notification: Message) -> None:
-        """Many clients wait as long as they get progress."""
+        """Pass the server's progress on to the equal calls that wait.
+
+        Many clients wait as long as they get progress.
+        """
         for repeat in self.repeats:
             token = repeat.meta.get("progressToken")
             if token is not None and not repeat.reply.done():
@@ -123,7 +126,10 @@ class FinishingCall(ProxiedCall):
 
     @property
     def had_no_effect(self) -> bool:
-        """Whether the server has answered that the call did nothing. Two kinds of errors do not say that."""
+        """Whether the server has answered that the call did nothing.
+
+        The confirmation of a cancellation and the timeout of a bridge do not say that, because the tool may still run.
+        """
         if self.answer is None:
             return False
         if cancellations.only_confirms_cancellation(self.answer) or replies.is_timeout_of_a_bridge(self.answer):
@@ -168,7 +174,7 @@ class FinishingCall(ProxiedCall):
             self.restart_patience()
 
     def restart_patience(self) -> None:
-        """Count the wait for a cancelled call from now."""
+        """Start the time anew for which the fence waits for a cancelled call, and do the step that is due."""
         self._waits_since_s = asyncio.get_running_loop().time()
         self._tick()
 

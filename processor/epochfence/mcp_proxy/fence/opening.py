@@ -37,6 +37,7 @@ def why_key_is_unfit(call: ProxiedCall) -> str | None:
 
 
 def _key_of(call: ProxiedCall) -> object:
+    """The value of the config's `key` in this request. None if the tool has no key, and MISSING if the value lacks."""
     if call.tool.key is None:
         return None
     return fill(call.tool.key, {"arguments": call.arguments, "meta": call.meta})
@@ -62,9 +63,9 @@ class CallOpener:
         self._undoer = undoer
         self._keeper = keeper
         self._on_tool_end = on_tool_end
-        life = secrets.token_hex(4)
-        self._request_names = (f"{life}-{number}" for number in itertools.count())
-        self._with_keys: WeakValueDictionary[str, Session] = WeakValueDictionary()
+        process_name = secrets.token_hex(4)
+        self._request_names = (f"{process_name}-{number}" for number in itertools.count())
+        self._last_session_with_key: WeakValueDictionary[str, Session] = WeakValueDictionary()
         """The name of an account -> its session that has used a key last."""
 
     async def run(self, call: ProxiedCall, tool: PausingTool, server: ServerConfig) -> Ended:
@@ -79,7 +80,7 @@ class CallOpener:
         key = _key_of(call)
         if key is None:
             return await self._run_as(Identity(), call, tool, body)
-        self._with_keys[account.name] = call.session
+        self._last_session_with_key[account.name] = call.session
         is_in_use = partial(self._is_in_use, server)
         identity = AccountKey(server, tool.name, canonical_json(key), call.session, body, self._bodies.whole, is_in_use)
         ended = await self._run_as(identity, call, tool, body)
@@ -90,7 +91,7 @@ class CallOpener:
 
     async def _is_in_use(self, server: ServerConfig, account: str) -> bool:
         """Whether a client of an account is connected with a token that works. Only a URL can refuse a token."""
-        session = self._with_keys.get(account)
+        session = self._last_session_with_key.get(account)
         if session is None or not session.has_client:
             return False
         if server.url is None:
@@ -106,7 +107,7 @@ class CallOpener:
         bodies = [body]
         if self._calls.unfinished.has_targets:
             bodies.append(body | {"account": None})  # a call of version 0.2.0 has no account
-        targets = [core_terms.undo_target(call.tool, each) for each in bodies]
+        targets = [core_terms.undo_target(call.tool, variant) for variant in bodies]
         call.targets = [target for target in targets if target is not None]
         request = Request(tool, await self._for_log(call, body), partial(self._execute, call), identity)
         request.resources = call.resources
@@ -135,7 +136,7 @@ class CallOpener:
                 continue
 
     async def _with_old_state(self, call: ProxiedCall, body: Values, share: int) -> bytes:
-        """Read the old state, and return it for the log together with `body`."""
+        """Read the old state, and return it for the log together with `body`, in one `share`-th of the log's limit."""
         return await self._for_log(call, body | await call.read_old_state(), share)
 
     async def _for_log(self, call: ProxiedCall, body: Values, share: int = 1) -> bytes:

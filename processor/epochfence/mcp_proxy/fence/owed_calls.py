@@ -22,16 +22,16 @@ class Owed(NamedTuple):
     waits: str | None = None
 
 
-def write_owed(place: KeeperFiles, calls: list[Owed]) -> None:
-    """Replace the file. Raises OSError."""
-    replace_file(place.owed, json.dumps(calls))
+def write_owed(files: KeeperFiles, calls: list[Owed]) -> None:
+    """Store the calls that are not over in the keeper's file. Raises OSError."""
+    replace_file(files.owed, json.dumps(calls))
 
 
-def owed_in(place: KeeperFiles) -> list[Owed]:
-    """Read the file. The keeper may be running."""
+def owed_in(files: KeeperFiles) -> list[Owed]:
+    """The calls that are not over by the keeper's file, or else by the notes of version 0.2.0. The keeper may run."""
     with suppress(OSError, ValueError, TypeError):
-        return [Owed(*one) for one in json.loads(place.owed.read_text("utf-8"))]
-    return ReleasedNotes(place.notes).not_over
+        return [Owed(*fields) for fields in json.loads(files.owed.read_text("utf-8"))]
+    return ReleasedNotes(files.notes).not_over
 
 
 class ReleasedNotes:
@@ -39,12 +39,14 @@ class ReleasedNotes:
 
     def __init__(self, path: Path) -> None:
         entries = list(_entries(path))
-        started = {one["call_id"]: one for one in entries if "call_id" in one}
-        over = {one.get("over") for one in entries}
+        started = {entry["call_id"]: entry for entry in entries if "call_id" in entry}
+        over = {entry.get("over") for entry in entries}
         self.not_over = [
-            Owed(one, its["tool"], int(its["at_s"] * 1000)) for one, its in started.items() if one not in over
+            Owed(call_id, entry["tool"], int(entry["at_s"] * 1000))
+            for call_id, entry in started.items()
+            if call_id not in over
         ]
-        self._to_undo = started.keys() - {one.get("undone") for one in entries}
+        self._to_undo = started.keys() - {entry.get("undone") for entry in entries}
 
     def needs_undo(self, call_id: str) -> bool:
         """False if the server never got the call, or if it was undone after its end."""
@@ -52,6 +54,7 @@ class ReleasedNotes:
 
 
 def _entries(path: Path) -> Iterator[dict[str, Any]]:
+    """The JSON objects in the lines of a file. A missing file has none."""
     with suppress(FileNotFoundError):
         for line in path.read_bytes().splitlines():
             with suppress(ValueError):  # the last line of a killed keeper

@@ -65,18 +65,18 @@ class ProxyFence:
     """
 
     def __init__(
-        self, config: Config, place: KeeperFiles, session_for: SessionFor, settings: Settings | None = None
+        self, config: Config, files: KeeperFiles, session_for: SessionFor, settings: Settings | None = None
     ) -> None:
         self.config = config
-        self._place = place
+        self._files = files
         self._session_for = session_for
         self._settings = settings
-        self._name = place.keeper_name()
+        self._name = files.keeper_name()
         self._undoer: Undoer | None = None
         self._tools: dict[str, PausingTool] = {}
         """The tools as the core knows them, by their names in the log."""
-        self._other_tools = OtherTools(place.other_tools)
-        self._finishing = Finishing(UntoldCalls(place.untold), self._read_body)
+        self._other_tools = OtherTools(files.other_tools)
+        self._finishing = Finishing(UntoldCalls(files.untold), self._read_body)
         self._order = CallOrder()
         self._unanswered: dict[tuple[Session, object], ProxiedCall] = {}
         """The calls whose clients wait, by their sessions and ids."""
@@ -103,6 +103,7 @@ class ProxyFence:
                 await self._pause(_CONNECT_AGAIN_S)
 
     async def _pause(self, seconds: float) -> None:
+        """Sleep for this time, or until `leave` is called."""
         with suppress(TimeoutError):
             async with timeout(seconds):
                 await self._leaving.wait()
@@ -110,23 +111,23 @@ class ProxyFence:
     async def _hold(self) -> None:
         """Connect to the log, take up what an earlier keeper has left, and serve calls until the fence is left."""
         server = self.config.server.name
-        notes = await in_thread(ReleasedNotes, self._place.notes)
+        notes = await in_thread(ReleasedNotes, self._files.notes)
         async with connect(self._settings) as connection:
-            room = await _room(connection)
-            self._bodies = await in_thread(Bodies, self._place.bodies, room, connection.decisions_topic_id)
+            max_body_bytes = await _max_body_bytes(connection)
+            self._bodies = await in_thread(Bodies, self._files.bodies, max_body_bytes, connection.decisions_topic_id)
             self._undoer = self._undoer or Undoer(self._name, self._bodies, notes, self._session_for)
             self._tools |= self._tools_of(self.config)
-            journal = FileJournal(self._place.folder / "undone.sqlite")
+            journal = FileJournal(self._files.folder / "undone.sqlite")
             opening = Calls.open(
                 connection,
                 self._tools.values(),
                 name=self._name,
                 agent=f"{server}/",
                 journal=journal,
-                on_attention=with_all_clear(self._tell, self._tell_all_clear),
+                on_attention=with_all_clear(self._run_on_attention, self._run_all_clear),
             )
             async with opening as self._calls:
-                self._opening = CallOpener(self._calls, self._bodies, self._undoer, self._name, self._take_tool_end)
+                self._opener = CallOpener(self._calls, self._bodies, self._undoer, self._name, self._take_tool_end)
                 try:
                     await self._calls.until_log_is_read()
                     await self._end_former_calls(notes)
@@ -143,28 +144,28 @@ class ProxyFence:
                 finally:
                     self._ready.clear()
 
-    async def _tell(self, story: Story) -> None:
+    async def _run_on_attention(self, story: Story) -> None:
         """Run the config's command for a call that needs a person."""
         if self.config.server.on_attention is not None:
             await in_thread(Command(self.config.server.on_attention), story)
 
-    async def _tell_all_clear(self, story: Story) -> None:
+    async def _run_all_clear(self, story: Story) -> None:
         """Run the same command for a call that needs a person no longer, if the config asks for that."""
         if self.config.server.all_clear:
-            await self._tell(story)
+            await self._run_on_attention(story)
 
     async def _end_former_calls(self, notes: ReleasedNotes) -> None:
         """Give up the calls that a killed keeper has left open. Their answers are lost."""
         unfinished = self._calls.unfinished
-        ours = [one.call_id for one in unfinished if one.runner == self._name and one.given_up_ms is None]
-        for call_id in {*ours, *(one.call_id for one in notes.not_over)} - unfinished.runs.keys():
+        left_open = [call.call_id for call in unfinished if call.runner == self._name and call.given_up_ms is None]
+        for call_id in {*left_open, *(call.call_id for call in notes.not_over)} - unfinished.runs.keys():
             if isinstance(state := await retry(partial(self._calls.log.state, call_id)), Permit):
                 await self._note_untold(state)
                 await self._calls.log.planner.give_up(state)
 
-    async def _note_untold(self, former: Permit) -> None:
-        """The client of a killed keeper has got no answer. If the call was being finished, its model must be told."""
-        call = await self._calls.log.tool_call(former.call_id, former.incarnation)
+    async def _note_untold(self, permit: Permit) -> None:
+        """If a killed keeper was finishing this call, note that the model must be told that its end is not known."""
+        call = await self._calls.log.tool_call(permit.call_id, permit.incarnation)
         tool = self._tools.get(call.tool)
         if tool is None or not tool.is_finished or tool.undo is not None or call.call_id in self._finishing.untold:
             return
@@ -174,11 +175,14 @@ class ProxyFence:
         self._finishing.untold.add(news)
 
     def _read_body(self, body: bytes | None) -> dict[str, Any]:
+        """The whole body for these bytes of the log, also if it is stored in a file."""
         return self._bodies.whole(body)
 
     async def _delete_forgotten_bodies(self) -> None:
+        """Once an hour, delete the files of large bodies whose calls the log has forgotten. Runs until cancelled."""
+
         def is_unfinished(call_id: str) -> bool:
-            return any(one in self._calls.unfinished.calls for one in (call_id, undo_id(call_id)))
+            return any(own_or_undo in self._calls.unfinished.calls for own_or_undo in (call_id, undo_id(call_id)))
 
         async def is_remembered(call_id: str) -> bool:
             return await self._calls.log.state(call_id) is not None
@@ -192,25 +196,36 @@ class ProxyFence:
 
     async def _note_owed_calls(self) -> None:
         """Keep the file for `status` up to date, until the fence is left."""
-        assert self._undoer is not None
         written = None
-        waiting = self._undoer.waiting
         while not self._leaving.is_set():
-            calls = self._calls.unfinished.calls
-            for call_id in [one for one in waiting if one not in calls and undo_id(one) not in calls]:
-                del waiting[call_id]
-            whys = {key: one.why for call_id, one in waiting.items() for key in (call_id, undo_id(call_id))}
-            young_ms = self._calls.log.now_ms() - _NOTE_EVERY_S * 1000  # quick calls cost no write to the disk
-            owed = [
-                Owed(one.call_id, one.tool.name, one.opened_ms or one.given_up_ms or 0, whys.get(one.call_id))
-                for one in calls.values()
-                if one.given_up_ms is not None or (one.opened_ms or 0) < young_ms
-            ]
+            self._drop_ended_waits()
+            owed = self._owed_calls()
             if owed != written:
                 with suppress(OSError):
-                    write_owed(self._place, owed)
+                    write_owed(self._files, owed)
                     written = owed
             await self._pause(_NOTE_EVERY_S)
+
+    def _drop_ended_waits(self) -> None:
+        """Forget the waiting undos whose calls are over, for instance because a person has resolved them."""
+        assert self._undoer is not None
+        unfinished = self._calls.unfinished.calls
+        for call_id in list(self._undoer.waiting):
+            if call_id not in unfinished and undo_id(call_id) not in unfinished:
+                del self._undoer.waiting[call_id]
+
+    def _owed_calls(self) -> list[Owed]:
+        """The calls that are not over. One that has just opened is left out, so that quick calls cost no write."""
+        assert self._undoer is not None
+        why_it_waits = {}
+        for call_id, waiting in self._undoer.waiting.items():
+            why_it_waits[call_id] = why_it_waits[undo_id(call_id)] = waiting.why
+        young_ms = self._calls.log.now_ms() - _NOTE_EVERY_S * 1000
+        return [
+            Owed(call.call_id, call.tool.name, call.opened_ms or call.given_up_ms or 0, why_it_waits.get(call.call_id))
+            for call in self._calls.unfinished.calls.values()
+            if call.given_up_ms is not None or (call.opened_ms or 0) < young_ms
+        ]
 
     def leave(self) -> None:
         """Let `run` end. Call this when the fence is idle."""
@@ -223,14 +238,22 @@ class ProxyFence:
     @property
     def is_idle(self) -> bool:
         """Whether no call is open, and none is being undone here."""
-        if self._tasks or not self._ready.is_set():
-            return not self._tasks
+        if self._tasks:
+            return False
+        if not self._ready.is_set():
+            return True
         return self._calls.is_idle and not any(map(self._is_being_undone, self._calls.unfinished))
 
     def _is_being_undone(self, call: UnfinishedCall) -> bool:
-        """An undo that waits for a client does not need this keeper, because that client starts the next one."""
+        """Whether the undo of this call needs the keeper to stay.
+
+        An undo that waits for a client does not, because that client starts the next keeper. An undo that keeps failing
+        needs it only for `_KEEP_TRYING_MS`.
+        """
         assert self._undoer is not None
-        waiting = [one for call_id, one in self._undoer.waiting.items() if call.call_id in (call_id, undo_id(call_id))]
+        waiting = [
+            undo for call_id, undo in self._undoer.waiting.items() if call.call_id in (call_id, undo_id(call_id))
+        ]
         if waiting:
             return waiting[0].is_for_sign_in
         if call.given_up_ms is None:
@@ -246,6 +269,7 @@ class ProxyFence:
             within_s = max(within_s, 1)
 
     def _running_in(self, session: Session) -> list[ProxiedCall]:
+        """The calls of this session whose tools have started and have not ended."""
         return [call for call in self._at_servers if call.session is session and call.run is not None]
 
     # ---- the tools --------------------------------------------------------------------------------------------------
@@ -259,6 +283,7 @@ class ProxyFence:
                 self._calls.register(tool)
 
     def _tools_of(self, config: Config) -> dict[str, PausingTool]:
+        """The fenced tools for the core, by their names in the log: those of the config, and those without a table."""
         tables = dict.fromkeys(self._other_tools.names, other_tools.FINISHED) | config.tools
         tools = [self._tool(config, name, table) for name, table in tables.items()]
         return {tool.name: tool for tool in tools}
@@ -291,7 +316,11 @@ class ProxyFence:
     # ---- what a session asks ----------------------------------------------------------------------------------------
 
     def is_fenced(self, session: Session, tool: str) -> bool:
-        """Whether the fence gets a call. It also gets a call that may only read, to keep its order or to look it up."""
+        """Whether the session must give a call of this tool to the fence.
+
+        The fence also gets a call that may only read: if it must not overtake an earlier call, or if its tool is not
+        known yet.
+        """
         if tool in self.config.tools or self._order.has_unsent_calls(session):
             return True
         if self.config.server.other_tools == "pass":
@@ -313,13 +342,19 @@ class ProxyFence:
                 deciding.cancel()
 
     def _new_call(self, session: Session, request: Message, line: bytes) -> ProxiedCall:
+        """The object for a request, of the kind that its tool's `in_doubt` asks for.
+
+        A finishing call joins the line.
+        """
         table = self.config.tools.get(request["params"]["name"], other_tools.FINISHED)
         if table.in_doubt == "undo":
             return UndoableCall(session, request, line, table, self._give_up, self._enter_task)
-        place = self._order.line_up(session)
+        place_in_line = self._order.line_up(session)
         if table.resource or table.before or table.has_undo:
-            place.leave()  # it may wait long for another call, and later calls must not wait with it
-        return FinishingCall(session, request, line, table, self._give_up, self.config.server, self._is_blocking, place)
+            place_in_line.leave()  # it may wait long for another call, and later calls must not wait with it
+        return FinishingCall(
+            session, request, line, table, self._give_up, self.config.server, self._is_blocking, place_in_line
+        )
 
     def cancel(self, session: Session, request_id: object, cancellation: Message | None) -> None:
         """The client waits for a request no longer. `cancellation` is its message, or None if it has gone."""
@@ -405,18 +440,25 @@ class ProxyFence:
                 core.cancel()
 
     async def _run_in_core(self, call: ProxiedCall) -> Ended:
+        """Wait until the log is read, and run the call in the core. Returns its outcome in the log."""
         await self._ready.wait()
         self._at_servers.add(call)
-        return await self._opening.run(call, self._register_if_new(call), self.config.server)
+        return await self._opener.run(call, self._register_if_new(call), self.config.server)
 
     def _give_up(self, call_id: str) -> None:
+        """Cancel a call in the log, without waiting for the decision."""
         self._calls.give_up(call_id)
 
     async def _enter_task(self, run: Run, task: ServerTask) -> bool:
+        """Write into the log which call a task belongs to. Returns whether the log has taken it."""
         return await enter_task(self._calls.log, self.config.server, run, task)
 
     def _take_tool_end(self, call: ProxiedCall, answer: bytes | None) -> None:
-        """A tool has ended, with this success or with none. After a late answer, a finished call needs no person."""
+        """Note that a call's tool has ended. `answer` is its success as the log gets it, or None.
+
+        If a finishing call without an undo was given up before this answer, the answer closes it, so no person must
+        look.
+        """
         self._at_servers.discard(call)
         assert call.run is not None
         is_known = answer is not None or call.had_no_effect
@@ -425,6 +467,7 @@ class ProxyFence:
             self._spawn(self._close_answered_call(call.run, answer))
 
     async def _close_answered_call(self, run: Run, answer: bytes | None) -> None:
+        """Close a given-up call by its late `answer`, which is None if it had no effect. A failure is only logged."""
         if run.task is not None:
             await asyncio.wait([run.task], timeout=DECISION_S)  # it writes the late answer into the log
         try:
@@ -458,6 +501,7 @@ class ProxyFence:
             deciding.cancel()
 
     async def _why_not_started(self, call: ProxiedCall) -> str:
+        """The reason, in words for the model, why a call has not reached its server yet."""
         if not self._ready.is_set():
             return f"the fence cannot be reached: {self._why_not_ready}"
         if call.is_reading_old_state:
@@ -491,7 +535,7 @@ class ProxyFence:
         return any(other.run is None and other.conflicts_with(call) for other in self._unanswered.values())
 
 
-async def _room(connection: Connection) -> int:
+async def _max_body_bytes(connection: Connection) -> int:
     """The largest size of a body in the log."""
     if isinstance(connection, LooksBack):
         return await connection.max_body_bytes()

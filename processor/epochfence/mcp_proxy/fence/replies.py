@@ -31,18 +31,18 @@ _LOST = re.compile(
 
 
 def nothing_done(tool: str, why: str) -> str:
-    """The tool was never started."""
+    """The text for a call whose tool was never started."""
     return f"{tool} was not started: {why}. Nothing was done."
 
 
 def perhaps_by_another(tool: str, why: str) -> str:
-    """The call has a key and was not started. The state of an earlier call with this key is not known."""
+    """The text for a call with a key that was not started, while an earlier call with this key may still run."""
     earlier = "An earlier call with the same key may still be running"
     return f"{tool} was not started by this call: {why}. {earlier}. {_LEAVE_IT}"
 
 
 def perhaps_another_account(tool: str, why: str) -> str:
-    """The key was used by a client that may or may not have the same account."""
+    """The text for a call whose key was used by a client that may or may not have the same account."""
     return (
         f"{tool} was not started: {why}. It is not known whether both have one account; `account` in the fence's "
         f"config can say it for later calls. {_LEAVE_IT}"
@@ -50,39 +50,39 @@ def perhaps_another_account(tool: str, why: str) -> str:
 
 
 def being_undone(tool: str, why: str) -> str:
-    """The call is fenced, and its undo is running."""
+    """The text for a call that was given up, and whose undo is running."""
     return f"{tool} does not count as done: {why}. Whatever it did is being undone. {_LEAVE_IT}"
 
 
 def undone(tool: str, why: str) -> str:
-    """The call is fenced, and its effect is absent."""
+    """The text for a call that was given up, and whose effect is absent."""
     return f"{tool} does not count as done: {why}. Whatever it did has been undone. {_LEAVE_IT}"
 
 
 def nobody_knows(tool: str, why: str) -> str:
-    """The tool has no undo, or the undo is not possible."""
+    """The text for a call that was given up and cannot be undone."""
     return (
         f"It is not known whether {tool} was done: {why}. It cannot be undone here, so a person must look. {_LEAVE_IT}"
     )
 
 
 def not_recorded(tool: str) -> str:
-    """The tool has run, but the fence has not recorded the decision."""
+    """The text for a call whose tool has run, while the log has not decided it."""
     return f"It is not known yet whether {tool} counts as done: the fence does not answer. {_LEAVE_IT}"
 
 
 def forgotten(tool: str) -> str:
-    """The log does not know the call any more."""
+    """The text for a call that the log does not know any more."""
     return f"It is not known whether {tool} counts as done: the fence has forgotten the call. {_LEAVE_IT}"
 
 
 def under_way(tool: str) -> str:
-    """The call runs on, and the fence will tell its end."""
+    """The text for a call that runs on. The fence will tell its end."""
     return f"{tool} is still under way. Do not call it again: its end will be added to the answer of a later call."
 
 
 def not_repeated(tool: str) -> str:
-    """The model has repeated a call whose effect is not known."""
+    """The text for the repeat of a call whose effect is not known."""
     return (
         f"{tool} was not run again: the server has not said whether an equal, earlier call took effect. "
         "Check whether its effect is there. If it is missing, call the tool again, and that call will run."
@@ -142,14 +142,14 @@ def error_result(words: str) -> dict[str, Any]:
     return {"content": [{"type": "text", "text": words}], "isError": True}
 
 
-def refusal(request: Message, words: str, era: dict[str, Any]) -> bytes:
-    """The answer to a request with an `error_result`."""
-    return result_line(request, error_result(words), era)
+def refusal(request: Message, words: str, sender_meta: dict[str, Any]) -> bytes:
+    """The line that answers a request with an error result of the tool. `sender_meta` is as for `result_line`."""
+    return result_line(request, error_result(words), sender_meta)
 
 
-def result_line(request: Message, result: dict[str, Any], era: dict[str, Any]) -> bytes:
-    """The answer to a request. `era`: the sender's data in `_meta`, if the client uses protocol 2026-07-28."""
-    if era:  # protocol 2026-07-28 has types of results
+def result_line(request: Message, result: dict[str, Any], sender_meta: dict[str, Any]) -> bytes:
+    """The answer to a request. `sender_meta`: the sender's data in `_meta`, if the client uses protocol 2026-07-28."""
+    if sender_meta:  # protocol 2026-07-28 has types of results
         result = {"resultType": "complete", **result}
     return to_line({"jsonrpc": "2.0", "id": request["id"], "result": result})
 
@@ -172,28 +172,28 @@ def had_no_effect(answer: ServerAnswer, tool: ToolConfig) -> bool:
     """
     if answer.result.get("resultType") == "input_required":
         return True
-    said = error_of(answer)
-    if said is None:
+    error = error_of(answer)
+    if error is None:
         return matches(tool.refused, text_of(answer.result))
     if never_ran(answer):
         return True
-    if answer.is_lost or matches(tool.doubtful, said, if_slow=True):
+    if answer.is_lost or matches(tool.doubtful, error, if_slow=True):
         return False
     if tool.harmless is None:
         return not is_lost(answer)
-    return matches(tool.harmless, said)
+    return matches(tool.harmless, error)
 
 
 def never_ran(answer: ServerAnswer) -> bool:
     """Whether the transport, the protocol or the server's SDK has refused the request before the tool started."""
-    said = error_of(answer) or ""
+    text = error_of(answer) or ""
     error = answer.message.get("error")
     if isinstance(error, dict):
         if answer.never_ran or error.get("code") in _REFUSALS:
             return True
-        if not said.startswith("MCP error "):  # some SDKs put the code into the text too
-            said = f"MCP error {error.get('code')}: {said}"
-    return _NEVER_RAN.match(said) is not None
+        if not text.startswith("MCP error "):  # some SDKs put the code into the text too
+            text = f"MCP error {error.get('code')}: {text}"
+    return _NEVER_RAN.match(text) is not None
 
 
 def is_lost(answer: ServerAnswer) -> bool:

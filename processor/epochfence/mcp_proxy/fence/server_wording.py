@@ -9,29 +9,32 @@ from epochfence.mcp_proxy.transport.tool_list import NAMES
 
 
 def with_another_name(arguments: dict[str, Any], names: list[str]) -> dict[str, Any] | None:
-    """The arguments for a thing that does not exist. `names`: the arguments that identify the thing."""
+    """The arguments for a thing that does not exist. `names`: the arguments that identify the thing.
+
+    One of these gets random letters, before its file ending if it has one. None if none of them is a text.
+    """
     texts = [name for name in names if isinstance(arguments.get(name), str)]
-    name = next((one for one in NAMES if one in texts), texts[-1] if texts else None)
-    if name is None:
+    if not texts:
         return None
-    suffix = PurePosixPath(arguments[name]).suffix
-    return arguments | {name: f"{arguments[name].removesuffix(suffix)}probe{secrets.token_hex(3)}{suffix}"}
+    changed = next((name for name in NAMES if name in texts), texts[-1])
+    suffix = PurePosixPath(arguments[changed]).suffix
+    return arguments | {changed: f"{arguments[changed].removesuffix(suffix)}probe{secrets.token_hex(3)}{suffix}"}
 
 
 def pattern_for(text: str, arguments: dict[str, Any], *, any_number: bool = True) -> str:
-    """A pattern for this text with any other arguments."""
-    values = sorted({one for one in arguments.values() if isinstance(one, str) and one}, key=len, reverse=True)
-    changing = "|".join(
-        [*(rf"(?<![^\W_]){re.escape(one)}(?![^\W_])" for one in values), r"\d+" if any_number else "(?!)"]
-    )
+    """A pattern for this text, in which the values of `arguments` may differ, and with `any_number` its numbers too."""
+    values = sorted({value for value in arguments.values() if isinstance(value, str) and value}, key=len, reverse=True)
+    whole_words = [rf"(?<![^\W_]){re.escape(value)}(?![^\W_])" for value in values]
+    numbers = r"\d+" if any_number else "(?!)"  # the second matches nothing
     pattern = ""
-    at = 0
-    for found in re.finditer(changing, text):
-        pattern += escaped(text[at : found.start()]) + (".*" if found[0] in values else r"\d+")
-        at = found.end()
-    return pattern + escaped(text[at:])
+    copied_to = 0
+    for changing in re.finditer("|".join([*whole_words, numbers]), text):
+        pattern += escaped(text[copied_to : changing.start()])
+        pattern += ".*" if changing[0] in values else r"\d+"
+        copied_to = changing.end()
+    return pattern + escaped(text[copied_to:])
 
 
 def escaped(text: str) -> str:
-    """Unlike `re.escape`, this leaves blanks readable."""
+    """A pattern that matches this very text. Unlike `re.escape`, it leaves blanks readable."""
     return re.sub(r"[\\.^$*+?{}\[\]|()]", r"\\\g<0>", text).replace("\n", r"\n")

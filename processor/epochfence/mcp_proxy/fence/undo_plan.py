@@ -46,18 +46,18 @@ def values_of_request(tool: ToolConfig, arguments: dict[str, Any], meta: dict[st
     """The values of a request for the log. `_meta` may hold secrets, so it keeps only the names of the config."""
     values: Values = {"arguments": arguments}
     paths = paths_in([template for key, (_, template) in tool.calls.items() if key != "before"])
-    used = [steps[1:2] for steps in map(steps_of, paths) if steps[0] == "meta"]
-    if used:
-        values["meta"] = {name: value for name, value in meta.items() if (name,) in used or () in used}
+    used_names = [steps[1:2] for steps in map(steps_of, paths) if steps[0] == "meta"]
+    if used_names:
+        values["meta"] = {name: value for name, value in meta.items() if (name,) in used_names or () in used_names}
     return values
 
 
 async def old_state(session: Session, tool: ToolConfig, arguments: dict[str, Any], meta: dict[str, Any]) -> Values:
-    """Read the content that a call will overwrite. Empty if it cannot be read."""
-    asked = fill(tool.before_arguments, {"arguments": arguments, "meta": meta})
-    if tool.before is not None and asked is not MISSING:
+    """Call the tool `before` to read what a call will overwrite. Returns `before` or `before_error`, or nothing."""
+    before_arguments = fill(tool.before_arguments, {"arguments": arguments, "meta": meta})
+    if tool.before is not None and before_arguments is not MISSING:
         with suppress(ServerGoneError, SignInNeededError):  # the call itself meets the same, and its client is told
-            return read_values(await call_to_the_end(session, tool.before, asked))
+            return read_values(await call_to_the_end(session, tool.before, before_arguments))
     return {}
 
 
@@ -67,13 +67,13 @@ async def values_before(session: Session, tool: ToolConfig, arguments: dict[str,
 
 
 def read_values(answer: ServerAnswer) -> Values:
-    """The values from an answer of `before`."""
-    said = error_of(answer)
+    """An answer of the tool `before` as values: `before`, or `before_error`. Empty if the tool has not answered."""
+    error = error_of(answer)
     if answer.never_ran or answer.is_lost or answer.result.get("resultType") == "input_required":
         return {}
-    if said is None:
+    if error is None:
         return {"before": answer.result}
-    return {"before_error": said}
+    return {"before_error": error}
 
 
 def says_nothing_is_there(text: str) -> bool:
@@ -97,14 +97,14 @@ def undo_request(tool: ToolConfig, values: Values) -> ToolRequest | None:
     is_answered = "result" in values and matches(tool.needs_answer, text_of(values["result"]))
     if tool.needs_answer is not None and not is_answered:
         raise NeedsPersonError(f"{name} may run only after a successful answer, and there is none")
-    is_blind = tool.before is None and not tool.needs_result
-    if is_blind and matches(f"{_FAILED}|already exists", text_of(values.get("result", {}))):
+    is_from_arguments_alone = tool.before is None and not tool.needs_result
+    if is_from_arguments_alone and matches(f"{_FAILED}|already exists", text_of(values.get("result", {}))):
         raise NeedsPersonError(f"the answer reads like a refusal, so {name} could remove what was there before")
     arguments = fill(template, values)
     if arguments is MISSING:
         raise NeedsPersonError(f"{name} needs a value that the call did not return")
-    made = [fill(path, values) for path in paths_in(template) if steps_of(path)[0] == "result"]
-    if made and all(one == [] for one in made):
+    from_answer = [fill(path, values) for path in paths_in(template) if steps_of(path)[0] == "result"]
+    if from_answer and all(value == [] for value in from_answer):
         return None  # some tools take an empty list for "all"
     return ToolRequest(name, arguments)
 
@@ -116,18 +116,19 @@ def undo_for(tool: ToolConfig, values: Values) -> tuple[str, dict[str, Any]]:
     if is_new and tool.undo_new is not None:
         return tool.undo_new, tool.undo_new_arguments
     if tool.undo is None:
-        there = f"{tool.undo_new} could remove what was there before the call"
-        raise NeedsPersonError(there if tool.undo_new else "no tool undoes it: a person must look")
+        if tool.undo_new:
+            raise NeedsPersonError(f"{tool.undo_new} could remove what was there before the call")
+        raise NeedsPersonError("no tool undoes it: a person must look")
     given = [name for name, value in values.get("arguments", {}).items() if value is not None and value is not False]
-    if tool.undo_covers is not None and (others := [name for name in given if name not in tool.undo_covers]):
-        raise NeedsPersonError(f"{tool.undo} is not known to undo a call with {others[0]!r}")
+    if tool.undo_covers is not None and (uncovered := [name for name in given if name not in tool.undo_covers]):
+        raise NeedsPersonError(f"{tool.undo} is not known to undo a call with {uncovered[0]!r}")
     if uses(tool.undo_arguments, "before"):
         if is_new:
             raise NeedsPersonError("there was nothing to write back, and the config has no `undo_new`")
         if tool.before_absent is None and "before" in values and says_nothing_is_there(text_of(values["before"])):
             raise NeedsPersonError(f"{tool.before} seems to have found nothing, and the config has no `before_absent`")
-        old = text_of(values.get("before", {}))
-        if "\ufffd" in old or (len(old) <= _NOTICE_CHARACTERS and matches(_FAILED, old)):
+        old_text = text_of(values.get("before", {}))
+        if "\ufffd" in old_text or (len(old_text) <= _NOTICE_CHARACTERS and matches(_FAILED, old_text)):
             raise NeedsPersonError(f"{tool.before} could not read the old content")
     return tool.undo, tool.undo_arguments
 
@@ -144,24 +145,24 @@ def _require_known_switches(tool: ToolConfig, arguments: dict[str, Any]) -> None
 
 def failure_of_undo(tool: ToolConfig, answer: ServerAnswer) -> str | None:
     """The error in the answer of an undo. None if the effect is gone."""
-    said = error_of(answer)
+    error = error_of(answer)
     if answer.never_ran or answer.is_lost:  # the transport's "404 Not Found" is not the tool's "not found"
-        return said
+        return error
     if answer.result.get("resultType") == "input_required":
         return "it asks for input, and no client is there to give it"
-    if said is None and matches(tool.undo_failed or _FAILED, text_of(answer.result), if_slow=True):
-        said = text_of(answer.result)[:EXCERPT_CHARACTERS]
-    if said is not None and matches(tool.absent, said):
+    if error is None and matches(tool.undo_failed or _FAILED, text_of(answer.result), if_slow=True):
+        error = text_of(answer.result)[:EXCERPT_CHARACTERS]
+    if error is not None and matches(tool.absent, error):
         return None
-    return said
+    return error
 
 
 def reading_after_undo(tool: ToolConfig, values: Values) -> ToolRequest | None:
-    """The reading that checks an undo. Without `before_absent`, its answer could be misread."""
-    asked = fill(tool.before_arguments, values)
-    if tool.before is None or tool.before_absent is None or asked is MISSING:
+    """The call of `before` that checks an undo. None without `before_absent`, because its answer could be misread."""
+    before_arguments = fill(tool.before_arguments, values)
+    if tool.before is None or tool.before_absent is None or before_arguments is MISSING:
         return None
-    return ToolRequest(tool.before, asked)
+    return ToolRequest(tool.before, before_arguments)
 
 
 def may_be_a_notice(tool: ToolConfig, values: Values) -> bool:
@@ -172,22 +173,22 @@ def may_be_a_notice(tool: ToolConfig, values: Values) -> bool:
 
 def is_restored(tool: ToolConfig, values: Values, reading: ServerAnswer) -> bool | None:
     """Whether the reading after an undo shows the old state. None if it does not tell."""
-    now = read_values(reading)
-    if "before" not in now and not was_absent(tool, now):
+    values_now = read_values(reading)
+    if "before" not in values_now and not was_absent(tool, values_now):
         return None
     if was_absent(tool, values):
-        return was_absent(tool, now)
+        return was_absent(tool, values_now)
     if not uses(tool.undo_arguments, "before"):
         return None
-    others = {name: value for name, value in values.items() if name != "before"}
-    return bool(fill(tool.undo_arguments, others | now) == fill(tool.undo_arguments, values))
+    of_the_call = {name: value for name, value in values.items() if name != "before"}
+    return bool(fill(tool.undo_arguments, of_the_call | values_now) == fill(tool.undo_arguments, values))
 
 
 def lookup_found_nothing(tool: ToolConfig, answer: ServerAnswer) -> bool:
     """Whether the answer of `lookup` says that the call has no effect so far."""
     if answer.never_ran or answer.is_lost:
         return False
-    said = error_of(answer) or text_of(answer.result)
+    text = error_of(answer) or text_of(answer.result)
     if tool.lookup_absent is not None:
-        return matches(tool.lookup_absent, said, if_slow=True)
-    return says_nothing_is_there(said) and not (said == "" and answer.result.get("structuredContent"))
+        return matches(tool.lookup_absent, text, if_slow=True)
+    return says_nothing_is_there(text) and not (text == "" and answer.result.get("structuredContent"))

@@ -30,28 +30,33 @@ class NoClientError(EpochfenceError):
 
 
 class _GreetedClient(NamedTuple):
+    """A client that has connected: the data to start its server with, and its session."""
+
     greeting: Greeting
     session: Session
 
 
 def _is_no_user(client: _GreetedClient) -> bool:
+    """Whether a client has neither a login nor a token of its own."""
     return not client.greeting.user and client.greeting.passed is None
 
 
 class _UndoSession(NamedTuple):
+    """A session for undos, with the config and the client's data that its server was started with."""
+
     session: Session
     server: ServerConfig
     greeting: Greeting
 
 
 class UndoSessions:
-    """The caretakers of one config. An account is known by its `environment`."""
+    """The sessions for the undos of one config. An account is known by its `environment`."""
 
     def __init__(self, server: ServerConfig) -> None:
         self._server = server
         self._clients: dict[str, _GreetedClient] = {}
         """The newest client of each account. The last one is the newest of all."""
-        self._caretakers: dict[str, _UndoSession] = {}
+        self._sessions: dict[str, _UndoSession] = {}
         self._locks: dict[str, asyncio.Lock] = {}
         self._endings: dict[Session, asyncio.TimerHandle] = {}
         self._tasks: set[asyncio.Task[None]] = set()
@@ -76,22 +81,29 @@ class UndoSessions:
             environment = next(reversed(self._clients), None)
         elif self._server.account == []:  # users who have signed in stay apart
             newest_first = reversed(self._clients.items())
-            environment = next((name for name, one in newest_first if name == environment or _is_no_user(one)), None)
+            usable = (name for name, client in newest_first if name == environment or _is_no_user(client))
+            environment = next(usable, None)
         if environment is None or environment not in self._clients:
             raise NoClientError(_NO_CLIENT)
         async with self._locks.setdefault(environment, asyncio.Lock()):
             client = self._clients[environment]
-            one = self._caretakers.get(environment)
-            if one is None or not one.session.is_alive or (one.server, one.greeting) != (self._server, client.greeting):
-                one = self._caretakers[environment] = _UndoSession(
-                    await self._begin(client), self._server, client.greeting
-                )
-            if one.session in self._endings:
-                self._endings[one.session].cancel()
-            self._endings[one.session] = asyncio.get_running_loop().call_later(_UNUSED_S, self._end, one.session)
-            return one.session
+            kept = self._sessions.get(environment)
+            if kept is not None and self._is_current(kept, client):
+                session = kept.session
+            else:
+                session = await self._begin(client)
+                self._sessions[environment] = _UndoSession(session, self._server, client.greeting)
+            if session in self._endings:
+                self._endings[session].cancel()
+            self._endings[session] = asyncio.get_running_loop().call_later(_UNUSED_S, self._end, session)
+            return session
+
+    def _is_current(self, kept: _UndoSession, client: _GreetedClient) -> bool:
+        """Whether a session's server still runs, with today's config and the newest data of the client."""
+        return kept.session.is_alive and kept.server == self._server and kept.greeting == client.greeting
 
     async def _begin(self, client: _GreetedClient) -> Session:
+        """Start a server as this client would, and greet it in the client's version of the protocol."""
         server = server_of(self._server, client.greeting)
         await server.start()
         session = Session(server, PassThrough(), None)
@@ -106,8 +118,9 @@ class UndoSessions:
         return session
 
     def _end(self, session: Session) -> "asyncio.Task[None]":
+        """Forget a session, and end its server in the task that is returned."""
         self._endings.pop(session).cancel()
-        self._caretakers = {name: one for name, one in self._caretakers.items() if one.session is not session}
+        self._sessions = {name: kept for name, kept in self._sessions.items() if kept.session is not session}
         return self._spawn(session.close())
 
     async def close(self) -> None:
@@ -115,6 +128,7 @@ class UndoSessions:
         await asyncio.gather(*(self._end(session) for session in list(self._endings)))
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> "asyncio.Task[None]":
+        """Run work in a task that is kept from the garbage collector until it ends."""
         task = asyncio.create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)

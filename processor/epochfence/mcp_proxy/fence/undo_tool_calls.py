@@ -52,7 +52,11 @@ class NoReplyError(Exception):
 
 
 class WaitingUndo(NamedTuple):
-    """An undo that waits for a client of its account, or for a sign-in. `why` is the sentence for people."""
+    """An undo that waits for a client of its account, or for a sign-in.
+
+    `why` is the sentence for people. The undo is not tried before `until_s` on the event loop's clock. `pause_s` is the
+    last pause, from which the next one grows.
+    """
 
     why: str
     is_for_sign_in: bool
@@ -62,7 +66,7 @@ class WaitingUndo(NamedTuple):
 
 @dataclass(slots=True)
 class Sent:
-    """The facts about a request that only this keeper has."""
+    """The facts about a client's request that only this keeper has. `is_started`: the server has got the request."""
 
     session: Session
     is_started: bool = False
@@ -90,17 +94,19 @@ class Undoer:
             self._sent.popitem(last=False)
 
     def _values(self, effect: Effect) -> Values:
+        """The values that the paths of an undo can use: the call's arguments, its old state, and its answer."""
         values = self._bodies.whole(effect.arguments) | self._bodies.whole(effect.before)
         if effect.answer is None:
             return values
         return values | {"result": self._bodies.whole(effect.answer)}
 
     def _needs_no_undo(self, effect: Effect, values: Values) -> bool:
+        """Whether this keeper knows that the server never got the call, or that it is undone for good."""
         sent = self._sent.get(values.get("request", ""))
         if sent is not None:
             return not sent.is_started or (sent.has_ended and sent.is_undone)
-        is_released = "environment" not in values and values.get("by") == self._keeper
-        return is_released and effect.run.call_id == effect.call_id and not self._notes.needs_undo(effect.call_id)
+        is_of_version_0_2 = "environment" not in values and values.get("by") == self._keeper
+        return is_of_version_0_2 and effect.run.call_id == effect.call_id and not self._notes.needs_undo(effect.call_id)
 
     # ---- the account ------------------------------------------------------------------------------------------------
 
@@ -114,10 +120,8 @@ class Undoer:
         earlier = self.waiting.get(effect.call_id)
         call = calls.unfinished.calls[call_id]
         now_ms = calls.log.now_ms()
-        if (
-            values.get("by") != self._keeper
-            and now_ms < (call.opened_ms or call.given_up_ms or 0) + call.timeout_in_log_ms
-        ):
+        own_machines_turn_until_ms = (call.opened_ms or call.given_up_ms or 0) + call.timeout_in_log_ms
+        if values.get("by") != self._keeper and now_ms < own_machines_turn_until_ms:
             return False
         if earlier is not None and asyncio.get_running_loop().time() < earlier.until_s:
             return False
@@ -128,7 +132,7 @@ class Undoer:
                     async with timeout(_ANSWER_S):
                         await session.ask("tools/list", {})
         except (NoClientError, SignInNeededError) as error:
-            self._wait(effect, error)
+            self._note_waiting(effect, error)
             if not call.is_escalated and now_ms >= (call.given_up_ms or now_ms) + _TELL_AFTER_MS:
                 raise NotCompensated(str(error)) from None
             return False
@@ -136,7 +140,8 @@ class Undoer:
             pass  # the undo meets the same error, and reports it
         return True
 
-    def _wait(self, effect: Effect, error: EpochfenceError) -> None:
+    def _note_waiting(self, effect: Effect, error: EpochfenceError) -> None:
+        """Note that an undo waits for a client or a sign-in. After a refused token, each pause is longer."""
         earlier = self.waiting.get(effect.call_id)
         is_for_sign_in = isinstance(error, SignInNeededError)
         pause_s = 0.0
@@ -153,13 +158,17 @@ class Undoer:
         return await self._session_for(values.get("environment"))
 
     async def _send(self, effect: Effect, values: Values, request: ToolRequest) -> ServerAnswer:
-        """Raises CannotUndoNow, NotCompensated if the request was not sent, and NoReplyError."""
+        """Call a tool for the undo or the lookup of this effect, with the rights of its account.
+
+        Raises CannotUndoNow if it must wait for a client or a sign-in, NotCompensated if the request was not sent, and
+        NoReplyError.
+        """
         try:
             session = await self._session(effect, values)
             async with timeout(_ANSWER_S):
                 answer = await call_to_the_end(session, *request)
         except (NoClientError, SignInNeededError) as error:
-            self._wait(effect, error)
+            self._note_waiting(effect, error)
             raise CannotUndoNow from None
         except (TimeoutError, ServerGoneError):
             raise NoReplyError(f"{request.tool} did not answer") from None
@@ -186,23 +195,25 @@ class Undoer:
             return
         if may_be_a_notice(tool, values):
             await self._require_a_value(tool, effect, values)
-        said = failure_of_undo(tool, await self._send(effect, values, request))
+        failure = failure_of_undo(tool, await self._send(effect, values, request))
         reading = reading_after_undo(tool, values)
         if reading is not None:
             is_back = is_restored(tool, values, await self._send(effect, values, reading))
-            if is_back is not None:
-                said = None if is_back else said or f"it is done, but {reading.tool} still shows the change"
-        if said is not None:
-            raise NotCompensated(f"{request.tool} said: {said}")
+            if is_back:
+                failure = None  # the reading counts for more than the undo's own error
+            elif is_back is not None:
+                failure = failure or f"it is done, but {reading.tool} still shows the change"
+        if failure is not None:
+            raise NotCompensated(f"{request.tool} said: {failure}")
         if (sent := self._sent.get(values.get("request", ""))) is not None:
             sent.is_undone = True
 
     async def _require_a_value(self, tool: ToolConfig, effect: Effect, values: Values) -> None:
         """Raise PersonNeeded if `before` says the same about a thing that cannot exist."""
-        asked = fill(tool.before_arguments, values)
+        before_arguments = fill(tool.before_arguments, values)
         made_up = None
-        if asked is not MISSING:
-            made_up = with_another_name(asked, list(asked))
+        if before_arguments is not MISSING:
+            made_up = with_another_name(before_arguments, list(before_arguments))
         if tool.before is not None and made_up is not None:
             answer = await self._send(effect, values, ToolRequest(tool.before, made_up))
             notice = pattern_for(text_of(answer.result), made_up, any_number=False)
@@ -221,8 +232,8 @@ class Undoer:
         answer = await self._send(effect, values, ToolRequest(tool.lookup, arguments))
         if lookup_found_nothing(tool, answer):
             return None
-        if (said := error_of(answer)) is not None:
-            raise NotCompensated(f"{tool.lookup} said: {said}")
-        found = await self._bodies.for_log(answer.result)
-        await self._bodies.note_call(effect.call_id, found)
-        return found
+        if (error := error_of(answer)) is not None:
+            raise NotCompensated(f"{tool.lookup} said: {error}")
+        body = await self._bodies.for_log(answer.result)
+        await self._bodies.note_call(effect.call_id, body)
+        return body

@@ -148,6 +148,7 @@ class UntoldCalls:
         return ended[:_NOTES_IN_AN_ANSWER]
 
     def _recent(self) -> list[CallNews]:
+        """The untold calls that are young enough to be told."""
         oldest_s = time.time() - _KEEP_S
         return [news for news in self._calls.values() if news.since_s > oldest_s]
 
@@ -165,6 +166,10 @@ class UntoldCalls:
         self._just_told[key].append(news)
 
     def _end_crossing_time(self, key: tuple[Session, str], told: list[CallNews]) -> None:
+        """Stop expecting a cancellation for an answer.
+
+        A later answer with the same id has its own list, which stays.
+        """
         if self._just_told.get(key) is told:
             del self._just_told[key]
 
@@ -184,10 +189,12 @@ class UntoldCalls:
                 self.note_sent(news, session, request_id)
 
     def _keep_unread(self, news: CallNews, request_id: object) -> None:
+        """Keep the news as untold. Note the request whose answer has it, which the client may fetch later."""
         news.unread_in = id_text(request_id)
         self.add(news)
 
     def _drop_old_calls(self) -> None:
+        """Remove the calls that are too old, and the oldest ones beyond the limit, with their files."""
         oldest_s = time.time() - _KEEP_S
         calls = list(self._calls.values())
         for news in [*calls[:-_MOST_CALLS], *(news for news in calls if news.since_s <= oldest_s)]:

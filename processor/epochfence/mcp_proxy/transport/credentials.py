@@ -33,23 +33,26 @@ _DIGEST_CHARACTERS: Final = 24
 
 def claims_of(authorization: str) -> dict[str, Any]:
     """The claims of a bearer token that is a JWT with an issuer and a subject, else none. They are not verified."""
-    if found := _JWT.fullmatch(authorization):
+    if jwt := _JWT.fullmatch(authorization):
         with suppress(ValueError, RecursionError):
-            claims = json.loads(base64.urlsafe_b64decode(found[1] + "=="))
+            claims = json.loads(base64.urlsafe_b64decode(jwt[1] + "=="))
             if isinstance(claims, dict) and isinstance(claims.get("iss"), str) and claims.get("sub"):
                 return claims
     return {}
 
 
 def user_in(claims: dict[str, Any]) -> str:
-    """The user whom the claims name."""
+    """A name for the user whom the claims name: a readable part, and a digest of the claims that all their tokens
+    share.
+    """
     name = claims.get("email") or claims.get("preferred_username") or claims["sub"]
     lasting = {claim: value for claim, value in claims.items() if claim not in _CHANGING_CLAIMS}
-    return f"{ascii(str(name))[1:-1][:_NAME_CHARACTERS]} ({digest(json.dumps(lasting, sort_keys=True))})"
+    readable = ascii(str(name))[1:-1]  # escaped, and without the quotes
+    return f"{readable[:_NAME_CHARACTERS]} ({digest(json.dumps(lasting, sort_keys=True))})"
 
 
 def without_digest(user: str) -> str:
-    """The part of a user's name that stays if a token has no claims, or claims that change and are not known here."""
+    """A user's name without the digest at its end. This part stays if a token has claims that change unexpectedly."""
     return re.sub(rf" \(?[0-9a-f]{{{_DIGEST_CHARACTERS}}}\)?$", "", user)
 
 

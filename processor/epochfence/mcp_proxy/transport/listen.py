@@ -76,20 +76,23 @@ class HttpClients:
         self._sessions = Sessions(connect)
         self._requests = SessionlessRequests(connect)
         self._users: Users | None = None
-        self._read_at: object = None
+        self._read_version: object = None
         self._guarded_url: str | None = None
         """The URL of a server that was seen to ask for tokens itself."""
 
     def users(self) -> Users | None:
-        """The users, if their own tokens pass through to the server. Raises EpochfenceError if the config is wrong."""
+        """The users, if their own tokens pass through to the server. Raises EpochfenceError if the config is wrong.
+
+        The config is read again whenever its file has changed.
+        """
         if self._token is not None:
             return None
         try:
-            facts = self._config.stat()
-            changed: object = (facts.st_mtime_ns, facts.st_size, facts.st_ino)
+            stat = self._config.stat()
+            version: object = (stat.st_mtime_ns, stat.st_size, stat.st_ino)
         except OSError:
-            changed = object()
-        if changed != self._read_at:
+            version = object()
+        if version != self._read_version:
             server = read_config(self._config).server
             if server.url is None or has_own_authorization(server):
                 self._users = None
@@ -97,7 +100,7 @@ class HttpClients:
                 headers = headers_for(server, Greeting(dict(os.environ), "."))
                 if self._users is None or (self._users.url, self._users.headers) != (server.url, headers):
                     self._users = Users(server.url, headers)
-            self._read_at = changed
+            self._read_version = version
         return self._users
 
     async def require_a_guard(self) -> None:
@@ -132,44 +135,45 @@ class HttpClients:
         if request.url.path.rstrip("/") != PATH and not _is_for_metadata(request):
             return Response("the protocol is spoken at /mcp\n", 404)
         scheme, _, given = request.headers.get("authorization", "").rpartition(" ")
-        is_right = hmac.compare_digest(given.encode(), (self._token or "").encode()) and scheme.lower() in (
-            "bearer",
-            "",
-        )
+        is_same_token = hmac.compare_digest(given.encode(), (self._token or "").encode())
+        is_right = is_same_token and scheme.lower() in ("bearer", "")
         if self._token is not None and not is_right and not _is_for_metadata(request):
             return Response("the token is missing or wrong\n", 401, {"WWW-Authenticate": "Bearer"})
         return None
 
     async def _serve(self, request: Request, send: Send) -> Response | None:
-        """Returns None if the response was sent."""
+        """Give an admitted request to its session, or to the requests without one.
+
+        Returns the response that is still to be sent, or None if a session has sent it.
+        """
         content = await _content_of(request)
         if isinstance(content, Response):
             return content
-        request = Request(request.scope, _read_again(content[0], request.receive))
-        body = content[1]
-        is_alone = _has_no_session(request, body)
+        raw_body, body = content
+        request = Request(request.scope, _read_again(raw_body, request.receive))
+        is_sessionless = _has_no_session(request, body)
         try:
             users = self.users()
         except EpochfenceError as error:
-            if "id" in body and (is_alone or body.get("method") == "initialize"):
+            if "id" in body and (is_sessionless or body.get("method") == "initialize"):
                 return refusal(200, TRANSPORT_ERROR, str(error), body["id"])
             users = self._users  # open sessions go on while a person edits the config
         if self._guarded_url is not None and (users is None or users.url != self._guarded_url):
             return refusal(503, TRANSPORT_ERROR, "the config names another server now: start the command again")
-        base = self._public_url or f"{request.url.scheme}://{request.url.netloc}{PATH}"
+        own_url = self._public_url or f"{request.url.scheme}://{request.url.netloc}{PATH}"
         if _is_for_metadata(request):
             if users is None:
                 return Response(status_code=404)
-            return await users.metadata(base)
+            return await users.metadata(own_url)
         user = None
         if users is not None:
-            user = await users.user_of(request.headers.get("authorization"), base)
+            user = await users.user_of(request.headers.get("authorization"), own_url)
         if user is not None and not isinstance(user, User):
             return user
         challenge = None
         if users is not None:
-            challenge = partial(users.challenge, base)
-        if is_alone:
+            challenge = partial(users.challenge, own_url)
+        if is_sessionless:
             return await self._requests.answer(request, body, user, challenge)
         await self._sessions.handle(request, send, body, user, challenge)
         return None
@@ -190,15 +194,16 @@ def _security(
     hosts = [name + port for name in (*_LOOPBACK, host) for port in ("", ":*")]
     allowed = [*(f"http://{name}" for name in hosts), *origins]
     if public_url is not None:
-        if not (found := _PUBLIC_URL.fullmatch(public_url)):
+        if not (parts := _PUBLIC_URL.fullmatch(public_url)):
             raise UsageError("--public-url is not a plain URL: write it as https://mcp.example.com/mcp")
-        hosts.append(found["host"])
-        allowed.append(found["origin"])
+        hosts.append(parts["host"])
+        allowed.append(parts["origin"])
     settings = TransportSecuritySettings(validate_host=not has_token, allowed_hosts=hosts, allowed_origins=allowed)
     return TransportSecurityMiddleware(settings)
 
 
 def _is_for_metadata(request: Request) -> bool:
+    """Whether a request asks for the OAuth metadata, which a client reads before it has a token."""
     return request.method == "GET" and f"{request.url.path}/".startswith(f"{METADATA_PATH}/")
 
 
@@ -239,11 +244,11 @@ async def _content_of(request: Request) -> tuple[bytes, Message] | Response:
 
 def _read_again(body: bytes, receive: Receive) -> Receive:
     """A `receive` that starts again at the beginning of the body."""
-    whole = [{"type": "http.request", "body": body, "more_body": False}]
+    unread = [{"type": "http.request", "body": body, "more_body": False}]
 
     async def again() -> Any:
-        if whole:
-            return whole.pop()
+        if unread:
+            return unread.pop()
         return await receive()
 
     return again

@@ -55,8 +55,8 @@ class Link:
     async def messages(self) -> AsyncIterator[Message]:
         """The server's messages, until it ends. They have masks for halves of characters, which the SDK refuses."""
         with suppress(ConnectionError):
-            async for found in lines_of(self._reader):
-                line = _line_for(found)
+            async for received in lines_of(self._reader):
+                line = _line_for(received)
                 if line.startswith(END):
                     self.why = line[2:].decode("utf-8", "replace").strip() or self.why  # after the exit code
                     return
@@ -69,12 +69,12 @@ class Link:
         self._writer.close()
 
 
-def _line_for(found: bytes | LongLine) -> bytes:
+def _line_for(received: bytes | LongLine) -> bytes:
     """The line itself, or the error that takes the place of an answer over the limit."""
-    if isinstance(found, LongLine):
-        _, onward = found.errors("server")
+    if isinstance(received, LongLine):
+        _, onward = received.errors("server")
         return onward or b""
-    return found
+    return received
 
 
 Connect = Callable[[User | None], Awaitable[Link]]
@@ -83,13 +83,16 @@ Connect = Callable[[User | None], Awaitable[Link]]
 async def open_link(config: Path, user: User | None, *, observe: bool = False) -> Link:
     """Connect to the keeper, which starts a server for this client. Raises EpochfenceError."""
     passed = None if user is None else user._asdict()
-    begin = partial(link_to_keeper, config, place_of(config).make(), observe=observe, says_why=True, passed=passed)
-    link = await asyncio.get_running_loop().run_in_executor(None, begin)
+    connect = partial(link_to_keeper, config, place_of(config).make(), observe=observe, says_why=True, passed=passed)
+    link = await asyncio.get_running_loop().run_in_executor(None, connect)
     return Link(*await asyncio.open_unix_connection(sock=link, limit=messages.MESSAGE_MAX_BYTES))
 
 
 def _json_of(message: Message) -> bytes:
-    """Escapes would make a text up to three times as long, and so bring it over the limit."""
+    """A message as JSON in UTF-8.
+
+    Escapes would make a text up to three times as long, and so bring it over the limit.
+    """
     return unmasked(json.dumps(message, separators=(",", ":"), ensure_ascii=False).encode("utf-8", "backslashreplace"))
 
 
@@ -103,9 +106,9 @@ def event_of(message: Message) -> bytes:
     return b"event: message\ndata: " + _json_of(message) + b"\n\n"
 
 
-def refusal(status: int, code: int, text: str, number: Any = None) -> Response:
+def refusal(status: int, code: int, text: str, request_id: Any = None) -> Response:
     """An error of the protocol with an HTTP status."""
-    return json_response(protocol_error(number, code, text), status)
+    return json_response(protocol_error(request_id, code, text), status)
 
 
 def servers_refusal(answer: Message, challenge: Challenge | None) -> Response | None:

@@ -74,6 +74,7 @@ PING_S = 15.0
 _SCHEMAS_S = 30.0
 """The time for which the list of tools is trusted, and the longest wait for it."""
 _SWEEP_S = 1.0
+_PING: Final = b": ping\n\n"
 _LOG_LEVEL: Final = "io.modelcontextprotocol/logLevel"
 _STREAM_HEADERS: Final = {"Cache-Control": "no-cache, no-transform", "X-Accel-Buffering": "no"}
 
@@ -108,6 +109,7 @@ class _SharedLink:
         return time.monotonic() - self._active_s
 
     async def _open_link(self) -> Link:
+        """The connection to the keeper. The first request opens it, and so does the first one after it has ended."""
         async with self._opening:
             if self._link is None:
                 self._link = await self._connect(self._user)
@@ -115,15 +117,16 @@ class _SharedLink:
             return self._link
 
     async def _read(self, link: Link) -> None:
+        """Put each of the server's messages into the queue of its request. At the end, wake all requests that wait."""
         try:
-            async for said in link.messages():
+            async for message in link.messages():
                 self._has_answered = True
-                if said.get("method") == "notifications/tools/list_changed":
+                if message.get("method") == "notifications/tools/list_changed":
                     self._listed_s = None
-                request = self._request_of(said)
+                request = self._request_of(message)
                 if request is not None:
-                    remove_request_key(said)
-                    request.messages.put_nowait(said)
+                    remove_request_key(message)
+                    request.messages.put_nowait(message)
         finally:
             self._link = self._listed_s = None
             self._has_answered = False
@@ -151,12 +154,12 @@ class _SharedLink:
         # A ping begins a stream, after which the client cannot get a 401. So wait longer while the keeper starts.
         silence_s = PING_S if self._has_answered else 3 * PING_S
         link = await self._open_link()
-        number = f"http-{secrets.token_hex(8)}"
+        server_id = f"http-{secrets.token_hex(8)}"
         client_token = progress_token_of(request)
         opened = _StreamedRequest(
-            number=number,
+            number=server_id,
             method=request["method"],
-            progress_token=None if client_token is None else number,  # two clients may have chosen the same token
+            progress_token=None if client_token is None else server_id,  # two clients may have chosen the same token
             client_number=request["id"],
             client_token=client_token,
             wants_logs=_LOG_LEVEL in request["params"]["_meta"] and request["method"] != "subscriptions/listen",
@@ -168,17 +171,17 @@ class _SharedLink:
             while not is_answered:
                 try:
                     async with timeout(silence_s):
-                        message = await opened.messages.get() or protocol_error(number, TRANSPORT_ERROR, link.why)
+                        message = await opened.messages.get() or protocol_error(server_id, TRANSPORT_ERROR, link.why)
                 except TimeoutError:
                     yield None
                     continue
                 is_answered = "method" not in message
                 yield opened.for_client(message)
         finally:
-            self._open.pop(number)
+            self._open.pop(server_id)
             self._active_s = time.monotonic()
             if not is_answered:
-                params = {"requestId": number}
+                params = {"requestId": server_id}
                 await link.send({"jsonrpc": "2.0", "method": "notifications/cancelled", "params": params})
 
     async def wrong_header(self, request: Message, headers: Any) -> InboundLadderRejection | None:
@@ -232,13 +235,13 @@ class SessionlessRequests:
 
     async def answer(self, request: Request, body: Message, user: User | None, challenge: Challenge | None) -> Response:
         """The response to one HTTP request. `body`: its message, which is empty if it has none."""
-        if (early := _without_the_server(request, body)) is not None:
-            return early
+        if (own_response := _without_the_server(request, body)) is not None:
+            return own_response
         if (shared := self._shared_of(user)) is None:
             return refusal(503, TRANSPORT_ERROR, "too many clients have open requests", body["id"])
         try:
-            if (wrong := await shared.wrong_header(body, request.headers)) is not None:
-                return _rejected(wrong, body["id"])
+            if (rejection := await shared.wrong_header(body, request.headers)) is not None:
+                return _rejected(rejection, body["id"])
             answers = shared.answers(body)
             first = await _first_of(answers, request.receive)
         except EpochfenceError as error:
@@ -252,9 +255,10 @@ class SessionlessRequests:
         return servers_refusal(first, challenge) or json_response(first, _status_of(first, body))
 
     def _shared_of(self, user: User | None) -> _SharedLink | None:
+        """The connection for a user's requests. At the limit the longest idle one is closed; None if all are in use."""
         if user not in self._shared:
             if len(self._shared) >= LINKS:
-                idlest = max(self._shared, key=lambda one: self._shared[one].idle_s)
+                idlest = max(self._shared, key=lambda other: self._shared[other].idle_s)
                 if not self._shared[idlest].idle_s:
                     return None
                 self._shared.pop(idlest).close()
@@ -264,15 +268,16 @@ class SessionlessRequests:
         return self._shared[user]
 
     async def _sweep(self) -> None:
+        """Close the connections that were idle for too long. Ends when there are none."""
         while self._shared:
             await asyncio.sleep(_SWEEP_S)
-            for user in [user for user, one in self._shared.items() if one.idle_s > IDLE_S]:
+            for user in [user for user, shared in self._shared.items() if shared.idle_s > IDLE_S]:
                 self._shared.pop(user).close()
 
     def close(self) -> None:
         """Close all connections."""
-        for one in self._shared.values():
-            one.close()
+        for shared in self._shared.values():
+            shared.close()
         if self._sweeping is not None:
             self._sweeping.cancel()
 
@@ -299,10 +304,12 @@ def _without_the_server(request: Request, body: Message) -> Response | None:
     return _rejected(route, body["id"])
 
 
-def _rejected(why: InboundLadderRejection, number: Any) -> Response:
-    answer = protocol_error(number, why.code, why.message)
-    answer["error"] |= {} if why.data is None else {"data": why.data}
-    return json_response(answer, ERROR_CODE_HTTP_STATUS.get(why.code, 400))
+def _rejected(rejection: InboundLadderRejection, request_id: Any) -> Response:
+    """The response for a request that the SDK's checks have refused."""
+    answer = protocol_error(request_id, rejection.code, rejection.message)
+    if rejection.data is not None:
+        answer["error"]["data"] = rejection.data
+    return json_response(answer, ERROR_CODE_HTTP_STATUS.get(rejection.code, 400))
 
 
 def _status_of(answer: Message, request: Message) -> int:
@@ -338,7 +345,8 @@ async def _first_of(answers: AsyncIterator[Message | None], receive: Receive) ->
 
 
 async def _events(first: Message | None, others: AsyncGenerator[Message | None, None]) -> AsyncIterator[bytes]:
+    """The body of a stream of server-sent events: an event for each message, and a ping for each None."""
     async with aclosing(others):
-        yield b": ping\n\n" if first is None else event_of(first)
-        async for one in others:
-            yield b": ping\n\n" if one is None else event_of(one)
+        yield _PING if first is None else event_of(first)
+        async for message in others:
+            yield _PING if message is None else event_of(message)

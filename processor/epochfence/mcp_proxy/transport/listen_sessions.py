@@ -75,12 +75,16 @@ _NO_SESSION = -32001
 
 
 class _Event(NamedTuple):
+    """A stored event of a stream. `number` counts the events of the whole session."""
+
     number: int
     json: bytes
     is_answer: bool
 
 
 class _Stream:
+    """The newest events of one stream. `name` is the SDK's, and the random `key` begins the id of each event."""
+
     def __init__(self, name: str) -> None:
         self.name = name
         self.key = secrets.token_hex(4)
@@ -89,6 +93,7 @@ class _Stream:
 
     @property
     def is_over(self) -> bool:
+        """Whether the stream has its request's answer, after which no event follows."""
         return bool(self.events) and self.events[-1].is_answer
 
 
@@ -109,7 +114,7 @@ class RecentEvents(EventStore):
         """The stream of an event, if it is still known."""
         key, _, number = event_id.partition("-")
         is_number = number.isdecimal() and len(number) < 20
-        return next((one for one in self._streams.values() if one.key == key and is_number), None)
+        return next((stream for stream in self._streams.values() if stream.key == key and is_number), None)
 
     async def store_event(self, stream_id: str, message: JSONRPCMessage | None) -> str:
         """Keep an event of a stream, and return its id. Over the limits, the oldest ended streams are forgotten."""
@@ -117,12 +122,14 @@ class RecentEvents(EventStore):
         number = next(self._numbers)
         if message is not None:
             text = message.model_dump_json(by_alias=True, exclude_unset=True).encode()
-            grown_bytes = len(text) - (len(stream.events[0].json) if len(stream.events) == _EVENTS else 0)
+            grown_bytes = len(text)
+            if len(stream.events) == _EVENTS:  # the new event pushes the oldest one out
+                grown_bytes -= len(stream.events[0].json)
             stream.events.append(_Event(number, text, isinstance(message, JSONRPCResponse | JSONRPCError)))
             stream.size_bytes += grown_bytes
             self._size_bytes += grown_bytes
         while len(self._streams) > _STREAMS or self._size_bytes > _EVENT_BYTES:
-            oldest = next((one for one in self._streams.values() if one.is_over and one is not stream), None)
+            oldest = next((other for other in self._streams.values() if other.is_over and other is not stream), None)
             if oldest is None:
                 break
             self.forget(oldest.name)
@@ -133,11 +140,11 @@ class RecentEvents(EventStore):
         stream = self.stream_of(last_event_id)
         if stream is None:
             return None
-        last = int(last_event_id.partition("-")[2])
-        while event := next((one for one in stream.events if one.number > last), None):
-            last = event.number
+        sent_number = int(last_event_id.partition("-")[2])
+        while event := next((stored for stored in stream.events if stored.number > sent_number), None):
+            sent_number = event.number
             message = jsonrpc_message_adapter.validate_json(event.json, by_name=False)
-            await send_callback(EventMessage(message, f"{stream.key}-{last}"))
+            await send_callback(EventMessage(message, f"{stream.key}-{sent_number}"))
         if stream.is_over:
             return None
         return stream.name
@@ -146,10 +153,10 @@ class RecentEvents(EventStore):
 class _HttpSession:
     """A client with a session."""
 
-    def __init__(self, number: str, user: User | None, connect: Connect) -> None:
+    def __init__(self, session_id: str, user: User | None, connect: Connect) -> None:
         self._connect = connect
         self._events = RecentEvents()
-        self.transport = StreamableHTTPServerTransport(number, event_store=self._events, retry_interval=_RETRY_MS)
+        self.transport = StreamableHTTPServerTransport(session_id, event_store=self._events, retry_interval=_RETRY_MS)
         self.user = user
         self.ready = asyncio.Event()
         self.why: str | None = None
@@ -165,10 +172,10 @@ class _HttpSession:
         ids."""
         self._answered: deque[RenamedRequest] = deque(maxlen=_STREAMS)
         """The newest answered requests. The fence must learn of a cancellation that has crossed an answer."""
-        self._number = 0
-        self._served = 0
+        self._request_count = 0
+        self._open_connections = 0
         self._active_s = time.monotonic()
-        self._first: dict[str, asyncio.Future[Message]] = {}
+        self._first_messages: dict[str, asyncio.Future[Message]] = {}
         """The first message for each request whose response is being sent."""
         self._turn = asyncio.Condition()
         self._readers: Counter[str] = Counter()
@@ -180,7 +187,7 @@ class _HttpSession:
     def idle_s(self) -> float:
         """The time since the last request. It is 0 while the client is connected, or while one of its calls runs."""
         is_running = self._open and time.monotonic() - self._active_s < IDLE_S
-        if self._served or is_running:
+        if self._open_connections or is_running:
             return 0
         return time.monotonic() - self._active_s
 
@@ -215,17 +222,20 @@ class _HttpSession:
                     await asyncio.sleep(_POLL_S)
                 link = await self._connect(user)
                 await link.send(self._greeting)
-                answer: Message = await anext((one async for one in link.messages() if "method" not in one), {})
+                answer: Message = await anext(
+                    (message async for message in link.messages() if "method" not in message), {}
+                )
                 if "result" in answer and self.why is None and not self.transport.is_terminated:
                     await link.send({"jsonrpc": "2.0", "method": "notifications/initialized"})
-                    link, self._link, has_moved = self._link, link, True
+                    link, self._link = self._link, link  # the old connection is closed below
+                    has_moved = True
         if link is not None:
             link.close()
         return has_moved
 
     async def handle(self, request: Request, send: Send, body: Message, challenge: Challenge | None) -> None:
         """Handle one HTTP request."""
-        self._served += 1
+        self._open_connections += 1
         send = _without_masks(send)
         try:
             await self._tell_presence()
@@ -241,13 +251,13 @@ class _HttpSession:
                 if body.get("method") != "notifications/cancelled":  # a client may send this while it leaves
                     self.has_left = request.method == "GET"
         finally:
-            self._served -= 1
+            self._open_connections -= 1
             self._active_s = time.monotonic()
             await self._tell_presence()
 
     async def _tell_presence(self) -> None:
         """Tell the keeper if the client has dropped all its connections, or is back."""
-        is_away = not self._served and (self.has_left or bool(self._open))
+        is_away = not self._open_connections and (self.has_left or bool(self._open))
         if is_away != self._is_away and self._link is not None:
             self._is_away = is_away
             await self._link.send(presence_notice(is_away=is_away))
@@ -265,30 +275,35 @@ class _HttpSession:
 
     async def _tell_of_stream(self, stream: str, requests: list[RenamedRequest], *, is_open: bool) -> None:
         """Tell the keeper whether the client reads a stream, if that belongs to one of these requests."""
-        numbers = [request.number for request in requests if str(request.client_number) == stream]
-        if numbers and self._link is not None:
-            await self._link.send(stream_notice(numbers[-1], is_open=is_open))
+        server_ids = [request.number for request in requests if str(request.client_number) == stream]
+        if server_ids and self._link is not None:
+            await self._link.send(stream_notice(server_ids[-1], is_open=is_open))
 
-    async def _answer(self, request: Request, send: Send, number: str, challenge: Challenge | None) -> None:
-        """The transport finds answers by their ids, so a request waits while its id is in use."""
+    async def _answer(self, request: Request, send: Send, client_id: str, challenge: Challenge | None) -> None:
+        """Let the SDK's transport answer one request. `client_id` is the id that the client has given it.
+
+        The transport finds answers by their ids, so a request waits while its id is in use. With `challenge`, the
+        response waits a moment for a 401 of the server.
+        """
         async with self._turn:
-            await self._turn.wait_for(lambda: number not in self._first)
-            first = self._first[number] = asyncio.get_running_loop().create_future()
+            await self._turn.wait_for(lambda: client_id not in self._first_messages)
+            first = self._first_messages[client_id] = asyncio.get_running_loop().create_future()
         try:
-            self._events.forget(number)
+            self._events.forget(client_id)
             head_s = _HEAD_S if self._greeting else _GREETING_S
             if challenge is None:
-                held = send
+                sending = send
             else:
-                held = _held_back(request, send, first, challenge, head_s)
-            async with self._reading(number):
-                await self.transport.handle_request(request.scope, request.receive, held)
+                sending = _held_back(request, send, first, challenge, head_s)
+            async with self._reading(client_id):
+                await self.transport.handle_request(request.scope, request.receive, sending)
         finally:
-            del self._first[number]
+            del self._first_messages[client_id]
             async with self._turn:
                 self._turn.notify_all()
 
     async def _resume(self, request: Request, send: Send) -> None:
+        """Serve a GET with `Last-Event-ID`: send the later events of its stream, and go on with the stream."""
         stream = self._events.stream_of(request.headers["last-event-id"])
         if stream is None:
             gone = refusal(400, INVALID_REQUEST, "the stream of this Last-Event-ID is not kept any more")
@@ -298,9 +313,9 @@ class _HttpSession:
         self.transport.close_sse_stream(stream.name)
         with suppress(TimeoutError):
             async with timeout(_LAST_WORDS_S), self._turn:
-                await self._turn.wait_for(lambda: stream.name not in self._first)
+                await self._turn.wait_for(lambda: stream.name not in self._first_messages)
         # With a version, the SDK sends an empty event after the replay, and loses an event that comes meanwhile.
-        headers = [one for one in request.scope["headers"] if one[0] != MCP_PROTOCOL_VERSION_HEADER.encode()]
+        headers = [header for header in request.scope["headers"] if header[0] != MCP_PROTOCOL_VERSION_HEADER.encode()]
         async with self._reading(stream.name):
             await self._tell_of_stream(stream.name, [*self._answered, *self._open], is_open=True)
             await self.transport.handle_request({**request.scope, "headers": headers}, request.receive, send)
@@ -312,15 +327,15 @@ class _HttpSession:
         try:
             async with self.transport.connect() as (incoming, outgoing):
                 self.ready.set()
-                ways = [
+                relays = [
                     asyncio.create_task(self._relay_to_server(incoming, outgoing)),
                     asyncio.create_task(self._relay_to_client(outgoing)),
                 ]
                 try:
-                    await asyncio.wait(ways, return_when=asyncio.FIRST_COMPLETED)
+                    await asyncio.wait(relays, return_when=asyncio.FIRST_COMPLETED)
                 finally:
-                    for way in ways:
-                        way.cancel()
+                    for relay in relays:
+                        relay.cancel()
                 await self.transport.terminate()
         finally:
             self._link.close()
@@ -353,10 +368,10 @@ class _HttpSession:
     def _open_request(self, request: Message) -> Message:
         """Enter a client's request into the table. Returns the request that the server gets."""
         self._pop_request(request["id"])
-        self._number += 1
+        self._request_count += 1
         token = progress_token_of(request)
         opened = RenamedRequest(
-            number=f"http-{self._number}",
+            number=f"http-{self._request_count}",
             method=request["method"],
             progress_token=token,
             client_number=request["id"],
@@ -385,7 +400,7 @@ class _HttpSession:
         self.why = link.why
         with suppress(TimeoutError):
             async with timeout(_LAST_WORDS_S):
-                while self._first:  # some may be on their way to us
+                while self._first_messages:  # some may be on their way to us
                     for request in self._open.pop_all():
                         await outgoing.send(_error(request.client_number, TRANSPORT_ERROR, link.why))
                     await asyncio.sleep(_POLL_S)
@@ -404,7 +419,7 @@ class _HttpSession:
                 self._answered.append(request)
             message = request.for_client(message)
             self._active_s = time.monotonic()
-            first = self._first.get(str(request.client_number))
+            first = self._first_messages.get(str(request.client_number))
             if first is not None and not first.done():
                 first.set_result(message)
             await self._pass_on(message, request.client_number, outgoing)
@@ -430,7 +445,7 @@ class _HttpSession:
         """
         if names_a_request(message):
             return self._open.about(message)
-        connected = [request for request in self._open if str(request.client_number) in self._first]
+        connected = [request for request in self._open if str(request.client_number) in self._first_messages]
         candidates = connected or list(self._open)
         is_about_a_request = "id" in message or message["method"] == "notifications/message"
         if candidates and (is_about_a_request or len(self._open) == 1):
@@ -438,8 +453,9 @@ class _HttpSession:
         return None
 
 
-def _error(number: Any, code: int, message: str) -> SessionMessage:
-    return SessionMessage(jsonrpc_message_adapter.validate_python(protocol_error(number, code, message)))
+def _error(request_id: Any, code: int, message: str) -> SessionMessage:
+    """A protocol error as the answer to a request, in the form that the SDK's transport takes."""
+    return SessionMessage(jsonrpc_message_adapter.validate_python(protocol_error(request_id, code, message)))
 
 
 def _without_masks(send: Send) -> Send:
@@ -456,7 +472,10 @@ def _without_masks(send: Send) -> Send:
 def _held_back(
     request: Request, send: Send, first: "asyncio.Future[Message]", challenge: Challenge, head_s: float
 ) -> Send:
-    """A `send` that puts the server's 401 in place of the stream, which the SDK begins before the server is asked."""
+    """A `send` that puts the server's 401 in place of the stream, which the SDK begins before the server is asked.
+
+    The head of the response waits up to `head_s` for `first`, the server's first message about the request.
+    """
     is_replaced = False
 
     async def held(part: Any) -> None:
@@ -485,8 +504,8 @@ class Sessions:
         self, request: Request, send: Send, body: Message, user: User | None, challenge: Challenge | None
     ) -> None:
         """Handle one HTTP request. `body`: its message, which is empty if it has none."""
-        if number := request.headers.get(SESSION_HEADER):
-            session = self._sessions.get(number)
+        if session_id := request.headers.get(SESSION_HEADER):
+            session = self._sessions.get(session_id)
             if session and session.user and session.user.authorization and user and not user.authorization:
                 unsigned = refusal(401, TRANSPORT_ERROR, "this session needs its token", body.get("id"))
                 unsigned.headers["WWW-Authenticate"] = challenge("") if challenge else "Bearer"
@@ -498,7 +517,8 @@ class Sessions:
         elif body.get("method") != "initialize":  # a server is started only for a client that sends this
             status = 400 if request.method == "POST" else 405
             refused = refusal(status, INVALID_REQUEST, "a session begins with initialize", body.get("id"))
-            refused.headers.update({"Allow": "POST"} if status == 405 else {})
+            if status == 405:
+                refused.headers["Allow"] = "POST"
             await refused(request.scope, request.receive, send)
             return
         elif len(self._sessions) >= SESSIONS:
@@ -511,8 +531,9 @@ class Sessions:
         await session.handle(request, send, body, challenge)
 
     def _begin(self, user: User | None) -> _HttpSession:
-        number = secrets.token_hex(16)
-        session = self._sessions[number] = _HttpSession(number, user, self._connect)
+        """Make a session with a new id, and run it in a task. Its `ready` is set when it runs or has failed."""
+        session_id = secrets.token_hex(16)
+        session = self._sessions[session_id] = _HttpSession(session_id, user, self._connect)
 
         async def run() -> None:
             try:
@@ -522,7 +543,7 @@ class Sessions:
                 log.warning("a client was not served", why=session.why)
             finally:
                 session.ready.set()
-                del self._sessions[number]
+                del self._sessions[session_id]
 
         task = asyncio.create_task(run())
         self._running.add(task)
@@ -535,11 +556,11 @@ class Sessions:
         """End the sessions of clients that have left, and so their servers. A client that comes back gets a 404."""
         while self._sessions:
             await asyncio.sleep(_SWEEP_S)
-            ready = (one for one in self._sessions.values() if one.ready.is_set())
-            newest_first = sorted(ready, key=lambda one: one.idle_s)
-            left = [one for one in newest_first if one.has_left and one.idle_s > _RECONNECT_S]
-            silent = [one for one in newest_first if not one.has_left and one.idle_s > LEFT_S]
-            too_old = [one for one in newest_first if one.idle_s > (LEFT_S if one.has_left else IDLE_S)]
+            ready = (session for session in self._sessions.values() if session.ready.is_set())
+            newest_first = sorted(ready, key=lambda session: session.idle_s)
+            left = [session for session in newest_first if session.has_left and session.idle_s > _RECONNECT_S]
+            silent = [session for session in newest_first if not session.has_left and session.idle_s > LEFT_S]
+            too_old = [session for session in newest_first if session.idle_s > (LEFT_S if session.has_left else IDLE_S)]
             for session in {*left[LEFT_KEPT:], *silent[IDLE_KEPT:], *too_old}:
                 await session.transport.terminate()
 

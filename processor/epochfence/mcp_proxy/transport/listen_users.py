@@ -47,32 +47,35 @@ class Users:
         self._known: dict[str, tuple[User, float]] = {}
         self._metadata_url: str | None = None
 
-    async def user_of(self, authorization: str | None, base: str) -> User | Response:
-        """The user of a header `Authorization`, or the response that refuses it. `base`: our address for the client."""
+    async def user_of(self, authorization: str | None, own_url: str) -> User | Response:
+        """The user of a header `Authorization`, or the response that refuses it. `own_url`: the proxy's URL."""
         if not authorization:
             return User("", None)
         user, since_s = self._known.get(authorization, (None, 0))
         if user is not None and time.monotonic() - since_s < TRUSTED_S:
             return user
         try:
-            found = await self._examine(authorization, user, base)
+            user_or_refusal = await self._examine(authorization, user, own_url)
         except (httpx2.HTTPError, UnicodeError) as error:
             return refusal(502, TRANSPORT_ERROR, f"the server cannot be asked about the token ({type(error).__name__})")
         self._known.pop(authorization, None)
-        if isinstance(found, User):
-            self._known[authorization] = found, time.monotonic()
+        if isinstance(user_or_refusal, User):
+            self._known[authorization] = user_or_refusal, time.monotonic()
             if len(self._known) > _TOKENS:
                 del self._known[next(iter(self._known))]
-        return found
+        return user_or_refusal
 
-    async def _examine(self, authorization: str, known: User | None, base: str) -> User | Response:
-        """Anybody can write claims. They count only if the server takes the token, and refuses a copy with another
-        signature. Otherwise each token is a user of its own."""
+    async def _examine(self, authorization: str, known: User | None, own_url: str) -> User | Response:
+        """Ask the server about a token. Returns its user, or the response that refuses it. `known`: its user so far.
+
+        Anybody can write claims. They count only if the server takes the token, and refuses a copy with another
+        signature. Otherwise each token is a user of its own.
+        """
         answer = await self._try(authorization)
         if answer.status_code in (401, 403):
-            challenge = {"WWW-Authenticate": self.challenge(base, answer.headers.get("www-authenticate", ""))}
-            said = protocol_error(None, TRANSPORT_ERROR, "the server refuses the token")
-            return json_response(said, answer.status_code, challenge)
+            challenge = {"WWW-Authenticate": self.challenge(own_url, answer.headers.get("www-authenticate", ""))}
+            error = protocol_error(None, TRANSPORT_ERROR, "the server refuses the token")
+            return json_response(error, answer.status_code, challenge)
         if known is not None:
             return known
         _raise_if_unavailable(answer)
@@ -88,8 +91,8 @@ class Users:
         """Send a request that has no effect, in the protocol that the server speaks. The body is not read."""
         headers = self.headers | _ACCEPT | ({"Authorization": authorization} if authorization else {})
         async with _client(headers) as http:
-            names = {"MCP-Protocol-Version": "2026-07-28", "Mcp-Method": "tools/list"}
-            answer = await self._post(http, _LIST, names)
+            headers_of_list = {"MCP-Protocol-Version": "2026-07-28", "Mcp-Method": "tools/list"}
+            answer = await self._post(http, _LIST, headers_of_list)
             if not answer.is_success and answer.status_code not in (401, 403):
                 answer = await self._post(http, _GREET, {})
                 if session := answer.headers.get(SESSION_HEADER):
@@ -97,9 +100,17 @@ class Users:
                         await http.delete(answer.url, headers={SESSION_HEADER: session})
         return answer
 
-    async def _post(self, http: httpx2.AsyncClient, request: dict[str, Any], names: dict[str, str]) -> httpx2.Response:
-        async with http.stream("POST", self.url, json={"jsonrpc": "2.0", "id": 1, **request}, headers=names) as answer:
-            self._learn(answer.headers.get("www-authenticate", ""))
+    async def _post(
+        self, http: httpx2.AsyncClient, request: dict[str, Any], headers: dict[str, str]
+    ) -> httpx2.Response:
+        """Send a request to the server, and return the head of its response.
+
+        Notes the address of the OAuth metadata.
+        """
+        async with http.stream(
+            "POST", self.url, json={"jsonrpc": "2.0", "id": 1, **request}, headers=headers
+        ) as answer:
+            self._learn_metadata_url(answer.headers.get("www-authenticate", ""))
             return answer
 
     async def are_asked_for_tokens(self) -> bool:
@@ -108,27 +119,28 @@ class Users:
             return bool((await self._try(None)).status_code == 401)
         return False
 
-    def _learn(self, challenge: str) -> None:
-        if found := _METADATA.search(challenge):
+    def _learn_metadata_url(self, challenge: str) -> None:
+        """Take the metadata's URL from a header `WWW-Authenticate`, if it is HTTPS or of the server's origin."""
+        if match := _METADATA.search(challenge):
             with suppress(ValueError):
-                url = urljoin(self.url, found[1] or found[2] or "")
+                url = urljoin(self.url, match[1] or match[2] or "")
                 if url.startswith(("https://", f"{_origin(self.url)}/")):
                     self._metadata_url = url
 
-    def challenge(self, base: str, servers: str) -> str:
+    def challenge(self, own_url: str, header: str) -> str:
         """The server's header `WWW-Authenticate`, with our address for its metadata.
 
         A client refuses metadata that names another address than the one that it has called.
         """
-        self._learn(servers)
-        address = urlsplit(base)
-        ours = f'resource_metadata="{_origin(base)}{METADATA_PATH}{address.path}"'
-        servers = "".join(letter for letter in servers if " " <= letter <= "~").strip() or "Bearer"
-        if _METADATA.search(servers):
-            return _METADATA.sub(lambda _: ours, servers)
-        return f"{servers}{', ' if '=' in servers else ' '}{ours}"
+        self._learn_metadata_url(header)
+        address = urlsplit(own_url)
+        ours = f'resource_metadata="{_origin(own_url)}{METADATA_PATH}{address.path}"'
+        header = "".join(letter for letter in header if " " <= letter <= "~").strip() or "Bearer"
+        if _METADATA.search(header):
+            return _METADATA.sub(lambda _: ours, header)
+        return f"{header}{', ' if '=' in header else ' '}{ours}"
 
-    async def metadata(self, base: str) -> Response:
+    async def metadata(self, own_url: str) -> Response:
         """The server's Protected Resource Metadata (RFC 9728), with our address as the resource."""
         origin = _origin(self.url)
         if self._metadata_url is None:
@@ -136,15 +148,17 @@ class Users:
         usual = [f"{origin}{METADATA_PATH}{urlsplit(self.url).path.rstrip('/')}", f"{origin}{METADATA_PATH}"]
         async with _client({}) as http:
             for url in filter(None, [self._metadata_url, *usual]):
-                if "authorization_servers" in (found := await _document(http, url)):
-                    found.pop("signed_metadata", None)  # it names the server's own address
-                    return json_response(found | {"resource": base})
+                if "authorization_servers" in (document := await _document(http, url)):
+                    document.pop("signed_metadata", None)  # it names the server's own address
+                    return json_response(document | {"resource": own_url})
             if "issuer" in await _document(http, f"{origin}/.well-known/oauth-authorization-server"):
-                return json_response({"resource": base, "authorization_servers": [origin]})  # protocol 2025-03-26
+                return json_response({"resource": own_url, "authorization_servers": [origin]})  # protocol 2025-03-26
         return Response("the server has no metadata for OAuth\n", 404)
 
 
 def _client(headers: dict[str, str]) -> httpx2.AsyncClient:
+    """An HTTP client with these headers. It follows redirects only within an origin."""
+
     async def stay(response: httpx2.Response) -> None:
         """Headers of the config may be secrets, so a redirect is followed only within an origin."""
         here = str(response.url)
@@ -161,17 +175,17 @@ def _client(headers: dict[str, str]) -> httpx2.AsyncClient:
 
 
 def _raise_if_unavailable(answer: httpx2.Response) -> None:
-    """An outage must not turn a user into another one."""
+    """Raise HTTPStatusError after a 429 or a 5xx. An outage must not turn a user into another one."""
     if answer.status_code == 429 or answer.is_server_error:
         answer.raise_for_status()
 
 
 async def _document(http: httpx2.AsyncClient, url: str) -> dict[str, Any]:
+    """The JSON object at a URL. Empty if it cannot be fetched, or is no object."""
     with suppress(httpx2.HTTPError, httpx2.InvalidURL, ValueError, RecursionError):
-        found = (await http.get(url)).raise_for_status().json()
-        if isinstance(found, dict):
-            return found
-        return {}
+        document = (await http.get(url)).raise_for_status().json()
+        if isinstance(document, dict):
+            return document
     return {}
 
 

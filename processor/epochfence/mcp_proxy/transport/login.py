@@ -26,6 +26,7 @@ with extra("mcp"):
 
 
 def _auth_here(server: ServerConfig) -> UserAuth:
+    """The SDK's OAuth client for a server, with the client's secret from this process's environment."""
     return auth_of(server, secret_for(server, Greeting(dict(os.environ), ".")))
 
 

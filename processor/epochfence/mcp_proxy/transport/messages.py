@@ -69,11 +69,11 @@ class TransportFault(StrEnum):
 
 
 def fault_error(
-    number: object, fault: TransportFault, text: str, code: int = TRANSPORT_ERROR, **data: Any
+    request_id: object, fault: TransportFault, text: str, code: int = TRANSPORT_ERROR, **data: Any
 ) -> dict[str, Any]:
     """A transport's error as the answer to a request."""
     error = {"code": code, "message": text, "data": {**data, _FAULT_KEY: fault.value}}
-    return {"jsonrpc": "2.0", "id": number, "error": error}
+    return {"jsonrpc": "2.0", "id": request_id, "error": error}
 
 
 def fault_of(message: dict[str, Any]) -> TransportFault | None:
@@ -112,9 +112,9 @@ def to_line(message: object) -> bytes:
     return json.dumps(message, separators=(",", ":")).encode() + b"\n"
 
 
-def protocol_error(number: object, code: int, message: str) -> Message:
+def protocol_error(request_id: object, code: int, message: str) -> Message:
     """A protocol error as the answer to a request."""
-    return {"jsonrpc": "2.0", "id": number, "error": {"code": code, "message": message}}
+    return {"jsonrpc": "2.0", "id": request_id, "error": {"code": code, "message": message}}
 
 
 def message_in(line: bytes) -> Message | None:
@@ -140,6 +140,7 @@ def parse_line(line: bytes) -> Any:
 
 
 def _number(digits: str) -> float:
+    """Parse an integer of JSON. One with more digits than Python accepts becomes a float."""
     try:
         return int(digits)
     except ValueError:
@@ -151,12 +152,11 @@ def is_id(value: object) -> bool:
     return isinstance(value, str | int | float)
 
 
-def id_text(number: object) -> str:
-    """The text of an id, for comparisons. Some servers answer request 1 with "1" or 1.0, and the SDKs' clients accept
-    this."""
-    if isinstance(number, float) and number.is_integer():
-        return str(int(number))
-    return str(number)
+def id_text(request_id: object) -> str:
+    """The text of an id, for comparisons. Some servers answer request 1 with "1" or 1.0, which the SDKs accept."""
+    if isinstance(request_id, float) and request_id.is_integer():
+        return str(int(request_id))
+    return str(request_id)
 
 
 def object_in(parent: dict[str, Any], name: str) -> dict[str, Any]:
@@ -191,7 +191,11 @@ class LongLine(NamedTuple):
     is_answer: bool
 
     def errors(self, sender: str) -> tuple[bytes | None, bytes | None]:
-        """The line that its sender gets back, and the line that its receiver gets in its place."""
+        """The two lines that replace this one: the line back to its sender, and the line onward to its receiver.
+
+        One of them is None. The receiver of an answer gets an error in its place, and any other message is refused to
+        its sender. `sender` is "client" or "server", for the error's text.
+        """
         if self.is_answer and self.number is not None:
             error = fault_error(self.number, TransportFault.LOST, too_long(f"the answer of the {sender}"))
             return None, json.dumps(error).encode() + b"\n"
@@ -201,7 +205,7 @@ class LongLine(NamedTuple):
 
 async def lines_of(reader: asyncio.StreamReader) -> AsyncIterator[bytes | LongLine]:
     """The lines of a stream. A line over the reader's limit is skipped without being parsed or kept."""
-    start = end = b""
+    start = end = b""  # the first and the last bytes of a line that is being skipped
     while True:
         try:
             line = await reader.readuntil(b"\n")
@@ -212,16 +216,20 @@ async def lines_of(reader: asyncio.StreamReader) -> AsyncIterator[bytes | LongLi
             del part
             continue
         except asyncio.IncompleteReadError as error:
-            if not (line := error.partial) and not start:
+            line = error.partial
+            if not line and not start:
                 return
-        yield long_line(start, end + line[-_EDGE_BYTES:]) if start else line
+        if start:
+            yield long_line(start, end + line[-_EDGE_BYTES:])
+        else:
+            yield line
         start = end = b""
 
 
 def long_line(start: bytes, end: bytes) -> LongLine:
     """The facts about a long line that its two ends show."""
-    number = None
-    if found := _ID_AT_START.search(start) or _ID_AT_END.search(end):
+    request_id = None
+    if match := _ID_AT_START.search(start) or _ID_AT_END.search(end):
         with suppress(ValueError):
-            number = json.loads(found[1])
-    return LongLine(number, is_answer=_PARAMS_FIRST.search(start) is None)
+            request_id = json.loads(match[1])
+    return LongLine(request_id, is_answer=_PARAMS_FIRST.search(start) is None)

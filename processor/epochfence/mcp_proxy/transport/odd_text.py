@@ -30,6 +30,7 @@ def masked(text: bytes) -> bytes:
 
 
 def _mask_of(escape: re.Match[bytes]) -> bytes:
+    """The mask for an escape that is half of a pair. Any other escape stays as it is."""
     if escape["half"] is None:
         return escape[0]
     return _MASK + escape["half"]

@@ -75,17 +75,17 @@ class OpenRequests(Generic[Entry]):
         self.pop(request.number)
         self._by_id[id_text(request.number)] = request
 
-    def get(self, number: object) -> Entry | None:
-        """The open request with this id. None if there is none, or if `number` cannot be an id."""
-        if not is_id(number):
+    def get(self, request_id: object) -> Entry | None:
+        """The open request with this id. None if there is none, or if the value cannot be an id."""
+        if not is_id(request_id):
             return None
-        return self._by_id.get(id_text(number))
+        return self._by_id.get(id_text(request_id))
 
-    def pop(self, number: object) -> Entry | None:
+    def pop(self, request_id: object) -> Entry | None:
         """Remove the request with this id, and return it. None if it is not open."""
-        if not is_id(number):
+        if not is_id(request_id):
             return None
-        return self._by_id.pop(id_text(number), None)
+        return self._by_id.pop(id_text(request_id), None)
 
     def pop_all(self) -> list[Entry]:
         """Remove all requests, and return them."""

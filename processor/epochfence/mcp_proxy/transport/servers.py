@@ -57,8 +57,9 @@ def server_of(config: ServerConfig, greeting: Greeting) -> RealServer:
         from epochfence.mcp_proxy.transport.url_server import url_server_of
     except ModuleNotFoundError as error:
         raise ServerNotStartedError(f"the server is behind a URL: {error}") from None
-    access = (headers_for(config, greeting), secret_for(config, greeting), greeting.user, greeting.passed)
-    return url_server_of(config, *access, names_requests=greeting.over_http)
+    headers = headers_for(config, greeting)
+    secret = secret_for(config, greeting)
+    return url_server_of(config, headers, secret, greeting.user, greeting.passed, names_requests=greeting.over_http)
 
 
 def headers_for(config: ServerConfig, greeting: Greeting) -> dict[str, str]:
@@ -68,14 +69,14 @@ def headers_for(config: ServerConfig, greeting: Greeting) -> dict[str, str]:
 
 def environment_for(config: ServerConfig, greeting: Greeting) -> dict[str, str]:
     """The environment of a client's server. Raises ServerNotStartedError."""
-    ours = {name: _filled(_at_home(value, greeting), greeting) for name, value in config.env.items()}
-    return greeting.environment | ours
+    of_config = {name: _filled(_at_home(value, greeting), greeting) for name, value in config.env.items()}
+    return greeting.environment | of_config
 
 
 def _at_home(word: str, greeting: Greeting) -> str:
     """Expand `~` at the start of a word, or of an option's value. No shell starts the server."""
     home = greeting.environment.get("HOME") or str(Path.home())
-    return re.sub(r"^(--?[\w-]+=)?~(?=/|$)", lambda found: (found[1] or "") + home, word)
+    return re.sub(r"^(--?[\w-]+=)?~(?=/|$)", lambda match: (match[1] or "") + home, word)
 
 
 def secret_for(config: ServerConfig, greeting: Greeting) -> str | None:
@@ -98,10 +99,10 @@ def with_user(config: ServerConfig, greeting: Greeting, passed: dict[str, Any] |
 def _filled(value: str, greeting: Greeting) -> str:
     """Fill in variables from the client's environment, so that the config contains no secrets."""
 
-    def variable(found: re.Match[str]) -> str:
-        if found[1] not in greeting.environment:
-            raise ServerNotStartedError(f"the client's environment has no ${found[1]}, which the config needs")
-        return greeting.environment[found[1]]
+    def variable(match: re.Match[str]) -> str:
+        if match[1] not in greeting.environment:
+            raise ServerNotStartedError(f"the client's environment has no ${match[1]}, which the config needs")
+        return greeting.environment[match[1]]
 
     return re.sub(r"\$\{(\w+)\}", variable, value)
 
@@ -142,7 +143,7 @@ class ServerProcess:
             if lock is not None:
                 os.close(lock.file)
             if self._greeting.errors is not None:
-                os.close(self._theirs)
+                os.close(self._errors_write_end)
 
     def _errors(self) -> int:
         """The file descriptor for the server's errors.
@@ -150,10 +151,10 @@ class ServerProcess:
         A thread copies them to the client. If the client does not read them, only the server waits. If the client has
         gone, the server can still write; otherwise its next line would end it.
         """
-        ours, self._theirs = os.pipe()
+        read_end, self._errors_write_end = os.pipe()
         assert self._greeting.errors is not None
-        threading.Thread(target=_copy, args=[ours, self._greeting.errors], daemon=True).start()
-        return self._theirs
+        threading.Thread(target=_copy, args=[read_end, self._greeting.errors], daemon=True).start()
+        return self._errors_write_end
 
     async def send(self, line: bytes) -> None:
         """Write a line to its input. If it has ended, the line is dropped."""
@@ -185,10 +186,10 @@ class ServerProcess:
     async def close(self) -> None:
         """Close its input, then send SIGTERM, then kill its process group."""
         self.end_input()
-        for sent in (None, signal.SIGTERM, signal.SIGKILL):
-            if sent is not None:
+        for stop_signal in (None, signal.SIGTERM, signal.SIGKILL):
+            if stop_signal is not None:
                 with suppress(ProcessLookupError):
-                    os.killpg(self._process.pid, sent)
+                    os.killpg(self._process.pid, stop_signal)
             with suppress(TimeoutError):
                 async with timeout(_PATIENCE_S):
                     await self._process.wait()
@@ -196,8 +197,7 @@ class ServerProcess:
 
 
 class _LockFile:
-    """A file that the server keeps locked while it lives, through an inherited descriptor. It contains the server's
-    pid."""
+    """A file with a server's pid. The server keeps it locked while it lives, through an inherited descriptor."""
 
     def __init__(self, folder: Path) -> None:
         folder.mkdir(exist_ok=True, mode=0o700)
@@ -209,34 +209,38 @@ class _LockFile:
         os.write(self.file, str(pid).encode())
 
 
-async def end_left_behind(notes: list[Path]) -> None:
+async def end_left_behind(lock_files: list[Path]) -> None:
     """End the servers that a killed keeper has left. Many servers do not end with their input."""
-    await asyncio.gather(*(_end_left_behind(note) for note in notes))
+    await asyncio.gather(*(_end_left_behind(lock_file) for lock_file in lock_files))
 
 
-async def _end_left_behind(note: Path) -> None:
-    """If the lock is free, the server has ended, and another process may have its pid."""
-    with note.open() as file:
-        for sent in (None, signal.SIGTERM, signal.SIGKILL):
-            if sent is not None and (pid := file.read().strip()):
+async def _end_left_behind(lock_file: Path) -> None:
+    """End the server of a lock file: wait, send SIGTERM, then SIGKILL. Delete the file when its lock is free.
+
+    A free lock shows that the server has ended. No signal is sent then, because another process may have its pid.
+    """
+    with lock_file.open() as file:
+        for stop_signal in (None, signal.SIGTERM, signal.SIGKILL):
+            if stop_signal is not None and (pid := file.read().strip()):
                 log.info("a server of an earlier keeper is ended", pid=int(pid))
                 with suppress(ProcessLookupError):
-                    os.killpg(int(pid), sent)
+                    os.killpg(int(pid), stop_signal)
             file.seek(0)
             for _ in range(int(_PATIENCE_S / _POLL_S)):
                 if try_lock(file):
-                    note.unlink()
+                    lock_file.unlink()
                     return
                 await asyncio.sleep(_POLL_S)
 
 
-def _copy(from_: int, to: BinaryIO) -> None:
+def _copy(source: int, target: BinaryIO) -> None:
+    """Copy a server's errors to the client. If the client has gone, read on and drop them, so the server can write."""
     is_read = True
-    with os.fdopen(from_, "rb", buffering=0) as errors, to:
+    with os.fdopen(source, "rb", buffering=0) as errors, target:
         while chunk := errors.read(_CHUNK_BYTES):
             if is_read:
                 try:
-                    to.write(chunk)
-                    to.flush()
+                    target.write(chunk)
+                    target.flush()
                 except OSError:
                     is_read = False

@@ -101,8 +101,10 @@ class SessionFence(Protocol):
         """Returns the answer to a call of any tool, with notes on the calls whose ends the model has not read."""
 
     async def earlier_task(self, session: "Session", task_id: str) -> "FencedTask | None":
-        """A task that is not in `Session.tasks`, if the fence answers for it. Raises EpochfenceError, TimeoutError and
-        ServerGoneError if that is not known."""
+        """A task that is not in `Session.tasks`, if the fence answers for it.
+
+        Raises EpochfenceError, TimeoutError and ServerGoneError if that is not known.
+        """
 
 
 class FencedTask(Protocol):
@@ -164,28 +166,32 @@ class _ServerQuestions:
     def __bool__(self) -> bool:
         return bool(self._timers)
 
-    def add(self, number: object) -> None:
-        self.remove(number)
+    def add(self, request_id: object) -> None:
+        """Note a request of the server that waits for the client's answer."""
+        self.remove(request_id)
         if not self._is_closed:
-            self._timers[id_text(number)] = asyncio.get_running_loop().call_later(PERSON_S, self.remove, number)
+            self._timers[id_text(request_id)] = asyncio.get_running_loop().call_later(PERSON_S, self.remove, request_id)
 
-    def remove(self, number: object) -> None:
-        timer = self._timers.pop(id_text(number), None)
+    def remove(self, request_id: object) -> None:
+        """Forget a request of the server, because it is answered, cancelled or too old."""
+        timer = self._timers.pop(id_text(request_id), None)
         if timer is not None:
             timer.cancel()
 
     def close(self) -> None:
         """No question will be answered any more."""
         self._is_closed = True
-        for number in list(self._timers):
-            self.remove(number)
+        for request_id in list(self._timers):
+            self.remove(request_id)
 
 
 def with_state(notification: Message, state: Message) -> Message:
     """A server's notification about a task, with another state of the task."""
     meta = object_in(object_in(notification, "params"), "_meta")
     params = {name: value for name, value in state.items() if name != "resultType"}
-    return notification | {"params": params | ({"_meta": meta} if meta else {})}
+    if meta:
+        params["_meta"] = meta
+    return notification | {"params": params}
 
 
 class Session:
@@ -195,10 +201,10 @@ class Session:
     """
 
     def __init__(
-        self, server: RealServer, fenced: SessionFence, to_client: Callable[[bytes], Awaitable[None]] | None
+        self, server: RealServer, fence: SessionFence, to_client: Callable[[bytes], Awaitable[None]] | None
     ) -> None:
         self._server = server
-        self._fenced = fenced
+        self._fence = fence
         self._to_client = to_client
         self._sent: OpenRequests[SentRequest] = OpenRequests()
         """The requests of the fence and of epochfence itself, and the client's requests about tools."""
@@ -217,7 +223,7 @@ class Session:
         self.account = Account()
         self.initialize: Message | None = None
         """The parameters of the client's `initialize`."""
-        self.era: dict[str, Any] = {}
+        self.sender_meta: dict[str, Any] = {}
         """The sender's data in the client's last request, if it uses protocol 2026-07-28."""
         self.tools: dict[str, ListedTool] = {}
         """The tools that the server has listed in this session, by their names."""
@@ -234,7 +240,7 @@ class Session:
         self.on_unfenced_answer: Callable[[str, float, ServerAnswer], None] = lambda *_: None
         """Gets the tool, the seconds and the answer of each call that has passed through."""
         self.warn: Callable[[str], None] = lambda _: None
-        """Tells a person."""
+        """Gets a warning for a person, such as that a call may take effect twice."""
 
     @property
     def has_client(self) -> bool:
@@ -244,7 +250,7 @@ class Session:
     @property
     def has_many_clients(self) -> bool:
         """Whether clients share this session. Clients of protocol 2026-07-28 do so behind `--listen`."""
-        return self.is_over_http and bool(self.era)
+        return self.is_over_http and bool(self.sender_meta)
 
     @property
     def asks_client(self) -> bool:
@@ -277,10 +283,10 @@ class Session:
         if notice["method"] == PRESENCE_NOTICE:
             self.presence.is_away = params.get("is_away") is True
             return
-        number = params.get("requestId")
+        request_id = params.get("requestId")
         reads = params.get("is_open") is True
-        self.presence.note_reading(number, reads=reads)
-        self._fenced.note_reading(self, number, reads=reads)
+        self.presence.note_reading(request_id, reads=reads)
+        self._fence.note_reading(self, request_id, reads=reads)
 
     async def _from_batch(self, batch: list[Any], line: bytes) -> None:
         """Split a batch (protocol 2025-03-26), so that its fenced calls go to the fence."""
@@ -316,17 +322,17 @@ class Session:
         if method is None or "id" not in message:  # an answer to the server may have the id of a fenced call
             return False
         name = params.get("name")
-        if method == "tools/call" and isinstance(name, str) and self._fenced.is_fenced(self, name):
+        if method == "tools/call" and isinstance(name, str) and self._fence.is_fenced(self, name):
             return True
         if method in _ABOUT_A_TASK and self._may_be_fenced(params):
             return True
         return self._is_fenced_id(message["id"])
 
-    def _is_fenced_id(self, number: object) -> bool:
+    def _is_fenced_id(self, request_id: object) -> bool:
         """Whether the fence owes the client an answer with this id, or the server owes the fence one."""
-        sent = self._sent.get(number)
+        sent = self._sent.get(request_id)
         if sent is None:
-            return is_id(number) and number in self._answering
+            return is_id(request_id) and request_id in self._answering
         return sent.answer is not None and not sent.may_stay_unanswered
 
     def _may_be_fenced(self, about_a_task: Message) -> bool:
@@ -335,7 +341,7 @@ class Session:
         if task_id is None or str(task_id) in self._free_tasks:
             return False
         names_its_version = VERSION_KEY in object_in(about_a_task, "_meta")
-        return self.initialize is None or bool(self.era) or names_its_version or str(task_id) in self.tasks
+        return self.initialize is None or bool(self.sender_meta) or names_its_version or str(task_id) in self.tasks
 
     async def pass_on(self, message: object, line: bytes) -> None:
         """Send a client's message to the server unchanged. The client gets the server's answer."""
@@ -361,51 +367,60 @@ class Session:
                     SentRequest(number=message["id"], method=method, tool=str(params.get("name")), sent_s=now_s)
                 )
 
-    def _note_cancellation(self, number: object, cancellation: Message) -> None:
-        """The cancellation of a request that is answered already has crossed its answer. The fence must know that."""
-        sent = self._sent.get(number)
-        if sent is None and is_id(number):
-            self._fenced.cancel(self, number, cancellation)
+    def _note_cancellation(self, request_id: object, cancellation: Message) -> None:
+        """Forget a passed request that the client has cancelled.
+
+        If the request is answered already, the cancellation has crossed its answer. The fence must know that, because
+        the model has not read the notes in that answer.
+        """
+        sent = self._sent.get(request_id)
+        if sent is None and is_id(request_id):
+            self._fence.cancel(self, request_id, cancellation)
         elif sent is not None and sent.answer is None:
-            self._sent.pop(number)
+            self._sent.pop(request_id)
 
     def _note_protocol(self, message: Message) -> None:
+        """Learn from a client's message which protocol version it speaks. The proxy's own requests use the same."""
         params = object_in(message, "params")
         meta = object_in(params, "_meta")
         if VERSION_KEY in meta:
-            self.era = sender_in(meta)
+            self.sender_meta = sender_in(meta)
         elif message.get("method") == "initialize":  # many clients try 2026-07-28 first, and fall back to this
             self.initialize = params
-            self.era = {}
+            self.sender_meta = {}
 
     async def _give_to_fence(self, message: Message, line: bytes) -> None:
-        """The fence decides whether the server gets a cancellation, because an undo needs the server's late answer."""
+        """Let the fence handle a client's call, its question about a task, or its cancellation.
+
+        The fence decides whether the server gets a cancellation, because an undo needs the server's late answer.
+        """
         self._note_protocol(message)
         if message["method"] == "notifications/cancelled":
-            self._fenced.cancel(self, message["params"]["requestId"], message)
+            self._fence.cancel(self, message["params"]["requestId"], message)
             return
-        number = message["id"]
-        if not is_id(number) or number in self._answering:
+        request_id = message["id"]
+        if not is_id(request_id) or request_id in self._answering:
             await self._refuse_id(None)  # an error with the id of a running call would end that call for the client
-        elif self._is_fenced_id(number):
-            await self._refuse_id(number)  # its answer would be taken for the late answer of the fenced call
+        elif self._is_fenced_id(request_id):
+            await self._refuse_id(request_id)  # its answer would be taken for the late answer of the fenced call
         elif message["method"] in _ABOUT_A_TASK:
-            self._answering[number] = asyncio.create_task(self._answer_for_task(message, line))
+            self._answering[request_id] = asyncio.create_task(self._answer_for_task(message, line))
         else:
             self._last_call_s = asyncio.get_running_loop().time()
-            self._answering[number] = asyncio.create_task(self._answer_call(message, line))
+            self._answering[request_id] = asyncio.create_task(self._answer_call(message, line))
             await asyncio.sleep(0)  # the fence must know the call before the next line, which may cancel it
 
-    async def _refuse_id(self, number: object) -> None:
+    async def _refuse_id(self, request_id: object) -> None:
+        """Tell the client that its request has no usable id. The error is sent under `request_id`."""
         why = "a request needs an id that no other request has"
-        await self.say(to_line(protocol_error(number, INVALID_REQUEST, why)))
+        await self.say(to_line(protocol_error(request_id, INVALID_REQUEST, why)))
 
     async def _answer_for_task(self, request: Message, line: bytes) -> None:
         """Answer `tasks/get` or `tasks/cancel`. The server gets the request if the task is of no fenced call."""
-        number = request["id"]
+        request_id = request["id"]
         task_id = str(object_in(request, "params").get("taskId"))
         try:
-            task = self.tasks.get(task_id) or await self._fenced.earlier_task(self, task_id)
+            task = self.tasks.get(task_id) or await self._fence.earlier_task(self, task_id)
             if task is None:
                 await self._server.send(line)
                 return
@@ -414,24 +429,24 @@ class Session:
                 result = {"resultType": "complete"}
             else:
                 result = await task.for_client()
-            await self.say(to_line({"jsonrpc": "2.0", "id": number, "result": result}))
+            await self.say(to_line({"jsonrpc": "2.0", "id": request_id, "result": result}))
         except (EpochfenceError, TimeoutError, ServerGoneError):
-            await self.say(to_line(protocol_error(number, TRANSPORT_ERROR, "the fence does not answer: ask again")))
+            await self.say(to_line(protocol_error(request_id, TRANSPORT_ERROR, "the fence does not answer: ask again")))
         finally:
-            del self._answering[number]
+            del self._answering[request_id]
 
     async def _answer_call(self, request: Message, line: bytes) -> None:
         """Let the fence run a call, and send its answer to the client. The server's tool may run on after that."""
-        number = request["id"]
+        request_id = request["id"]
         try:
-            answer = await self._fenced.call(self, request, line)
-            sent = self._sent.get(number)
+            answer = await self._fence.call(self, request, line)
+            sent = self._sent.get(request_id)
             if sent is not None and sent.answer is not None:
                 sent.hides_progress = True
             if answer is not None:
-                await self.say(self._fenced.add_notes(self, number, answer))
+                await self.say(self._fence.add_notes(self, request_id, answer))
         finally:
-            del self._answering[number]
+            del self._answering[request_id]
 
     @property
     def running(self) -> list["asyncio.Task[None]"]:
@@ -440,8 +455,8 @@ class Session:
 
     def cancel_all(self) -> None:
         """Tell the fence that the client of all its calls has gone."""
-        for number in self._answering:
-            self._fenced.cancel(self, number, None)
+        for request_id in self._answering:
+            self._fence.cancel(self, request_id, None)
         for task in self.own_tasks:
             task.give_up()
 
@@ -455,6 +470,7 @@ class Session:
         self._spawn(self.say(line))
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
+        """Run work in a task that is kept from the garbage collector until it ends."""
         task = asyncio.create_task(work)
         self._background.add(task)
         task.add_done_callback(self._background.discard)
@@ -509,17 +525,17 @@ class Session:
         if sent.method != "tools/call":
             return answer.line
         self.on_unfenced_answer(sent.tool, asyncio.get_running_loop().time() - sent.sent_s, answer)
-        return self._fenced.add_notes(self, sent.number, answer.line)
+        return self._fence.add_notes(self, sent.number, answer.line)
 
     def _take_question(self, question: Message) -> None:
         """Note a request of the server to the client. If there is no client, answer in its place."""
-        number = question["id"]
+        request_id = question["id"]
         if self._to_client is not None:
-            self._questions.add(number)
+            self._questions.add(request_id)
         elif question["method"] == "ping":
-            self._spawn(self._server.send(to_line({"jsonrpc": "2.0", "id": number, "result": {}})))
+            self._spawn(self._server.send(to_line({"jsonrpc": "2.0", "id": request_id, "result": {}})))
         else:
-            self._spawn(self._server.send(to_line(protocol_error(number, METHOD_NOT_FOUND, "the client has gone"))))
+            self._spawn(self._server.send(to_line(protocol_error(request_id, METHOD_NOT_FOUND, "the client has gone"))))
 
     def _take_notification(self, notification: Message, line: bytes) -> bytes | None:
         """Handle a notification of the server. Returns its line, or None if the client must not get it now."""
@@ -555,7 +571,7 @@ class Session:
         If the fence does not answer, the notification is dropped. The client can still ask.
         """
         with suppress(EpochfenceError, TimeoutError, ServerGoneError):
-            task = await self._fenced.earlier_task(self, str(notification["params"]["taskId"]))
+            task = await self._fence.earlier_task(self, str(notification["params"]["taskId"]))
             if task is not None:
                 notification = with_state(notification, await task.for_client())
             await self.say(to_line(notification))
@@ -570,9 +586,9 @@ class Session:
             unawaited = (sent.number for sent in self._sent if sent.answer is None or sent.may_stay_unanswered)
             self._forget(next(unawaited, None))
 
-    def _forget(self, number: object) -> None:
+    def _forget(self, request_id: object) -> None:
         """Expect no answer to a request any more. A caller of `request` gets ServerGoneError."""
-        sent = self._sent.pop(number)
+        sent = self._sent.pop(request_id)
         if sent is not None and sent.answer is not None and not sent.answer.done():
             sent.answer.set_exception(ServerGoneError())
 
@@ -622,23 +638,25 @@ class Session:
     async def ask(self, method: str, params: dict[str, Any]) -> ServerAnswer:
         """Send a request of epochfence itself. Raises SignInNeededError, and the errors of `request`."""
         self._own_requests += 1
-        if self.era:
-            params = params | {"_meta": self.era}
-        number = f"{OWN_ID}{self._own_requests}"
-        answer = await self.request({"jsonrpc": "2.0", "id": number, "method": method, "params": params})
+        if self.sender_meta:
+            params = params | {"_meta": self.sender_meta}
+        request_id = f"{OWN_ID}{self._own_requests}"
+        answer = await self.request({"jsonrpc": "2.0", "id": request_id, "method": method, "params": params})
         if fault_of(answer.message) is TransportFault.SIGN_IN:
             raise SignInNeededError(answer.message["error"].get("message"))
         return answer
 
     async def greet(self, like: "Session | None") -> None:
-        """Begin a session without a client, in the protocol version of an earlier client.
+        """Begin a session without a client, in the protocol version of the earlier session `like`, if there is one.
 
         Raises EpochfenceError if the server refuses it, SignInNeededError and ServerGoneError.
         """
-        if like is not None and like.era:
-            self.era = like.era
+        if like is not None and like.sender_meta:
+            self.sender_meta = like.sender_meta
             return
-        version = ((like and like.initialize) or {}).get("protocolVersion", "2025-06-18")
+        version = "2025-06-18"
+        if like is not None and like.initialize:
+            version = like.initialize.get("protocolVersion", version)
         params = {"protocolVersion": version, "capabilities": {}, "clientInfo": OURSELVES}
         answer = await self.ask("initialize", params)
         if "error" not in answer.message:
@@ -648,12 +666,12 @@ class Session:
 
     async def _switch_to_no_session(self) -> bool:
         """Use protocol 2026-07-28, which has no `initialize`, if the server speaks it. Returns whether it does."""
-        self.era = dict(zip(SENDER_KEYS, ("2026-07-28", {}, OURSELVES), strict=True))
+        self.sender_meta = dict(zip(SENDER_KEYS, ("2026-07-28", {}, OURSELVES), strict=True))
         with suppress(TimeoutError, ServerGoneError):
             async with timeout(_DISCOVER_S):
                 if "error" not in (await self.ask("server/discover", {})).message:
                     return True
-        self.era = {}
+        self.sender_meta = {}
         return False
 
     # ---- its end --------------------------------------------------------------------------------------------------
@@ -669,8 +687,8 @@ class Session:
         self._questions.close()
         self.presence.is_away = True
         if asyncio.get_running_loop().time() - self._last_call_s >= ONE_TURN_S:
-            for number in self._answering:
-                self.presence.note_reading(number, reads=False)
+            for request_id in self._answering:
+                self.presence.note_reading(request_id, reads=False)
         while self._answering:
             await asyncio.wait(self._answering.values())
         self.cancel_all()
@@ -685,6 +703,7 @@ class Session:
         self._server.end_input()
 
     def _awaited_answers(self) -> list["asyncio.Future[ServerAnswer]"]:
+        """The answers that the server still owes the fence. A call whose cancellation it has got is left out."""
         answers = [sent.answer for sent in self._sent if not sent.may_stay_unanswered]
         return [answer for answer in answers if answer is not None and not answer.done()]
 

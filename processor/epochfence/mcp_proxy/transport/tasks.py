@@ -70,12 +70,12 @@ class ServerTask:
 
     async def follow(self, on_progress: Callable[[], None] = lambda: None) -> ServerAnswer:
         """Ask until the task has ended. Returns its result as the answer of a call. Raises ServerGoneError."""
-        failed = 0
+        failed_polls = 0
         try:
-            while failed < _FAILED_POLLS:
+            while failed_polls < _FAILED_POLLS:
                 earlier = self.state
                 state = await self._ask()
-                failed = failed + 1 if state is None else 0
+                failed_polls = failed_polls + 1 if state is None else 0
                 self.state = state or earlier
                 if state is not None and state.get("status") not in RUNNING:
                     break
@@ -98,6 +98,7 @@ class ServerTask:
         return answer.result or {**self.state, "status": "unknown"}
 
     async def _pause(self) -> None:
+        """Wait for the server's poll interval, within limits, or until the client wants a fresh state."""
         asked_ms = self.state.get("pollIntervalMs")
         if isinstance(asked_ms, int | float):
             pause_s = asked_ms / 1000
@@ -109,6 +110,10 @@ class ServerTask:
         self._wanted.clear()
 
     def _as_answer(self) -> ServerAnswer:
+        """The last state of the task as the answer of a call.
+
+        Without a result or an error, the answer counts as lost.
+        """
         status = self.state.get("status")
         if status == "completed" and isinstance(self.state.get("result"), dict):
             message = {"result": self.state["result"]}
@@ -134,19 +139,20 @@ class ServerTask:
 
     # ---- towards the client -----------------------------------------------------------------------------------------
 
-    def decide(self, said: Message, cancelled: str | None) -> None:
+    def decide(self, answer: Message, cancelled: str | None) -> None:
         """Show the client this answer of the call from now on. `cancelled`: the text for a call that it cancelled."""
         self._decided = self._without_an_end()
         if cancelled is not None:
             self._decided |= {"status": "cancelled", "statusMessage": cancelled}
-        elif "error" in said:
-            self._decided |= {"status": "failed", "error": said["error"]}
+        elif "error" in answer:
+            self._decided |= {"status": "failed", "error": answer["error"]}
         else:
-            self._decided |= {"status": "completed", "result": said["result"]}
+            self._decided |= {"status": "completed", "result": answer["result"]}
         self._changed.set()
         self._announce()
 
     def _without_an_end(self) -> Message:
+        """The server's newest state of the task, without its result, its error and its messages."""
         return {name: value for name, value in self.state.items() if name not in _OF_AN_END}
 
     async def for_client(self) -> Message:
@@ -157,8 +163,12 @@ class ServerTask:
             with suppress(TimeoutError):
                 async with timeout(_FRESH_S):
                     await self._changed.wait()
-        is_running = self.state.get("status") in RUNNING
-        state = self._decided or (self.state if is_running else self._without_an_end() | {"status": "working"})
+        if self._decided:
+            state = self._decided
+        elif self.state.get("status") in RUNNING:
+            state = self.state
+        else:
+            state = self._without_an_end() | {"status": "working"}
         return state | {"resultType": "complete"}
 
     def hides(self, notification: Message) -> bool:
@@ -173,7 +183,10 @@ class ServerTask:
         return True
 
     def _announce(self) -> None:
-        """A client that listens for the task's end gets the decided one, once the server has announced its own."""
+        """Notify the client of the task's decided end, once.
+
+        This waits until the server has sent its own notification.
+        """
         if self._decided is not None and self._notification is not None and not self._is_announced:
             self._is_announced = True
             self.session.say_soon(to_line(with_state(self._notification, self._decided)))

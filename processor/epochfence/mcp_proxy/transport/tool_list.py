@@ -44,7 +44,11 @@ NOTHING_SEEN = ObservedCalls()
 
 @dataclass(frozen=True)
 class ListedTool:
-    """A tool from the server's list. `seen`: observations of its calls."""
+    """A tool from the server's list.
+
+    `takes` and `gives` are the schemas of its arguments and its answer. `is_read_only` is its `readOnlyHint`, or None
+    without one. `seen`: observations of its calls.
+    """
 
     name: str
     takes: Schema = field(default_factory=dict)
@@ -145,10 +149,12 @@ def words_of(name: str) -> list[str]:
 
 
 def _words_as_written(name: str) -> list[str]:
+    """The words of a name in lower case, split at separators, capitals and digits."""
     return [word.lower() for word in re.findall(r"[A-Z]+(?![a-z])|[A-Z]?[a-z]+|\d+", name)]
 
 
 def _singular(word: str) -> str:
+    """The singular of an English word, by its ending alone."""
     if word.endswith("ies") and len(word) > 4:
         return word[:-3] + "y"
     if word.endswith("s") and not word.endswith(("ss", "us", "is")) and len(word) > 2:

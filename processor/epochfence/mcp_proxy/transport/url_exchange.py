@@ -179,11 +179,13 @@ def certificates() -> SSLContext:
 
 
 async def _note_request(request: httpx2.Request) -> None:
+    """A hook of httpx: forget the status of an earlier try of the current request."""
     if request.method == "POST" and (exchange := EXCHANGE.get()) is not None:
         exchange.status = None  # after a 401 the request is sent again, and may then run
 
 
 async def _note_response(response: httpx2.Response) -> None:
+    """A hook of httpx: note the status and the headers for the current request. Refuse a body over the limit."""
     if response.request.method == "POST" and (exchange := EXCHANGE.get()) is not None:
         exchange.status = response.status_code
         exchange.headers = response.headers
@@ -238,47 +240,52 @@ def missing_scopes(challenge: str) -> list[str]:
     return (named[1] or named[2] or "").split()
 
 
-def fault_in(exchange: Exchange, said: JSONRPCError, cause: Exception | None, access: HttpAccess) -> Message | None:
-    """The error for the client, if the transport has failed. None if `said` is the server's own answer.
+def fault_in(
+    exchange: Exchange, sdk_error: JSONRPCError, cause: Exception | None, access: HttpAccess
+) -> Message | None:
+    """The error for the client, if the transport has failed. None if `sdk_error` is the server's own answer.
 
     `cause`: the exception that the SDK has caught.
     """
-    number = exchange.request.id
+    request_id = exchange.request.id
     status = exchange.status
-    text = said.error.message
+    text = sdk_error.error.message
     challenge = exchange.headers.get("www-authenticate", "")
     if exchange.is_too_long:
-        return fault_error(number, TransportFault.LOST, too_long("the answer of the server"))
+        return fault_error(request_id, TransportFault.LOST, too_long("the answer of the server"))
     if status is not None and 200 <= status < 300:
         is_lost = cause is not None or text.startswith(_SDK_NO_ANSWER)
         # The SDK's text may quote the answer.
         if not is_lost:
             return None
-        return fault_error(number, TransportFault.LOST, "the server's answer broke off or is no message")
+        return fault_error(request_id, TransportFault.LOST, "the server's answer broke off or is no message")
     if isinstance(cause, OAuthError) and not isinstance(cause, AuthorizationRequiredError) and status != 403:
         return fault_error(
-            number, TransportFault.SIGN_IN, f"the token of the login cannot be used or renewed now: {cause}"
+            request_id, TransportFault.SIGN_IN, f"the token of the login cannot be used or renewed now: {cause}"
         )
     if isinstance(cause, OAuthError) or status == 401 or (status == 403 and "insufficient_scope" in challenge):
         wants = "a valid token (HTTP 401)"
         if status == 403:
             wants = f"a token with more scopes (HTTP 403, it names {' '.join(missing_scopes(challenge)) or 'none'})"
         text = f"the server wants {wants}: {access.who_must_sign_in()}"
-        return fault_error(number, TransportFault.SIGN_IN, text, status=status or 401, challenge=challenge)
+        return fault_error(request_id, TransportFault.SIGN_IN, text, status=status or 401, challenge=challenge)
     if status is None and isinstance(cause, _NEVER_SENT):
-        return fault_error(number, TransportFault.REFUSED, f"the server cannot be reached ({type(cause).__name__})")
+        return fault_error(request_id, TransportFault.REFUSED, f"the server cannot be reached ({type(cause).__name__})")
     if status is None:
-        return fault_error(number, TransportFault.LOST, "the connection to the server broke before its answer")
-    has_words = cause is None and text not in _SDK_NO_BODY
-    if has_words and status in (400, 404):  # the statuses of the protocol's own errors
+        return fault_error(request_id, TransportFault.LOST, "the connection to the server broke before its answer")
+    has_servers_text = cause is None and text not in _SDK_NO_BODY
+    if has_servers_text and status in (400, 404):  # the statuses of the protocol's own errors
         return None
-    more: dict[str, Any] = {"retry_after": wait} if (wait := exchange.headers.get("retry-after")) else {}
-    text = f"the server answers with HTTP {status}" + (f": {text}" if has_words else "")
+    data: dict[str, Any] = {}
+    if retry_after := exchange.headers.get("retry-after"):
+        data["retry_after"] = retry_after
+    detail = f": {text}" if has_servers_text else ""
+    text = f"the server answers with HTTP {status}{detail}"
     if status >= 500 or status in _MAY_HAVE_RUN:
         fault = TransportFault.LOST
     else:
         fault = TransportFault.REFUSED
-    return fault_error(number, fault, text, said.error.code, status=status, **more)
+    return fault_error(request_id, fault, text, sdk_error.error.code, status=status, **data)
 
 
 async def speaks_old_transport(url: str, access: HttpAccess) -> bool:

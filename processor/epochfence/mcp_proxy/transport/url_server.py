@@ -81,10 +81,9 @@ class _Incoming(NamedTuple):
 
 
 class _UrlSession:
-    """One session with the server. It has its own task, because the SDK's transport must end in the task that began
-    it.
+    """One session with the server, also called a link. `open` has its requests without an answer.
 
-    `open`: the requests without an answer.
+    It has its own task, because the SDK's transport must end in the task that began it.
     """
 
     def __init__(self, url: str, access: HttpAccess, incoming: "asyncio.Queue[_Incoming]") -> None:
@@ -97,6 +96,7 @@ class _UrlSession:
         self.task = asyncio.create_task(self._run())
 
     async def _run(self) -> None:
+        """Hold the SDK's transport open until `leave` is called. If it ends earlier, report that in the queue."""
         EXCHANGE.set(None)
         try:
             async with (
@@ -115,7 +115,7 @@ class _UrlSession:
                 reading.cancel()
                 leaving.cancel()
         except* Exception as errors:  # noqa: BLE001 - an error of the library ends only this session
-            kinds = [type(one).__name__ for one in errors.exceptions]
+            kinds = [type(error).__name__ for error in errors.exceptions]
             log.warning("the session with the server has ended", kinds=kinds)
         finally:
             self._begun.set()
@@ -123,18 +123,18 @@ class _UrlSession:
                 self._incoming.put_nowait(_Incoming(self, None))
 
     async def _read(self, incoming: Any) -> None:
-        async for found in incoming:
-            if isinstance(found, SessionMessage):
-                self._incoming.put_nowait(_Incoming(self, found, incoming.last_context.get(EXCHANGE)))
+        """Put each message of the server into the shared queue, with the request on whose stream it came."""
+        async for received in incoming:
+            if isinstance(received, SessionMessage):
+                self._incoming.put_nowait(_Incoming(self, received, incoming.last_context.get(EXCHANGE)))
             else:
-                log.warning("the server sent something that is not a message", kind=type(found).__name__)
+                log.warning("the server sent something that is not a message", kind=type(received).__name__)
 
     async def send(self, message: SessionMessage) -> None:
         """Send a message. If the session has ended, the message is dropped."""
         exchange = None
         if isinstance(message.message, JSONRPCRequest):
             exchange = Exchange(message.message)
-        if exchange is not None:
             self.open.add(exchange)
         EXCHANGE.set(exchange)
         await self._begun.wait()
@@ -217,25 +217,29 @@ class UrlServer:
             await self._renew_session()
 
     async def _refuse(self, line: bytes) -> None:
-        """Send the messages of a batch one by one, because protocols after 2025-03-26 have no batches. Refuse other
-        values. A request gets its refusal under its own id, so that its client does not wait."""
+        """Handle a line that the SDK does not take as one message.
+
+        The messages of a batch are sent one by one, because protocols after 2025-03-26 have no batches. Anything else
+        is refused, a request under its own id, so that its client does not wait.
+        """
         try:
-            several = parse_line(masked(line))
+            parsed = parse_line(masked(line))
         except (ValueError, RecursionError):
-            several = None
-        if isinstance(several, list) and several:
-            for one in several:
-                await self.send(to_line(one))
+            parsed = None
+        if isinstance(parsed, list) and parsed:
+            for message in parsed:
+                await self.send(to_line(message))
             return
-        number = None
-        if isinstance(several, dict) and "method" in several and type(several.get("id")) in (str, int):
-            number = several["id"]
-        refusal = protocol_error(number, PARSE_ERROR, "this is not a message of the protocol")
+        request_id = None
+        if isinstance(parsed, dict) and "method" in parsed and type(parsed.get("id")) in (str, int):
+            request_id = parsed["id"]
+        refusal = protocol_error(request_id, PARSE_ERROR, "this is not a message of the protocol")
         self._incoming.put_nowait(
             _Incoming(self._links[-1], SessionMessage(jsonrpc_message_adapter.validate_python(refusal)))
         )
 
     async def _send(self, message: Any) -> None:
+        """Send a message in the newest session, with the headers that it needs."""
         headers = None
         if not _begins_a_session(message):
             headers = self._headers_of(message)
@@ -263,74 +267,84 @@ class UrlServer:
     async def lines(self) -> AsyncIterator[bytes]:
         """The server's messages, until its session has ended, or the input has and all requests are answered."""
         while True:
-            link, found, about = await self._incoming.get()
-            if link is None or (found is None and link is self._links[-1]):
+            link, received, about = await self._incoming.get()
+            if link is None or (received is None and link is self._links[-1]):
                 return
-            for message in self._lost_with(link) if found is None else await self._for_client(link, found, about):
+            if received is None:  # a former session has ended
+                for_client = self._lost_with(link)
+            else:
+                for_client = await self._for_client(link, received, about)
+            for message in for_client:
                 yield unmasked(_line_of(message))
-            if self._input_has_ended and not self._is_asked:
+            if self._input_has_ended and not self._has_open_requests:
                 return
 
     @property
-    def _is_asked(self) -> bool:
+    def _has_open_requests(self) -> bool:
         """Whether a request has no answer yet."""
-        return any(link.open for link in self._links) or any(isinstance(one, JSONRPCRequest) for one in self._waiting)
+        return any(link.open for link in self._links) or any(
+            isinstance(message, JSONRPCRequest) for message in self._waiting
+        )
 
     def _lost_with(self, link: _UrlSession) -> list[Any]:
         """Answers for the requests that were still open when their session ended."""
         lost = link.open.pop_all()
         if link in self._links:
             self._links.remove(link)
-        return [fault_error(one.request.id, TransportFault.LOST, "the session has ended") for one in lost]
+        return [fault_error(exchange.request.id, TransportFault.LOST, "the session has ended") for exchange in lost]
 
-    async def _for_client(self, link: _UrlSession, found: SessionMessage, about: Exchange | None) -> list[Any]:
-        """The messages for the client that follow from a message of the server."""
-        message = found.message
+    async def _for_client(self, link: _UrlSession, received: SessionMessage, about: Exchange | None) -> list[Any]:
+        """The messages for the client that follow from a message of the server.
+
+        There are none if the request is repeated, in a new session or with its headers, or if it was the proxy's own.
+        """
+        message = received.message
         if not isinstance(message, JSONRPCResponse | JSONRPCError):
             if self._names_requests and about is not None and message.method == "notifications/message":
                 params = message.params or {}
                 message.params = {**params, "_meta": {**object_in(params, "_meta"), REQUEST_KEY: about.request.id}}
             return [message]
-        number = str(message.id)
+        request_id = str(message.id)
         exchange = link.open.pop(message.id)
         request = None
         if exchange is not None:
             request = exchange.request
         if exchange is not None and isinstance(message, JSONRPCError):
-            message = await self._explained(exchange, message, getattr(found.metadata, "cause", None))
-        is_forgotten = getattr(found.metadata, "error_type", None) is SessionNotFoundError
-        told: list[Any] = []
-        if request is not None and is_forgotten and self._initialize is not None and number not in self._repeated:
+            message = await self._explained(exchange, message, getattr(received.metadata, "cause", None))
+        is_forgotten = getattr(received.metadata, "error_type", None) is SessionNotFoundError
+        for_client: list[Any] = []
+        if request is not None and is_forgotten and self._initialize is not None and request_id not in self._repeated:
             await self._repeat(link, request)
-        elif request is not None and _lacks_headers(request, message) and number not in self._repeated:
+        elif request is not None and _lacks_headers(request, message) and request_id not in self._repeated:
             await self._repeat_with_headers(request)
-        elif request is not None and number == _LISTING_ID:
+        elif request is not None and request_id == _LISTING_ID:
             await self._go_on_listing(request, message)
-        elif number == _REPEATED_ID:
+        elif request_id == _REPEATED_ID:
             if link is self._links[-1] and not self._is_greeted:
-                told = await self._begin(message)
-            else:
-                told = []
+                for_client = await self._begin(message)
         else:
-            self._repeated.discard(number)
+            self._repeated.discard(request_id)
             if isinstance(message, JSONRPCResponse):
                 self._learn(message.result)
-            told = [message]
+            for_client = [message]
         self._leave_former()
-        return told
+        return for_client
 
-    async def _explained(self, exchange: Exchange, said: JSONRPCError, cause: Exception | None) -> JSONRPCError:
+    async def _explained(self, exchange: Exchange, sdk_error: JSONRPCError, cause: Exception | None) -> JSONRPCError:
         """The server's own error, or an error that says how the transport has failed."""
-        fault = fault_in(exchange, said, cause, self._access)
+        fault = fault_in(exchange, sdk_error, cause, self._access)
         is_first = _begins_a_session(exchange.request) and exchange.status in (400, 404, 405)
         if is_first and await speaks_old_transport(self._url, self._access):
             fault = fault_error(exchange.request.id, TransportFault.REFUSED, OLD_TRANSPORT)
         if fault is None:
-            return said
+            return sdk_error
         return JSONRPCError.model_validate(fault)
 
     async def _repeat_with_headers(self, refused: JSONRPCRequest) -> None:
-        """List the tools, and then send a call again. An undo, for one, comes on a link that has seen no list."""
+        """Repeat a call that lacked its `Mcp-Param-*` headers, after listing the tools, whose schemas name them.
+
+        This happens on a link that has seen no list yet, such as that of an undo.
+        """
         self._repeated.add(str(refused.id))
         self._without_headers.append(refused)
         if len(self._without_headers) == 1:
@@ -339,6 +353,10 @@ class UrlServer:
             await self._send(JSONRPCRequest(jsonrpc="2.0", id=_LISTING_ID, method="tools/list", params={"_meta": meta}))
 
     async def _go_on_listing(self, request: JSONRPCRequest, answer: JSONRPCResponse | JSONRPCError) -> None:
+        """Take a page of the tools, and ask for the next one.
+
+        After the last page, repeat the calls that have waited.
+        """
         if isinstance(answer, JSONRPCResponse):
             result = answer.result
         else:
@@ -357,6 +375,7 @@ class UrlServer:
             await self._send(call)
 
     def _learn(self, result: dict[str, Any]) -> None:
+        """Remember what later headers need from a result: the protocol's version, and each tool's header parameters."""
         if isinstance(result.get("protocolVersion"), str):
             self._version = result["protocolVersion"]
         tools = result.get("tools")
@@ -376,6 +395,7 @@ class UrlServer:
             await self._renew_session()
 
     async def _renew_session(self) -> None:
+        """Open a new link, and send the client's `initialize` on it again."""
         assert self._initialize is not None, "only a session can be forgotten"
         log.info("the server has forgotten the session, and a new one is begun")
         link = _UrlSession(self._url, self._access, self._incoming)
@@ -386,6 +406,7 @@ class UrlServer:
         await self._send(self._initialize.model_copy(update={"id": _REPEATED_ID}))
 
     def _wait_no_longer(self, link: _UrlSession) -> None:
+        """Give the repeated `initialize` of a link an error, if the server has not answered it by now."""
         if link.open.pop(_REPEATED_ID) is not None:
             error = fault_error(_REPEATED_ID, TransportFault.REFUSED, "the server does not begin a session")
             self._incoming.put_nowait(_Incoming(link, SessionMessage(JSONRPCError.model_validate(error))))
@@ -396,7 +417,7 @@ class UrlServer:
             waiting = self._waiting
             self._waiting = []
             self._repeated.clear()
-            return [_not_sent(one, answer) for one in waiting if isinstance(one, JSONRPCRequest)]
+            return [_not_sent(message, answer) for message in waiting if isinstance(message, JSONRPCRequest)]
         self._learn(answer.result)
         self._is_greeted = True
         await self._send(jsonrpc_message_adapter.validate_python(_READY))
@@ -406,7 +427,7 @@ class UrlServer:
 
     def _leave_former(self) -> None:
         """End the former sessions without open requests."""
-        for link in [one for one in self._links[:-1] if not one.open]:
+        for link in [former for former in self._links[:-1] if not former.open]:
             self._links.remove(link)
             task = asyncio.create_task(link.leave())
             self._leaving.add(task)
@@ -415,7 +436,7 @@ class UrlServer:
     def end_input(self) -> None:
         """Let `lines` end when all requests have their answers."""
         self._input_has_ended = True
-        if not self._is_asked:
+        if not self._has_open_requests:
             self._incoming.put_nowait(_Incoming(None, None))
 
     async def close(self) -> None:
@@ -442,24 +463,26 @@ def url_server_of(
 
 
 def _begins_a_session(message: Any) -> TypeGuard[JSONRPCRequest]:
-    """In protocol 2026-07-28, `initialize` is only an unknown method."""
+    """Whether a message is the `initialize` of a session. In protocol 2026-07-28 that is only an unknown method."""
     is_named = isinstance(message, JSONRPCRequest) and message.method == "initialize"
     return is_named and VERSION_KEY not in object_in(message.params or {}, "_meta")
 
 
 def _lacks_headers(request: JSONRPCRequest, answer: JSONRPCResponse | JSONRPCError) -> bool:
+    """Whether the server has refused a call because its `Mcp-Param-*` headers do not match its arguments."""
     return request.method == "tools/call" and isinstance(answer, JSONRPCError) and answer.error.code == HEADER_MISMATCH
 
 
 def _not_sent(request: JSONRPCRequest, refusal: JSONRPCError) -> Message:
     """The error for a request that has waited in vain for a session."""
-    said = refusal.model_dump(mode="json", exclude_unset=True)
-    if messages.fault_of(said) is TransportFault.SIGN_IN:
-        return {**said, "id": request.id}
+    error = refusal.model_dump(mode="json", exclude_unset=True)
+    if messages.fault_of(error) is TransportFault.SIGN_IN:
+        return {**error, "id": request.id}
     return fault_error(request.id, TransportFault.REFUSED, refusal.error.message, refusal.error.code)
 
 
 def _line_of(message: Any) -> bytes:
+    """A message as a line. An answer over the limit becomes an error, and counts as lost."""
     if isinstance(message, dict):
         return to_line(message)
     line: bytes = message.model_dump_json(by_alias=True, exclude_unset=True).encode() + b"\n"
