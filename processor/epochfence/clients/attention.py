@@ -44,6 +44,8 @@ _RETRY_MAX_S = 60.0
 
 @dataclass(frozen=True, slots=True)
 class _WithAllClear:
+    """Two functions of the user as one: the first gets the alarms, and the second the all-clears."""
+
     on_attention: AttentionFunction
     on_all_clear: AttentionFunction
 
@@ -77,7 +79,11 @@ def with_all_clear(on_attention: AttentionFunction, on_all_clear: AttentionFunct
 
 
 class Attention:
-    """The calls that need a person, of the tools for which `is_ours` is true. `moved` is called when one was told."""
+    """Tells the calls that need a person, of the tools for which `is_ours` is true.
+
+    `function` is the user's `on_attention`. `moved` is called when a call was told, because the position in `held` may
+    then move on.
+    """
 
     def __init__(
         self,
@@ -104,6 +110,7 @@ class Attention:
         self._untold: dict[str, CommittedDecision] = {}
         """The decision that raises the alarm of each call, or that ends the call."""
         self._untried: set[str] = set()
+        """The calls in `_untold` for which the user's function has not been called yet."""
         self._wake = asyncio.Event()
         self._tried = asyncio.Event()
         self._telling: asyncio.Task[None] | None = None
@@ -141,8 +148,11 @@ class Attention:
                 self._given_up.discard(decision.call_id)
 
     def _follow_change(self, call: CallView, committed: CommittedDecision) -> None:
-        """Queue the alarm of a call that needs a person. Otherwise drop a waiting alarm, and queue the all-clear at its
-        end."""
+        """Handle a change of a followed call.
+
+        If it needs a person now, its alarm is queued. Otherwise a waiting alarm is dropped, and at the call's end its
+        all-clear is queued.
+        """
         call_id = call.call_id
         if call.state is State.NEEDS_A_PERSON:
             self._unlogged[call_id] = call.tool
@@ -201,8 +211,10 @@ class Attention:
         await end_tasks([] if self._telling is None else [self._telling])
 
     async def _tell_all(self) -> None:
-        """Call the user's function for the queued calls, 16 at a time. If only failed ones are left, pause between
-        rounds."""
+        """Call the user's function for the queued calls, 16 at a time.
+
+        If only failed ones are left, pause between rounds.
+        """
         pause_s = _RETRY_FIRST_S
         try:
             while self._untold:
@@ -220,7 +232,7 @@ class Attention:
             self._tried.set()
 
     def _is_next(self, committed: CommittedDecision) -> bool:
-        """A new call comes before a second try."""
+        """Whether this decision may be told in the next round. Calls that were never tried come before second tries."""
         return not self._untried or committed.decision.call_id in self._untried
 
     async def _tell_one(self, committed: CommittedDecision) -> bool:
@@ -242,8 +254,7 @@ class Attention:
         return is_told
 
     async def _call_function(self, committed: CommittedDecision) -> None:
-        """Read the call's story, and give it to the user's function as an alarm, or as the all-clear of an earlier
-        alarm."""
+        """Read the call's story, and give it to the user's function as an alarm or as an all-clear."""
         assert self._function is not None
         call_id = committed.decision.call_id
         if self._untold.get(call_id) is not committed:

@@ -149,8 +149,10 @@ def _require_real_threads() -> None:
 
 
 def _run_until(ends: threading.Event, loop: asyncio.AbstractEventLoop) -> None:
-    """Run the loop until `ends` is set. A tool that calls sys.exit() stops `run_forever`, and the other tasks must go
-    on."""
+    """Run the loop until `ends` is set.
+
+    A tool that calls sys.exit() stops `run_forever`, and the other tasks must go on.
+    """
     while not ends.is_set():
         with suppress(SystemExit, KeyboardInterrupt):
             loop.run_forever()
@@ -174,8 +176,10 @@ def waiting(
 
 
 class Planner:
-    """Opens calls and follows them to their ends, with the methods of `epochfence.clients.Planner`. Each method waits
-    for its answer."""
+    """Opens calls and follows them to their ends, with the methods of `epochfence.clients.Planner`.
+
+    Each method waits for its answer.
+    """
 
     def __init__(
         self,
@@ -262,8 +266,7 @@ class _CompensatorOptions(_DispatchOptions, total=False):
 
 
 class ToolGateway(_DispatchClient):
-    """Runs the functions in `tools` for the calls of its runner, with the options of
-    `epochfence.clients.ToolGateway`."""
+    """Runs the functions in `tools` for the calls of its runner. It has the options of `clients.ToolGateway`."""
 
     def __init__(
         self, connection: BlockingConnection, tools: Mapping[str, ToolFunction], **options: Unpack[_GatewayOptions]

@@ -51,7 +51,8 @@ def as_bytes(body: Body) -> bytes:
     if isinstance(body, bytes | bytearray | memoryview):
         return bytes(body)
     try:
-        return (body if isinstance(body, str) else _canonical(body)).encode()
+        text = body if isinstance(body, str) else _canonical(body)
+        return text.encode()
     except UnicodeEncodeError:
         raise NoBodyError(body, "it contains half of a surrogate pair") from None
 
@@ -68,9 +69,8 @@ def _canonical(value: Any) -> str:
     try:
         # The way through JSON makes names to text and tuples to lists. A program that reads the value back gets these
         # too.
-        return canonical_json(
-            json.loads(json.dumps(value, default=_known_to_json), object_pairs_hook=_refuse_double_names)
-        )
+        text = json.dumps(value, default=_known_to_json)
+        return canonical_json(json.loads(text, object_pairs_hook=_refuse_double_names))
     except NoBodyError as error:
         raise NoBodyError(value, f"{error.given} in it has no JSON") from None
     except RecursionError:
@@ -80,7 +80,7 @@ def _canonical(value: Any) -> str:
 
 
 def _refuse_double_names(pairs: Iterable[tuple[str, Any]]) -> dict[str, Any]:
-    """Raises ValueError for a name that is there twice, as in {1: …, "1": …}."""
+    """The pairs of a JSON object as a dict. Raises ValueError for a name that is there twice, as in {1: …, "1": …}."""
     pairs = list(pairs)
     by_name = dict(pairs)
     if len(by_name) < len(pairs):
@@ -117,7 +117,11 @@ def _in_order(items: Iterable[Any]) -> list[Any]:
 
 
 def _sets_in_order(value: Any, dumped: Any) -> Any:
-    """A dumped model, with its sets in an order that is the same in each process."""
+    """`dumped`, which is pydantic's JSON form of `value`, with each former set sorted.
+
+    The dump has lists in place of sets, in an order that differs between processes. Only `value` shows which lists they
+    are.
+    """
     from pydantic import RootModel
 
     if isinstance(value, RootModel):
@@ -127,8 +131,8 @@ def _sets_in_order(value: Any, dumped: Any) -> Any:
     if isinstance(dumped, dict):
         if isinstance(value, Mapping) and len(value) == len(dumped) and not all(isinstance(key, str) for key in value):
             value = dict(zip(dumped, value.values(), strict=True))  # the dump has the keys as text, in the same order
-        held: Callable[[str], Any] = value.get if isinstance(value, Mapping) else partial(_attribute, value)
-        return {name: _sets_in_order(held(name), item) for name, item in dumped.items()}
+        part_named: Callable[[str], Any] = value.get if isinstance(value, Mapping) else partial(_attribute, value)
+        return {name: _sets_in_order(part_named(name), item) for name, item in dumped.items()}
     if isinstance(value, Sequence) and isinstance(dumped, list) and len(value) == len(dumped):
         return [_sets_in_order(*pair) for pair in zip(value, dumped, strict=True)]
     return dumped
@@ -142,7 +146,7 @@ def _attribute(value: Any, name: str) -> Any:
 # ---- before an effect ------------------------------------------------------------------------------------------------
 
 
-_fit: "WeakSet[Callable[..., Any]]" = WeakSet()
+_checked_functions: "WeakSet[Callable[..., Any]]" = WeakSet()
 """The functions that have passed. A planner asks at each call, and reading annotations is slow."""
 
 
@@ -150,11 +154,11 @@ def refuse_without_body(function: Callable[..., Any], name: str) -> None:
     """Raise UsageError if the function's answer could never be sent. Call this before the function has an effect."""
     called = _routine_of(function)
     can_be_remembered = inspect.isfunction(called)
-    if can_be_remembered and called in _fit:
+    if can_be_remembered and called in _checked_functions:
         return
     is_final = _refuse_unfit(called, name)
     if is_final and can_be_remembered:
-        _fit.add(called)
+        _checked_functions.add(called)
 
 
 def _routine_of(function: Callable[..., Any]) -> Callable[..., Any]:
@@ -168,19 +172,19 @@ def _routine_of(function: Callable[..., Any]) -> Callable[..., Any]:
     return function
 
 
-def _refuse_unfit(called: Callable[..., Any], name: str) -> bool:
+def _refuse_unfit(function: Callable[..., Any], name: str) -> bool:
     """Raise UsageError for a generator, or if the annotation of the answer has no JSON form.
 
     Returns whether the check is final. It is not final if the type of the answer may be defined later.
     """
-    if inspect.isgeneratorfunction(called) or inspect.isasyncgenfunction(called):
+    if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
         raise UsageError(f"{name} is a generator function: it must return its answer, not yield it")
-    if hasattr(called, "__wrapped__"):
+    if hasattr(function, "__wrapped__"):
         return True  # it has the annotations of the function in it
     try:
         # Only the answer's annotation is read. The type of a parameter is often imported only for type checkers.
-        answer = SimpleNamespace(__annotations__={"return": called.__annotations__.get("return")})
-        returned = get_type_hints(answer, getattr(called, "__globals__", {}))["return"]
+        answer = SimpleNamespace(__annotations__={"return": function.__annotations__.get("return")})
+        returned = get_type_hints(answer, getattr(function, "__globals__", {}))["return"]
         unfit = returned is not type(None) and _has_no_json(returned)
     except Exception:  # noqa: BLE001 - annotations may not be resolvable at run time
         return False
@@ -194,8 +198,7 @@ def _refuse_unfit(called: Callable[..., Any], name: str) -> bool:
 
 @cache
 def _has_no_json(kind: Any) -> bool:
-    """Whether a type certainly has no JSON form. False for an interface, because a class that implements it may have
-    one."""
+    """Whether a type certainly has no JSON form. False for an interface, whose classes may have one."""
     if get_origin(kind) in (Awaitable, Coroutine):
         return _has_no_json(get_args(kind)[-1])
     if get_origin(kind) in (Union, UnionType):

@@ -38,8 +38,8 @@ _is_plain = re.compile(r"[A-Za-z0-9:@+=,._~-]+").fullmatch
 def mint() -> str:
     """A new id: a UUIDv7 (RFC 9562), which sorts by its millisecond."""
     milliseconds = time.time_ns() // 1_000_000
-    chance = int.from_bytes(os.urandom(10), "big")
-    value = (milliseconds & (1 << 48) - 1) << 80 | chance
+    random_bits = int.from_bytes(os.urandom(10), "big")
+    value = (milliseconds & (1 << 48) - 1) << 80 | random_bits
     value = value & ~(0xF << 76) | 0x7 << 76  # the version, 7
     value = value & ~(0x3 << 62) | 0x2 << 62  # the variant of RFC 9562
     text = f"{value:032x}"
@@ -75,8 +75,10 @@ def for_business_key(kind: str, *key: str) -> str:
 
 
 def _joined(*parts: str) -> str:
-    """One id for the parts, different from the id of any other parts. It is readable if it is short enough for a
-    call_id."""
+    """One id for the parts, different from the id of any other parts.
+
+    It is readable if it is short enough for a call_id.
+    """
     if not all(parts):
         raise UsageError("a part of the call's id is empty, so different calls could get the same id")
     try:

@@ -1,4 +1,10 @@
-"""Follows a planner's call to its end, and runs the planner's own tools."""
+"""Follows a planner's call to its end, and runs the planner's own tools.
+
+Several planners may ask for the same call, and only one of them may start its tool. That one has the *right to start*.
+The right belongs to an event: to the ToolCall if it was decided while its sender still waited, and otherwise to a later
+question. `holder` finds that event in the call's decisions. `ABANDONED` has the events of this process whose callers
+have left, so that the next caller can take their right over.
+"""
 
 import asyncio
 from collections.abc import Callable, Coroutine
@@ -56,26 +62,36 @@ async def next_until(watch: Watch, until_s: float) -> CommittedDecision | None:
 
 
 def next_now(watch: Watch) -> CommittedDecision | None:
-    """The next decision if it has come already."""
+    """The next decision if it has come already, and otherwise None. This never waits.
+
+    It runs the watch's coroutine by hand for one step, which ends it if a decision is there.
+    """
     if getattr(watch, "would_wait", False):  # a watch of the user's own class cannot tell
         return None
-    coming = watch.next()
+    waiting = watch.next()
     try:
-        coming.send(None)
+        waiting.send(None)
     except StopIteration as returned:
         return returned.value  # type: ignore[no-any-return]
-    coming.close()
+    waiting.close()
     return None
 
 
 def may_have_unused_right(opening: DecisionFacts) -> bool:
-    """Whether the call was decided too late for its sender, or its sender was a caller here that has left."""
+    """Whether nobody may have started the tool of the call that this decision has opened.
+
+    That is so if the call was decided too late for its sender, or if its sender was a caller in this process that has
+    left.
+    """
     holder_id = holder([opening])
     return holder_id is None or ABANDONED.has(holder_id)
 
 
 async def take_unused_right(connection: Connection, call_id: str, source: str, within_ms: int) -> Permit | None:
-    """Take the right to start the tool of an open call. None if the call is not open, or a planner has the right."""
+    """Ask for the right to start the tool of an open call, and return the call's permit if this caller gets it.
+
+    None if the call is not in its first epoch, if a planner has the right, or if that is not known within `within_ms`.
+    """
     asked = question(call_id, source, connection.now_ms(), asking_id())
     with CallHistory(connection, call_id) as history:
         answer = await history.ask(asked, within_ms)
@@ -85,7 +101,9 @@ async def take_unused_right(connection: Connection, call_id: str, source: str, w
     holder_id = holder(facts) if facts else None
     if holder_id is None:
         return None
-    return answer if holder_id == asked.event_id or ABANDONED.take(holder_id) else None
+    if holder_id == asked.event_id or ABANDONED.take(holder_id):
+        return answer
+    return None
 
 
 class RunningTools:
@@ -115,11 +133,13 @@ class RunningTools:
         return task
 
     def _forget_spawned(self, task: "asyncio.Task[Any]") -> None:
+        """Drop a task of `spawn` that has ended, and mark its error as seen."""
         self._tasks.discard(task)
         if not task.cancelled():
             task.exception()  # otherwise asyncio logs the error of a task that nobody has awaited
 
     async def _run(self, function: ToolFunction, run: ToolRun, permit: Permit) -> None:
+        """Run the tool and send its answer. If the log refuses the answer, that is only logged."""
         try:
             await self._run_and_answer(function, run, permit)
         except EpochfenceError as error:
@@ -144,8 +164,10 @@ class RunningTools:
             await self.answer_too_large(permit)
 
     async def answer_too_large(self, permit: Permit) -> None:
-        """Answer UNKNOWN in place of an answer that is too large. The planner cannot get the success, so it is
-        undone."""
+        """Answer UNKNOWN in place of an answer that is too large.
+
+        The planner cannot get the success, so it is undone.
+        """
         unknown = result_of(permit, Outcome.UNKNOWN, None, self._source, self._connection.now_ms(), Why.SIZE)
         await retry(lambda: self._connection.append(unknown))
 
@@ -181,8 +203,11 @@ class CallRun:
     # ---- a tool that runs here --------------------------------------------------------------------------------------
 
     async def open(self, call: ToolCall, function: ToolFunction | None, *, idempotent: bool) -> Answer:
-        """Open the call. Start the tool if this planner has the right to start it (see `call_state.holder`) or if it is
-        idempotent. Without `function`, only `has_started` becomes true, and the caller must start the tool at once."""
+        """Open the call, and start its tool if this planner has the right to start it, or if it is `idempotent`.
+
+        Without `function`, only `has_started` becomes true, and the caller must start the tool at once. Returns the
+        state of the call.
+        """
         self._to_run = None if function is None else (function, call)
         own_event_ids = {call.event_id}
         answer = None
@@ -209,13 +234,15 @@ class CallRun:
                 ABANDONED.leave(own_event_ids)
 
     async def _right_holder(self, permit: Permit) -> str | None:
-        """The id of the event that has the right to start the tool under this permit, or None if no event has it
-        yet."""
-        known = await self._history.from_first_decision()
-        opened = known[0].released if known else None
-        if permit.epoch != 1 or opened is None or opened.runner != self._source:
+        """The event_id that has the right to start the tool under this permit, or None if no event has it yet.
+
+        If the call is not for this planner to start, the result is a text that is no event's id.
+        """
+        decisions = await self._history.from_first_decision()
+        first_dispatch = decisions[0].released if decisions else None
+        if permit.epoch != 1 or first_dispatch is None or first_dispatch.runner != self._source:
             return "another's"
-        return holder(known)
+        return holder(decisions)
 
     async def _start_unless_fenced(self, permit: Permit) -> Answer:
         """Start the tool, unless a decision that is already here has changed the call."""
@@ -226,7 +253,7 @@ class CallRun:
         return permit
 
     def _start(self, permit: Permit, attempt: int) -> None:
-        """Take the execution as our own, and start the tool in a task if this object has its function."""
+        """Note the permit's execution as this planner's own, and start the tool if this object has its function."""
         self._own_ids.add(permit.execution_id)
         if self._to_run is None:
             return
@@ -289,17 +316,21 @@ class CallRun:
             return Unknown(permit.call_id, str(error))
 
     def _is_too_large(self, decision: Decision, permit: Permit) -> bool:
-        """Whether the answer of this planner under this permit was too large. A late answer of an older epoch does not
-        count."""
+        """Whether the answer of this planner under this permit was too large.
+
+        A late answer of an older epoch does not count.
+        """
         ours = decision.execution_id == permit.execution_id and decision.execution_id in self._own_ids
         return ours and decision.reason is Reason.OVERSIZED
 
     async def _ask_for_fence(self, permit: Permit) -> None:
+        """Send the Timeout of the permit's epoch. Raises ClusterError if the log does not acknowledge it in time."""
         event = timeout_of(permit, self._source, self._connection.now_ms())
         self._own_ids.add(event.event_id)
         await _within(self._answer_timeout_ms / 1000, self._connection.append(event))
 
     def _run_replay(self, decision: Decision, permit: Permit) -> None:
+        """Start the tool again if this decision releases a new CALL epoch that this planner's event has raised."""
         dispatch = decision.dispatch
         raised_by_us = decision.input.event_id in self._own_ids or decision.execution_id in self._own_ids
         if self._to_run is not None and dispatch is not None and dispatch.action is Action.CALL and raised_by_us:
@@ -315,6 +346,7 @@ def _ends_permit(decision: Decision, permit: Permit) -> bool:
 
 
 async def _within(timeout_s: float, action: Coroutine[Any, Any, object]) -> None:
+    """Await the append of an event. Raises ClusterError if it takes longer than `timeout_s`."""
     try:
         async with timeout(timeout_s):
             await action

@@ -116,6 +116,10 @@ class CallHistory:
         return committed
 
     def _remember(self, committed: CommittedDecision) -> None:
+        """Keep a decision by its call_seq.
+
+        Beyond the limit only an OK is kept, because it says how the call has ended.
+        """
         if len(self._known) < _DECISIONS_MAX or committed.decision.outcome is Outcome.OK:
             self._known[committed.decision.call_seq] = _without_repeated_bodies(committed)
 
@@ -167,8 +171,10 @@ class CallHistory:
         return Escalated(decision.call_id, _incarnation(decision), decision.live_epoch, reason)
 
     async def _permit(self, committed: CommittedDecision, ours: bool) -> Permit:
-        """The permit of the live epoch. Its deadline counts from now, because only the planner that opened the epoch
-        knows its begin."""
+        """The permit of the live epoch. `ours`: the decision answers an event of this client.
+
+        Its deadline counts from now, because only the planner that opened the epoch knows its begin.
+        """
         decision = committed.decision
         dispatch = committed.decision.dispatch
         incarnation = _incarnation(decision)
@@ -231,9 +237,8 @@ class CallHistory:
             return view
         assert decision.commit_seq is not None, "a committed call has a commit_seq"
         if decision.committed_epoch == decision.live_epoch:
-            return self._view_up_to(
-                committed, await self._connection.decision(committed.partition, decision.commit_seq)
-            )
+            committing = await self._connection.decision(committed.partition, decision.commit_seq)
+            return self._view_up_to(committed, committing)
         earlier = await self._search_back(partial(_closes_epoch, decision.live_epoch))
         view = self._view_up_to(committed)
         if view.closed_by is not None or len(earlier) >= decision.call_seq - 1:
@@ -259,8 +264,10 @@ class CallHistory:
         return CallView.of(self._call_id, (by_seq[seq] for seq in sorted(by_seq) if seq <= last.decision.seq))
 
     async def _committed_payload(self, committed: CommittedDecision) -> bytes | None:
-        """The committed payload. Only the decision that commits has it. Later decisions name the `seq` of that
-        decision."""
+        """The committed payload.
+
+        Only the decision that commits has it. Later decisions name the `seq` of that decision.
+        """
         decision = committed.decision
         assert decision.commit_seq is not None, "a committed call has a commit_seq"
         if decision.seq == decision.commit_seq:
@@ -268,8 +275,10 @@ class CallHistory:
         return (await self._connection.decision(committed.partition, decision.commit_seq)).decision.payload
 
     async def _why_given_up(self) -> str:
-        """The reason of the first decision that released a compensation. An answer that was too large takes
-        precedence."""
+        """The reason of the first decision that released a compensation, or "unknown".
+
+        An answer that was too large takes precedence.
+        """
         if self._with_reason:
             first = await self._first_decisions(_gives_up)
         else:
@@ -312,11 +321,15 @@ class CallHistory:
         return self._known_from_first()
 
     def _known_from_first(self) -> list[CommittedDecision]:
+        """The known decisions about the call, from its first one up to the first gap."""
         return [self._known[number] for number in takewhile(self._known.__contains__, count(1))]
 
 
 def _without_repeated_bodies(committed: CommittedDecision) -> CommittedDecision:
-    """Each dispatch repeats the arguments, and a fence may try an undo for days."""
+    """A copy of a later decision without the arguments and the evidence in its dispatch, to save memory.
+
+    Each dispatch repeats the arguments, and a fence may try an undo for days.
+    """
     dispatch = committed.decision.dispatch
     if dispatch is None or committed.decision.call_seq == 1:
         return committed
@@ -329,10 +342,12 @@ def _has_dispatch(committed: CommittedDecision) -> bool:
 
 
 def _gives_up(committed: CommittedDecision) -> bool:
+    """Whether a decision releases a compensation."""
     return committed.decision.dispatch is not None and committed.decision.dispatch.action is Action.COMPENSATE
 
 
 def _closes_epoch(epoch: int, committed: CommittedDecision) -> bool:
+    """Whether a decision accepts an OK under this epoch."""
     decision = committed.decision
     is_accepted_ok = decision.outcome is Outcome.OK and decision.verdict in (Verdict.COMMIT, Verdict.SETTLE)
     return is_accepted_ok and decision.live_epoch == epoch
@@ -351,6 +366,7 @@ def _about_no_call(decision: Decision, event: Event | None = None) -> Exception:
 
 
 def _incarnation(decision: Decision) -> int:
+    """The incarnation in a decision about a call that has opened."""
     assert decision.incarnation is not None, "only a CANCELLED call has none"
     return decision.incarnation
 
@@ -362,9 +378,15 @@ _LEFT_MAX = 100_000
 
 
 def opening_id(answer_timeout_ms: int, *, finishes: bool = False) -> str:
-    """The event_id of a ToolCall whose sender runs the tool. It says how long the sender waits for the decision."""
+    """The event_id of a ToolCall whose sender runs the tool.
+
+    The id says how long the sender waits for the decision. With `finishes` it also says that the call is finished, and
+    not undone, if it is in doubt.
+    """
     why = opening_why(answer_timeout_ms)
-    return new_id(f"{why}\n{FINISH_DETAIL}" if finishes else why)
+    if finishes:
+        why += f"\n{FINISH_DETAIL}"
+    return new_id(why)
 
 
 def asking_id() -> str:
@@ -389,12 +411,15 @@ class AbandonedRights:
             self._event_ids.popitem(last=False)
 
     def has(self, event_id: str) -> bool:
-        """Whether the event is there."""
+        """Whether the caller of this event has left, and no other caller has taken its right over."""
         return event_id in self._event_ids
 
     def take(self, event_id: str) -> bool:
-        """Whether the event was there. It is removed, so only one caller gets True."""
-        return self._event_ids.pop(event_id, self) is None
+        """Take over the right of an event whose caller has left.
+
+        Returns False if it is not here, so only one gets it.
+        """
+        return self._event_ids.pop(event_id, self) is None  # one step, for threads. Each stored value is None
 
     def clear(self) -> None:
         """Forget all events. A forked process does this, because the events belong to its parent."""

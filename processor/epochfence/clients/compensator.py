@@ -49,10 +49,9 @@ OTHERS_FIRST_MS = 3_000
 
 
 class NotCompensated(PortableError):  # noqa: N818 - an answer, not a fault of the program
-    """Raised by a compensator's function if the effect is certainly still there. The function runs again in the next
-    epoch.
+    """Raised by a compensator's function if the effect is certainly still there.
 
-    `payload` is stored in the log.
+    The function runs again in the next epoch. `payload` is stored in the log.
     """
 
     remark: str = Why.NOT_UNDONE
@@ -186,8 +185,10 @@ class Compensator(DispatchLoop):
         """(input topic, partition) -> offset up to which decisions must be read before the end."""
 
     def register(self, tool: str, function: CompensationFunction) -> None:
-        """Undo the calls of this tool with this function from now on, also the calls that wait. Any thread may call
-        this."""
+        """Undo the calls of this tool with this function from now on, also the calls that wait.
+
+        Any thread may call this.
+        """
         must_be(str, tool=tool)
         must_be_functions({tool: function})
         self._registered[tool] = function
@@ -234,6 +235,7 @@ class Compensator(DispatchLoop):
             log.warning(message, name=self.name, calls=dict(owed))
 
     async def _end(self) -> None:
+        """Stop telling calls that need a person, and wait for the journal's last reads and writes."""
         await self._attention.close()
         await self._looking.close()
         await self._finishing.close()
@@ -275,6 +277,7 @@ class Compensator(DispatchLoop):
         await self._attention.finish()
 
     def _has_read_awaited_decisions(self) -> bool:
+        """Whether the decisions were read about all events that this connection had written when the end began."""
         return all(self._decided.get(place, -1) >= offset for place, offset in self._awaited.items())
 
     def _calls_to_undo(self) -> int:
@@ -307,8 +310,7 @@ class Compensator(DispatchLoop):
         return min(wait_ms, opened.timeout_ms) / 1000
 
     def _maker_first_ms(self, opened: OpenDispatch) -> int:
-        """The time for which this process still leaves the call to the process that has made it. 0 for its own
-        calls."""
+        """The time for which this process still leaves a call to the process that has made it. 0 for its own calls."""
         if self._is_ours is None or self._is_ours(opened.call_id):
             return 0
         passed_ms = max(self._connection.now_ms() - opened.decided_at_ms, 0)
@@ -349,6 +351,7 @@ class Compensator(DispatchLoop):
         return self._keys.finish([done for done, _ in done_at_ms], done_at_ms[-1][1])
 
     def _warn_of(self, tool: str) -> None:
+        """Warn, once for each tool, that this compensator cannot undo it."""
         if tool not in self._warned:
             self._warned.add(tool)
             log.warning("this compensator has no function for the tool, and ignores its calls", tool=tool)
@@ -491,8 +494,10 @@ def _is_compensation(dispatch: Dispatch) -> bool:
 
 
 async def _run(function: CompensationFunction, run: CompensationRun, messages: bool) -> FunctionOutcome:
-    """Run the function to its end and return its outcome. Raises NoAnswer, CancelledError if this is cancelled, and
-    no other error."""
+    """Run the function to its end and return its outcome. `messages`: the reason also has the message of an error.
+
+    Raises NoAnswer, CancelledError if this is cancelled, and no other error.
+    """
     end = await end_of(function, run)
     if isinstance(end.error, NoAnswer):
         raise end.error

@@ -43,7 +43,10 @@ _STALE_MAX = 1_000
 
 
 class _QueuedDispatch(NamedTuple):
-    """An open dispatch in the queue. It may start at `not_before_s` on the loop's clock."""
+    """The *turn* of an open dispatch in the queue. It may start at `not_before_s` on the loop's clock.
+
+    `number` counts the turns, so that those with the same time keep their order.
+    """
 
     not_before_s: float
     number: int
@@ -52,8 +55,10 @@ class _QueuedDispatch(NamedTuple):
 
 
 class DispatchLoop(ABC):
-    """The loop of a gateway or a compensator. Use it as an async context manager, or `run` it until `stop` is
-    called."""
+    """The loop of a gateway or a compensator.
+
+    Use it as an async context manager, or `run` it until `stop` is called.
+    """
 
     one_at_a_time_of_a_call = False
     skips_finished_calls = False
@@ -105,8 +110,10 @@ class DispatchLoop(ABC):
 
     @abstractmethod
     async def _begin(self) -> Mapping[int, int]:
-        """Open the journal. Returns for each partition the offset where the reading begins. The default is its
-        beginning."""
+        """Open the journal.
+
+        Returns for each partition the offset where the reading begins. The default is its beginning.
+        """
 
     @abstractmethod
     async def _settle_earlier_starts(self) -> None:
@@ -129,8 +136,10 @@ class DispatchLoop(ABC):
         """Called at the end, when no function runs."""
 
     async def _finish_work(self) -> None:  # noqa: B027 - a gateway does nothing here
-        """Called after `stop`. The work that must be done before the end is done here. It is cancelled when the grace
-        is over."""
+        """Called after `stop`.
+
+        The work that must be done before the end is done here. It is cancelled when the grace is over.
+        """
 
     def _log_remaining_work(self) -> None:  # noqa: B027 - a gateway answers the rest after a restart
         """Log the work that is left at an end without an error."""
@@ -214,6 +223,7 @@ class DispatchLoop(ABC):
         self._log_remaining_work()
 
     async def _wait_for_any(self, *events: asyncio.Event) -> None:
+        """Wait until one of the events is set."""
         waits = [asyncio.ensure_future(event.wait()) for event in events]
         try:
             await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
@@ -324,12 +334,15 @@ class DispatchLoop(ABC):
             await self._sleep_until_woken()
 
     async def _sleep_until_woken(self) -> None:
+        """Wait until a dispatch may be ready to start."""
         await self._wake.wait()
         self._wake.clear()
 
     def _enqueue_fresh(self) -> None:
-        """Queue the dispatches that have opened since the last time. If most turns are of ended dispatches, drop
-        these."""
+        """Queue the dispatches that have opened since the last time.
+
+        Drop the turns of ended ones, if there are many.
+        """
         for opened in self._open.take_fresh():
             self._enqueue(opened)
         if len(self._queue) > 2 * len(self._open) + _STALE_MAX:
@@ -406,8 +419,11 @@ class DispatchLoop(ABC):
         return dispatch
 
     def _deadline_s(self, opened: OpenDispatch) -> float:
-        """The deadline on the event loop's clock. The time since the decision comes from two clocks, so it is kept in
-        bounds."""
+        """The deadline of a dispatch on the event loop's clock.
+
+        The time since the decision is the difference of this machine's clock and the broker's, so it is kept between 0
+        and the timeout.
+        """
         passed_ms = min(max(self._connection.now_ms() - opened.decided_at_ms, 0), opened.timeout_ms)
         return asyncio.get_running_loop().time() + (opened.timeout_ms - passed_ms) / 1000
 
@@ -423,7 +439,7 @@ class DispatchLoop(ABC):
                 self._moved.set()
 
     async def _try_to_save(self) -> bool:
-        """Save the positions. If this fails, the next start reads more decisions again."""
+        """Save the positions, and return whether that worked. If not, the next start reads more decisions again."""
         try:
             await self._save(self._open.positions())
         except (JournalError, ClusterError) as error:

@@ -233,8 +233,10 @@ class DecisionsTopic(_FencedTopic):
         return await self._decoded(record, lambda decoder: decoder.glance(record.value))
 
     async def _decoded(self, record: Any, decode: Callable[[OutputDecoder], Value]) -> Value:
-        """Decode a record, also one of another version. If its schema cannot be looked up at the moment, wait for
-        it."""
+        """Decode a record, also one of another version.
+
+        If its schema cannot be looked up at the moment, wait for it.
+        """
         if (record.value or b"")[:FRAME_BYTES] == frame("decision"):
             return decode(self._own)
         while True:

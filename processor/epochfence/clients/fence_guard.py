@@ -139,8 +139,8 @@ class FenceGuard:
         Raises FencedOffError if the table has a higher token. Raises UsageError if the connection is in AUTOCOMMIT,
         because the check and the write would be two transactions, and if the token or the call_id is not valid.
         """
-        core = _core(connection)
-        dialect = core.dialect.name
+        core_connection = _core_connection(connection)
+        dialect = core_connection.dialect.name
         if dialect not in _INSERTS:
             raise UsageError(f"a FenceGuard needs SQLite or PostgreSQL, not {dialect}")
         token.text()  # raises if the token is not valid
@@ -149,26 +149,26 @@ class FenceGuard:
         insert = _INSERTS[dialect](table).values(
             call_id=key, incarnation=token.incarnation, epoch=token.epoch, seen_at_ms=wall_clock_ms()
         )
-        seen = tuple_(table.c.incarnation, table.c.epoch)
+        stored = tuple_(table.c.incarnation, table.c.epoch)
         presented = insert.excluded
         upsert = insert.on_conflict_do_update(
             index_elements=[table.c.call_id],
             set_={name: presented[name] for name in ("incarnation", "epoch", "seen_at_ms")},
-            where=seen <= tuple_(presented.incarnation, presented.epoch),
+            where=stored <= tuple_(presented.incarnation, presented.epoch),
         )
-        accepted = core.execute(upsert.returning(table.c.epoch)).one_or_none() is not None
-        refuse_autocommit(core)
+        accepted = core_connection.execute(upsert.returning(table.c.epoch)).one_or_none() is not None
+        refuse_autocommit(core_connection)
         if not accepted:
-            highest = self.highest(core, call_id)
+            highest = self.highest(core_connection, call_id)
             assert highest is not None, "the row that refused it is locked by this transaction"
             raise FencedOffError(call_id, token, highest)
-        checked = _checked_in(core)
+        checked = _checked_in(core_connection)
         # One token is enough for the check at the commit: if a transaction was ended in between, all of them are gone.
         if checked is None or checked.call_id == call_id:
-            transaction = core.get_transaction()
+            transaction = core_connection.get_transaction()
             assert transaction is not None, "the statement has begun one"
-            core.info[_CHECKED] = _CheckedToken(ref(transaction), self, call_id, token)
-            _watch(core.engine)
+            core_connection.info[_CHECKED] = _CheckedToken(ref(transaction), self, call_id, token)
+            _watch(core_connection.engine)
 
     async def check_async(self, connection: AsyncConnection | AsyncSession, call_id: str, token: FenceToken) -> None:
         """Store the token over a connection of asyncio. Raises FencedOffError if the table has a higher one."""
@@ -177,11 +177,9 @@ class FenceGuard:
     def highest(self, connection: Connection | Session, call_id: str) -> FenceToken | None:
         """The highest token of a call, or None if there is none or it was forgotten. Takes no lock."""
         columns = self.table.c
-        row = (
-            _core(connection)
-            .execute(select(columns.incarnation, columns.epoch).where(columns.call_id == key_of(call_id)))
-            .one_or_none()
-        )
+        core_connection = _core_connection(connection)
+        query = select(columns.incarnation, columns.epoch).where(columns.call_id == key_of(call_id))
+        row = core_connection.execute(query).one_or_none()
         if row is None:
             return None
         return FenceToken(*row)
@@ -193,14 +191,14 @@ class FenceGuard:
         may take. A write that comes later is let in.
         """
         statement: Delete = delete(self.table).where(self.table.c.seen_at_ms < wall_clock_ms() - older_than_ms)
-        return _core(connection).execute(statement).rowcount
+        return _core_connection(connection).execute(statement).rowcount
 
     async def forget_async(self, connection: AsyncConnection | AsyncSession, older_than_ms: int) -> int:
         """Delete old tokens over a connection of asyncio. Returns their number."""
         return await connection.run_sync(self.forget, older_than_ms)
 
 
-def _core(connection: Connection | Session) -> Connection:
+def _core_connection(connection: Connection | Session) -> Connection:
     """The Core connection of a Session or a Connection. Raises UsageError if it is made for asyncio."""
     given: Any = connection
     if isinstance(given, AsyncConnection | AsyncSession):
@@ -211,8 +209,10 @@ def _core(connection: Connection | Session) -> Connection:
 
 
 def _checked_in(connection: Connection) -> _CheckedToken | None:
-    """The result of `check` in the open transaction. An older transaction of a pooled connection may have left
-    another."""
+    """The result of `check` in the open transaction.
+
+    An older transaction of a pooled connection may have left another.
+    """
     checked: _CheckedToken | None = connection.info.get(_CHECKED)
     if checked is None or checked.transaction() is not connection.get_transaction():
         return None
@@ -231,8 +231,7 @@ def _watch(engine: Engine) -> None:
 
 
 def _refuse_commit_without_token(connection: Connection) -> None:
-    """Before a commit: raise UsageError if the checked token is gone, because the database has ended the
-    transaction."""
+    """Before a commit, raise UsageError if the checked token is gone: the database has ended the transaction."""
     checked = _checked_in(connection)
     if checked is None:
         return

@@ -7,6 +7,8 @@ It keeps the promises of a gateway (docs/protocol.md) through a crash at any lin
    it has been read.
 3. If the journal has a start without an answer from an earlier process, the gateway answers UNKNOWN, because the
    function may have run. An idempotent tool runs again instead, while its token is live.
+
+A start is *settled* when the decision about its answer has been read. The gateway owes nothing for it then.
 """
 
 from collections.abc import Collection, Mapping, Sequence
@@ -112,6 +114,7 @@ class ToolGateway(DispatchLoop):
         self._forgot_at_ms = 0
 
     def _is_ours(self, dispatch: Dispatch) -> bool:
+        """Whether a dispatch asks this gateway's runner to run a tool."""
         return dispatch.action is Action.CALL and dispatch.runner == self.runner
 
     # ---- start, end and journal ---------------------------------------------------------------------------------
@@ -130,8 +133,10 @@ class ToolGateway(DispatchLoop):
         return await in_thread(self._starts.positions)
 
     async def _settle_earlier_starts(self) -> None:
-        """Send again the answers without a decision. Answer UNKNOWN for starts without an answer that may not run
-        again."""
+        """Send again the answers without a decision.
+
+        Answer UNKNOWN for starts without an answer that may not run again.
+        """
         for start, answer in list(self._unread.values()):
             self._start_task(self._send(start, answer))
         for key, start in self._unanswered.items():
@@ -152,12 +157,15 @@ class ToolGateway(DispatchLoop):
             self._answer_unknown(self._to_run_again.pop(key))
 
     async def _end(self) -> None:
+        """Wait for the journal's last writes."""
         await self._beginning.close()
         await self._answering.close()
 
     async def _save(self, positions: Mapping[int, int]) -> None:
-        """Write to the journal which starts are settled and where the next start reads. Forget old starts once an
-        hour."""
+        """Write to the journal which starts are settled and where the next start reads.
+
+        Forget old starts once an hour.
+        """
         if not self._stopping.is_set():
             self._answer_fenced_repetitions()
         settled = list(self._settled)
@@ -174,8 +182,10 @@ class ToolGateway(DispatchLoop):
     # ---- a start --------------------------------------------------------------------------------------------------
 
     async def _act_on(self, opened: OpenDispatch) -> None:
-        """Record the start of a CALL dispatch, run its tool, and send the answer. Nothing runs if the token has a
-        start."""
+        """Record the start of a CALL dispatch, run its tool, and send the answer.
+
+        Nothing runs if the token has a start.
+        """
         function = self._tools.get(opened.tool)
         if function is None and self._unknown_tools == "leave":
             self._warn_of(opened.tool)
@@ -204,15 +214,16 @@ class ToolGateway(DispatchLoop):
         await self._answer(start, outcome, payload, why)
 
     def _warn_of(self, tool: str) -> None:
+        """Warn, once for each tool, that this gateway does not have it."""
         if tool not in self._warned:
             self._warned.add(tool)
             log.warning("this gateway does not have the tool, and ignores its calls", tool=tool, runner=self.runner)
 
     async def _claim_start(self, start: Start, opened: OpenDispatch) -> bool:
-        """Record the start in the journal. Returns whether the function may run: the start is the only one of its
-        token, or the tool is idempotent.
+        """Record the start in the journal, and return whether the function may run.
 
-        The start of another gateway is answered by that gateway, now or after its restart.
+        It may run if this is the only start of its token, or if the tool is idempotent. The start of another gateway is
+        answered by that gateway, now or after its restart.
         """
         key = opened.call_id, opened.token
         if self._to_run_again.pop(key, None) is not None:
@@ -286,8 +297,10 @@ class ToolGateway(DispatchLoop):
             await self._answer_without_payload(start, answer)
 
     async def _answer_without_payload(self, start: Start, answer: RecordedAnswer) -> None:
-        """Answer without the payload. A success becomes UNKNOWN, because its planner cannot get the payload. The effect
-        is then undone."""
+        """Answer without the payload.
+
+        A success becomes UNKNOWN, because its planner cannot get the payload. The effect is then undone.
+        """
         self._unread.pop(answer.event_id, None)
         if answer.outcome is Outcome.SUCCESS:
             await self._answer(start, Outcome.UNKNOWN, None, Why.SIZE)
@@ -295,8 +308,10 @@ class ToolGateway(DispatchLoop):
             await self._answer(start, answer.outcome, None)
 
     def _read_back(self, committed: CommittedDecision) -> None:
-        """If the decision is about an answer of this gateway, settle its start. An answer that was too large is
-        replaced."""
+        """If the decision is about an answer of this gateway, settle its start.
+
+        An answer that was too large is replaced.
+        """
         decision = committed.decision
         unread = self._unread.get(decision.input.event_id)
         if unread is None or decision.event is not EventType.RESULT or decision.call_id != unread[0].call_id:

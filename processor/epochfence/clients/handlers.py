@@ -80,8 +80,11 @@ class FunctionOutcome(NamedTuple):
 
 
 async def run_tool(function: ToolFunction, run: ToolRun, *, messages: bool = False) -> FunctionOutcome:
-    """Run the function to its end and return its outcome. Raises CancelledError if this is cancelled, and no other
-    error. `messages`: the reason also has the message of an error."""
+    """Run a tool's function to its end and return its outcome.
+
+    With `messages` the reason also has the message of an error. Raises CancelledError if this is cancelled, and no
+    other error.
+    """
     end = await end_of(function, run, begin_before_s=run.deadline_s)
     if isinstance(end.error, NoEffect):
         return FunctionOutcome(Outcome.FAILURE, end.error.payload)
@@ -120,13 +123,14 @@ def hide_in_message(error: BaseException, texts: Collection[str]) -> None:
         vars(error)[_HIDDEN] = sorted({*vars(error).get(_HIDDEN, ()), *texts}, key=len, reverse=True)
 
 
-def warn_of_outcome(what: str, tool: str, call_id: str, error: BaseException) -> str:
+def warn_of_outcome(subject: str, tool: str, call_id: str, error: BaseException) -> str:
     """Log why an outcome is unknown. Returns the reason in a few words: the type of the error.
 
-    The message of the error may contain arguments, so only messages of this package are logged.
+    `subject` begins the line, such as "a tool". The message of the error may contain arguments, so only messages of
+    this package are logged.
     """
     if isinstance(error, NoBodyError):
-        message = f"{what} gave an answer that cannot be sent, so its outcome is unknown"
+        message = f"{subject} gave an answer that cannot be sent, so its outcome is unknown"
         log.warning(message, tool=tool, call_id=call_id, why=str(error))
         return f"no body: {error.given}"
     kind = type(error).__name__
@@ -136,7 +140,7 @@ def warn_of_outcome(what: str, tool: str, call_id: str, error: BaseException) ->
         details = {"why": str(error)}
     else:
         details = {}
-    message = f"{what} raised, so its outcome is unknown"
+    message = f"{subject} raised, so its outcome is unknown"
     log.warning(message, tool=tool, call_id=call_id, error=kind, at=place, **details)
     return f"{ERROR}{kind}"
 
@@ -247,8 +251,10 @@ def _ends_the_task(running: "asyncio.Task[Any] | None", error: BaseException) ->
 def _run_plain_function(
     function: Callable[[Any], Any], argument: Any, too_late: Callable[[], bool]
 ) -> FunctionEnd | Awaitable[Any]:
-    """Run a plain function, which may return an awaitable. Its answer is encoded in the thread, because that runs user
-    code."""
+    """Run a plain function in this thread. Returns its end, or the awaitable that it has returned.
+
+    Its answer is encoded here, because encoding runs the user's code. It does not begin if `too_late` says so.
+    """
     try:
         if too_late():
             raise NoEffect("no thread was free before the deadline")

@@ -163,18 +163,18 @@ class Ledgers:
         return self._back_to(head, 0, lazily=True)
 
     async def _back_to(self, head: LedgerHead, after: int, *, lazily: bool) -> AsyncIterator[LedgerEntry]:
-        """Yield the entries from the newest down to the number `after + 1`. Each decision names the seq of the entry
-        before.
+        """Yield the entries from the newest down to the number `after + 1`.
 
-        Without `lazily` it reads ahead for all of them, because the caller wants all.
+        Each decision names the seq of the entry before it. Without `lazily` this reads ahead for all entries, because
+        the caller wants all.
         """
         seq = head.newest_seq
         after = max(after, 0)
         for number in range(head.count, after, -1):
-            more = number - 1 - after
+            read_ahead = number - 1 - after
             if lazily:  # read ahead as far as the caller has come
-                more = min(more, max(_NEARBY_LAZILY, head.count - number))
-            linked = self._known.get(head.partition, seq) or await self._look_up(head, seq, more)
+                read_ahead = min(read_ahead, max(_NEARBY_LAZILY, head.count - number))
+            linked = self._known.get(head.partition, seq) or await self._look_up(head, seq, read_ahead)
             if linked is None or (linked.incarnation, linked.entry.number) != (head.incarnation, number):
                 raise LogError(
                     f"{self._connection.prefix}decisions[{head.partition}] seq {seq} is not the entry {number} of "
@@ -183,20 +183,22 @@ class Ledgers:
             yield linked.entry
             seq = linked.previous_seq
 
-    async def _look_up(self, head: LedgerHead, seq: int, more: int) -> "_LinkedEntry | None":
-        """Read an entry. If earlier ones are near, try to read `more` of them into the cache too."""
+    async def _look_up(self, head: LedgerHead, seq: int, read_ahead: int) -> "_LinkedEntry | None":
+        """Read the entry in the decision `seq`. None if that has no entry. Raises UnansweredError.
+
+        If the entries lie close together, up to `read_ahead` earlier ones are read into the cache too.
+        """
         connection = self._connection
         try:
             async with timeout(self._answer_timeout_ms / 1000):
                 committed = await connection.decision(head.partition, seq)
                 linked = self._known.note(committed)
-                if linked is None or more < 2 or self._known.get(head.partition, linked.previous_seq) is not None:
+                if linked is None or read_ahead < 2 or self._known.get(head.partition, linked.previous_seq) is not None:
                     return linked
                 apart = seq - linked.previous_seq
                 if apart <= _NEARBY_APART:
-                    for earlier in await reader_of(connection).decisions_near(
-                        committed, min(_NEARBY_MOST, 4 * apart * more)
-                    ):
+                    back = min(_NEARBY_MOST, 4 * apart * read_ahead)
+                    for earlier in await reader_of(connection).decisions_near(committed, back):
                         self._known.note(earlier)
                 return linked
         except TimeoutError:
@@ -244,6 +246,7 @@ class _KnownEntries:
         self._bytes = 0
 
     def get(self, partition: int, seq: int) -> _LinkedEntry | None:
+        """The cached entry in the decision at this place, or None. It then counts as used last."""
         linked = self._linked.get((partition, seq))
         if linked is not None:
             self._linked.move_to_end((partition, seq))

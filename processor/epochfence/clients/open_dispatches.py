@@ -115,6 +115,7 @@ class OpenDispatches:
         self._offsets.setdefault(opened.partition, {})[opened.offset] = None
 
     def _drop(self, opened: OpenDispatch) -> None:
+        """Forget a dispatch that is not open any more, and free its bodies."""
         self._held_bytes -= opened.held_bytes
         del self._of_call[opened.call_id]
         del self._offsets[opened.partition][opened.offset]
@@ -149,4 +150,5 @@ class OpenDispatches:
 
 
 def _body_bytes(dispatch: Dispatch) -> int:
+    """The size of the parts of a dispatch that a sender can make large."""
     return len(dispatch.arguments or b"") + len(dispatch.evidence or b"") + len(dispatch.idempotency_key)

@@ -112,8 +112,10 @@ class Operator:
         return sorted(calls, key=_waits_since_ms)
 
     async def compensate_again(self, call_id: str) -> AsyncIterator[CommittedDecision]:
-        """Ask for a fence, which works even if no epochs are left. It dispatches the compensation again (protocol, row
-        13)."""
+        """Ask for a fence, which works even if no epochs are left.
+
+        It dispatches the compensation again (protocol, row 13).
+        """
         with self._connection.watch(call_id) as watch:
             state = await self._ask_for_state(watch, call_id)
             yield await self._send_fence(watch, state)
@@ -149,8 +151,7 @@ class Operator:
                 await end_tasks([task for task in tasks if not task.done()])
 
     async def _undo_and_follow(self, call_id: str, silence: "_Silence") -> Resolved:
-        """Dispatch the compensation again, and follow the call until it is closed or escalated, or compensators are
-        silent."""
+        """Dispatch the compensation again, and follow the call until it is closed or escalated, or nobody answers."""
         with self._connection.watch(call_id) as watch:
             try:
                 state = await self._ask_for_state(watch, call_id)
@@ -226,8 +227,10 @@ class Operator:
         return decision
 
     async def _send_fence(self, watch: Watch, state: Decision, why: str = "") -> CommittedDecision:
-        """Ask as an operator for a new epoch, and return the decision. Raises NothingToResolveError for a settled
-        call."""
+        """Ask as an operator for a new epoch, and return the decision.
+
+        Raises NothingToResolveError for a settled call.
+        """
         event = Timeout(
             new_id(why),
             state.call_id,
@@ -308,11 +311,10 @@ def _nothing_to_resolve(decision: Decision) -> NothingToResolveError:
         outcome = _OPEN.get(decision.status, "failed")
     elif decision.committed_by is CommittedBy.COMPENSATION:
         outcome = "undone or kept"  # only an earlier decision says which
+    elif decision.committed_outcome is Outcome.SUCCESS:
+        outcome = "its tool succeeded"
     else:
-        if decision.committed_outcome is Outcome.SUCCESS:
-            outcome = "its tool succeeded"
-        else:
-            outcome = "failed"
+        outcome = "failed"
     return NothingToResolveError(
         f"call {decision.call_id!r} has nothing to resolve: it is {decision.status} ({outcome}) and does not need a "
         "person. `epochfence audit timeline` shows its story"
@@ -325,7 +327,10 @@ def waits_for_a_person(decision: Decision) -> bool:
 
 
 def is_what_was_wanted(decision: Decision, *, done: bool) -> bool:
-    """Whether the last decision did what the person asked for: it settled the call, or released its compensation."""
+    """Whether the last decision did what the person asked for.
+
+    With `done` the person wanted to close the call, and otherwise to have its compensation released again.
+    """
     if done:
         return not waits_for_a_person(decision)
     return decision.verdict is Verdict.FENCE and decision.dispatch is not None

@@ -39,8 +39,10 @@ class Permit:
 
 @dataclass(frozen=True, slots=True)
 class Committed:
-    """The tool succeeded, and this is the call's final answer. `unsettled`: the effect of another epoch is being
-    undone."""
+    """The tool succeeded, and this is the call's final answer.
+
+    `unsettled`: the effect of another epoch is being undone.
+    """
 
     call_id: str
     incarnation: int
@@ -107,8 +109,10 @@ class Cancelled:
 
 @dataclass(frozen=True, slots=True)
 class Escalated:
-    """No epochs are left, so a person must resolve the call (`epochfence resolve`). A late OK of the compensator still
-    commits it."""
+    """No epochs are left, so a person must resolve the call (`epochfence resolve`).
+
+    A late OK of the compensator still commits it.
+    """
 
     call_id: str
     incarnation: int

@@ -181,8 +181,9 @@ class Planner:
         terms: Terms | None = None,
         labels: Mapping[str, str] | None = None,
     ) -> Answer:
-        """Append the call and wait for the decision. Returns a Permit, or the state of the call if this id already
-        exists.
+        """Append the call and wait for the decision.
+
+        Returns a Permit, or the state of the call if this id already exists.
 
         - `call_id`: see `epochfence.clients.call_ids`. The default is a new id.
         - `timeout_ms`: 1 ms to 30 days.
@@ -209,8 +210,10 @@ class Planner:
 
     @_in_connection_loop
     async def timeout(self, permit: Permit) -> Answer:
-        """Ask for the fence of the permit's epoch. With policy REPLAY, the answer may be the Permit of the next
-        epoch."""
+        """Ask for the fence of the permit's epoch.
+
+        With policy REPLAY, the answer may be the Permit of the next epoch.
+        """
         return await self._ask(timeout_of(permit, self.name, self._connection.now_ms()))
 
     @_in_connection_loop
@@ -231,8 +234,10 @@ class Planner:
 
     @_in_connection_loop
     async def resume(self, call_id: str) -> Answer:
-        """The state of a call when only its id is known, such as after a crash. This changes nothing and scans no
-        log."""
+        """The state of a call when only its id is known, such as after a crash.
+
+        This changes nothing and scans no log.
+        """
         return await self._ask(self._question(call_id))
 
     @_in_connection_loop
@@ -282,8 +287,10 @@ class Planner:
         terms: Terms | None = None,
         labels: Mapping[str, str] | None = None,
     ) -> CallOutcome:
-        """Have a gateway run the tool, and wait for the outcome. At the deadline, ask for the fence. For arguments see
-        `open`."""
+        """Have a gateway run the tool, and wait for the outcome.
+
+        At the deadline, ask for the fence. For arguments see `open`.
+        """
         call = self._tool_call(tool, arguments, call_id, timeout_ms, idempotency_key, runner, terms, labels)
         with self._history(call.call_id) as history:
             answer = await history.ask(call, self._answer_timeout_ms)
@@ -347,22 +354,24 @@ class Planner:
     async def _open_and_follow(
         self, call_run: CallRun, call: ToolCall, function: ToolFunction, idempotent: bool
     ) -> CallOutcome:
+        """Open the call, run its tool if this planner may, and follow the call to its end."""
         answer = await call_run.open(call, function, idempotent=idempotent)
         if not isinstance(answer, Permit):
             return answer
         return await call_run.to_the_end(answer)
 
     def _history(self, call_id: str) -> CallHistory:
+        """Begin to watch the decisions about a call. The caller closes the result."""
         return CallHistory(self._connection, call_id)
 
     def _call_run(self, history: CallHistory) -> CallRun:
+        """The object that follows one call of this planner, on a history that began before the call opened."""
         return CallRun(self._connection, history, self.name, self._answer_timeout_ms, self._tools)
 
     # ---- asking ---------------------------------------------------------------------------------------------------
 
     async def _ask(self, event: Event) -> Answer:
-        """Append an event. Returns the state of its call after the decision, or Unknown if no decision comes in
-        time."""
+        """Append an event. Returns the state of its call after the decision, or Unknown if none comes in time."""
         with self._history(event.call_id) as history:
             return await history.ask(event, self._answer_timeout_ms)
 
@@ -421,8 +430,10 @@ def _name_of(function: ToolFunction) -> str:
 
 
 def _mark_error_as_seen(ended: "asyncio.Task[Any]") -> None:
-    """Read the error of a task whose caller was cancelled. Otherwise asyncio logs that the error was never
-    retrieved."""
+    """Read the error of a task whose caller was cancelled.
+
+    Otherwise asyncio logs that the error was never retrieved.
+    """
     if not ended.cancelled():
         ended.exception()
 

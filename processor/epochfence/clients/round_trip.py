@@ -25,8 +25,10 @@ class UnansweredError(ClusterError):
 
 
 class CallRefusedError(UsageError):
-    """The processor has rejected the event itself, so the decision says nothing about a call. `reason` is its
-    reason."""
+    """The processor has rejected the event itself, so the decision says nothing about a call.
+
+    `reason` is its reason.
+    """
 
     def __init__(self, call_id: str, reason: Reason, what_to_do: str) -> None:
         super().__init__(f"call {call_id!r}: {reason}: {what_to_do}")
@@ -49,13 +51,16 @@ class NoSuchCallError(EpochfenceError):
 
 
 def new_id(why: str = "") -> str:
-    """A new event_id or execution_id. `why` becomes its first part. The decision repeats the id, so readers see the
-    reason. A second line of `why` is a detail for people: see `epochfence.protocol.conventions.remarks`."""
-    chance = os.urandom(16).hex()  # a fifth of the time of uuid.uuid4, and a call takes four
+    """A new event_id or execution_id.
+
+    `why` becomes its first part. The decision repeats the id, so readers see the reason. A second line of `why` is a
+    detail for people: see `epochfence.protocol.conventions.remarks`.
+    """
+    random_part = os.urandom(16).hex()  # a fifth of the time of uuid.uuid4, and a call takes four
     if not why:
-        return chance
+        return random_part
     reason, _, detail = why.partition("\n")
-    return remarks.event_id(reason, chance, detail)
+    return remarks.event_id(reason, random_part, detail)
 
 
 async def ask(

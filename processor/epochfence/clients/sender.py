@@ -40,14 +40,18 @@ _BATCH_BYTES = 1_000_000
 
 
 class _NumberedRecord(NamedTuple):
+    """An encoded event, with the number that its sender has given it."""
+
     number: int
     record: Outgoing
 
 
 @dataclass(slots=True)
 class _CallOnItsWay:
-    """The events of one call without an acknowledgement. `in_flight` events are in `topic`, the others wait for
-    them."""
+    """The events of one call without an acknowledgement.
+
+    `in_flight` events are in `topic`, the others wait for them.
+    """
 
     topic: str
     in_flight: int = 0
@@ -155,19 +159,23 @@ class Sender:
                 del self._calls[key]
 
     def _pop_waiting(self, call: _CallOnItsWay) -> _NumberedRecord:
+        """Take the oldest waiting event of a call out of its queue, and out of the counts."""
         outgoing = call.waiting.popleft()
         self._waiting -= 1
         self._waiting_bytes -= len(outgoing.record.value)
         return outgoing
 
     def _fail_rest(self, call: _CallOnItsWay) -> None:
+        """Report each waiting event of a call as failed, because an earlier one has failed."""
         while call.waiting:
             number = self._pop_waiting(call).number
             self._failed(number, ClusterError("not sent, because an earlier event of the same call was not sent"))
 
     def _produce(self, outgoing: _NumberedRecord) -> bool:
-        """Give an event to the producer. Returns False if the producer has no room. Raises UsageError or
-        ClusterError."""
+        """Give an event to the producer.
+
+        Returns False if the producer has no room. Raises UsageError or ClusterError.
+        """
         topic, partition, key, value = outgoing.record
         try:
             self._producer.produce(topic, value, key, partition, partial(self._delivered, outgoing))
@@ -230,6 +238,7 @@ class LineSending:
         """Topic -> number of acknowledged events."""
 
     def _open(self, settings: Settings, address: str) -> "Sender | FileSender":
+        """The sender for the log at this address: a cluster's, or a file's."""
         if not is_file(address):
             return Sender(settings, address, self._acknowledged, self._failed)
         from epochfence.clients.connections.file_sender import FileSender
@@ -289,6 +298,7 @@ class LineSending:
         )
 
     def _raise_failure(self) -> None:
+        """If an event has failed, wait for the others, and raise the error of the first failed line."""
         if self._failure is None:
             return
         # Wait for the other events, so that the message has the right count.
@@ -298,6 +308,7 @@ class LineSending:
 
     @property
     def _total(self) -> int:
+        """The number of acknowledged events of all topics."""
         return self.acknowledged.total()
 
     def _acknowledged(self, acknowledged: Acknowledged) -> None:
@@ -305,10 +316,12 @@ class LineSending:
         self._report(acknowledged)
 
     def _failed(self, number: int, error: EpochfenceError) -> None:
+        """Keep the error of an event, if no earlier line has failed."""
         if self._failure is None or number < self._failure[0]:
             self._failure = (number, error)
 
 
 def _about_line(number: int, error: EpochfenceError, what_was_done: str) -> EpochfenceError:
+    """An error of the same class that names the line, and says what was sent."""
     # The reason may repeat a name from the line, which may contain control characters.
     return type(error)(f"line {number} (counted from 0): {printable(str(error))}. {what_was_done}")

@@ -83,4 +83,5 @@ def _context_in(trace: Any, of_call: Mapping[str, str]) -> Any:
 
 
 def _named(attributes: Mapping[str, str]) -> dict[str, str]:
+    """The attributes with the prefix `epochfence.` in their names."""
     return {f"epochfence.{name}": value for name, value in attributes.items()}

@@ -113,8 +113,10 @@ class SqlTransactions:
                 log.info("a transaction is run again", state=state, kind=type(error.orig).__name__)
 
     def _connect(self) -> Connection:
-        """A connection from the engine's pool. The pool is emptied after a fork, and if it has given a dead
-        connection."""
+        """A connection from the engine's pool.
+
+        The pool is emptied after a fork, and if it has given a dead connection.
+        """
         if os.getpid() != self._process:  # a forked process must not use its parent's connections
             self._engine.dispose(close=False)
             self._process = os.getpid()
@@ -130,7 +132,10 @@ class SqlTransactions:
 
 @contextmanager
 def _prepared_or_not(connection: Connection, prepares: bool) -> Iterator[None]:
-    """Switch off psycopg's prepared statements if a pooler shares the connections. They start after five uses."""
+    """Unless `prepares`, switch off psycopg's prepared statements in this block.
+
+    psycopg prepares a statement after five uses, and that fails if a pooler shares the connections.
+    """
     driver: Any = connection.connection.driver_connection
     if prepares or not hasattr(driver, "prepare_threshold"):
         yield

@@ -82,8 +82,10 @@ class FenceToken(NamedTuple):
 
     @classmethod
     def parse(cls, text: str) -> "FenceToken":
-        """Read a token from its text, `<incarnation>-<epoch>`. Raises TokenMalformedError if the text is not a
-        token."""
+        """Read a token from its text, `<incarnation>-<epoch>`.
+
+        Raises TokenMalformedError if the text is not a token.
+        """
         numbers = _TOKEN.fullmatch(text)
         if numbers is None or max(int(numbers[1]), int(numbers[2])) > _LARGEST:
             raise TokenMalformedError(

@@ -53,8 +53,7 @@ _sockets: "weakref.WeakSet[socket.socket]" = weakref.WeakSet()
 
 
 def _hang_up_in_child() -> None:
-    """Close the sockets in a forked process. Otherwise the processor would wait for the parent after the parent's
-    end."""
+    """Close the inherited sockets in a forked process. Otherwise the processor would stay after the parent's end."""
     for connection in list(_sockets):
         connection.close()
 
@@ -211,6 +210,7 @@ class FileConnection(LogConnection):
         await asyncio.gather(self._reconnecting, return_exceptions=True)
 
     def _hang_up(self) -> None:
+        """Close the socket to the processor, if there is one."""
         if self._transport is not None:
             self._transport.close()
 
@@ -279,10 +279,10 @@ class FileConnection(LogConnection):
         raise ClusterError(f"the processor of {self._path} ends again and again: see the log beside the file")
 
     async def _catch_up(self, decisions_topic_id: str) -> None:
-        """Read from the file the decisions that were made while there was no socket. New decisions are held back until
-        this is done.
+        """Read from the file the decisions that were made while there was no socket, and send lost events again.
 
-        `decisions_topic_id` is the topic's id in the processor's log. Raises AnotherLogError.
+        New decisions are held back until this is done. `decisions_topic_id` is the topic's id in the processor's log.
+        Raises AnotherLogError.
         """
         unacknowledged = [waiting.sent for waiting in self._unacknowledged.values()]
         read = partial(file_reading.read_state, self._positions, self._watches.wants, unacknowledged)
@@ -337,8 +337,7 @@ class FileConnection(LogConnection):
             self._transport.write(b"".join(outgoing))
 
     def _receive(self, message: messages.Message) -> None:
-        """Handle a message of the processor: a decision, the acknowledgement or refusal of an event, or its
-        greeting."""
+        """Handle a message of the processor: a decision, an acknowledgement, a refusal, or its greeting."""
         if isinstance(message, DecisionRecord):
             if self._held is not None:
                 self._held.append(message)
@@ -436,14 +435,17 @@ class FileConnection(LogConnection):
         return Batch(list(map(self._decode, records)), next_offsets, caught_up=False)
 
     def _refuse_closed(self) -> None:
+        """Raise ConnectionClosedError after a close, and AnotherLogError if the log was replaced."""
         if self._closing:
             raise ConnectionClosedError
         if self._failure is not None:
             raise self._failure
 
     def _advance(self, records: list[DecisionRecord], positions: dict[int, int], ends: Mapping[int, int]) -> Batch:
-        """Move `positions` past these records, and return them as a batch. `ends` are the ends when the reading
-        began."""
+        """Move `positions` past these records, and return them as a batch.
+
+        `ends` are the ends when the reading began.
+        """
         moved = {record.partition: record.offset + 1 for record in records}
         positions |= moved
         caught_up = all(positions[number] >= end for number, end in ends.items())
@@ -463,11 +465,12 @@ class FileConnection(LogConnection):
         positions |= moved
         return Batch(decisions, moved, caught_up=True)
 
-    async def _read_file(self, ask: Callable[[LogFile], Returned]) -> Returned:
+    async def _read_file(self, read_from: Callable[[LogFile], Returned]) -> Returned:
         """Run a function on the file, in a thread."""
-        return await in_thread(_with_open_file, self._path, self.prefix, ask)
+        return await in_thread(_with_open_file, self._path, self.prefix, read_from)
 
     async def _find_decision(self, partition: int, seq: int) -> CommittedDecision:
+        """Read the decision with this `seq` from the file. Raises LogError if there is none."""
         row = await self._find_row(partition, "decisions", seq - 1)  # a file has no gaps in its offsets
         if row is not None:
             committed = self._decode(DecisionRecord(partition, *row))
@@ -476,6 +479,7 @@ class FileConnection(LogConnection):
         raise LogError(f"{self._facts.decisions_topic}[{partition}] has no decision with seq {seq}")
 
     async def _find_tool_call(self, partition: int, offset: int) -> ToolCall:
+        """Read the ToolCall at this offset from the file. Raises LogError if there is none."""
         row = await self._find_row(partition, "tool-calls", offset)
         if row is not None:
             _, _, key, value = row
@@ -485,6 +489,8 @@ class FileConnection(LogConnection):
         raise LogError(f"{self.prefix}tool-calls[{partition}]@{offset} is no ToolCall")
 
     async def _find_row(self, partition: int, topic: str, offset: int) -> Row | None:
+        """The record at an offset of a topic, which is named without its prefix. None if there is none."""
+
         def read(log: LogFile) -> list[Row]:
             return list(log.rows(topic, partition, offset, offset + 1))
 
@@ -523,7 +529,8 @@ def encoded(event: Event, prefix: str) -> tuple[bytes, bytes]:
     return key, value
 
 
-def _with_open_file(path: Path, prefix: str, ask: Callable[[LogFile], Returned]) -> Returned:
+def _with_open_file(path: Path, prefix: str, read_from: Callable[[LogFile], Returned]) -> Returned:
+    """Open the log's file, run a function on it, and close it. SQLite's errors become errors that name the file."""
     # The file is opened each time, because a SQLite connection must not be used after a fork.
     with LogFile(path, prefix=prefix) as log, errors_named(path):
-        return ask(log)
+        return read_from(log)

@@ -20,6 +20,8 @@ _AT_ONCE = 64
 
 
 class _Search(NamedTuple):
+    """A waiting search. `place` is its partition, topic and offset, and `answer` gets the result of `ask`."""
+
     place: tuple[int, str, int]
     ask: Callable[[LogFile], Any]
     answer: "asyncio.Future[Any]"
@@ -66,7 +68,7 @@ class Searches:
 
 
 def _run_all(group: list[_Search], log: LogFile) -> list[Any]:
-    """The result or the error of each search."""
+    """Run a group of searches on the open file. Returns the result or the error of each, or None if it is cancelled."""
     results: list[Any] = []
     for search in group:
         try:

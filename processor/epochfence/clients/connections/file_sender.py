@@ -16,12 +16,11 @@ from epochfence.settings import Settings
 
 _MOST_IN_FLIGHT = 5_000
 _FULL_POLL_S = 0.1
-_Answer = tuple[int, "Future[Appended]"]
+_NumberedAppend = tuple[int, "Future[Appended]"]
 
 
 class FileSender:
-    """It has the same methods as `Sender`. The log decides events in the order in which they arrive, so no event waits
-    here.
+    """Sends events with the methods of `Sender`. The log decides them in their order of arrival, so none waits here.
 
     The connection runs in its own thread, which ends with the process. Raises the errors of `connect`.
     """
@@ -35,7 +34,7 @@ class FileSender:
     ) -> None:
         self._acknowledged = acknowledged
         self._failed = failed
-        self._answers: queue.SimpleQueue[_Answer] = queue.SimpleQueue()
+        self._answers: queue.SimpleQueue[_NumberedAppend] = queue.SimpleQueue()
         self.in_flight = 0
         """The number of events that are neither acknowledged nor failed."""
         self._loop = asyncio.new_event_loop()
@@ -66,11 +65,14 @@ class FileSender:
             self._report(number, answered)
 
     def _report(self, number: int, answered: "Future[Appended]") -> None:
+        """Call `acknowledged` or `failed` for the event with this number, whose append has ended."""
         error = answered.exception()
         if error is None:
             self._acknowledged(Acknowledged(number, *answered.result()))
+        elif isinstance(error, EpochfenceError):
+            self._failed(number, error)
         else:
-            self._failed(number, error if isinstance(error, EpochfenceError) else ClusterError(str(error)))
+            self._failed(number, ClusterError(str(error)))
 
     def flush(self) -> None:
         """Wait until every event is acknowledged or has failed."""

@@ -74,8 +74,10 @@ class Home:
 
     @property
     def is_this_process(self) -> bool:
-        """False in a forked process. The connection's threads do not exist there, so waiting for them would never
-        end."""
+        """False in a forked process.
+
+        The connection's threads do not exist there, so waiting for them would never end.
+        """
         return os.getpid() == self._pid
 
     def require_this_process(self) -> None:
@@ -117,8 +119,10 @@ def home_of(connection: object) -> Home | None:
 
 
 class Connection(Protocol):
-    """A client's connection to the topics with one prefix. It belongs to one event loop. A planner may be used in
-    others."""
+    """A client's connection to the topics with one prefix.
+
+    It belongs to one event loop. A planner may be used in others.
+    """
 
     @property
     def prefix(self) -> str:
@@ -130,8 +134,10 @@ class Connection(Protocol):
 
     @property
     def decisions_topic_id(self) -> str:
-        """The id of the topic `decisions`. It changes if the topic is created again, and older positions are then
-        invalid."""
+        """The id of the topic `decisions`.
+
+        It changes if the topic is created again, and older positions are then invalid.
+        """
 
     @property
     def written(self) -> Mapping[tuple[str, int], int]:
@@ -148,12 +154,15 @@ class Connection(Protocol):
         """
 
     def watch(self, call_id: str) -> Watch:
-        """Watch a call. The watch sees all decisions that are committed after this returns, so append the event after
-        it."""
+        """Watch a call.
+
+        The watch sees all decisions that are committed after this returns, so append the event after it.
+        """
 
     def read(self, start: Mapping[int, int]) -> AsyncIterator[Batch]:
-        """Read all committed decisions from these offsets on, without end. The default for a partition is its
-        beginning.
+        """Read all committed decisions from these offsets on, without end.
+
+        The default for a partition is its beginning.
 
         New decisions are fetched only when the last ones were taken. A batch may be empty. Raises ClusterError if the
         cluster refuses, and LogError if records are missing or cannot be read.
@@ -177,8 +186,10 @@ class KnowsRights(Protocol):
     """A connection that knows which events the cluster lets it write."""
 
     async def require_right_to_write(self, kind: type[Event]) -> None:
-        """Raise AccessError if this connection may not write such events. The answer is remembered, so this is
-        quick."""
+        """Raise AccessError if this connection may not write such events.
+
+        The answer is remembered, so this is quick.
+        """
 
     async def check_rights(self, role: "Role") -> None:
         """Log the rights on topics that the role lacks. Raises AccessError if an agent may not write its events."""
@@ -192,8 +203,10 @@ async def check_rights(connection: Connection, role: "Role") -> None:
 
 
 async def require_right_to_write(connection: Connection, kind: type[Event]) -> None:
-    """Raise AccessError if the connection may not write such events. Call this before work whose answer is such an
-    event."""
+    """Raise AccessError if the connection may not write such events.
+
+    Call this before work whose answer is such an event.
+    """
     require = getattr(connection, "require_right_to_write", None)  # `isinstance` with a Protocol takes 50 µs
     if require is not None:
         await require(kind)
@@ -246,22 +259,22 @@ class LogConnection(LogReader, ABC):
 
     async def decision(self, partition: int, seq: int) -> CommittedDecision:
         """The decision with this `seq`. Raises LogError if there is none."""
-        name = "decision", partition, seq
-        committed: CommittedDecision | None = self._recent.kept(name)
+        cache_key = "decision", partition, seq
+        committed: CommittedDecision | None = self._recent.kept(cache_key)
         if committed is None:
             committed = await self._recall(partition, lambda: self._recent.decision(partition, seq))
         if committed is None:
             committed = await self._find_decision(partition, seq)
-            self._recent.keep(name, committed, *bodies_of(committed))
+            self._recent.keep(cache_key, committed, *bodies_of(committed))
         return committed
 
     async def tool_call(self, partition: int, offset: int) -> ToolCall:
         """The ToolCall at this offset. Raises LogError if there is none."""
-        name = "call", partition, offset
-        call: ToolCall | None = self._recent.kept(name)
+        cache_key = "call", partition, offset
+        call: ToolCall | None = self._recent.kept(cache_key)
         if call is None:
             call = await self._find_tool_call(partition, offset)
-            self._recent.keep(name, call, call.arguments)
+            self._recent.keep(cache_key, call, call.arguments)
         return call
 
     async def decisions_before(
@@ -295,18 +308,22 @@ class LogConnection(LogReader, ABC):
         return search_memory()
 
     @abstractmethod
-    async def _find_decision(self, partition: int, seq: int) -> CommittedDecision: ...
+    async def _find_decision(self, partition: int, seq: int) -> CommittedDecision:
+        """Read the decision with this `seq` from the log. Raises LogError if there is none."""
 
     @abstractmethod
-    async def _find_tool_call(self, partition: int, offset: int) -> ToolCall: ...
+    async def _find_tool_call(self, partition: int, offset: int) -> ToolCall:
+        """Read the ToolCall at this offset from the log. Raises LogError if there is none."""
 
     @abstractmethod
     async def _find_decisions_before(
         self, later: CommittedDecision, enough: Callable[[CommittedDecision], bool]
-    ) -> list[CommittedDecision]: ...
+    ) -> list[CommittedDecision]:
+        """Read from the log the decisions about the call of `later`, from its first up to one that is `enough`."""
 
     @abstractmethod
-    async def _find_decisions_near(self, later: CommittedDecision, back: int) -> list[CommittedDecision]: ...
+    async def _find_decisions_near(self, later: CommittedDecision, back: int) -> list[CommittedDecision]:
+        """Read from the log the decisions with the call_id of `later`, among about `back` decisions before it."""
 
     @abstractmethod
     async def _find_checkpoint(self) -> Checkpoint | None:

@@ -151,6 +151,7 @@ class KafkaConnection(LogConnection):
         return done
 
     def _end_lookups(self) -> None:
+        """Close the Kafka clients that the thread of the lookups uses. Call this in that thread."""
         self._points.close()
         close_admin(self._admin)
 
@@ -165,6 +166,7 @@ class KafkaConnection(LogConnection):
         return await self._loop.run_in_executor(self._lookups, unless_closed)
 
     def _refuse_closed(self) -> None:
+        """Raise ConnectionClosedError once the connection has begun to close."""
         if self._closing:
             raise ConnectionClosedError
 
@@ -205,6 +207,7 @@ class KafkaConnection(LogConnection):
             await self._in_lookup_thread(self._require_right_to_write, kind)
 
     def _require_right_to_write(self, kind: type[Event]) -> None:
+        """Ask the cluster whether such events may be written. This blocks. Raises AccessError."""
         if kind is ToolCall:  # a planner starts with its first call
             self._check_rights("planner")
         self._inputs.require_right_to_write(kind)
@@ -214,8 +217,10 @@ class KafkaConnection(LogConnection):
         await self._in_lookup_thread(self._check_rights, role)
 
     def _check_rights(self, role: Role) -> None:
-        """Ask the cluster once for each role which rights it lacks, and warn. Raises AccessError if an agent may not
-        write."""
+        """Ask the cluster once for each role which rights it lacks, and warn.
+
+        Raises AccessError if an agent may not write.
+        """
         if role in self._checked_roles:
             return
         prefix = self._settings.topic_prefix
@@ -282,7 +287,10 @@ class KafkaConnection(LogConnection):
             _fail(pending, error)
 
     def _poll_for_a_while(self) -> None:
-        """Returns after a second, because a program that ends without closing the connection waits for this thread."""
+        """Take the producer's acknowledgements for a second.
+
+        It returns after that, because a program that ends without closing the connection waits for this thread.
+        """
         end = time.monotonic() + _POLLING_S
         while not self._closing and time.monotonic() < end:
             self._producer.poll(_POLL_S)
@@ -312,8 +320,10 @@ class KafkaConnection(LogConnection):
             raise
 
     async def _follow_from(self, positions: dict[int, int]) -> None:
-        """Read decisions until the connection is closed. `positions` moves along, so that a new reading can go on
-        there."""
+        """Read decisions until the connection is closed.
+
+        `positions` moves along, so that a new reading can go on there.
+        """
         config = reader_config(self._settings, self._bootstrap)
         topic = self._facts.decisions_topic
         async with _closing(CommittedReading(config, topic, positions)) as reading:
@@ -328,8 +338,10 @@ class KafkaConnection(LogConnection):
                 positions |= fetched.next_offsets
 
     async def read(self, start: Mapping[int, int]) -> AsyncIterator[Batch]:
-        """Yield the decisions that count, in batches and without end. A partition that `start` lacks is read from its
-        beginning."""
+        """Yield the decisions that count, in batches and without end.
+
+        A partition that `start` lacks is read from its beginning.
+        """
         self._refuse_closed()
         begin, end = await in_thread(self._read_bounds)
         positions = {number: start.get(number, offset) for number, offset in begin.items()}
@@ -337,15 +349,15 @@ class KafkaConnection(LogConnection):
         config = reader_config(self._settings, self._bootstrap)
         topic = self._facts.decisions_topic
         decoder = OutputDecoder(self._lookup)
-        seal = SealedRecords(topic, decoder, positions)
+        sealed_records = SealedRecords(topic, decoder, positions)
         # If the first records are deleted, the position stays. Then the cluster reports that decisions are missing.
-        earlier = {number: look_back_from(at, begin[number]) for number, at in positions.items()}
-        async with _closing(CommittedReading(config, topic, earlier)) as reading:
+        read_from = {number: look_back_from(offset, begin[number]) for number, offset in positions.items()}
+        async with _closing(CommittedReading(config, topic, read_from)) as reading:
             while True:
                 fetched = await reading.fetch()
                 self._refuse_closed()
-                sealed = seal.of(fetched)
-                reading.pause(seal.to_pause(positions))
+                sealed = sealed_records.of(fetched)
+                reading.pause(sealed_records.to_pause(positions))
                 behind -= {number for number, offset in sealed.read_to.items() if offset >= end[number]}
                 decisions = [decision_of(topic, record, decoder) for record in sealed.records]
                 yield Batch(decisions, sealed.next_offsets, caught_up=not behind)
@@ -364,8 +376,10 @@ class KafkaConnection(LogConnection):
         return SharedReading(config, self._facts.decisions_topic, positions_of, OutputDecoder(self._lookup))
 
     def _read_bounds(self) -> tuple[dict[int, int], dict[int, int]]:
-        """For each partition the first offset and the high watermark. Transactions that are open below it may still
-        commit."""
+        """For each partition the first offset and the high watermark.
+
+        Transactions that are open below it may still commit.
+        """
         begin = {}
         end = {}
         for number in range(self.partition_count):
@@ -433,12 +447,14 @@ class KafkaConnection(LogConnection):
         return await in_thread(self._read_calls, wanted)
 
     def _read_calls(self, wanted: Callable[[CallRecord], bool]) -> list[CallRecord]:
+        """Read all partitions of the epoch table, and return the calls that are `wanted`. This blocks."""
         partitions = read_table(self._settings, self._bootstrap, wanted=wanted)
         return [record for partition in partitions for record in partition.calls()]
 
 
 @asynccontextmanager
 async def _closing(reading: CommittedReading) -> AsyncIterator[CommittedReading]:
+    """Close a reading at the end of the block."""
     try:
         yield reading
     finally:
@@ -448,5 +464,6 @@ async def _closing(reading: CommittedReading) -> AsyncIterator[CommittedReading]
 
 
 def _fail(future: "asyncio.Future[Appended]", error: Exception) -> None:
+    """Let an append raise this error, unless it has ended or was cancelled."""
     if not future.done():
         future.set_exception(error)

@@ -51,8 +51,8 @@ async def connect(settings: "Settings | str | None" = None) -> "AsyncIterator[Ka
 
         asyncio.run(main())
     """
-    chosen, address = await in_thread(_find, settings)
-    from epochfence.log.choice import options_of  # `_find` has imported it, outside of the event loop
+    chosen, address = await in_thread(_settings_and_address, settings)
+    from epochfence.log.choice import options_of  # `_settings_and_address` has imported it, outside of the event loop
 
     if is_file(address):
         from epochfence.clients.connections.file import FileConnection
@@ -66,7 +66,7 @@ async def connect(settings: "Settings | str | None" = None) -> "AsyncIterator[Ka
             yield connected
 
 
-def _find(given: "Settings | str | None") -> "tuple[Settings, str]":
+def _settings_and_address(given: "Settings | str | None") -> "tuple[Settings, str]":
     """The settings, and the address of their log."""
     from epochfence.log.choice import find_log
     from epochfence.settings import load_settings
@@ -81,6 +81,7 @@ def _find(given: "Settings | str | None") -> "tuple[Settings, str]":
 
 
 def _on_kafka(settings: "Settings", address: str) -> "KafkaConnection":
+    """Connect to a cluster, and try again while its brokers elect a leader. This blocks."""
     from epochfence.clients.connections.kafka import KafkaConnection
     from epochfence.log.kafka.elections import despite_an_election
 

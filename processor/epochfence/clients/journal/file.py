@@ -83,8 +83,10 @@ class JournalError(EpochfenceError):
 
 
 class JournalBlockedError(JournalError, ClusterError):
-    """The disk is full, or another process writes for too long. Nothing was recorded. The same write may succeed
-    later."""
+    """The disk is full, or another process writes for too long.
+
+    Nothing was recorded. The same write may succeed later.
+    """
 
 
 class FileJournal:
@@ -113,11 +115,11 @@ class FileJournal:
     def __init__(self, path: Path | str) -> None:
         self._path = _absolute(str(path))
         self._process = os.getpid()
-        self._file = _files.at(self._path)
+        self._database = _connections.at(self._path)
         try:
-            with self._file.turn():
-                self._file.connect_if_needed()
-                self._file.users.add(self)
+            with self._database.turn():
+                self._database.connect_if_needed()
+                self._database.users.add(self)
         except (sqlite3.Error, OSError) as error:
             raise UsageError(f"the journal {self._path} cannot be opened: {error}") from None
 
@@ -131,10 +133,10 @@ class FileJournal:
         """Close the file. The recorded entries stay."""
         if os.getpid() != self._process:
             return  # the connection belongs to the parent
-        with self._file.turn():
-            self._file.users.discard(self)
-            if not self._file.users:
-                self._file.close()
+        with self._database.turn():
+            self._database.users.discard(self)
+            if not self._database.users:
+                self._database.close()
 
     def starts(self, topic_id: str, runner: str, owner: str) -> SqlStartJournal:
         """The journal of one gateway. From now on, an earlier process with the same owner is fenced."""
@@ -148,8 +150,8 @@ class FileJournal:
         """Drop the answers from before a time, and write the file again without deleted bytes. Raises JournalError."""
         self.run(lambda execute: [execute(statement, {"before_ms": before_ms}) for statement in ERASE_BODIES])
         try:
-            with self._file.turn():
-                self._file.write_anew()
+            with self._database.turn():
+                self._database.write_anew()
         except sqlite3.Error as error:
             raise JournalError(f"the journal {self._path} cannot be written again: {error}") from error
 
@@ -164,17 +166,17 @@ class FileJournal:
         if os.getpid() != self._process:
             raise UsageError(f"the journal {self._path} was opened before a fork: open it in each process")
         try:
-            with self._file.turn():
-                if self not in self._file.users:
+            with self._database.turn():
+                if self not in self._database.users:
                     raise JournalError(f"the journal {self._path} cannot be written: it is closed")
                 while True:
-                    self._file.connect_if_needed()
-                    with self._file.transaction() as execute:
-                        if self._file.is_whole():  # a file may be deleted while the transaction waits for its lock
+                    self._database.connect_if_needed()
+                    with self._database.transaction() as execute:
+                        if self._database.is_whole():  # a file may be deleted while the transaction waits for its lock
                             yield execute
                             break
-                self._file.connect_if_needed()  # the commit must not stay in a file that was deleted meanwhile
-                self._file.copy_log_back()
+                self._database.connect_if_needed()  # the commit must not stay in a file that was deleted meanwhile
+                self._database.copy_log_back()
         except (sqlite3.Error, OSError) as error:
             is_blocked = getattr(error, "sqlite_errorcode", 0) & 0xFF in (sqlite3.SQLITE_FULL, sqlite3.SQLITE_BUSY)
             message = f"the journal {self._path} cannot be written: {error}"
@@ -252,8 +254,7 @@ class _JournalConnection:
             abandon(self, self._inode or inode_of(self._path))
 
     def _refuse_lost_file(self) -> None:
-        """Raise JournalError if the file that this process has used is gone, or if this process must not use it any
-        more."""
+        """Raise JournalError if the file that this process has used is gone, or must not be used here any more."""
         if not self.is_in_place():
             if Path(self._path).exists():
                 how = "replaced"
@@ -290,8 +291,10 @@ class _JournalConnection:
             self._side_files.save()
 
     def _connect(self) -> None:
-        """Open the file, and create it for its owner alone if it is missing. Note its inodes, to notice a deletion
-        later."""
+        """Open the file, and create it for its owner alone if it is missing.
+
+        Note its inodes, to notice a deletion later.
+        """
         with ExitStack() as unless_it_opens:
             if self._path != ":memory:":
                 _create_for_owner(self._path)
@@ -308,6 +311,7 @@ class _JournalConnection:
         self._unless_closed = weakref.finalize(self, self._side_files.abandon_if_outdated)
 
     def _disconnect(self) -> None:
+        """Close the connection to SQLite. The next transaction opens it again."""
         self._side_files.close()
         self._unless_closed.detach()
         self._is_connected = False
@@ -385,8 +389,10 @@ class _JournalConnection:
             raise sqlite3.OperationalError("another program is reading it")
 
     def copy_log_back(self) -> None:
-        """Copy the write-ahead log back if it is long or old. TRUNCATE keeps writers out meanwhile. SQLite's own
-        copying does not."""
+        """Copy the write-ahead log back if it is long or old.
+
+        TRUNCATE keeps writers out meanwhile. SQLite's own copying does not.
+        """
         try:
             length = Path(f"{self._path}-wal").stat().st_size
         except OSError:
@@ -402,7 +408,7 @@ class _JournalConnection:
 
 
 class _JournalConnections:
-    """The files of this process's journals."""
+    """The connections of this process's journals, one for each file."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -411,27 +417,29 @@ class _JournalConnections:
         os.register_at_fork(after_in_child=self._after_in_child)
 
     def at(self, path: str) -> _JournalConnection:
-        """The file with this name. Journals in memory share nothing."""
+        """The connection to the file at this path. Each journal in memory gets one of its own."""
         if path == ":memory:":
             return _JournalConnection(path)
         with sqlite_use, self._lock:
-            file = self._all.get(path)
-            if file is None or not file.is_in_place():
-                file = self._all[path] = _JournalConnection(path)
-            return file
+            connection = self._all.get(path)
+            if connection is None or not connection.is_in_place():
+                connection = self._all[path] = _JournalConnection(path)
+            return connection
 
     def _before_fork(self) -> None:
-        for file in list(self._all.values()):
-            file.close_before_fork()
+        """Close each connection that is not in use, because a child must not inherit it."""
+        for connection in list(self._all.values()):
+            connection.close_before_fork()
 
     def _after_in_child(self) -> None:
-        for file in self._all.values():
-            file.abandon_if_inherited()
+        """In a forked process, give up the inherited connections, and begin without any."""
+        for connection in self._all.values():
+            connection.abandon_if_inherited()
         self._lock = threading.Lock()
         self._all = weakref.WeakValueDictionary()
 
 
-_files = _JournalConnections()
+_connections = _JournalConnections()
 
 
 def _absolute(path: str) -> str:
@@ -471,13 +479,13 @@ def _is_over_a_network(path: Path) -> bool:
         lines = _MOUNTS.read_text("utf-8", "surrogateescape").splitlines()
     except OSError:
         return False
-    where = path.resolve()
-    innermost = (0, "")
+    resolved = path.resolve()
+    innermost = (0, "")  # the depth of the deepest mount point above the path, and its type of file system
     for line in lines:
         mount, _, source = line.partition(" - ")
-        point = Path(re.sub(r"\\(\d{3})", lambda octal: chr(int(octal[1], 8)), mount.split()[4]))
-        if where.is_relative_to(point):
-            innermost = max(innermost, (len(point.parts), source.split()[0]))
+        mount_point = Path(re.sub(r"\\(\d{3})", lambda octal: chr(int(octal[1], 8)), mount.split()[4]))
+        if resolved.is_relative_to(mount_point):
+            innermost = max(innermost, (len(mount_point.parts), source.split()[0]))
     return innermost[1] in _NETWORKED
 
 

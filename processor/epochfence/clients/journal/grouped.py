@@ -53,10 +53,12 @@ class Grouped(Generic[Item, Value]):
         self._closing.clear()
 
     def _is_writing(self) -> bool:
+        """Whether the task that writes the groups still runs."""
         # If a task is cancelled before it begins, its `finally` does not run.
         return self._writing is not None and not self._writing.done()
 
     async def _write_all(self) -> None:
+        """Write group after group, until no item waits."""
         try:
             while self._waiting:
                 group = [self._waiting.popleft() for _ in range(min(_MAX_ITEMS, len(self._waiting)))]

@@ -14,8 +14,10 @@ from epochfence.protocol.vocabulary import Outcome
 
 
 class Start(NamedTuple):
-    """One start of a tool. `released_at_ms`: the broker's time of its dispatch's decision, or None if it is not
-    known."""
+    """One start of a tool.
+
+    `released_at_ms`: the broker's time of its dispatch's decision, or None if it is not known.
+    """
 
     call_id: str
     token: FenceToken
@@ -67,11 +69,11 @@ class StartJournal(Positions, Protocol):
         """The owner's entries that are not settled."""
 
     def begin(self, starts: Sequence[Start]) -> list[Entry | None]:
-        """Record starts, at most one for each (call_id, token). Returns None for a recorded start, else the entry that
-        exists. Another gateway may have recorded that entry.
+        """Record starts, at most one for each call_id and token.
 
-        The returned entry may contain the same start. Then the start is recorded, and the owner must answer it, but the
-        journal may have forgotten an earlier start of the token.
+        For each start it returns None if it is recorded, and otherwise the entry that exists, which may be another
+        gateway's. The returned entry may contain the same start. Then the start is recorded, and the owner must answer
+        it, but the journal may have forgotten an earlier start of the token.
         """
 
     def begin_again(self, start: Start) -> None:
@@ -81,8 +83,10 @@ class StartJournal(Positions, Protocol):
         """Record answers to the owner's starts. A later answer to the same start replaces the earlier one."""
 
     def settle(self, starts: Sequence[Start], now_ms: int) -> None:
-        """Mark starts as settled, because the decisions about their answers were read. A second start is still
-        refused."""
+        """Mark starts as settled, because the decisions about their answers were read.
+
+        A second start is still refused.
+        """
 
     def forget(self, settled_before_ms: int) -> int:
         """Delete entries that were settled before this time. Returns their number."""

@@ -38,7 +38,7 @@ with extra("sql"):
 
 log = Log()
 
-_MAKING = 0x65706F6368  # "epoch"
+_SETUP_LOCK = 0x65706F6368  # "epoch"
 """An advisory lock, so that only one process at a time creates the tables."""
 
 _DURABLE = "SELECT set_config('synchronous_commit', 'on', true)"
@@ -47,7 +47,7 @@ _DURABLE_AND_WHERE = f"""{_DURABLE},
     (SELECT system_identifier FROM pg_control_system()),
     CASE WHEN NOT pg_is_in_recovery() THEN ('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::bigint END,
     (current_setting('synchronous_standby_names') <> '')::int"""
-_UNHEEDED_STANDBYS = """SELECT count(*) FROM pg_stat_replication
+_ASYNCHRONOUS_STANDBYS = """SELECT count(*) FROM pg_stat_replication
     WHERE current_setting('synchronous_standby_names') = '' AND pid NOT IN
         (SELECT active_pid FROM pg_replication_slots WHERE slot_type = 'logical' AND active_pid IS NOT NULL)"""
 
@@ -112,26 +112,25 @@ class SqlJournal:
         self.losses = self.in_doubt_before_ms = 0
         try:
             self._knows_server = self._transactions.run(_knows_server, patience_s=0)
-            version, unheeded = self._transactions.run(self._create_tables, patience_s=0)
+            version, asynchronous_standbys = self._transactions.run(self._create_tables, patience_s=0)
         except SQLAlchemyError as error:
             raise _journal_error(error) from None
         if version != FORMAT:
             raise UsageError(f"the journal in the database has format {version}; this program knows {FORMAT}")
-        if unheeded and asynchronous_standby != "accept":
-            what = (
+        if asynchronous_standbys and asynchronous_standby != "accept":
+            warning = (
                 "the journal's database has a standby and does not wait for it: after a failover a tool may run twice. "
                 "Set synchronous_standby_names, or asynchronous_standby='accept' if the standby never takes over"
             )
             if asynchronous_standby == "refuse":
-                raise UsageError(what)
-            log.warning(what)
+                raise UsageError(warning)
+            log.warning(warning)
         self.run(lambda execute: None)  # stores this server in the journal
 
     def _create_tables(self, connection: Connection) -> tuple[int, int]:
-        """Create the tables if they are missing. Returns their format, and the number of standbys that no commit waits
-        for."""
+        """Create the tables if they are missing. Returns their format, and the number of asynchronous standbys."""
         execute = partial(_execute, connection)
-        execute("SELECT pg_advisory_xact_lock(:lock)", {"lock": _MAKING})
+        execute("SELECT pg_advisory_xact_lock(:lock)", {"lock": _SETUP_LOCK})
         ((has_tables,),) = execute("SELECT to_regclass('epochfence_journal_format') IS NOT NULL", {}).fetchall()
         if not has_tables:
             for statement in TABLES:
@@ -139,8 +138,8 @@ class SqlJournal:
         ((version,),) = execute("SELECT version FROM epochfence_journal_format", {}).fetchall()
         if not self._knows_server:
             return version, 0
-        ((unheeded,),) = execute(_UNHEEDED_STANDBYS, {}).fetchall()
-        return version, unheeded
+        ((asynchronous_standbys,),) = execute(_ASYNCHRONOUS_STANDBYS, {}).fetchall()
+        return version, asynchronous_standbys
 
     def starts(self, topic_id: str, runner: str, owner: str) -> SqlStartJournal:
         """The journal of one gateway. From now on, an earlier process with the same owner is fenced."""
@@ -187,19 +186,19 @@ class SqlJournal:
         if not self._knows_server:
             execute(_DURABLE, {})
             return work(execute)
-        ((_, *where),) = execute(_DURABLE_AND_WHERE, {}).fetchall()
-        if None not in where and _DatabaseServer(*where) != self._server:
-            raise _OtherServerError(_DatabaseServer(*where))
+        ((_, *server_facts),) = execute(_DURABLE_AND_WHERE, {}).fetchall()
+        if None not in server_facts and _DatabaseServer(*server_facts) != self._server:
+            raise _OtherServerError(_DatabaseServer(*server_facts))
         return work(execute)
 
     def _record_server(self, server: _DatabaseServer, connection: Connection) -> int:
         """Store this server in place of the last one. Returns the time before which starts may be lost."""
         execute = partial(_execute, connection)
-        execute("SELECT pg_advisory_xact_lock(:lock)", {"lock": _MAKING})
+        execute("SELECT pg_advisory_xact_lock(:lock)", {"lock": _SETUP_LOCK})
         stored = self._last_server.read(execute)
-        *last, in_doubt_before_ms = (stored.get(number, 0) for number in range(4))
-        was = _DatabaseServer(*last)
-        if was.system and was.may_lose_writes_to(server):
+        *last_facts, in_doubt_before_ms = (stored.get(number, 0) for number in range(4))
+        last_server = _DatabaseServer(*last_facts)
+        if last_server.system and last_server.may_lose_writes_to(server):
             in_doubt_before_ms = wall_clock_ms()
             log.warning("another database server has taken over, and may lack the newest starts of the journal")
         self._last_server.write(execute, dict(enumerate((*server, in_doubt_before_ms))))
@@ -207,11 +206,11 @@ class SqlJournal:
 
 
 def _knows_server(connection: Connection) -> bool:
-    """Whether the server has these functions. Some databases with PostgreSQL's protocol lack them."""
+    """Whether the server can say which server it is. Some databases with PostgreSQL's protocol lack the functions."""
     try:
         with connection.begin_nested():
             connection.execute(text(_DURABLE_AND_WHERE))
-            connection.execute(text(_UNHEEDED_STANDBYS))
+            connection.execute(text(_ASYNCHRONOUS_STANDBYS))
     except DBAPIError as error:
         if error.connection_invalidated:
             raise
@@ -220,9 +219,11 @@ def _knows_server(connection: Connection) -> bool:
 
 
 def _execute(connection: Connection, statement: str, values: Mapping[str, Any]) -> StatementResult:
+    """Run a statement with named values on a connection of SQLAlchemy."""
     return connection.execute(text(statement), dict(values))
 
 
 def _journal_error(error: SQLAlchemyError) -> JournalError:
+    """The JournalError for an error of SQLAlchemy, without the values of the statement."""
     # Only the first line. The others contain the statement's values, and so would the cause in a traceback.
     return JournalError(f"the journal's database: {str(error).splitlines()[0]}")

@@ -95,16 +95,16 @@ class Store(Protocol):
         """The time of the last such replacement, by any process. 0 if there was none."""
 
     def run(self, work: Callable[[Execute], Value]) -> Value:
-        """Run `work` in a transaction. Returns its result when its statements are durable. If it raises, they are
-        undone.
+        """Run `work` in a transaction.
+
+        Returns its result when its statements are durable. If it raises, they are undone.
 
         `work` may run again, also after its commit, if it is not known whether the commit succeeded.
         """
 
 
 class SqlStartJournal:
-    """The starts of one runner, for one of its gateways (`owner`). Creating it fences an earlier process of the
-    owner."""
+    """The starts of one runner, for one of its gateways (`owner`). Making it fences the owner's earlier process."""
 
     def __init__(self, store: Store, topic_id: str, runner: str, owner: str) -> None:
         self._store = store
@@ -148,8 +148,9 @@ class SqlStartJournal:
         return entries
 
     def begin(self, starts: Sequence[Start]) -> list[Entry | None]:
-        """Record starts, at most one for each call and token. Returns None for a recorded start, else the existing
-        entry.
+        """Record starts, at most one for each call and token.
+
+        Returns None for a recorded start, else the existing entry.
 
         A start from before a failover is recorded and also returned, because the journal may have lost an earlier one.
         """
@@ -240,8 +241,10 @@ class SqlStartJournal:
         return bool(updated.rowcount)
 
     def settle(self, starts: Sequence[Start], now_ms: int) -> None:
-        """Mark starts as settled, because the decisions about their answers were read. A second start is still
-        refused."""
+        """Mark starts as settled, because the decisions about their answers were read.
+
+        A second start is still refused.
+        """
 
         def record(execute: Execute) -> None:
             for start in starts:
@@ -268,8 +271,10 @@ class SqlStartJournal:
         return self._run(lambda execute: execute(statement, {**self._own, "before_ms": settled_before_ms}).rowcount)
 
     def _run(self, work: Callable[[Execute], Value]) -> Value:
-        """Run `work` in a transaction that locks the owner's row. Raises FencedError if another process has taken over
-        the name."""
+        """Run `work` in a transaction that locks the owner's row.
+
+        Raises FencedError if another process has taken over the name.
+        """
         losses = self._losses
 
         def locked_work(execute: Execute) -> Value:
@@ -285,8 +290,7 @@ class SqlStartJournal:
         return value
 
     def _record_again(self, execute: Execute) -> None:
-        """After a failover that may have lost writes: record the owner, its unsettled starts and their answers
-        again."""
+        """After a failover that may have lost writes, record the owner and its unsettled work again."""
         execute(
             "INSERT INTO epochfence_journal_owners (topic_id, runner, owner, generation) "
             "VALUES (:topic_id, :runner, :owner, :generation) ON CONFLICT (topic_id, runner, owner) "
@@ -303,8 +307,10 @@ class SqlStartJournal:
             self._in_doubt_before_ms = self._store.in_doubt_before_ms
 
     def _lock_owner(self, execute: Execute) -> None:
-        """Lock the owner's row until the end of the transaction. Raises FencedError if another process has taken over
-        the name."""
+        """Lock the owner's row until the end of the transaction.
+
+        Raises FencedError if another process has taken over the name.
+        """
         held = execute(
             f"UPDATE epochfence_journal_owners SET generation = generation WHERE {_OWN} AND owner = :owner "
             "AND generation = :generation",
@@ -317,6 +323,7 @@ class SqlStartJournal:
             )
 
     def _values(self, start: Start) -> dict[str, Any]:
+        """The named values by which a statement finds the row of a start: those of `_TOKEN`, and the owner."""
         incarnation, epoch = start.token
         return {**self._own, "call_id": start.call_id.encode(), "incarnation": incarnation, "epoch": epoch}
 
@@ -378,6 +385,7 @@ class SqlDoneJournal:
         self._store.run(lambda execute: [execute(statement, of_key) for of_key in values])
 
     def _read_done(self, execute: Execute, key: str) -> Done | None:
+        """The entry of a key, or None if the key is not done."""
         rows = execute(
             "SELECT execution_id, payload FROM epochfence_journal_done WHERE topic_id = :topic_id AND key = :key",
             {"topic_id": self._topic_id, "key": key.encode()},
@@ -394,6 +402,7 @@ class Numbers:
         self._reader = {"topic_id": topic_id, "reader": reader}
 
     def read(self, execute: Execute) -> dict[int, int]:
+        """The stored numbers by their keys: for a reader, partition -> next offset."""
         rows = execute(
             "SELECT partition_number, next_offset FROM epochfence_journal_positions "
             "WHERE topic_id = :topic_id AND reader = :reader",
@@ -402,6 +411,7 @@ class Numbers:
         return dict(rows.fetchall())
 
     def write(self, execute: Execute, next_offsets: Mapping[int, int]) -> None:
+        """Store these numbers in place of those with the same keys."""
         for number, next_offset in sorted(next_offsets.items()):
             execute(
                 "INSERT INTO epochfence_journal_positions (topic_id, reader, partition_number, next_offset) "
@@ -412,10 +422,12 @@ class Numbers:
 
 
 def _key(start: Start) -> tuple[str, FenceToken]:
+    """The call_id and the token, which identify a start."""
     return start.call_id, start.token
 
 
 def _entry(row: Sequence[Any]) -> Entry:
+    """The entry in a row of the statement `_ENTRY`."""
     call_id, incarnation, epoch, execution_id, owner, event_id, outcome, payload = row
     start = Start(bytes(call_id).decode(), FenceToken(incarnation, epoch), execution_id)
     answer = None
@@ -425,12 +437,14 @@ def _entry(row: Sequence[Any]) -> Entry:
 
 
 def _bytes(value: Any) -> bytes | None:
+    """A binary column as bytes, or None. Some drivers give a memoryview."""
     if value is None:
         return None
     return bytes(value)
 
 
 def _name(what: str, name: str) -> str:
+    """Return the name if the database can store it. Raises UsageError, which calls it `what`."""
     if not name or "\0" in name:
         raise UsageError(f"the {what} of a journal is empty, or has a NUL in it")
     return name

@@ -74,8 +74,10 @@ class CallWatch:
         return not self._untaken and self._failure is None
 
     async def next(self) -> CommittedDecision:
-        """Wait for the next decision about the call. After the last one, this raises the error that has ended the
-        watch."""
+        """Wait for the next decision about the call.
+
+        After the last one, this raises the error that has ended the watch.
+        """
         while not self._untaken:
             if self._failure is not None:
                 raise self._failure
@@ -101,6 +103,7 @@ class CallWatch:
         self._wake()
 
     def _wake(self) -> None:
+        """Wake each task that waits in `next`."""
         for changed in self._waiting:
             if not changed.done():
                 changed.set_result(None)

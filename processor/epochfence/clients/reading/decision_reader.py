@@ -178,8 +178,10 @@ def _apply_batch(view: "ViewPositions", batch: Batch) -> bool:
 async def _in_thread_to_the_end(
     work: Callable[Parameters, Value], *args: Parameters.args, **named: Parameters.kwargs
 ) -> Value:
-    """Run a function in a thread. If this is cancelled, it still waits, so that a transaction ends before its
-    caller."""
+    """Run a function in a thread.
+
+    If this is cancelled, it still waits, so that a transaction ends before its caller.
+    """
     task = asyncio.ensure_future(in_thread(work, *args, **named))
     try:
         return await asyncio.shield(task)

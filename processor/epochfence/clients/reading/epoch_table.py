@@ -93,9 +93,11 @@ class TablePartition:
         return standing_of(record)
 
     def _record(self, key: bytes, value: bytes) -> CallRecord:
+        """Decode the record of a call. Raises LogError if it is damaged."""
         return self._decode(key, value, self.decoder.record)
 
     def _decode(self, key: bytes, value: bytes, decode: Callable[[bytes | None], Value]) -> Value:
+        """Decode a value of the table with `decode`. Raises LogError, which names the key, if it is damaged."""
         try:
             return decode(value)
         except DecodeError as error:
@@ -150,6 +152,6 @@ def read_call(
         number = partition_of(key, log.partition_count)
         partition = TablePartition(number, log.topic, OutputDecoder(log.lookup))
         for record in log.read(log.all_of([number])):
-            if record.key == key != CHECKPOINT_KEY:
+            if record.key == key and key != CHECKPOINT_KEY:
                 partition.take(record, None)
         return next((CallInTable(number, record) for record in partition.calls()), None)

@@ -47,8 +47,9 @@ class SharedReading(CommittedReading):
         self._consumer.subscribe([topic], on_assign=self._begin_at_positions, on_revoke=self._give_up_partitions)
 
     async def next(self) -> Batch:
-        """Return the new decisions after a tenth of a second at most. `caught_up` is always False, because others read
-        too.
+        """Return the new decisions after a tenth of a second at most.
+
+        `caught_up` is always False, because others read too.
 
         Raises ClusterError if the cluster refuses, and LogError if decisions are missing or cannot be read.
         """
@@ -62,6 +63,7 @@ class SharedReading(CommittedReading):
         await asyncio.get_running_loop().run_in_executor(self._thread, self._begin_again)
 
     def _begin_again(self) -> None:
+        """Read the partitions that this member has now from the caller's positions on. Runs in the reader's thread."""
         self._begin_at_positions(self._consumer, self._consumer.assignment())
 
     def _begin_at_positions(self, consumer: LastingConsumer, partitions: list[TopicPartition]) -> None:
@@ -71,7 +73,7 @@ class SharedReading(CommittedReading):
             begin = self._positions_of(numbers)
             self._sealed = SealedRecords(self._topic, self._decoder, begin)
             self._paused = set()
-            consumer.assign([self._start_before(consumer, n, begin.get(n, 0)) for n in numbers])
+            consumer.assign([self._start_before(consumer, number, begin.get(number, 0)) for number in numbers])
         except Exception as error:  # noqa: BLE001 - librdkafka calls this, and cannot pass an exception on
             self._failure = error
             with suppress(KafkaException):
@@ -98,6 +100,7 @@ class SharedReading(CommittedReading):
                 time.sleep(_ASK_AGAIN_S)
 
     def _give_up_partitions(self, consumer: LastingConsumer, _partitions: list[TopicPartition]) -> None:
+        """Stop reading all partitions. librdkafka calls this at the begin of a rebalance."""
         consumer.unassign()
 
     def _fetch(self) -> Fetched:

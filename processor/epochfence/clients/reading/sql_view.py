@@ -61,8 +61,7 @@ _NAME_MAX = 200
 
 
 class _ViewPosition(NamedTuple):
-    """The position after the last applied decision: the next offset, and the `seq` of this decision (0 if there is
-    none)."""
+    """The position after the last applied decision: the next offset, and that decision's `seq`, or 0."""
 
     next_offset: int
     seq: int
@@ -96,7 +95,7 @@ class ViewPositions:
         self._wanted = wanted
         self._savepoints = False
         """Whether each statement of the handler gets a savepoint."""
-        self._at: dict[int, _ViewPosition] = {}
+        self._positions: dict[int, _ViewPosition] = {}
         self._lock = threading.RLock()
         """A position that changed during a batch would pass for the one that the batch continues."""
         self._table = Table(
@@ -124,19 +123,24 @@ class ViewPositions:
         Raises LogError if a position belongs to an earlier topic of the same name.
         """
         with self._lock:
-            self._at |= self._transactions.run(
+            self._positions |= self._transactions.run(
                 lambda connection: {number: self._read(connection, number) for number in numbers}
             )
-            return {number: self._at[number].next_offset for number in numbers if self._at[number] != _NO_POSITION}
+            return {
+                number: self._positions[number].next_offset
+                for number in numbers
+                if self._positions[number] != _NO_POSITION
+            }
 
     def describe_positions(self) -> str:
         """The positions of the view, for a message."""
-        places = ", ".join(f"[{number}]@{at.next_offset}" for number, at in sorted(self._at.items()))
+        places = ", ".join(f"[{number}]@{position.next_offset}" for number, position in sorted(self._positions.items()))
         return f"View {self.name!r} stands at {places or 'no position'}"
 
     def apply(self, number: int, decisions: Sequence[CommittedDecision]) -> bool:
-        """Apply decisions of one partition in one transaction. Returns False if the position is not the expected one.
-        Then this object has read the new position.
+        """Apply decisions of one partition in one transaction.
+
+        Returns False if the position is not the expected one. Then this object has read the new position.
 
         Raises LogError if decisions are missing, and the errors of the handler and the database.
         """
@@ -145,7 +149,7 @@ class ViewPositions:
 
     def _apply_fresh(self, number: int, decisions: Sequence[CommittedDecision]) -> bool:
         """Apply those decisions that come after the view's position. Returns False if another process has moved it."""
-        fresh = [committed for committed in decisions if committed.decision.seq > self._at[number].seq]
+        fresh = [committed for committed in decisions if committed.decision.seq > self._positions[number].seq]
         if not fresh:
             return True
         self._require_gapless(number, fresh)
@@ -159,14 +163,13 @@ class ViewPositions:
             log.info("the handler catches errors of the database: its statements get savepoints", view=self.name)
             self._savepoints = True
             return self.apply(number, fresh)
-        self._at[number] = after
+        self._positions[number] = after
         return True
 
     def _apply(
         self, connection: Connection, number: int, fresh: Sequence[CommittedDecision], after: _ViewPosition
     ) -> None:
-        """The work of one transaction: move the position, call the handler, and check that the transaction still
-        holds."""
+        """The work of one transaction: move the position, call the handler, and check that nothing was rolled back."""
         transaction = connection.get_transaction()
         if not self._move(connection, number, after):
             raise _PositionMovedError
@@ -193,7 +196,7 @@ class ViewPositions:
 
     def _move(self, connection: Connection, number: int, after: _ViewPosition) -> bool:
         """Set the stored position to `after`. Returns False if it was not the one that this object has read last."""
-        believed = self._at[number]
+        believed = self._positions[number]
         values = {"next_offset": after.next_offset, "seq": after.seq}
         if believed == _NO_POSITION:
             try:
@@ -230,12 +233,13 @@ class ViewPositions:
         return {"view_name": self.name, "topic": self._topic, "partition_number": number}
 
     def _where(self, number: int) -> list[ColumnElement[bool]]:
+        """The conditions that select the row of a partition's position."""
         return [self._table.c[name] == value for name, value in self._key(number).items()]
 
     def _require_gapless(self, number: int, fresh: Sequence[CommittedDecision]) -> None:
         """Raise LogError unless these decisions continue the view's position without a missing seq."""
-        at = self._at[number]
-        for expected, committed in enumerate(fresh, at.seq + 1):
+        position = self._positions[number]
+        for expected, committed in enumerate(fresh, position.seq + 1):
             if committed.decision.seq != expected:
                 raise LogError(
                     f"{self._topic}[{number}]@{committed.offset} has seq {committed.decision.seq}, but view "

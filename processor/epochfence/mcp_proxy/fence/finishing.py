@@ -174,9 +174,7 @@ class Finishing:
         return Fate.NOT_KNOWN, {}
 
     def _reply_for(self, call: FinishingCall, ended: Ended | None) -> bytes | str:
-        """The line or the text for a client that still waits: the server's own answer if that counts, or else the
-        log's.
-        """
+        """The line or the text for a client that still waits. It is the server's own answer if that counts."""
         if call.answer is not None and call.news.answer is call.answer.message:
             return call.servers_line()
         if ended is None:

@@ -42,9 +42,7 @@ def claims_of(authorization: str) -> dict[str, Any]:
 
 
 def user_in(claims: dict[str, Any]) -> str:
-    """A name for the user whom the claims name: a readable part, and a digest of the claims that all their tokens
-    share.
-    """
+    """A name for the user in the claims: a readable part, and a digest of the claims that do not change."""
     name = claims.get("email") or claims.get("preferred_username") or claims["sub"]
     lasting = {claim: value for claim, value in claims.items() if claim not in _CHANGING_CLAIMS}
     readable = ascii(str(name))[1:-1]  # escaped, and without the quotes
