@@ -40,11 +40,18 @@ class Bookmark:
         return bookmark
 
     def text(self, head: LedgerHead) -> str:
-        """The text that is stored."""
+        """The text that is stored, such as `1a2b3c4d-17/9/4/p6`.
+
+        Its parts name the ledger, `seen`, each `untold` entry, and with a `p` each entry `without_end`.
+        """
         parts = [_ledger_of(head), self.seen, *self.untold, *(f"p{number}" for number in self.without_end)]
         return "/".join(map(str, parts))
 
 
 def _ledger_of(head: LedgerHead) -> str:
-    """A ledger that was forgotten counts from 0 again, and a history may be copied to another conversation."""
+    """The part of a bookmark that names its ledger: a checksum of the name, and the incarnation.
+
+    Both are needed, because a history may be copied to another conversation, and a forgotten ledger counts from 0
+    again.
+    """
     return f"{zlib.crc32(head.name.encode()):08x}-{head.incarnation}"

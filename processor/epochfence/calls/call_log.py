@@ -85,7 +85,7 @@ def ref_of(state: Opened) -> CallRef:
 
 
 def kind_of(call_id: str) -> str:
-    """The first word of a call_id."""
+    """The first word of a call_id, such as "step" or "key". A long id that ends in a hash has the same word."""
     return call_id.partition("/")[0].removesuffix("-sha256")
 
 
@@ -122,13 +122,15 @@ class CallLog:
         self._ledgers = Ledgers(connection, source, answer_timeout_ms=answer_timeout_ms)
         self._no_ledgers_until_s = -math.inf
         self._ahead_ms = 0
+        """How far the log's clock is ahead of this machine's."""
         self._read_last: tuple[int, int, ToolCall] | None = None
+        """The partition, the offset and the event of the ToolCall that was read last."""
         self.retention_ms: int | None = None
         """The processor's setting. None until a ledger has answered."""
 
     @property
     def surely_remembered_ms(self) -> int:
-        """The log has forgotten nothing that is younger than this."""
+        """The age in ms below which the log has certainly forgotten nothing. 0 until a ledger has answered."""
         if self.retention_ms == UNTIL_ARCHIVED_MS:
             return ARCHIVED_AFTER_MS
         return self.retention_ms or 0
@@ -156,11 +158,15 @@ class CallLog:
     # ---- calls ------------------------------------------------------------------------------------------------------
 
     async def state(self, call_id: str, *, with_reason: bool = False) -> Standing | None:
-        """The state of a call. None if it was never opened, or is forgotten. `with_reason`: see CallHistory."""
+        """The state of a call. None if it was never opened, or is forgotten.
+
+        `with_reason` also finds out why a call was given up, which may cost a search in the log.
+        """
         with CallHistory(self.connection, call_id, with_reason=with_reason) as history:
             return await self._asked(history, call_id)
 
     async def _asked(self, history: CallHistory, call_id: str) -> Standing | None:
+        """Send a question about a call, and return the state in its decision. None if there is no such call."""
         try:
             asked = question(call_id, self.source, self.connection.now_ms())
             return known(await history.ask(asked, self.answer_timeout_ms))
@@ -172,11 +178,11 @@ class CallLog:
         partition = partition_of(call_id.encode(), self.connection.partition_count)
         try:
             async with timeout(self.answer_timeout_ms / 1000):
-                found = await self.connection.decision(partition, seq)
-                if found.decision.call_id != call_id or found.decision.status is None:
+                committed = await self.connection.decision(partition, seq)
+                if committed.decision.call_id != call_id or committed.decision.status is None:
                     return None
                 with CallHistory(self.connection, call_id, with_reason=False) as history:
-                    return known(await history.standing(found))
+                    return known(await history.standing(committed))
         except LogError:
             return None
         except TimeoutError:
@@ -207,9 +213,9 @@ class CallLog:
 
     async def changes(self, history: CallHistory, until_s: float = math.inf) -> AsyncGenerator[Standing | None, None]:
         """The state of a call after each further decision about it."""
-        while found := await (history.next() if until_s == math.inf else next_until(history, until_s)):
-            if found.decision.status is not None and not found.decision.is_question:
-                yield known(await history.standing(found))
+        while committed := await (history.next() if until_s == math.inf else next_until(history, until_s)):
+            if committed.decision.status is not None and not committed.decision.is_question:
+                yield known(await history.standing(committed))
 
     async def refusal(self, state: Opened) -> str | None:
         """The reason if the call's undo was refused in the epoch of `state`. An earlier refusal may not hold now."""
@@ -232,10 +238,11 @@ class CallLog:
                 return
 
     async def with_undo(self, state: Standing | None) -> tuple[Standing | None, Opened | None]:
-        """The state of a call, and the state of the call which takes back its success.
+        """The state of a call, and the state of the call that takes back its success, or None if there is none.
 
-        A partition forgets only after it has answered. So a quiet one may tell of a success whose undo another
-        partition has forgotten. The second question then finds the success forgotten too.
+        The two calls may be in different partitions, and a partition forgets old calls only when it decides something.
+        So the first state may show a success whose undo is forgotten already. Therefore the success is asked for again,
+        and the first value is None if it is forgotten by then.
         """
         if not isinstance(state, Committed):
             return state, None
@@ -296,6 +303,7 @@ class CallLog:
             raise LedgersUnavailableError(f"{option} cannot be used: {error}") from None
 
     async def _answered(self, request: Awaitable[LedgerHead]) -> LedgerHead | None:
+        """Await a request to a ledger. None if the processor has no ledgers; they are then left alone for a while."""
         try:
             return self._noted(await request)
         except LedgersUnavailableError:
@@ -303,6 +311,7 @@ class CallLog:
             return None
 
     def _noted(self, head: LedgerHead) -> LedgerHead:
+        """Learn the log's clock and its `retention_ms` from the head of a ledger, and return the head."""
         self._no_ledgers_until_s = -math.inf
         self._ahead_ms = head.now_ms - self.connection.now_ms()
         self.retention_ms = head.retention_ms
@@ -315,22 +324,20 @@ class CallLog:
                 yield JsonEntry(entry.number, entry.at_ms, read(entry.body))
 
     async def newest(self, head: LedgerHead | None) -> JsonEntry | None:
-        """The newest entry of a ledger."""
+        """The newest entry of a ledger, or None if it has none."""
         if head is None:
-            found = []
-        else:
-            found = await self.entries(head, head.count - 1)
-        if not found:
             return None
-        return found[0]
+        entries = await self.entries(head, head.count - 1)
+        if not entries:
+            return None
+        return entries[0]
 
     async def entries(self, head: LedgerHead | None, after: int = 0) -> list[JsonEntry]:
         """The entries of a ledger after the number `after`, oldest first."""
         if head is None:
-            found = []
-        else:
-            found = await self._ledgers.entries(head, after)
-        return [JsonEntry(entry.number, entry.at_ms, read(entry.body)) for entry in found]
+            return []
+        entries = await self._ledgers.entries(head, after)
+        return [JsonEntry(entry.number, entry.at_ms, read(entry.body)) for entry in entries]
 
 
 class TypedLedger(Generic[EntryType]):
@@ -390,6 +397,7 @@ class TypedLedger(Generic[EntryType]):
         return newest.entry
 
     def _parsed(self, stored: JsonEntry) -> Numbered[EntryType] | None:
+        """A stored entry as the ledger's own type. None if its fields do not fit that type."""
         entry = self._ledger.parse(stored.fields)
         if entry is None:
             return None

@@ -1,4 +1,4 @@
-"""The fenced calls of one process: `Calls` puts the parts of the core together, and is all that a door needs."""
+"""The fenced calls of one process: `Calls` puts the parts of the core together, for the agents and the proxy."""
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterable
@@ -60,6 +60,7 @@ async def _nothing_of_its_own(effect: Effect) -> None:
 
 
 async def _run_in_span(call: Call) -> Ended:
+    """Run a call within a span of OpenTelemetry, which gets its call_id and its outcome."""
     with spans.span("call", call.request.tool.name):
         ended = await call.run()
         state = state_of(ended.outcome)
@@ -77,6 +78,7 @@ async def _result_of(task: "asyncio.Task[Ended]") -> Ended:
 
 
 def _wake(waiter: "asyncio.Future[None]", _: object) -> None:
+    """End the wait on a future, unless its task was cancelled. The second argument is the task that has ended."""
     if not waiter.cancelled():
         waiter.set_result(None)
 
@@ -180,7 +182,10 @@ class Calls:
             await end_tasks(opened._rollbacks.tasks)
 
     async def _end(self) -> None:
-        """This comes before the caretaker's end, because a late answer that is sent here must be undone."""
+        """Cancel the requests that still wait for their start, and wait for the running tools.
+
+        This comes before the caretaker ends, because a late answer that is sent here must still be undone.
+        """
         self._is_ending = True
         for call, task in self._requests.items():
             if call.is_waiting:
@@ -257,7 +262,7 @@ class Calls:
         return Ended(outcome, run)
 
     def take_back_later(self, request: Started | Ended) -> None:
-        """Begin `take_back`, and do not wait for it. The end of the process does."""
+        """Begin `take_back`, and do not wait for it. The fence waits for it when it closes."""
         self._services.spawn(self.take_back(request))
 
     async def stop_waiting(self, request: Started | Ended) -> Ended | None:
@@ -273,7 +278,10 @@ class Calls:
         return None if request.task.cancelled() else request.task.result()
 
     def _leave(self, started: Started) -> None:
-        """The caller does not wait any more."""
+        """Note that the caller of a request waits no longer.
+
+        A request that has opened nothing is cancelled. An open call goes on, unless it has `undo_if_cancelled`.
+        """
         call, task = started
         if not task.done():
             call.is_cancelled = True
@@ -304,7 +312,10 @@ class Calls:
             del self._requests[call]
 
     async def _wait_for_earlier_calls(self) -> None:
-        """A call must know the unfinished calls of earlier processes, because their undos could remove its effect."""
+        """Wait a few seconds until the log is read, and warn if that takes longer.
+
+        A call must know the unfinished calls of earlier processes, because their undos could remove its effect.
+        """
         with suppress(TimeoutError):
             async with timeout(min(_READ_THE_LOG_S, self.log.answer_timeout_ms / 1000)):
                 await self._caretaker.has_read_the_log.wait()
@@ -333,6 +344,7 @@ class Calls:
             )
 
     def _end_if_cancelled(self, call: Call) -> None:
+        """If the caller of an open call has left, give the call up, or let a finishing call go on without it."""
         if call.is_to_be_given_up and call.call_id is not None:
             self.give_up(call.call_id)
         elif call.is_cancelled:
@@ -382,14 +394,14 @@ class Calls:
     ) -> TakenBack:
         """Undo the calls of a conversation, newest first: all, those after a call, or those after a bookmark.
 
-        `asking`: the calls whose tools wait for this rollback. They are left out.
+        `asking`: the call_ids of the tools that wait for this rollback. They are left out.
         """
         must_be(str, conversation=conversation)
-        seen = 0
+        entries_seen = 0
         if bookmark is not None:
             head = await self.log.ledger(ledgers.conversation(conversation)).require_head("a rollback")
-            seen = conversations.entries_before(bookmark, head)
-        return await self._rollbacks.run(await self._rollbacks.choose(conversation, after, seen, asking))
+            entries_seen = conversations.entries_before(bookmark, head)
+        return await self._rollbacks.run(await self._rollbacks.choose(conversation, after, entries_seen, asking))
 
     async def calls_of(self, conversation: str) -> list[conversations.Seen]:
         """The calls that this agent has made in a conversation, oldest first."""

@@ -1,4 +1,8 @@
-"""One attempt of a request to open a run of its call, and the following of that run to its end."""
+"""One attempt of a request to open a run of its call, and the following of that run to its end.
+
+A call has one *run* after another, each with a call_id of its own. A further run begins only if the earlier ones had no
+effect. Of all requests for a run, only one has the right to start its tool. The others wait for its end.
+"""
 
 import asyncio
 from functools import partial
@@ -69,6 +73,7 @@ class Opening:
         self._followed = None
 
     def _watch(self, call_id: str) -> CallHistory:
+        """Begin to watch the decisions about a run, and keep the run among the unfinished calls until `close`."""
         self._services.unfinished.follow(call_id)
         self._followed = call_id
         self._history = CallHistory(self._calls.connection, call_id)
@@ -77,7 +82,10 @@ class Opening:
     # ---- open -------------------------------------------------------------------------------------------------------
 
     async def open(self, call_id: str, free: list[Free]) -> Standing:
-        """Send the ToolCall, and start the tool if this request has the right to. Returns the state of the run."""
+        """Send the ToolCall, and start the tool if this request has the right to. Returns the state of the run.
+
+        `free` are the call's resources, as they were when the request found them free.
+        """
         services, request, calls = self._services, self._request, self._calls
         if request.last_arguments is not None:
             request.arguments = await request.last_arguments()
@@ -110,10 +118,10 @@ class Opening:
         return state
 
     async def _send(self, call_run: CallRun, tool_call: ToolCall, run: Run, free: list[Free]) -> Standing:
-        """Send the ToolCall, and return the call's state. A single try starts here if this process has the right to
-        start.
+        """Send the ToolCall, and return the call's state.
 
-        An idempotent tool without resources also starts if another process has opened the call.
+        A tool that is undone in doubt starts here if this request has the right to start it. An idempotent tool without
+        resources also starts if another process has opened the call. A finishing call is started by `open`.
         """
         services, request = self._services, self._request
         if request.tool.finishes:
@@ -125,6 +133,7 @@ class Opening:
         return state
 
     def _begin(self, run: Run, state: Opened) -> None:
+        """Start the timeout of a run that is open now, and give it its resources and the owner of its inner calls."""
         run.opened(state.incarnation, self._lineage)
         run.resources = frozenset(self._request.resources)
         run.is_later_run = run.lineage.call_id != self._identity.first_id
@@ -150,9 +159,7 @@ class Opening:
         )
 
     def _labels(self) -> dict[str, str]:
-        """The user's labels, and the labels from which an undo or an audit learns the call's conversation, outer call
-        and key.
-        """
+        """The user's labels, and those by which an undo or an audit learns the conversation, outer call and key."""
         request = self._request
         labels = {**request.labels, **spans.labels()}
         if request.conversation is not None:
@@ -173,7 +180,10 @@ class Opening:
     # ---- follow -----------------------------------------------------------------------------------------------------
 
     async def prepare_to_follow(self, state: Standing) -> None:
-        """Set `caller` for a finishing call of another request. The ToolCall decides, because a tool may change."""
+        """If another request has opened the run as a finishing call that has not ended, set `caller` to wait for it.
+
+        The labels of the stored ToolCall say whether it is a finishing call, because the tool may have changed since.
+        """
         if self.run is not None:
             return
         self.close()
@@ -186,7 +196,11 @@ class Opening:
             self.caller = self._new_caller(state, tool_call, run, self._watch(state.call_id))
 
     def _new_caller(self, state: Opened, tool_call: ToolCall, run: Run, history: CallHistory) -> Caller:
-        """A process that has not read the opening of the call yet counts its first lease from now."""
+        """Make the object that waits for a finishing call, and tries its tool again if that is due.
+
+        The time of the first try counts from the call's opening, or from now if this process has not read the opening
+        yet.
+        """
         tool = self._request.tool
         unfinished = self._services.unfinished.calls.get(state.call_id)
         opened_ms = self._calls.now_ms() if unfinished is None or unfinished.opened_ms is None else unfinished.opened_ms

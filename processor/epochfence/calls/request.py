@@ -38,7 +38,7 @@ class Request:
     - `alone_on`: values of `Tool.target`, the call's own first. The call also waits for open calls with these targets.
       Unlike `resources`, this costs no request to the log, and it sees another process's call only once that is read.
     - `last_arguments`: gives the arguments anew when nothing is in the call's way any more.
-    - `target`: the value of `Tool.target` for the arguments, if the door has it already.
+    - `target`: the value of `Tool.target` for the arguments, if the caller has it already.
     - `note`: further fields for the call's entry in its conversation.
     - `undo_if_cancelled`: give the call up when the last request that waits for it is cancelled.
     """

@@ -55,7 +55,7 @@ class Resources:
         self._succeeded: OrderedDict[tuple[str, int], None] = OrderedDict()
 
     def note_success(self, state: Committed) -> None:
-        """Spare the next call on the resource a question about this one."""
+        """Remember that a call has succeeded, so that the next call on its resource need not ask the log about it."""
         self._succeeded[state.call_id, state.incarnation] = None
         if len(self._succeeded) > _REMEMBERED:
             self._succeeded.popitem(last=False)
@@ -63,7 +63,10 @@ class Resources:
     # ---- the queue in this process ----------------------------------------------------------------------------------
 
     async def join_queue(self, place: tuple[str, str], until_s: float | None) -> bool:
-        """Wait for the earlier calls of this process, so that they come first. `until_s` None: do not wait."""
+        """Wait until the earlier calls of this process have left the queue `place`. Raises BusyError at `until_s`.
+
+        If `until_s` is None, this does not wait, and returns False if another call is in the queue.
+        """
         if until_s is None and self._queued[place]:
             return False
         self._queued[place] += 1
@@ -83,6 +86,7 @@ class Resources:
         self._count_down(place)
 
     def _count_down(self, place: tuple[str, str]) -> None:
+        """Count one call less in a queue, and forget the queue if it is empty."""
         self._queued[place] -= 1
         if not self._queued[place]:
             del self._queued[place], self._queues[place]
@@ -164,6 +168,7 @@ class Resources:
         return positions
 
     async def _enter(self, free: Free, claim: Claim, keep_ms: int) -> bool:
+        """Append a claim to a resource's ledger. Returns False if another claim has come since it was seen free."""
         claims = self._calls.ledger(ledgers.resource(free.name))
         entered = await claims.append(claim, expect=free.entries, keep_ms=keep_ms)
         return entered is not None and entered.accepted
@@ -208,10 +213,10 @@ class Resources:
     async def _has_later_effect(
         self, name: str, top: CallRef | None, call: CallRef, below: CallRef | None, going: Collection[str]
     ) -> bool:
-        """Whether a later call may have changed the resource.
+        """Whether a call after `call` may have changed the resource `name`. A forgotten call counts as such a call.
 
-        A forgotten call counts as such a call. This follows the claims down from `top` until it meets `call`, or the
-        claim `below` it.
+        This follows the claims down from `top`, the newest one, until it meets `call` or the claim `below` it. The
+        calls `going` are about to be undone, so they do not count.
         """
         while top not in (call, below):
             if top is None or (top.call_id not in going and await self._calls.has_effect(top.call_id) is not False):
@@ -223,6 +228,10 @@ class Resources:
         return False
 
     async def _positions_of(self, call: CallRef) -> Mapping[str, ClaimPosition]:
+        """The place of a call among the claims of each of its resources, by their names.
+
+        Empty if it has not started.
+        """
         start = await self._calls.ledger(ledgers.start(call)).read_newest()
         if start is None:
             return {}
@@ -251,17 +260,20 @@ class Turn:
         return True
 
     async def take(self, until_s: float | None) -> list[Free] | None:
-        """Wait until each resource of the call is free. None if `until_s` comes first."""
+        """Wait until each resource of the call is free, and return them. Raises BusyError at `until_s`.
+
+        If `until_s` is None, this does not wait, and returns None if a resource is held.
+        """
         for name in self._names:
             if not await self.join((name, self._group), until_s):
                 return None
         free = []
         for name in self._names:
-            one = await self._resources.free(name, self._own, until_s)
-            if one is None:
+            resource = await self._resources.free(name, self._own, until_s)
+            if resource is None:
                 self.leave()
                 return None
-            free.append(one)
+            free.append(resource)
         return free
 
     def leave(self) -> None:

@@ -102,7 +102,7 @@ class Run:
         self._record_heartbeat = record_heartbeat
 
     def meets(self, event: Happened) -> Phase:
-        """Change the state by TRANSITIONS, and return it."""
+        """Take an event: change the phase by TRANSITIONS, and return the new phase."""
         self.is_given_up |= event is Happened.GIVEN_UP
         self.phase = TRANSITIONS.get((self.phase, event), self.phase)
         return self.phase
@@ -128,7 +128,10 @@ class Run:
         return [self] if self.outer is None else [self, *self.outer.chain]
 
     def opened(self, incarnation: int, lineage: Lineage | None) -> None:
-        """The call is open, and its timeout starts."""
+        """Note that the log has opened the call, and start its timeout.
+
+        `lineage`: the earlier owner of its inner calls.
+        """
         self.incarnation = incarnation
         self.lineage = lineage or Lineage(self.call_id, incarnation)
         self._recorded_s = self._loop.time()
@@ -141,7 +144,7 @@ class Run:
         self._latest_s = now_s + longest_s
 
     def postpone(self, seconds: float) -> None:
-        """Do not count this time. The tool's `max_timeout_ms` must include it."""
+        """Move the deadline and its limit by this time. The tool's `max_timeout_ms` must include it."""
         self.deadline_s += seconds
         self._latest_s += seconds
 

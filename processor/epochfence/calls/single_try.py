@@ -35,7 +35,11 @@ class SecondStartRefusedError(EpochfenceError):
 async def run_tool(
     services: Services, request: Request, entering: Entering, run: Run, free: list[Free], given: ToolRun
 ) -> bytes:
-    """The function that the planner runs for an open call. It returns the answer for the log, or raises."""
+    """The function that the planner runs for an open call: write the call's entries and claims, and run its tool.
+
+    Returns the answer for the log, and raises NoEffect if the tool did nothing. If the caller has cancelled the call,
+    this ends only after the log has the cancellation, so that the answer comes too late.
+    """
     run.task = asyncio.current_task()
     assert run.task is not None
     run.task.add_done_callback(lambda _: services.unfinished.forget_if_over(run.call_id) if run.is_given_up else None)
@@ -90,7 +94,10 @@ async def _answer_of_tool_or_lookup(request: Request, call: RunningCall, before:
 
 
 async def _look_up(tool: Tool, effect: Effect, deadline_s: float, is_late: Callable[[], bool]) -> bytes | None:
-    """Ask for a lost answer until the deadline, or until no request can land any more. Raises NoEffect."""
+    """Ask the tool's `lookup` for a lost answer, until the deadline or until no request can land any more.
+
+    Returns None if it finds nothing. Raises NoEffect if the lookup says that the call was refused.
+    """
     assert tool.lookup is not None
     loop = asyncio.get_running_loop()
     pauses = pauses_s()

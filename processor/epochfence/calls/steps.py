@@ -70,12 +70,15 @@ class NextStep(Enum):
 
 
 def is_own_end(outcome: Outcome, *, has_started: bool) -> bool:
-    """Rule 1, for a request that has opened the run. A run that was fenced before its start also ends the request."""
+    """Rule 1: whether a request that has opened a run gets this outcome as its answer.
+
+    It does if it has started the tool, or if the run was fenced before that. Only a failure without a start leads on.
+    """
     return has_started or not isinstance(outcome, Failed)
 
 
 def next_step(end: RunEnd) -> NextStep:
-    """Rules 2 to 7."""
+    """The step that rules 2 to 7 give for these facts. Two steps only ask for more facts: a wait, and a question."""
     if end.is_forgotten:
         return NextStep.SAME_RUN
     if isinstance(end.outcome, Committed) and end.undo is None:

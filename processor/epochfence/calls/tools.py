@@ -128,7 +128,11 @@ class Tool:
         return min(self.quiet_ms + self.linger_ms, MAX_TIMEOUT_MS)
 
     def timeouts_of(self, timeout_in_log_ms: int) -> tuple[int, int]:
-        """A call's timeout without heartbeats, and with them. The tool may have had other options when it opened."""
+        """The timeout of a call without heartbeats, and its longest time with them, both in ms.
+
+        If the call has opened with other options than today's, its timeout in the log is all that is known, and stands
+        for both.
+        """
         if timeout_in_log_ms != self.timeout_in_log_ms:
             return timeout_in_log_ms, timeout_in_log_ms
         return self.timeout_ms, self.longest_ms

@@ -49,7 +49,11 @@ class Waiting:
         return []
 
     async def _wait_until_alone(self, call_id: str, until_s: float | None) -> bool:
-        """Wait for the calls with a target of `alone_on`. The open ones of this process stand in a queue."""
+        """Wait until no other unfinished call has a target of `alone_on`. Raises BusyError at `until_s`.
+
+        If `until_s` is None, this does not wait, and returns False if there is such a call. The open calls of this
+        process wait in a queue.
+        """
         targets = [as_target(self._request.tool, named) for named in self._request.alone_on]
         scope, digest = targets[0]
         if not await self._turn.join((digest.hex(), scope), until_s):
@@ -65,6 +69,7 @@ class Waiting:
             await self._wait_for_last_undo(earlier[0], until_s)
 
     async def _equal_call_in_the_way(self, call_id: str) -> str | None:
+        """The call_id of another call with the same target that this call must wait for, or None."""
         if not self._unfinished.has_targets:
             return None
         for other in self._unfinished.with_target(target_of(self._request.tool, self._request.arguments)):
@@ -73,7 +78,11 @@ class Waiting:
         return None
 
     async def _is_in_the_way(self, call_id: str) -> bool:
-        """Whether an equal call is given up, or is open in this conversation. Its process may have died."""
+        """Whether an equal call must be over before this request opens.
+
+        It must if it is given up or overdue. It must also if another process has it open in this conversation, because
+        that process may have died.
+        """
         call = self._unfinished.calls.get(call_id)
         if call is None or call.given_up_ms is not None:
             return True

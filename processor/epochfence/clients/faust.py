@@ -145,10 +145,11 @@ class _FencedTopic(faust.Topic):
         if self._is_there:
             return
         self._refuse_what_does_not_fit()  # the settings may have changed
-        await in_thread(self._look)
+        await in_thread(self._require_topic)
         self._is_there = True
 
-    def _look(self) -> None:
+    def _require_topic(self) -> None:
+        """Ask the cluster whether the topic exists. This blocks. Raises UsageError if it does not."""
         topic = self.get_topic_name()
         admin = self._admin()  # held until it has answered, because an admin client without a reference closes
         futures = admin.describe_topics(TopicCollection([topic]), request_timeout=ANSWER_TIMEOUT_S)
@@ -157,6 +158,7 @@ class _FencedTopic(faust.Topic):
         wait(f"describe {topic}", futures[topic], to_describe(topic))
 
     def _bootstrap(self) -> str:
+        """The app's brokers, as `host:port` with commas between them."""
         transport: Any = self.app.transport
         return ",".join(f"{url.host}:{url.port or transport.default_port}" for url in transport.url)
 
@@ -190,10 +192,10 @@ class EventTopic(_FencedTopic):
         """
         if not isinstance(value, self.event_type):
             raise UsageError(f"{self} takes a {self.event_type.__name__}, not a {type(value).__name__}")
-        own = key_of(value.call_id)
-        if key not in (None, value.call_id, own) or partition is not None:
+        call_key = key_of(value.call_id)
+        if key not in (None, value.call_id, call_key) or partition is not None:
             raise UsageError("leave out key and partition: both follow from the call_id")
-        return super().as_future_message(own, encode_event(value), None, *args, **kwargs)
+        return super().as_future_message(call_key, encode_event(value), None, *args, **kwargs)
 
     async def publish_message(self, fut: FutureMessage, wait: bool = False) -> Any:
         """Send as Faust does. Raises UsageError if the topic is missing."""
@@ -247,6 +249,7 @@ class DecisionsTopic(_FencedTopic):
                 await asyncio.sleep(_ASK_AGAIN_S)
 
     def _look_up_and_decode(self, decode: Callable[[OutputDecoder], Value]) -> Value:
+        """Decode a record of another version, with its writer's schema from the cluster. This blocks."""
         if self._lookup is None or self._others is None:
             self._lookup = TopicSchemaLookup(self.settings, self._bootstrap(), self._admin())
             self._others = OutputDecoder(self._lookup)
@@ -325,11 +328,12 @@ class _CommittedConsumer(driver.Consumer):
             raise
 
     async def _getmany(self, active_partitions: Any, timeout: float) -> Any:
+        """Fetch as Faust does, and hold back each decision until a checkpoint seals it."""
         fetched = await super()._getmany(active_partitions, timeout)
-        counting = {place: await self._that_count(place, records) for place, records in fetched.items()}
+        counting = {place: await self._sealed_of(place, records) for place, records in fetched.items()}
         return {place: records for place, records in counting.items() if records}
 
-    async def _that_count(self, place: Any, records: list[Any]) -> list[Any]:
+    async def _sealed_of(self, place: Any, records: list[Any]) -> list[Any]:
         """Select the records of a partition that a checkpoint seals. Raises LogError if decisions are missing.
 
         Records of other topics than `decisions` pass unchanged.
@@ -367,5 +371,6 @@ def _read_committed(app: faust.App) -> None:
 
 
 def _refuse_other_drivers(app: faust.App) -> None:
+    """Raise UsageError unless the app uses Faust's driver for aiokafka."""
     if not isinstance(app.transport, driver.Transport):
         raise UsageError(f"the app's broker must begin with kafka:// (aiokafka), not {app.transport.url[0].scheme}://")

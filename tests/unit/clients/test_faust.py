@@ -140,9 +140,9 @@ def test_an_app_does_not_read_on_after_lost_decisions() -> None:
     async def read() -> None:
         reading = app()
         place = TP(decisions_topic(reading, SETTINGS).get_topic_name(), 0)
-        assert await reading.consumer._that_count(place, [first, second]) == [first, second]
+        assert await reading.consumer._sealed_of(place, [first, second]) == [first, second]
         with pytest.raises(LogError, match=r"shop.decisions\[0\]: seq 3 is missing"):
-            await reading.consumer._that_count(place, [fourth])
+            await reading.consumer._sealed_of(place, [fourth])
 
     asyncio.run(read())
 
