@@ -5,6 +5,8 @@ processes. That call is opened and cancelled at once, so that its compensation i
 
 The undo of an outer call makes a plan for its inner calls. So a request for one call writes nothing but that call's
 undo, and no release is ever without a durable owner.
+
+A *lineage* is the name of an outer call in its ledger of inner calls. An *obstacle* is the reason why an effect stays.
 """
 
 import asyncio
@@ -116,7 +118,7 @@ class TakingBack:
         return not holds.is_withheld
 
     async def note_end(self, outer: Run, tool: str, ended: Standing) -> None:
-        """Let the undo of an outer call find this inner call, also after the log has forgotten it."""
+        """Note the end of an inner call in its outer call's ledger. An undo then finds it, also if it is forgotten."""
         await note_inner_call(self._calls, outer, tool, ended)
 
     async def success_undone_by(self, undo: CallRef) -> Success | None:
@@ -151,7 +153,7 @@ class TakingBack:
     # ---- the three requests -----------------------------------------------------------------------------------------
 
     async def newest_run(self, call_id: str) -> str:
-        """The call_id of the run that took the place of one without an effect."""
+        """The call_id of a call's newest run. Each run that has failed without an effect may be followed by another."""
         first_id = call_id
         number = 1
         state = await self._calls.state(call_id)
@@ -196,12 +198,15 @@ class TakingBack:
         return report_of([result, *released, *left_to_others(await inner.steps(), inner.facts)])
 
     def _preview_of_inner_calls(self, outer: KnownCall) -> Planning:
+        """A plan for the inner calls of a call that only reads the log."""
         return Planning(self._calls, Scope(ScopeKind.INNER_CALLS, outer.lineage), is_preview=True)
 
     async def _end_released_calls(self, inner: Planning) -> list[UndoResult]:
-        """The keyed calls that the ended undo of an outer call has left to their holders, or has undone for others.
+        """The results for the keyed inner calls of an outer call whose undo has ended.
 
-        An undo of the second kind that was refused gets another try, because the outer call's own undo is over.
+        These are the calls that stay for their other holders, and those of other openers that went with this last
+        holder. If the undo of such a call was refused, it gets another try here, because the outer call's own undo is
+        over.
         """
         work = _Work(inner)
         results = []
@@ -214,10 +219,15 @@ class TakingBack:
         return [result for result in results if result is not None]
 
     async def _has_undo_call(self, call_id: str) -> bool:
+        """Whether the log has a call that takes this one back."""
         return await self._calls.state(undo_id(call_id)) is not None
 
     async def inner_calls(self, lineage: str, known_here: Sequence[str], *, asks_again: bool = True) -> InnerCalls:
-        """Refuse further inner calls of a call, and release those that it has."""
+        """Refuse further inner calls of the outer call `lineage`, and take back those that it has.
+
+        `known_here`: the inner calls that this process has seen, for a log without ledgers. With `asks_again`, an undo
+        that was refused gets another try.
+        """
         lineage = as_label(lineage)
         planning = Planning(self._calls, Scope(ScopeKind.INNER_CALLS, lineage), is_preview=False, known_here=known_here)
         ends = await self.carry_out(planning, asks_again=asks_again)
@@ -248,7 +258,7 @@ class TakingBack:
         return ends
 
     async def _end_finishing(self, steps: Sequence[UndoStep]) -> None:
-        """A call that the fence finishes must not be sent again while it waits for its turn."""
+        """Give up all finishing calls of a plan at once, so that none is sent again while it waits for its undo."""
         going = [step.found for step in steps if step.found is not None and step.obstacle is None]
         finishing = [found for found in going if is_finishing(found.call.labels)]
         await for_each(finishing, lambda found: give_up(self._calls, found.state, found.call))
@@ -286,7 +296,7 @@ class TakingBack:
                 self._unfinished.leave(followed)
 
     async def _present_fact(self, found: KnownCall, planning: Planning) -> KnownCall | Gone:
-        """A success does not change, but the log may forget it and its undo."""
+        """The state of a planned call now. It is read again, unless it is a success too young to be forgotten."""
         if isinstance(found.state, Committed) and self._calls.is_surely_remembered(found.call.occurred_at_ms):
             return found
         return await planning.read_call(Listed(found.call.call_id))
@@ -364,12 +374,16 @@ class TakingBack:
         return await self._fence(state, Cause.CANCELLED, history)
 
     async def _fence(self, state: Opened, cause: Cause, history: CallHistory) -> Standing:
+        """Send a Timeout with this cause for the live epoch of a call, and return the call's state after it."""
         now_ms = self._calls.connection.now_ms()
         fence = Timeout(new_id(), state.call_id, state.epoch, state.incarnation, cause, self._calls.source, now_ms)
         return known(await history.ask(fence, self._calls.answer_timeout_ms))
 
     async def _end(self, states: AsyncGenerator[Standing | None, None], call: ToolCall) -> Obstacle | None:
-        """Wait for the end of a compensation. Returns the obstacle if the effect may stand."""
+        """Follow the `states` of the compensation of `call` to its end.
+
+        Returns the obstacle if the effect may stand.
+        """
         async with aclosing(states):
             async for state in states:
                 if state is None:
@@ -388,6 +402,7 @@ class TakingBack:
     # ---- conversations ----------------------------------------------------------------------------------------------
 
     async def _tell_ahead(self, steps: Sequence[UndoStep], work: _Work) -> None:
+        """Enter the coming undos of these steps into their conversations together, which is quicker than one by one."""
         until_s = asyncio.get_running_loop().time() + _TOLD_FOR_S
         going = [step.found for step in steps if step.found is not None and step.obstacle is None]
         succeeded = [found.call for found in going if isinstance(found.state, Committed)]
@@ -395,7 +410,10 @@ class TakingBack:
         work.told_until_s = dict.fromkeys((call.call_id for call in succeeded), until_s)
 
     async def _tell_conversations(self, call: ToolCall, work: _Work) -> None:
-        """This comes before the undo, so that no crash leaves an undo of which a model is never told."""
+        """Enter "this call is taken back" into each conversation that has made the call or has got its answer.
+
+        This comes before the undo, so that no crash leaves an undo of which a model is never told.
+        """
         agent = f"{call.runner}/" if call.tool.startswith(f"{call.runner}/") else self._agent
         conversations = set()
         if CONVERSATION in call.labels:
@@ -409,7 +427,10 @@ class TakingBack:
     # ---- an undo that needs a person --------------------------------------------------------------------------------
 
     async def _may_succeed_now(self, found: KnownCall, undo: Escalated, work: _Work) -> bool:
-        """Whether the undo waits for a new request, and its obstacle may be gone. Each try could raise an alarm."""
+        """Whether an undo that needs a person is worth another try, because its obstacle may be gone.
+
+        It is not tried without such a reason, because each failed try could raise an alarm.
+        """
         if isinstance(undo, Kept) or not work.asks_again or not self._has_tool(found.call.tool):
             return False
         turn = await self._calls.ledger(ledgers.undos(ref_of(undo))).read_newest()
@@ -422,12 +443,16 @@ class TakingBack:
         return not await self._resources.is_changed_since(ref_of(found.state), ())
 
     async def _ask_again(self, undo: Escalated) -> None:
+        """Release the compensation of an escalated call again, as `epochfence resolve` does."""
         with suppress(NothingToResolveError):
             async for _ in Operator(self._calls.connection, self._calls.source).compensate_again(undo.call_id):
                 pass
 
     async def _is_begun_elsewhere(self, compensated: Standing, found: KnownCall, work: _Work) -> bool:
-        """Wait for a sign that another process has the tool. A plan waits in vain only once for each tool."""
+        """Wait for a sign that another process runs this compensation, and return whether there was one.
+
+        A plan waits in vain only once for each tool.
+        """
         if isinstance(compensated, Cancelled) or is_over(compensated):
             return True
         until_s = asyncio.get_running_loop().time()
@@ -452,12 +477,12 @@ class TakingBack:
 
 
 def _is_left(result: UndoResult) -> bool:
-    """Whether a call should have gone, and has not. A call that another call holds is released, which is all."""
+    """Whether a call should have been undone, and was not. A call that stays for another holder does not count."""
     return result.obstacle is not None and result.obstacle.reason is not WhyNotUndone.HELD
 
 
 def _refusal(lineage: str, ends: Sequence[tuple[UndoStep, UndoResult]]) -> PersonNeeded | None:
-    """The refusal of an outer call's undo, if one of its own inner calls is left."""
+    """The refusal of the undo of the outer call `lineage`, if one of its own inner calls is left. Otherwise None."""
     left = [(step, result) for step, result in ends if _is_left(result) and step.within is not None]
     own = [result for step, result in left if step.within == lineage]
     if not own:

@@ -99,6 +99,7 @@ class _StepOutlook(NamedTuple):
 
     @property
     def is_held(self) -> bool:
+        """Whether the call stays because another call or transaction holds it."""
         return self.obstacle is not None and self.obstacle.reason is WhyNotUndone.HELD
 
     def line(self, state: Progress | None = None, reason: str = "") -> Line:
@@ -126,6 +127,7 @@ class PersonsUndo:
         """The rows of the preview, by call_id."""
 
     def _act_for(self, agent: str) -> None:
+        """Take calls back from now on as the agent whose tools begin with this prefix."""
         unfinished = Unfinished({})
         self._taking_back = TakingBack(self._calls, agent, unfinished, lambda tool: True)
         self._rollbacks = Rollbacks(self._calls, agent, unfinished, self._taking_back)
@@ -194,7 +196,10 @@ class PersonsUndo:
         return rows
 
     async def _row_of(self, step: UndoStep, going: Collection[str]) -> _StepOutlook:
-        """`going`: the later calls that will be undone."""
+        """The outlook of one step, by the state of its undo in the log.
+
+        `going`: the later calls that will be undone.
+        """
         if step.found is None or step.obstacle is not None:
             return _StepOutlook(step, _Outlook.STAYS, step.obstacle)
         undo = await self._compensation_of(step.found)
@@ -306,13 +311,18 @@ class PersonsUndo:
         return _unfinished(is_escalated=isinstance(undo, Escalated), is_tried=len(turns) > 1)
 
     async def _number_of_turns(self, undo: Standing | None) -> int:
+        """The number of entries in the ledger of an undo's turns. It grows whenever a process tries the undo."""
         if undo is None or isinstance(undo, Cancelled):
             return 0
         head = await self._calls.ledger(ledgers.undos(ref_of(undo))).head()
         return 0 if head is None else head.count
 
     async def _has_agent_begun(self, row: _StepOutlook, undo: Standing | None, rollback: str | None) -> bool:
-        """In a rollback the agent opens each undo. For one call, its first step is to close the inner calls."""
+        """Whether the log shows that an agent has begun this undo.
+
+        In a rollback the agent opens each undo call. For one call, its first step is to close the ledger of inner
+        calls.
+        """
         assert row.step.found is not None
         if rollback is not None:
             return undo is not None and row.undo is None

@@ -38,9 +38,9 @@ class TakenBackInPartError(BusyError):
         EpochfenceError.__init__(self, f"{why}. {then}")
 
 
-def override(now: Holds) -> Override | None:
-    """The change that an undo by the call's own id makes."""
-    return None if now.has_ended else Override()
+def override(present: Holds) -> Override | None:
+    """The entry by which an undo of the call's own id ends all its holds. None if they have ended already."""
+    return None if present.has_ended else Override()
 
 
 async def enter_repetition(calls: CallLog, success: Committed, conversation: str | None, outer: Run | None) -> Holds:
@@ -57,7 +57,10 @@ async def enter_repetition(calls: CallLog, success: Committed, conversation: str
 
 
 async def _enter_outer_call(calls: CallLog, success: Committed, outer: Run) -> Holder | None:
-    """This comes before the hold, so that the outer call's undo finds each hold. None if that undo has begun."""
+    """Enter a repeated keyed call among the inner calls of `outer`, and return that call as its holder.
+
+    This comes before the hold, so that the outer call's undo finds each hold. None if that undo has begun.
+    """
     lineage = as_label(str(outer.lineage))
     call = await calls.tool_call(success.call_id, success.incarnation)
     entry = InnerCallEntry(success.call_id, call.tool, outer.lineage.call_id)
@@ -83,7 +86,7 @@ class HoldsLedger:
         """None until the ledger is read, and after an append without an answer."""
 
     async def changed(self, *changes: Change) -> Holds:
-        """The holds after these changes."""
+        """Append the entries that these changes ask for, and return the holds after them."""
         if self._count is None:
             await self._read()
         for change in changes:
@@ -92,9 +95,11 @@ class HoldsLedger:
         return self._holds()
 
     def _holds(self) -> Holds:
+        """The holds by the entries that this object has read or written."""
         return holds.fold(self._entries, self._outer)
 
     async def _read(self) -> None:
+        """Read all entries of the ledger of holds."""
         head = await self._ledger.head()
         self._entries = [numbered.entry for numbered in await self._ledger.entries(head)]
         self._count = 0 if head is None else head.count

@@ -64,7 +64,10 @@ async def for_each(items: Iterable[Item], action: Callable[[Item], Awaitable[obj
 
 
 def note_of(state: Standing) -> int | None:
-    """The note of an ended call. One that was given up is forgotten only after its undo, or a person's closing."""
+    """The note of an ended call: the seq of the decision with its answer, or None if that is not known.
+
+    A call that was given up gets NOTHING_TO_UNDO, because the log forgets it only after its undo or a person's closing.
+    """
     if isinstance(state, Committed | Failed):
         return state.seq or None
     return NOTHING_TO_UNDO
@@ -156,8 +159,7 @@ class Memory:
             self.notes[call_id] = note
 
     async def _read_notes_of_earlier_plans(self) -> dict[str, int]:
-        """Read the notes of this plan's earlier runs, or of the conversation's earlier rollbacks that are still
-        open."""
+        """Read the notes of this plan's earlier runs, or of the conversation's earlier open rollbacks."""
         if self._reach is not None and self._scope.kind is ScopeKind.INNER_CALLS:
             return await _notes_in(self._reach)
         notes: dict[str, int] = {}
@@ -209,9 +211,7 @@ class Memory:
         self._without_undo.clear()
 
     async def _keep_call(self, found: KnownCall) -> None:
-        """Note how a call has ended, and have the log keep the ledgers of its holds, its start and its resources
-        longer.
-        """
+        """Note how a call has ended, and have the log keep the ledgers of its holds, start and resources longer."""
         call = ref_of(found.state)
         state = found.state if isinstance(found.state, Committed) else await self._calls.state(call.call_id)
         may_have_an_undo = isinstance(state, Committed) and call.call_id not in self._without_undo
@@ -229,6 +229,7 @@ class Memory:
                 await self._calls.ledger(ledgers.resource(name)).head(keep_ms=KEEP_WHILE_UNDONE_MS)
 
     async def _keep_inner_calls(self, lineage: str) -> None:
+        """Have the log keep the ledger of an outer call's inner calls longer."""
         await self._calls.ledger(ledgers.inner(lineage)).head(keep_ms=KEEP_WHILE_UNDONE_MS)
 
     async def _store(self) -> None:
@@ -246,6 +247,7 @@ class Memory:
 
 
 async def _notes_in(reach: TypedLedger[Reach]) -> dict[str, int]:
+    """All notes in a ledger `reach`, by call_id. A later note replaces an earlier one."""
     notes: dict[str, int] = {}
     for numbered in await reach.entries(await reach.head()):
         notes.update(numbered.entry.notes)

@@ -18,6 +18,9 @@ to the call through a holder that has no effect any more. So the plan keeps a li
 
 A holder whose ledger of inner calls is closed cannot need its hold any more, and any plan may release that hold. This
 ends a hold that has arrived after its holder's undo began, and the holds that version 0.3.0 never released.
+
+In this file a call *goes* if it is to be undone. A *lineage* is the name of an outer call in its ledger of inner calls.
+The *opener* of a keyed call is the conversation or outer call that has made it, and is its first holder.
 """
 
 from collections import deque
@@ -74,7 +77,11 @@ class KnownCall(NamedTuple):
 
     @property
     def is_keyed(self) -> bool:
-        """A transaction has a key too. But its repetition runs the block, and each inner call answers for itself."""
+        """Whether the call has a key, and so may be shared.
+
+        A transaction has a key too, but does not count: its repetition runs the block, and each inner call answers for
+        itself.
+        """
         return KEY in self.call.labels and kind_of(self.call.call_id) != TRANSACTION
 
 
@@ -215,6 +222,7 @@ class _Reached(NamedTuple):
 
 
 def _in_order(calls: Sequence[Listed], above: _EntryOrder, group: str, within: str | None) -> Iterator[_Reached]:
+    """Each of these calls with its place in the order of undos. `above` is the place of their outer call."""
     at_ms = above.at_ms
     for listed in calls:
         at_ms = max(at_ms, listed.at_ms or 0)  # the clocks of brokers differ
@@ -232,9 +240,12 @@ class _PlanMaker:
         self._going: set[str] = set()
         self._repeated: deque[tuple[KnownCall, str]] = deque()
         """The keyed calls whose answers a call that goes has got, each with the lineage of that call."""
-        self._chosen = {one.listed.call_id: one for one in _in_order(scope.listed, _EntryOrder(), scope.group, None)}
+        self._chosen = {
+            reached.listed.call_id: reached for reached in _in_order(scope.listed, _EntryOrder(), scope.group, None)
+        }
 
     def plan(self) -> UndoPlan:
+        """Apply the rules to the facts that are there. What is missing becomes pending."""
         for call_id in self._scope.asking:
             self._fact(Listed(call_id))  # it may be the run that goes on after a question
         if self._scope.kind is ScopeKind.INNER_CALLS:
@@ -250,7 +261,7 @@ class _PlanMaker:
     # ---- rule 1: releases -------------------------------------------------------------------------------------------
 
     def _release_chosen(self, reached: _Reached) -> None:
-        """A call that the request names. Its outer call may stay."""
+        """Release a call that the request names, unless a keyed call around it keeps it (rule 3)."""
         found = self._effect_of(reached)
         if found is None or found.call.call_id in self._going or not reached.listed.belongs(found.call):
             return
@@ -261,7 +272,11 @@ class _PlanMaker:
             self._add(reached, found, enclosure)
 
     def _release_opened(self, reached: _Reached, found: KnownCall) -> None:
-        """The opener of a call lets it go."""
+        """Release the hold of a call's opener. The call goes, unless it has an obstacle or another holder.
+
+        A run that has ended with a question has no effect of its own. Its inner calls go, unless a later run has taken
+        them over.
+        """
         if found.has_asked:
             if found.lineage not in self._facts.continued_by:
                 self._release_inner_calls(found.lineage, reached.place, is_ordered=bool(reached.group))
@@ -280,6 +295,7 @@ class _PlanMaker:
                 self._add(reached, found, _holder_of(holds))
 
     def _override(self, reached: _Reached, found: KnownCall) -> None:
+        """Let a keyed call go in spite of its holders. Until its holds have ended, ending them is pending."""
         holds = self._facts.holds.get(found.call.call_id)
         if holds is None or not holds.has_ended:
             self._pending.override = found.call.call_id
@@ -287,7 +303,7 @@ class _PlanMaker:
             self._let_go(reached, found)
 
     def _take_up_last_releases(self) -> None:
-        """An earlier run of this plan may have released these calls, for holders that are undone by now."""
+        """Take up the calls whose last holds an earlier run of this plan has released. Their holders may be gone."""
         if self._facts.last_released is None:
             self._pending.reads_last_released = True
             return
@@ -297,7 +313,10 @@ class _PlanMaker:
                 self._repeated.append((found, _NO_LINEAGE))
 
     def _release_repeated(self, found: KnownCall, lineage: str) -> None:
-        """A call that goes has got the answer of this call. The request that makes the last release undoes it."""
+        """Release the hold that the outer call `lineage` has on a keyed call whose answer it has got.
+
+        The keyed call goes with this plan if this plan has made its last release.
+        """
         if found.call.call_id in self._going or found.has_asked or _own_obstacle(found) is not None:
             return
         holds = self._holds_after_release(found, None, lineage)
@@ -340,6 +359,7 @@ class _PlanMaker:
     # ---- rule 2: a call that goes -----------------------------------------------------------------------------------
 
     def _let_go(self, reached: _Reached, found: KnownCall) -> None:
+        """Give a call a step without an obstacle, and release its inner calls (rule 2)."""
         self._going.add(found.call.call_id)
         self._add(reached, found, None)
         is_ordered = bool(reached.group) or self._scope.kind is ScopeKind.ONE_CALL
@@ -409,12 +429,14 @@ class _PlanMaker:
     # ---- facts and steps --------------------------------------------------------------------------------------------
 
     def _fact(self, listed: Listed) -> KnownCall | Gone | None:
+        """The fact about a call. None if it is not read yet; reading it is then pending."""
         fact = self._facts.calls.get(listed.call_id)
         if fact is None and (listed.at_ms is not None or listed.call_id not in self._pending.calls):
             self._pending.calls[listed.call_id] = listed
         return fact
 
     def _is_closed(self, lineage: str) -> bool | None:
+        """Whether the undo of an outer call has begun. None if that is not read yet; reading it is then pending."""
         is_closed = self._facts.is_closed.get(lineage)
         if is_closed is None:
             self._pending.ledgers_to_read[lineage] = None
@@ -428,6 +450,7 @@ class _PlanMaker:
         return fact if isinstance(fact, KnownCall) else None
 
     def _add(self, reached: _Reached, found: KnownCall | None, obstacle: Obstacle | None) -> None:
+        """Set the step of a call. A step that is set again keeps the outer call that it had."""
         call_id = reached.listed.call_id
         within = reached.within
         if within is None and call_id in self._steps:

@@ -55,6 +55,7 @@ class Planning:
             await self._do(plan.pending)
 
     async def _do(self, pending: Pending) -> None:
+        """Do the reads and writes that a plan has pending, and add their results to the facts."""
         await for_each(pending.calls.values(), self._add_call)
         await for_each(pending.ledgers_to_close, self._close_inner_calls)
         await for_each(pending.ledgers_to_read.keys() - pending.ledgers_to_close.keys(), self._read_is_closed)
@@ -133,6 +134,7 @@ class Planning:
     # ---- inner calls ------------------------------------------------------------------------------------------------
 
     async def _read_is_closed(self, lineage: str) -> None:
+        """Add to the facts whether the undo of an outer call has closed its ledger of inner calls."""
         self.facts.is_closed[lineage] = await self._calls.ledger(ledgers.inner(lineage)).is_closed()
 
     async def _close_inner_calls(self, lineage: str) -> None:
@@ -155,6 +157,7 @@ class Planning:
         self.facts.is_closed[lineage] = True
 
     def _take_note(self, call_id: str, note: int) -> None:
+        """Use a ledger's note for a call that is unread or seemed forgotten, so that the plan reads the call again."""
         if call_id not in self.memory.notes and self.facts.calls.get(call_id, Gone.FORGOTTEN) is Gone.FORGOTTEN:
             self.memory.take_note(call_id, note)
             self.facts.calls.pop(call_id, None)
@@ -162,11 +165,13 @@ class Planning:
     # ---- holds ------------------------------------------------------------------------------------------------------
 
     async def _release(self, released: tuple[str, list[holds.Holder]]) -> None:
+        """Release these holders of a keyed call. `released` has its call_id and the holders."""
         call_id, holders = released
         changes = [partial(holds.release, holder=holder, group=self.scope.group) for holder in holders]
         await self._change_holds(call_id, *changes)
 
     async def _read_last_released(self) -> None:
+        """Add to the facts the calls whose last holds this plan has released, also in an earlier run."""
         ledger = self._calls.ledger(holds.last_released(self.scope.group))
         listed = []
         for numbered in await ledger.entries(await ledger.head()):
@@ -177,6 +182,7 @@ class Planning:
         self.facts.last_released = listed
 
     async def _change_holds(self, call_id: str, *changes: Change) -> None:
+        """Make these changes to the holds of a keyed call, and add the new holds to the facts."""
         if call_id not in self._holds:
             found = self.facts.calls[call_id]
             assert isinstance(found, KnownCall), "only a known call has holds"
@@ -185,12 +191,15 @@ class Planning:
 
 
 def _has_asked(state: Standing) -> bool:
+    """Whether a run has ended with a question of its tool, after which another run goes on."""
     return isinstance(state, Failed) and no_effect_reason(state.payload).kind is NoEffectKind.ASKED
 
 
 def _has_not_started(state: Standing | None) -> bool:
+    """Whether a run has failed before its tool was started."""
     return isinstance(state, Failed) and no_effect_reason(state.payload).kind is NoEffectKind.NOT_STARTED
 
 
 def _is_within(outer: str, call: ToolCall) -> bool:
+    """Whether a call was opened within the outer call with this call_id."""
     return call.labels.get(OUTER) == outer

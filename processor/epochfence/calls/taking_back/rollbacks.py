@@ -173,6 +173,7 @@ class Rollbacks:
         return RollbackRange(conversation, after, head.incarnation, after_entry, head.count, tuple(asking))
 
     def _is_of_a_call(self, entry: ConversationEntry) -> bool:
+        """Whether an entry is for a call of this agent, which was made or has waited for its start."""
         return isinstance(entry, CallRequested | CallWaits) and entry.agent == self._agent
 
     async def scope_of(self, chosen: RollbackRange, call_id: str = "") -> Scope | None:
@@ -271,7 +272,7 @@ class Rollbacks:
             raise PersonNeeded(f"{lost[0].in_words()}{more}")
 
     async def _ended(self, begun: Begun) -> _RollbackResults:
-        """The caller of a rollback and its compensation share one task."""
+        """Carry a rollback out, and return its results. Its caller and its compensation share one task for that."""
         if begun.call_id not in self._running:
             task = self._running[begun.call_id] = asyncio.create_task(self._carry_out(begun))
             task.add_done_callback(lambda _: self._running.pop(begun.call_id))
@@ -301,6 +302,7 @@ class Rollbacks:
         return _RollbackResults([result for _, result in ends], lost)
 
     async def _keep_conversation(self, conversation: str) -> None:
+        """Have the log keep the conversation's ledger longer, once a day, until this is cancelled."""
         ledger = self._calls.ledger(ledgers.conversation(conversation))
         while self._calls.forgets_by_time:
             await asyncio.sleep(_KEEP_CONVERSATION_EVERY_S)
