@@ -24,7 +24,7 @@ _WHOLE = "epochfence/whole"
 """The key for the digest of the whole body, in a body that stands for it."""
 
 
-class _Note(NamedTuple):
+class _BodyNote(NamedTuple):
     """A file that says which call of which log has a body. `noted_s` is in seconds since 1970."""
 
     noted_s: float
@@ -67,13 +67,13 @@ class Bodies:
                 break
             await in_thread(self._delete, note, noted_s)
 
-    def _read_notes(self) -> list[_Note]:
+    def _read_notes(self) -> list[_BodyNote]:
         """The notes in the folder, oldest first. This also deletes old files that no note names."""
         notes = []
         for note in self._folder.glob("*.*"):
             with suppress(ValueError, TypeError):  # a killed keeper has left it empty
                 log_id, call_id = json.loads(note.read_bytes())
-                notes.append(_Note(note.stat().st_mtime, note, log_id, call_id))
+                notes.append(_BodyNote(note.stat().st_mtime, note, log_id, call_id))
         noted = {note.path.stem for note in notes}
         with self._lock:
             for file in self._folder.iterdir():
