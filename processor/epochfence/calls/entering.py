@@ -60,7 +60,10 @@ class Entering:
         """The reason why the tool did not start, if another run cannot help."""
 
     def begin_run(self, identity: Identity, number: int, replaces: str | None) -> None:
-        """`replaces`: the call_id of the run before this one, if that run was given up and is undone."""
+        """Prepare for the run `number` of a call.
+
+        `replaces` is the call_id of the run before this one, if that run was given up and is undone.
+        """
         self._identity = identity
         self._number = number
         self._replaces = replaces
@@ -70,7 +73,10 @@ class Entering:
     # ---- while the request waits ------------------------------------------------------------------------------------
 
     async def record_waiting(self) -> None:
-        """A waiting call is not in the log yet. Its entry lets it see a rollback that comes while it waits."""
+        """Enter once into the conversation that this request waits.
+
+        A waiting call is not in the log yet. By this entry it sees a rollback that begins while it waits.
+        """
         if self._request.conversation is None or self._waits_since is not None:
             return
         conversation = self._calls.ledger(ledgers.conversation(self._request.conversation))
@@ -119,7 +125,10 @@ class Entering:
         return _same_as(self.equal_call)
 
     async def _write_entries(self, call_id: str) -> bool:
-        """Returns whether the tool may start."""
+        """Enter the call into its outer call and its conversation. Returns whether the tool may start.
+
+        It may not if the key has a later run, or if the request gets the answer of an equal call.
+        """
         writes: list[Awaitable[Any]] = []
         if self._request.outer is not None:
             writes.append(self._enter_outer_call(call_id, self._request.outer))
@@ -134,6 +143,7 @@ class Entering:
         return self.newest_run <= self._number and self.equal_call is None
 
     async def _enter_outer_call(self, call_id: str, outer: Run) -> None:
+        """Append the call to its outer call's ledger. Raises OuterCallEndedError if that ledger is closed."""
         inner = self._calls.ledger(ledgers.inner(str(outer.lineage)))
         keep_ms = max(run.tool.quiet_ms for run in outer.chain)
         entered = await inner.append(InnerCallEntry(call_id, self._tool.name, outer.lineage.call_id), keep_ms=keep_ms)
@@ -184,7 +194,7 @@ class Entering:
             self.equal_call = equal_call
 
     async def _read_newest_run(self) -> None:
-        """The log may have forgotten a key's first run, and still know a later one."""
+        """Set `newest_run` from the key's ledger. The log may have forgotten the first run, and know a later one."""
         self.newest_run = await newest_run(self._calls, self._identity.first_id)
 
     # ---- 2. and 3. the claims and the old state ---------------------------------------------------------------------
@@ -210,7 +220,7 @@ class Entering:
         raise NoEffect(NOT_STARTED_PAYLOAD)
 
     async def _write_start(self, run: Run, free: list[Free]) -> StartEntry | None:
-        """Returns None if an entry or a claim was refused."""
+        """Wait for the entries, claim the resources, and store the old state. None if any of these is refused."""
         if not await (self._entries or self._write_entries(run.call_id)):
             return None
         if self._needs_bar() and not await bar_older_replicas(self._calls, CallRef(run.call_id, run.incarnation)):
@@ -234,7 +244,11 @@ class Entering:
         return self._services.unfinished.may_have_older_replicas(self._tool, self._calls.now_ms())
 
     async def _warn_later_undos(self, run: Run) -> None:
-        """An equal call may still answer, and be undone again by a process that has not read of this call yet."""
+        """Enter this call into the ledger of its target, if an equal, earlier call may still answer.
+
+        A late answer causes another undo, perhaps in a process that has not read of this call yet. That undo finds the
+        entry, and asks a person in place of removing this call's effect.
+        """
         arguments = self._request.arguments
         follows_an_undo = self._waiting.follows_an_undo or self._replaces is not None
         if not follows_an_undo and not self._services.unfinished.awaits_late_answer(self._tool, arguments):

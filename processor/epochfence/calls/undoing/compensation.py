@@ -93,6 +93,7 @@ class Undoing:
             raise
 
     async def _compensate(self, run: CompensationRun) -> None:
+        """One try of a compensation: find the call whose effect it removes, and take the steps of the module."""
         is_escalated = self._caretaker.live(run).is_escalated
         if is_escalated and await self._calls.refusal(Escalated(run.call_id, *run.token)) is not None:
             self._caretaker.leave_to_a_person(run)
@@ -119,6 +120,7 @@ class Undoing:
 
 
 async def _read_given_up(calls: CallLog, run: CompensationRun) -> UndoneCall:
+    """The given-up call that this compensation belongs to. It has no labels if the log has deleted its ToolCall."""
     ref = CallRef(run.call_id, run.token.incarnation)
     try:
         call = await calls.tool_call(*ref)
@@ -128,6 +130,7 @@ async def _read_given_up(calls: CallLog, run: CompensationRun) -> UndoneCall:
 
 
 def _effect_of(run: CompensationRun, labels: dict[str, str]) -> Effect:
+    """The effect for a tool's undo, from a compensation and the labels of its call. The old state comes later."""
     key = run.call_idempotency_key
     return Effect(run.call_id, run.arguments or b"", key, run.evidence, None, of_user(labels), True, run)
 
@@ -215,7 +218,10 @@ class CompensationTry:
         return await keeper.keep_or_let_undo(self._effect)
 
     async def _close_start(self) -> bool:
-        """Let the tool not start any more. Returns whether it may have started."""
+        """Close the ledger of the call's start, so that its tool cannot start any more. Returns whether it may have.
+
+        The old state in that ledger is added to the effect. Raises PersonNeeded if the log may have forgotten it.
+        """
         if CLAIMS in self._undone.labels:
             starts = self._calls.ledger(ledgers.start(self._undone.ref))
             start = await starts.newest(await starts.close(keep_ms=KEEP_WHILE_UNDONE_MS))
@@ -241,7 +247,7 @@ class CompensationTry:
         return age_ms > self._calls.surely_remembered_ms + self._tool.quiet_ms
 
     async def _take_back_inner_calls(self, known_here: list[str]) -> PersonNeeded | None:
-        """Returns the refusal if an inner call still has its effect."""
+        """Undo the inner calls of the call. Returns the refusal for this undo if one of them keeps its effect."""
         call = self._services.unfinished.calls.get(self._run.call_id)
         # The first try may have removed the reason of a refusal. More tries would only repeat the alarms.
         asks_again = call is None or not call.is_refused or call.failures <= 1
@@ -306,7 +312,7 @@ class CompensationTry:
         return self._with_tries(removal, self._tries)
 
     def _with_tries(self, removal: Removal, tries: Tries) -> Removal:
-        """For a finishing call, the ledger of its tries says how long a request can land."""
+        """The facts for a finishing call, whose ledger of tries says how long one of its requests can still land."""
         has_other_requests = not removal.has_answer or (tries.begun > 1 and self._tool.idempotent)
         is_absent = tries.ending is Ending.ABSENT and not self._follows_late_result()
         return replace(
@@ -321,7 +327,7 @@ class CompensationTry:
         return not self._run.idempotency_key.endswith(":compensate")
 
     async def _refuse_after_equal_call(self) -> None:
-        """An equal call may have come before a late answer. Raises PersonNeeded if the undo could remove its effect."""
+        """Raise PersonNeeded if the undo of a late answer could remove the effect of an equal call made since."""
         run = self._run
         if self._start is not None or is_undo(run.call_id) or not self._follows_late_result():
             return
@@ -415,5 +421,6 @@ class CompensationTry:
         self._caretaker.live(self._run)
 
     async def _pause_until(self, until_ms: int) -> None:
+        """Wait until this time of the log's clock. Raises NoAnswer if a newer epoch takes over."""
         while self._calls.now_ms() < until_ms:
             await self._caretaker.pause(self._run, until_ms)

@@ -93,6 +93,7 @@ def next_step(removal: Removal) -> RemovalStep:
 
 
 def _is_worth_a_look(removal: Removal) -> bool:
+    """Whether to ask `lookup` during the wait: the answer is lost, and finding it would change the next step."""
     if not removal.has_lookup or removal.has_answer:
         return False
     return removal.done == Stage.AT_ONCE or not removal.has_undo

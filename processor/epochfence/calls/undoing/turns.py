@@ -82,7 +82,7 @@ class Turns:
                 return
 
     async def until_written(self) -> None:
-        """Wait for the end of the last turn. The OK does not wait for it, because the OK also ends the undo."""
+        """Wait until the log has the end of the last turn. The OK need not wait for that, because it ends the undo."""
         if self._ending_last is not None:
             await asyncio.shield(self._ending_last)
 
@@ -98,7 +98,10 @@ class Turns:
     async def _take_turn(
         self, call: UnfinishedCall, turn: UndoTurn, entries: int, stage: Stage, undo: Work | None
     ) -> bool:
-        """Returns False if another process was first."""
+        """Take a turn, run `undo` in it, and record the stage as done. Returns False if another process was first.
+
+        `entries` is the number of entries that the ledger had when `turn` was read.
+        """
         if undo is None:
             return await self._write(call, replace(turn, done=stage), entries)
         if self._claim_resources is not None:
@@ -156,7 +159,7 @@ class Turns:
             )
 
     async def _write(self, call: UnfinishedCall, turn: UndoTurn, entries: int) -> bool:
-        """Returns False if the ledger has got another entry since it was read."""
+        """Append a turn to the ledger. Returns False if the ledger has more than `entries` entries by now."""
         head = await self._ledger.append(turn, expect=entries, keep_ms=self._tool.quiet_ms)
         if head is None:
             call.turn = turn
