@@ -4,12 +4,13 @@ The scenes take turns with the clients. EPOCHFENCE_TEST_PROVIDER_SEEDS=20 plays 
 many random conversations.
 """
 
+import asyncio
 import json
 from importlib import import_module
 
 import pytest
 
-from epochfence.testing.adapter_scenes import SCENES, Script, play
+from epochfence.testing.adapter_scenes import SCENES, Ask, Script, play
 from tests.support.frameworks import require
 from tests.support.frameworks.conversation import Seats, books, in_a_fence
 from tests.support.providers import rules
@@ -49,6 +50,55 @@ def test_a_provider_accepts_each_request_of_a_conversation_with_accidents(framew
     driver = driver_of(framework, name)
     with through(framework, client) as provider:
         talk_at_random(driver, provider, seed * len(CLIENTS) + CLIENTS.index(client))
+
+
+@pytest.mark.parametrize(
+    ("accident", "kept", "client"),
+    [
+        ("cancel", "all", "openai"),
+        ("cancel", "new", "mistral"),
+        ("crash", "all", "anthropic"),
+        ("crash", "new", "gemini"),
+        ("repaired", "new", "openai responses"),
+        ("prompt appended", "new", "anthropic"),
+    ],
+)
+def test_pydantic_ai_answers_an_interrupted_call_in_place(accident, kept, client):
+    require("pydantic_ai")
+    from pydantic_ai import capture_run_messages
+    from pydantic_ai.messages import ModelMessagesTypeAdapter, ModelRequest, repair_messages
+
+    from tests.support.frameworks.on_pydantic_ai import agent_with
+
+    async def look() -> None:
+        """Take a long time, without a fence."""
+        await asyncio.sleep(4)
+
+    seats = Seats()
+    tools = {"look": look, "book": seats.booking()}
+    with through("pydantic_ai", client) as provider:
+
+        @in_a_fence(tools["book"])
+        async def _(fence):
+            agent = agent_with(fence, tools, Script([Ask("look", {}, ""), books(1, wait=4)]))
+            with capture_run_messages() as history, pytest.raises(TimeoutError):
+                await asyncio.wait_for(agent.run("please"), 2)
+            if accident != "cancel":
+                history = history[:2]
+            if accident == "repaired":
+                history = repair_messages(history)
+            for prompt in ("hello?", "thanks"):
+                if accident == "prompt appended":
+                    history, prompt = [*history, ModelRequest.user_text_prompt(prompt)], None
+                stored = ModelMessagesTypeAdapter.validate_json(ModelMessagesTypeAdapter.dump_json(history))
+                ended = await agent.run(prompt, message_history=stored)
+                history = ended.all_messages() if kept == "all" else [*history, *ended.new_messages()]
+
+    _, first, second = provider.requests
+    answers = [said.text for said in first if said.role == "tool"]
+    assert [said.role for said in first[:4]] == ["user", "model", "tool", "tool"]
+    assert (["seat 1 is yours" in answer for answer in answers], first[-1].text) == ([False, True], "hello?")
+    assert (second[:-2], seats.starts) == (first, [1])
 
 
 USER, REPLY, ANSWER = Said("user", "please"), Said("model", "done"), Said("tool", "booked", answers="a")

@@ -14,7 +14,8 @@ Example:
         app = apps.App(name="trips", root_agent=Agent(name="clerk", tools=[book]), plugins=[FencePlugin(fence)])
 """
 
-from collections.abc import Awaitable, Callable, Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from inspect import isawaitable
 from typing import Any
@@ -22,13 +23,14 @@ from typing import Any
 from epochfence.agents import Fence, NotDone, history_rules, restoring
 from epochfence.agents.adapter import CallIdentity, MissedCall, ModelCall, current_model_call
 from epochfence.agents.declared import tool_of
-from epochfence.agents.history_rules import Message, MessageKind
+from epochfence.agents.history_rules import AskedCall, Message, MessageKind
 from epochfence.agents.ready_made import Question, adk_tool_behind, unknown_tool
 from epochfence.agents.restoring import BOOKMARK, History, Restore, Restored
 from epochfence.errors import extra
 
 with extra("google-adk"):
     from google.adk import Context, Runner
+    from google.adk.agents import BaseAgent, LlmAgent
     from google.adk.events import Event
     from google.adk.models import LlmRequest
     from google.adk.plugins import BasePlugin
@@ -41,6 +43,10 @@ _ABORTED = "INVOCATION_ABORTED"
 """With such an event ADK answers the calls of a cancelled run. It says nothing about their effects."""
 _IS_NOTE = "epochfence_note"
 """The key in an event's metadata which says that the event has a note."""
+_IS_FOR_OTHERS = "epochfence_for_other_agents"
+"""The key in an event's metadata which says that the event tells a restored call to the other agents."""
+_SUCCESSES = "epochfence_successes"
+"""The key in an event's metadata for the call_ids of the successes that it answers in place."""
 _NOTE_KEY = "note_from_the_program"
 _SIGNATURE = b"skip_thought_signature_validator"
 """Gemini signs its calls, and takes this documented signature for a call that it has not made."""
@@ -64,40 +70,63 @@ class FencePlugin(BasePlugin):
         if getattr(tool.run_async, "func", None) is not _run_in_the_fence:
             vars(tool)["run_async"] = partial(_run_in_the_fence, tool, tool.run_async)
 
+    async def before_agent_callback(self, *, agent: BaseAgent, callback_context: Context) -> None:
+        """Answer the lost calls of the agent's newest message in place, if the user has written since.
+
+        ADK makes each request from the session, and moves the newest answer of a call to that call. Another event must
+        follow this answer, or ADK would leave out the user's message.
+        """
+        context = callback_context
+        if self._restore != "calls" or not isinstance(agent, LlmAgent) or agent.include_contents == "none":
+            return
+        events = _in_force(context.session.events)
+        unanswered = _unanswered(events, context)
+        if not unanswered:
+            return
+        tools = {tool.name: tool for tool in await agent.canonical_tools(context)}
+        history = replace(_history_of(context.session, events, context, tools), unanswered=unanswered)
+        found = await restoring.restored(self._fence, history)
+        if not found.in_place:
+            return
+        parts = []
+        for asked, call in found.for_each(unanswered):
+            if call is None:
+                answer = {"error": history_rules.stand_in()}
+            else:
+                answer = await _answer_to(call, found, context, tools)
+            parts.append(_part_for(asked.tool_call_id, asked.name, answer))
+        successes = [call.call_id for call in found.in_place if call.error is None]
+        await _store(Content(role="user", parts=parts), context, {_SUCCESSES: successes})
+        await _tell_other_agents(found.in_place, context)
+
     async def before_model_callback(self, *, callback_context: Context, llm_request: LlmRequest) -> None:
         """Append what the session lacks to the session, and put all additions at their places in the request.
 
         An event cannot be changed, so a note is stored as an event of its own. It is stored as a message of the agent,
-        because a trim would take a message of the user for the start of a new turn. ADK itself leaves a call without an
-        answer out of the request.
+        because a trim would take a message of the user for the start of a new turn.
         """
+        context = callback_context
+        llm_request.contents = _for_this_agent(llm_request.contents, context.session)
         if self._restore == "nothing":
             return
-        context = callback_context
-        run = context.get_invocation_context()
-        history = _history_of(context.session, _in_force(context.session.events), context, llm_request)
+        history = _history_of(context.session, _in_force(context.session.events), context, llm_request.tools_dict)
         found = await restoring.restored(self._fence, history, self._restore)
 
         bridge = _text("model", history_rules.BRIDGE)
         added = []
         note = _text("model", found.note)
-        translated = partial(_translated, notes={found.note, *_stored_notes(context.session)} - {""})
+        translated = partial(_translated, notes={found.note, *_stored_texts(context.session, _IS_NOTE)} - {""})
         if history_rules.lacks_bridge(map(translated, llm_request.contents)):
             added.append(bridge)
         if found.note:
             added.append(note)
         for call in found.calls:
-            added += _contents_for(call, await _answer_to(call, found, context, llm_request))
+            added += _contents_for(call, await _answer_to(call, found, context, llm_request.tools_dict))
         for content in added:
-            event = Event(
-                invocation_id=run.invocation_id, author=context.agent_name, branch=run.branch, content=content
-            )
-            if content is note:
-                event.custom_metadata = {_IS_NOTE: True}
-            await run.session_service.append_event(context.session, event)
+            await _store(content, context, {_IS_NOTE: True} if content is note else None)
+        await _tell_other_agents(found.calls, context)
 
-        contents = [*llm_request.contents, *(content.model_copy(deep=True) for content in added)]
-        arranged = history_rules.arranged(map(translated, contents), translated(bridge))
+        arranged = history_rules.arranged(map(translated, [*llm_request.contents, *added]), translated(bridge))
         llm_request.contents = [_content_of(message) for message in arranged]
         if current_model_call() is None:  # an AgentTool copies its state to the outer session
             context.state[BOOKMARK] = found.bookmark
@@ -190,24 +219,91 @@ def _in_force(events: Sequence[Event]) -> list[Event]:
 
 
 def _history_of(
-    session: Session, events: list[Event], context: Context | None = None, request: LlmRequest | None = None
+    session: Session, events: list[Event], context: Context | None = None, tools: Collection[str] | None = None
 ) -> History:
     mark = max((at for at, event in enumerate(events) if BOOKMARK in event.actions.state_delta), default=None)
-    since = events[mark:]
-    of_tools = [event for event in since if event.error_code != _ABORTED]
-    known: list[Any] = [answer for event in of_tools for answer in event.get_function_responses()]
+    known: list[Any] = _answers_in(events[mark:])
     if context is not None:  # the calls of agents that run side by side
         beside = [one for one in events if one.invocation_id == context.invocation_id and one.branch != context.branch]
         known += [call for event in beside for call in event.get_function_calls()]
+    read = [event for event in events if _IS_FOR_OTHERS not in (event.custom_metadata or {})]
     return History(
         conversation_of(session),
         None if mark is None else events[mark].actions.state_delta[BOOKMARK],
         [(one.id, one.name) for one in known],
-        [_text_of(part) for event in events if event.content for part in event.content.parts or ()],
+        [_text_of(part) for event in read if event.content for part in event.content.parts or ()],
         {call.id or "" for event in events for call in event.get_function_calls()},
-        None if request is None else request.tools_dict,
+        tools,
         keeps_ids=False,
+        successes=[call_id for event in events for call_id in (event.custom_metadata or {}).get(_SUCCESSES, ())],
     )
+
+
+def _answers_in(events: Sequence[Event]) -> list[FunctionResponse]:
+    """The answers that say how a call has ended."""
+    answers = [answer for event in events if event.error_code != _ABORTED for answer in event.get_function_responses()]
+    return [answer for answer in answers if answer.response != {"error": history_rules.stand_in()}]
+
+
+def _unanswered(events: Sequence[Event], context: Context) -> list[AskedCall]:
+    """The calls without an answer in the agent's newest message, if the user has written since.
+
+    Without a new message of the user the run resumes, and ADK makes these calls again. A long-running call may wait.
+    """
+    run = context.get_invocation_context()
+    place = (context.agent_name, run.branch, run.isolation_scope, "model")
+    for at, event in reversed(list(enumerate(events))):
+        if event.content and (event.author, event.branch, event.isolation_scope, event.content.role) == place:
+            later = events[at + 1 :]
+            break
+    else:
+        return []
+    if not any(said.author == "user" and said.content and not said.get_function_responses() for said in later):
+        return []
+    settled = {answer.id for answer in _answers_in(later)} | set(event.long_running_tool_ids or ())
+    calls = [call for call in event.get_function_calls() if call.id not in settled]
+    return [AskedCall(call.id or "", call.name or "", call.args or {}) for call in calls]
+
+
+async def _store(content: Content, context: Context, metadata: dict[str, Any] | None) -> None:
+    """Append an event of the agent to the session.
+
+    ADK gives other agents a call and its answer as a text in the role of the user, unless the parts are thoughts.
+    """
+    stored = content.model_copy(deep=True)
+    for part in stored.parts or ():
+        if part.function_call or part.function_response:
+            part.thought = True
+    run = context.get_invocation_context()
+    place = {"invocation_id": run.invocation_id, "branch": run.branch, "isolation_scope": run.isolation_scope}
+    event = Event(author=context.agent_name, content=stored, custom_metadata=metadata, **place)
+    await run.session_service.append_event(context.session, event)
+
+
+async def _tell_other_agents(calls: Sequence[MissedCall], context: Context) -> None:
+    """Store a note about restored calls. It has no text of a tool, so ADK may quote it."""
+    if calls:
+        note = history_rules.note_of([call.note for call in calls])
+        await _store(_text("model", note), context, {_IS_FOR_OTHERS: True})
+
+
+def _for_this_agent(contents: Sequence[Content], session: Session) -> list[Content]:
+    """The contents without the notes for other agents, and with restored calls and answers that are no thoughts."""
+    for_others = _stored_texts(session, _IS_FOR_OTHERS)
+    kept = []
+    for content in contents:
+        parts = content.parts or []
+        if content.role == "model" and len(parts) == 1 and parts[0].text in for_others:
+            continue
+        if any(map(_is_hidden, parts)):
+            content = Content(role=content.role, parts=[part.model_copy(update={"thought": None}) for part in parts])
+        kept.append(content)
+    return kept
+
+
+def _is_hidden(part: Part) -> bool:
+    is_restored_call = part.function_call is not None and history_rules.is_restored_id(part.function_call.id)
+    return bool(part.thought and (is_restored_call or part.function_response))
 
 
 def _text_of(part: Part) -> str:
@@ -220,8 +316,8 @@ def _text(role: str, text: str) -> Content:
     return Content(role=role, parts=[Part(text=text)])
 
 
-def _stored_notes(session: Session) -> list[str]:
-    events = [event for event in session.events if _IS_NOTE in (event.custom_metadata or {})]
+def _stored_texts(session: Session, key: str) -> list[str]:
+    events = [event for event in session.events if key in (event.custom_metadata or {})]
     return [_text_of(part) for event in events if event.content for part in event.content.parts or ()]
 
 
@@ -255,11 +351,11 @@ def _content_of(message: Message[Content]) -> Content:
     return Content(role=content.role, parts=parts)
 
 
-async def _answer_to(call: MissedCall, found: Restored, context: Context, request: LlmRequest) -> Any:
+async def _answer_to(call: MissedCall, found: Restored, context: Context, tools: Mapping[str, BaseTool]) -> Any:
     if call.error is not None:
         return {"error": str(call.error)}
     try:
-        return await _through_the_hooks(call, request.tools_dict[call.name], context.get_invocation_context())
+        return await _through_the_hooks(call, tools[call.name], context.get_invocation_context())
     except Exception as error:  # noqa: BLE001 - a callback may raise anything
         restoring.warn_of_failed_hook(call, error)
         return found.left_out(call)
@@ -285,12 +381,15 @@ async def _through_the_hooks(call: MissedCall, tool: BaseTool, run: Any) -> Any:
 
 def _contents_for(call: MissedCall, answer: Any) -> list[Content]:
     asked = FunctionCall(id=call.tool_call_id, name=call.name, args=dict(call.arguments))
+    return [
+        Content(role="model", parts=[Part(function_call=asked, thought_signature=_SIGNATURE)]),
+        Content(role="user", parts=[_part_for(call.tool_call_id, call.name, answer)]),
+    ]
+
+
+def _part_for(tool_call_id: str, name: str, answer: Any) -> Part:
     if isinstance(answer, dict):
         response = answer
     else:
         response = {"result": answer}
-    answered = FunctionResponse(id=call.tool_call_id, name=call.name, response=response)
-    return [
-        Content(role="model", parts=[Part(function_call=asked, thought_signature=_SIGNATURE)]),
-        Content(role="user", parts=[Part(function_response=answered)]),
-    ]
+    return Part(function_response=FunctionResponse(id=tool_call_id, name=name, response=response))

@@ -214,10 +214,19 @@ def is_restored_id(tool_call_id: str | None) -> bool:
 
 
 def is_same_call(asked: AskedCall, logged: AskedCall) -> bool:
-    """Whether a call in the log is this call of the model. The log lacks the unlogged arguments."""
+    """Whether a call in the log is this call of the model. The log lacks unlogged arguments, and has defaults."""
     if (asked.tool_call_id, asked.name) != (logged.tool_call_id, logged.name):
         return False
-    return all(asked.arguments.get(name, value) == value for name, value in logged.arguments.items())
+    return _agree(asked.arguments, logged.arguments)
+
+
+def _agree(asked: Any, logged: Any) -> bool:
+    """Whether two values are equal, apart from the fields that only one of them has."""
+    if isinstance(asked, Mapping) and isinstance(logged, Mapping):
+        return all(_agree(asked[name], logged[name]) for name in asked.keys() & logged.keys())
+    if isinstance(asked, list) and isinstance(logged, list):
+        return len(asked) == len(logged) and all(map(_agree, asked, logged))
+    return bool(asked == logged)
 
 
 # ---- texts ----------------------------------------------------------------------------------------------------------

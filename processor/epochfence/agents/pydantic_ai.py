@@ -25,7 +25,7 @@ import json
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any
+from typing import Any, TypeGuard
 
 from pydantic import TypeAdapter
 
@@ -33,7 +33,7 @@ from epochfence.agents import history_rules, recorded, restoring
 from epochfence.agents.adapter import CallIdentity, MissedCall, ModelCall
 from epochfence.agents.declared import FencedTool, tool_of
 from epochfence.agents.fence import Fence
-from epochfence.agents.history_rules import MessageKind
+from epochfence.agents.history_rules import AskedCall, MessageKind
 from epochfence.agents.model_messages import NotDone
 from epochfence.agents.ready_made import FENCED_AS, requested, unknown_tool
 from epochfence.agents.restoring import BOOKMARK, History, Restore, Restored
@@ -53,6 +53,7 @@ with extra("pydantic-ai"):
     )
     from pydantic_ai.messages import (
         ModelMessage,
+        ModelMessagesTypeAdapter,
         ModelRequest,
         ModelResponse,
         RetryPromptPart,
@@ -60,6 +61,7 @@ with extra("pydantic-ai"):
         ToolReturnContent,
         ToolReturnPart,
         UserPromptPart,
+        sanitize_messages,
     )
     from pydantic_ai.models import ModelRequestContext
     from pydantic_ai.tool_manager import ValidatedToolCall
@@ -69,6 +71,10 @@ with extra("pydantic-ai"):
 _ADDED = "epochfence_restored"
 _NOTE = "epochfence_note"
 """The key in a response's metadata for the note that the model has read before that response."""
+_IN_PLACE = "epochfence_in_place"
+"""The key in a new message's metadata for the answers that were put into an older message."""
+_SUCCESSES = "epochfence_successes"
+"""The key in a response's metadata for the call_ids of its calls that were answered in place with a success."""
 _NOTE_KEY = "note_from_the_program"
 _ASKS = (ApprovalRequired, CallDeferred)
 _FOR_THE_FRAMEWORK = (ModelRetry, SkipToolExecution, ToolFailed, ToolFailedError, ToolRetryError)
@@ -90,6 +96,26 @@ class FenceCapability(AbstractCapability[Any]):
     def get_ordering(self) -> CapabilityOrdering:
         """The fence is innermost, so that retries happen outside of it."""
         return CapabilityOrdering(position="innermost")
+
+    async def wrap_run(self, ctx: RunContext[Any], *, handler: Any) -> Any:
+        """Let the user write again after a crash in a fenced tool.
+
+        The framework refuses a new prompt after unanswered calls, unless their response is marked as interrupted.
+        """
+        if await self._follows_a_crash(ctx):
+            ctx.messages[-1] = replace(ctx.messages[-1], state="interrupted")
+        return await handler()
+
+    async def _follows_a_crash(self, ctx: RunContext[Any]) -> bool:
+        """Whether a new prompt follows a response with a call that may have had an effect."""
+        if self._restore == "nothing" or ctx.prompt is None or ctx.conversation_id is None:
+            return False
+        unanswered = _unanswered(ctx.messages[-1:])
+        if not unanswered:
+            return False
+        calls = await self._fence.calls_of(ctx.conversation_id)
+        standing = [AskedCall(call.tool_call_id, call.name, call.arguments) for call in calls if call.stands]
+        return any(history_rules.is_same_call(asked, logged) for asked in unanswered for logged in standing)
 
     async def wrap_tool_execute(
         self, ctx: RunContext[Any], *, call: ToolCallPart, tool_def: ToolDefinition, args: dict[str, Any], handler: Any
@@ -126,11 +152,13 @@ class FenceCapability(AbstractCapability[Any]):
         newest = ctx.messages[-1]
         if not isinstance(newest, ModelRequest):  # the model continues a response that it has paused
             return await handler(request_context)
+        _put_back_answers(ctx.messages, request_context)
         _put_back_notes(ctx.messages, request_context)
         tools = {tool.name for tool in request_context.model_request_parameters.function_tools}
         history = _history_of(ctx.conversation_id, ctx.messages, tools)
         found = await restoring.restored(self._fence, history, self._restore)
 
+        in_place = await self._answer_in_place(history.unanswered, found, ctx, request_context)
         if found.note:
             _add_note(len(ctx.messages) - 1, found.note, ctx.messages, request_context)
         added: list[ModelMessage] = []
@@ -139,35 +167,56 @@ class FenceCapability(AbstractCapability[Any]):
         request_context.messages = [*request_context.messages, *added]
         ctx.messages.extend(added)
         _store(BOOKMARK, found.bookmark, ctx.messages[-1])
+        _store(_IN_PLACE, in_place, ctx.messages[-1])
 
         # A UI adapter sends the response's metadata to the browser, but not the added messages.
         has_added = any(one.run_id == ctx.run_id and _ADDED in (one.metadata or {}) for one in ctx.messages)
         response: ModelResponse = await handler(request_context)
         _store(_NOTE, found.note, response)
+        _store(_IN_PLACE, in_place, response)
         if not has_added:
             _store(BOOKMARK, found.bookmark, response)
         return response
 
-    async def _answer_to(self, call: MissedCall, found: Restored, ctx: RunContext[Any]) -> list[Any]:
-        """The parts that answer a restored call."""
+    async def _answer_in_place(
+        self, unanswered: Sequence[AskedCall], found: Restored, ctx: RunContext[Any], request: ModelRequestContext
+    ) -> str | None:
+        """Answer the open calls of the newest response if one of them is lost. Returns the answers as JSON."""
+        if not found.in_place:
+            return None
+        answers = []
+        for asked, call in found.for_each(unanswered):
+            if call is None:
+                text = history_rules.stand_in()
+                answers.append(ToolReturnPart(asked.name, text, asked.tool_call_id, outcome="interrupted"))
+            else:
+                answers.append(await self._answer_to(call, found, ctx))
+        at = _newest_response(ctx.messages)
+        _insert_answers(at, answers, ctx.messages, request)
+        response = replace(ctx.messages[at])
+        _store(_SUCCESSES, [call.call_id for call in found.in_place if call.error is None], response)
+        _exchange(at, response, ctx.messages, request)
+        for_a_browser = [replace(answer, metadata=None) for answer in answers]
+        return ModelMessagesTypeAdapter.dump_json([ModelRequest(for_a_browser)]).decode()
+
+    async def _answer_to(self, call: MissedCall, found: Restored, ctx: RunContext[Any]) -> ToolReturnPart:
+        """The answer to a restored call. It includes a ToolReturn's `content`, which must not get the user's role."""
         part = partial(ToolReturnPart, call.name, tool_call_id=call.tool_call_id)
         if call.error is not None:
-            return [part(str(call.error), outcome="failed")]
+            return part(str(call.error), outcome="failed")
         tool = self._fence.tool_of(_shown_function_of(ctx, call.name))
         if tool is None or tool.name != call.tool:  # another function would really run
-            return [part(found.left_out(call))]
+            return part(found.left_out(call))
         try:
             answer = await _through_the_hooks(call, ctx)
         except Exception as error:  # noqa: BLE001 - a hook may raise anything
             restoring.warn_of_failed_hook(call, error)
-            return [part(found.left_out(call))]
+            return part(found.left_out(call))
         if not isinstance(answer, ToolReturn):
-            return [part(answer)]
-        if answer.content:
-            more = [UserPromptPart(answer.content)]
-        else:
-            more = []
-        return [part(answer.return_value, metadata=answer.metadata), *more]
+            return part(answer)
+        if not answer.content:
+            return part(answer.return_value, metadata=answer.metadata)
+        return part([*_items_of(answer.return_value), *_items_of(answer.content)], metadata=answer.metadata)
 
 
 @dataclass
@@ -295,18 +344,30 @@ def _history_of(
     marks = [(at, mark) for at, one in enumerate(messages) if (mark := (one.metadata or {}).get(BOOKMARK))]
     at, bookmark = marks[-1] if marks else (-1, None)
     parts = [part for message in messages[at + 1 :] for part in message.parts]
-    answered = [
-        (part.tool_call_id, part.tool_name or "")
-        for part in parts
-        # The framework closes an interrupted call with an answer of its own, which says nothing about the effect.
-        if isinstance(part, RetryPromptPart) or (isinstance(part, ToolReturnPart) and part.outcome != "interrupted")
-    ]
+    answered = [(part.tool_call_id, part.tool_name or "") for part in parts if _is_answer(part)]
     said = [text for message in messages for part in message.parts for text in _texts_in(part)]
     ids = {part.tool_call_id for message in messages for part in message.parts if isinstance(part, ToolCallPart)}
-    return History(conversation, bookmark, answered, said, ids, tools)
+    successes = [call_id for message in messages for call_id in (message.metadata or {}).get(_SUCCESSES, ())]
+    return History(conversation, bookmark, answered, said, ids, tools, _unanswered(messages), successes=successes)
 
 
-def _store(name: str, value: str | None, message: ModelMessage) -> None:
+def _is_answer(part: Any) -> TypeGuard[ToolReturnPart | RetryPromptPart]:
+    return isinstance(part, ToolReturnPart | RetryPromptPart) and not _is_stand_in(part)
+
+
+def _is_stand_in(part: Any) -> bool:
+    """The framework closes an interrupted call with an answer of its own, which says nothing about the effect."""
+    return isinstance(part, ToolReturnPart) and part.outcome == "interrupted"
+
+
+def _exchange(at: int, new: ModelMessage, messages: list[ModelMessage], request_context: ModelRequestContext) -> None:
+    """Replace `messages[at]`, in the run's history and in the messages that are sent."""
+    old = messages[at]
+    messages[at] = new
+    request_context.messages = [new if message is old else message for message in request_context.messages]
+
+
+def _store(name: str, value: object, message: ModelMessage) -> None:
     if value:
         message.metadata = {**(message.metadata or {}), name: value}
 
@@ -318,13 +379,74 @@ def _texts_in(part: Any) -> list[str]:
     content = part.content
     if isinstance(content, dict):
         content = content.get(_NOTE_KEY)
-    return [one for one in (content if isinstance(content, list | tuple) else [content]) if isinstance(one, str)]
+    return [item for item in _items_of(content) if isinstance(item, str)]
+
+
+def _items_of(content: Any) -> list[Any]:
+    if isinstance(content, list | tuple):
+        return list(content)
+    return [content]
 
 
 def _text_of(part: UserPromptPart) -> str:
     if isinstance(part.content, str):
         return part.content
     return "\n".join(item for item in part.content if isinstance(item, str))
+
+
+# ---- answers in place -----------------------------------------------------------------------------------------------
+
+
+def _newest_response(messages: Sequence[ModelMessage]) -> int:
+    return max((at for at, message in enumerate(messages) if isinstance(message, ModelResponse)), default=0)
+
+
+def _unanswered(messages: Sequence[ModelMessage]) -> list[AskedCall]:
+    """The calls of the newest response that have no answer. The model has read the stand-ins of all older calls."""
+    calls = []
+    for message in messages[_newest_response(messages) :]:
+        for part in message.parts:
+            if isinstance(part, ToolCallPart):
+                calls.append(AskedCall(part.tool_call_id, part.tool_name, part.args_as_dict()))
+            elif _is_answer(part):
+                answered = next((call for call in calls if call.tool_call_id == part.tool_call_id), None)
+                calls = [call for call in calls if call is not answered]
+    return calls
+
+
+def _insert_answers(
+    response_at: int, answers: Sequence[Any], messages: list[ModelMessage], request_context: ModelRequestContext
+) -> None:
+    """Put answers into the request after a response, in place of its stand-ins and after its other answers."""
+    request = messages[response_at + 1]
+    assert isinstance(request, ModelRequest)
+    parts = [part for part in request.parts if not _is_stand_in(part)]
+    end = max((at + 1 for at, part in enumerate(parts) if _is_answer(part)), default=0)
+    parts[end:end] = answers
+    _exchange(response_at + 1, replace(request, parts=parts), messages, request_context)
+
+
+def _put_back_answers(messages: list[ModelMessage], request_context: ModelRequestContext) -> None:
+    """A browser, or a program that stores only `new_messages()`, has not kept the change of the older message."""
+    for at, message in enumerate(messages):
+        stored = (message.metadata or {}).get(_IN_PLACE)
+        if not isinstance(stored, str):
+            continue
+        requests = ModelMessagesTypeAdapter.validate_json(stored)
+        if message.run_id is None:  # a browser has sent it, and may have put the address of a private file into it
+            requests = sanitize_messages(requests)
+        answers = [part for request in requests for part in request.parts if isinstance(part, ToolReturnPart)]
+        ids = [answer.tool_call_id for answer in answers]
+        asking = [earlier for earlier in range(at) if _has_call(messages[earlier], ids)]
+        if not asking:  # a trim has cut the call off
+            continue
+        response_at = asking[-1]
+        if ids == [call.tool_call_id for call in _unanswered(messages[response_at : response_at + 2])]:
+            _insert_answers(response_at, answers, messages, request_context)
+
+
+def _has_call(message: ModelMessage, tool_call_ids: Collection[str]) -> bool:
+    return any(isinstance(part, ToolCallPart) and part.tool_call_id in tool_call_ids for part in message.parts)
 
 
 # ---- notes ----------------------------------------------------------------------------------------------------------
@@ -352,8 +474,7 @@ def _add_note(at: int, note: str, messages: list[ModelMessage], request_context:
     parts = [history_rules.Message[Any](_kind_of(part), part) for part in old.parts]
     parts.append(history_rules.Message(MessageKind.NOTE, UserPromptPart(note), note=note))
     new = replace(old, parts=[_part_of(part) for part in history_rules.arranged(parts, parts[-1])])
-    messages[at] = new
-    request_context.messages = [new if message is old else message for message in request_context.messages]
+    _exchange(at, new, messages, request_context)
 
 
 def _kind_of(part: Any) -> MessageKind:
@@ -400,9 +521,9 @@ async def _through_the_hooks(call: MissedCall, ctx: RunContext[Any]) -> Any:
 
 
 def _messages_for(
-    call: MissedCall, answer: list[Any], ctx: RunContext[Any], instructions: str | None
+    call: MissedCall, answer: ToolReturnPart, ctx: RunContext[Any], instructions: str | None
 ) -> list[ModelMessage]:
     run: dict[str, Any] = {"run_id": ctx.run_id, "conversation_id": ctx.conversation_id}
     asked = ToolCallPart(call.name, dict(call.arguments), call.tool_call_id)
-    answered = ModelRequest(answer, instructions=instructions, metadata={_ADDED: True}, **run)
+    answered = ModelRequest([answer], instructions=instructions, metadata={_ADDED: True}, **run)
     return [ModelResponse([asked], **run), answered]

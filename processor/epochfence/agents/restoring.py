@@ -90,6 +90,14 @@ class Restored:
             whole.append(_HOW_TO_RECALL)
         return replace(self, note=history_rules.note_of(whole))
 
+    def for_each(self, unanswered: Sequence[AskedCall]) -> list[tuple[AskedCall, MissedCall | None]]:
+        """Each call of `History.unanswered` with its call of `in_place`, or with None if it needs a stand-in."""
+        calls: list[MissedCall | None] = [None] * len(unanswered)
+        for call in self.in_place:
+            free = (at for at, taken in enumerate(calls) if taken is None)
+            calls[next(at for at in free if _is_same(unanswered[at], call))] = call
+        return list(zip(unanswered, calls, strict=True))
+
     def left_out(self, call: MissedCall) -> str:
         """The text in place of an answer that the framework's hooks for tool output have not passed."""
         lines = [call.note, "Its answer is left out."]
@@ -226,8 +234,11 @@ def _has_tool_of(history: History, call: MissedCall) -> bool:
 
 
 def _first_equal(unanswered: Sequence[AskedCall], call: MissedCall) -> AskedCall | None:
-    logged = AskedCall(call.tool_call_id, call.name, call.arguments)
-    return next((asked for asked in unanswered if history_rules.is_same_call(asked, logged)), None)
+    return next((asked for asked in unanswered if _is_same(asked, call)), None)
+
+
+def _is_same(asked: AskedCall, call: MissedCall) -> bool:
+    return history_rules.is_same_call(asked, AskedCall(call.tool_call_id, call.name, call.arguments))
 
 
 def _unused_id(call: MissedCall, used_ids: Collection[str], *, keeps_id: bool) -> str | None:

@@ -1,6 +1,7 @@
 """The tests of the adapter for Google's Agent Development Kit. tests/system/test_google_adk.py runs them.
 
-Their environment also has langchain-mcp-adapters, so the page's example for that package is here.
+Their environment also has langchain-mcp-adapters, so the page's example for that package is here. The adapters
+for servers meet version 1 of mcp in mcp_1_scenes.py.
 """
 
 import asyncio
@@ -141,15 +142,66 @@ def test_a_restored_answer_passes_the_callback_after_the_tool(hook: str) -> None
         assert (script.times_read("yours"), script.times_read(told)) == (0, 1)
 
 
-def test_the_call_of_a_cancelled_run_is_restored() -> None:
+async def interrupt(driver: Drives, turn: Any, accident: str) -> None:
+    """End a turn while its tool runs. After a crash the session lacks what ADK stores for a cancelled run."""
+    running = asyncio.create_task(turn)
+    await asyncio.sleep(2)
+    saved = await driver.save()
+    running.cancel()
+    await asyncio.gather(running, return_exceptions=True)
+    if accident == "crash":
+        await driver.load(saved)
+
+
+@pytest.mark.parametrize("client", CLIENTS_OF_ADK)
+@pytest.mark.parametrize("accident", ["crash", "cancel"])
+def test_an_interrupted_call_is_answered_in_place(accident: str, client: str) -> None:
+    seats, driver = Seats(), Drives("trip-7")
+
+    async def look() -> None:
+        """Take a long time, without a fence."""
+        await asyncio.sleep(4)
+
+    tools = {"look": look, "book": seats.booking()}
+    with through("google_adk", client) as provider:
+
+        @in_a_fence(tools["book"])
+        async def _(fence: Fence) -> None:
+            script = Script([Ask("look", {}, ""), books(1, wait=4)])
+            await interrupt(driver, driver.turn(fence, tools, script), accident)
+            for _ in range(2):
+                await driver.turn(fence, tools, script)
+
+    _, first, second = provider.requests
+    assert [said.role for said in first] == ["user", "model", "tool", "tool", "model", "user"]
+    assert ("was interrupted" in first[2].text, "seat 1 is yours" in first[3].text) == (True, True)
+    assert (second[:-2], seats.starts) == (first, [1])
+
+
+@pytest.mark.parametrize("accident", ["crash", "cancel", "history lost"])
+def test_another_agent_is_told_a_restored_call_without_its_texts(accident: str) -> None:
+    tools, driver, script = {"book": Seats().booking()}, DrivesTwoAgents("trip-7"), Script(DrivesTwoAgents.handoff)
+
+    @in_a_fence(tools["book"])
+    async def _(fence: Fence) -> None:
+        await interrupt(driver, driver.turn(fence, tools, Script(books(1, wait=4))), accident)
+        if accident == "history lost":
+            await driver.load([])
+        await driver.turn(fence, tools, script)
+        assert (script.times_read("is yours"), script.times_read("was done")) == (0, 1)
+        await driver.turn(fence, tools, script)
+        assert (script.times_read("is yours"), script.times_read("was done")) == (1, 0)
+
+
+def test_an_agent_without_a_history_gets_an_interrupted_call_after_the_request() -> None:
     book, script, driver = Seats().booking(), Script(books(1, wait=4)), Drives("trip-7")
 
     @in_a_fence(book)
     async def _(fence: Fence) -> None:
-        with pytest.raises(TimeoutError):
-            await asyncio.wait_for(driver.turn(fence, {"book": book}, script), 2)
-        await driver.turn(fence, {"book": book}, script)
-        assert script.times_read("seat 1 is yours") == 1
+        agent = agent_with({"book": book}, script, include_contents="none")
+        await interrupt(driver, driver.run(fence, agent), "crash")
+        await driver.run(fence, agent)
+        assert (script.texts, script.times_read("seat 1 is yours")) == ([driver.says], 1)
 
 
 def test_a_note_leaves_the_request_in_the_turn_of_an_agent_without_a_history() -> None:

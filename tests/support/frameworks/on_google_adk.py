@@ -15,6 +15,7 @@ from google.genai.types import Content, FunctionCall, Part
 
 from epochfence.agents import Fence
 from epochfence.agents.google_adk import FencePlugin, rewind
+from epochfence.agents.history_rules import is_restored_id
 from epochfence.testing.adapter_scenes import Ask, Script
 from tests.support.frameworks.conversation import StreamingDriver
 from tests.support.providers.clients import real_model
@@ -106,3 +107,10 @@ class DrivesTwoAgents(Drives):
     async def turn(self, fence: Fence, tools: Mapping[str, Any], script: Script) -> None:
         second = agent_with(tools, script, "second", disallow_transfer_to_parent=True)
         await self.run(fence, agent_with(tools, script, sub_agents=[second]))
+
+    async def quoted(self) -> list[str]:
+        """The arguments and answers that ADK itself has stored, as it quotes them to the other agent."""
+        events = [event for event in await self.save() if not event.custom_metadata]
+        calls = [call for event in events for call in event.get_function_calls() if not is_restored_id(call.id)]
+        answers = [one for event in events for one in event.get_function_responses() if not is_restored_id(one.id)]
+        return [str(dict(sorted(call.args.items()))) for call in calls] + [str(one.response) for one in answers]

@@ -31,8 +31,6 @@ _BETWEEN = ["none", "restart", "restart", "rollback", "rollback", "trim"]
 _SECONDS = [1, 1, 2, 3, 15, 45, None]
 """The time of a tool. 15 is late, 45 is later than the caller waits, and None is an answer that is lost."""
 _CALL = r"seat=(\d+)[^)]*\) "
-_OF_ANOTHER_AGENT = re.compile(r"\[(clerk|second)\] ")
-"""ADK itself gives an agent the calls of another agent in the role of the user."""
 
 
 class _Replies(Script):
@@ -62,6 +60,8 @@ class _Conversation:
         self.saved: Any = None
         """The history that outlives this turn's accident."""
         self.accident = "none"
+        self.judged = 0
+        """The number of requests whose roles were judged."""
         options = {"undo": lambda undo: self.seats.discard(undo.args["seat"]), "timeout": 10, "settle": 0}
 
         @fenced(**options)
@@ -152,20 +152,26 @@ class _Conversation:
         (error,) = await asyncio.gather(self.running, return_exceptions=True)
         if error is not None and accident not in ("cancel", "crash", "provider down"):
             raise error
+        await self.judge_the_roles()
         if self.saved is not None:
             await driver.load(self.saved)
         await asyncio.sleep(chance.choice([0, 60]))
-        self.judge_the_roles()
         if accident == "none":
             self.judge_the_picture(is_last=is_last)
         if driver.trims_each_turn:
             self.trimmed = set(self.seconds)
         return accident
 
-    def judge_the_roles(self) -> None:
-        for history in self.provider.requests:
-            marked = [said for said in history if said.role != "tool" and MARK in said.text]
-            assert not [said for said in marked if not _OF_ANOTHER_AGENT.search(said.text)]
+    async def judge_the_roles(self) -> None:
+        """ADK itself quotes the calls that it has run for another agent. No text that the fence adds is exempt."""
+        quoted = await self.driver.quoted() if hasattr(self.driver, "quoted") else []
+        requests = self.provider.requests[self.judged :]
+        self.judged += len(requests)
+        for history in requests:
+            texts = "\n".join(said.text for said in history if said.role != "tool")
+            for text in quoted:
+                texts = texts.replace(text, "", 1)
+            assert MARK not in texts, history
             assert not [said for said in history if said.role == "model" and HEADING in said.text]
         assert not [text for text in self.driver.streamed if HEADING in text or BRIDGE in text or MARK in text]
 

@@ -139,7 +139,8 @@ def test_a_restored_answer_has_its_picture() -> None:
         agent = agent_with(fence, {"book": book}, Script(books(1)))
         runs = [await agent.run("please", conversation_id="trip-7") for _ in range(2)]
         first, restored = ([part.content for part in ended.all_messages()[2].parts] for ended in runs)
-        assert first == restored == [{"seat": 1}, ["look", picture]]
+        assert first == [{"seat": 1}, ["look", picture]]
+        assert restored == [[{"seat": 1}, "look", picture]], "all of it is in the role of the tool"
 
 
 def test_sub_agents_that_one_tool_runs_do_not_get_the_calls_of_each_other() -> None:
