@@ -16,7 +16,7 @@ PUBLIC_API = {
     "epochfence.agents.checking": "ToolCheck ToolFinding check_tools",
     "epochfence.agents.fastmcp": "FenceMiddleware",
     "epochfence.agents.google_adk": "FencePlugin conversation_of rewind",
-    "epochfence.agents.langchain": "FenceMiddleware RunEndsError rollback_to rollback_to_blocking",
+    "epochfence.agents.langchain": "FenceMiddleware RunEndsError only_new_calls rollback_to rollback_to_blocking",
     "epochfence.agents.mcp": "FencedTools conversation_of",
     "epochfence.agents.openai_agents": "RunEndsError fenced_run fenced_tool rollback_to",
     "epochfence.agents.pydantic_ai": "FenceCapability rollback_to",

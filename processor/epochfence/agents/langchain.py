@@ -6,7 +6,6 @@ Example:
 
     from langchain.agents import create_agent
     from langchain_core.language_models import GenericFakeChatModel
-    from langchain_core.callbacks import BaseCallbackHandler
     from langchain_core.messages import AIMessage
     from langchain_core.tools import tool
 
@@ -32,6 +31,7 @@ Example:
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from contextvars import ContextVar
+from copy import copy
 from dataclasses import replace
 from functools import lru_cache, partial
 from typing import Annotated, Any, NotRequired, TypeAlias
@@ -58,6 +58,7 @@ with extra("langchain"):
         AgentMiddleware,
         AgentState,
         ExtendedModelResponse,
+        HumanInTheLoopMiddleware,
         ModelRequest,
         ModelResponse,
     )
@@ -236,6 +237,25 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
         if self._restore == "nothing" or langchain_history.thread_of(config) is None:
             return None
         return ModelNodeRun(self._fence, state, config, tools)
+
+
+def only_new_calls(asking: HumanInTheLoopMiddleware[Any, Any, Any]) -> HumanInTheLoopMiddleware[Any, Any, Any]:
+    """A copy of the middleware that asks no person about a restored call, which was done long ago.
+
+    Use it only in an agent that has FenceMiddleware, because that keeps the tool of a restored call from running.
+    """
+    made = copy(asking)
+    made.interrupt_on = {
+        name: {**options, "when": partial(_needs_a_person, options.get("when"))}
+        for name, options in asking.interrupt_on.items()
+    }
+    return made
+
+
+def _needs_a_person(when: Callable[[ToolCallRequest], bool] | None, request: ToolCallRequest) -> bool:
+    if langchain_history.is_carried(request.state, request.tool_call["id"]):
+        return False
+    return when is None or when(request)
 
 
 async def rollback_to(fence: Fence, checkpoint: StateSnapshot) -> TakenBack:

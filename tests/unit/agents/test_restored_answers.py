@@ -31,7 +31,7 @@ from pydantic_ai.capabilities import AbstractCapability
 from pydantic_ai.toolsets import WrapperToolset
 from pydantic_ai.ui.vercel_ai import VercelAIAdapter
 
-from epochfence.agents.langchain import FenceMiddleware
+from epochfence.agents.langchain import FenceMiddleware, only_new_calls
 from epochfence.agents.openai_agents import fenced_run, fenced_tool
 from epochfence.agents.pydantic_ai import FenceCapability
 from tests.support.frameworks import on_langchain, on_openai_agents, on_pydantic_ai
@@ -123,6 +123,22 @@ def test_langchain_tells_a_restored_call_as_done_whatever_a_person_says(decision
         await agent.ainvoke(Command(resume={"decisions": [{"type": decision}]}), THREAD)
         assert seats.starts == [1]
         assert script.answers == ["seat 1 is yours"] if decision == "approve" else is_left_out(script)
+
+
+@pytest.mark.parametrize("order", [1, -1])
+@pytest.mark.parametrize("mode", ["batched", "per_call"])
+def test_langchain_asks_a_person_only_about_new_calls(mode, order):
+    seats, script = Seats(), Script(books(2), books(3))
+    book = seats.booking()
+    options = {"allowed_decisions": ["approve"], "when": lambda request: request.tool_call["args"]["seat"] != 2}
+
+    @in_a_fence(book)
+    async def _(fence):
+        await clerk(fence, book, Script(books(1))).ainvoke(PLEASE, THREAD)
+        asking = only_new_calls(middleware.HumanInTheLoopMiddleware({"book": options}, interrupt_mode=mode))
+        ended = await clerk(fence, book, script, asking, order=order).ainvoke(PLEASE, THREAD)
+        assert ["'seat': 3" in str(question.value) for question in ended["__interrupt__"]] == [True]
+        assert (script.answers, seats.starts) == (["seat 1 is yours", "seat 2 is yours"], [1, 2])
 
 
 def test_langchain_answers_the_user_although_the_restored_tool_would_end_the_run():
@@ -227,31 +243,61 @@ def test_pydantic_ai_runs_its_hooks_on_a_restored_answer(hook):
         assert is_left_out(script) if hook == "refusal" else script.answers == HIDDEN
 
 
+async def turn_in_a_browser(agent, shown: list) -> None:
+    shown.append({"id": f"u{len(shown)}", "role": "user", "parts": [{"type": "text", "text": "please"}]})
+    body = json.dumps({"id": "trip-7", "trigger": "submit-message", "messages": shown}).encode()
+    results = []
+
+    async def keep(result):  # a plain function would run in a thread that virtual time does not see
+        results.append(result)
+
+    adapter = VercelAIAdapter(agent, VercelAIAdapter.build_run_input(body), sdk_version=6)
+    assert "error" not in [event.type async for event in adapter.run_stream(on_complete=keep)]
+    replies = [one for one in VercelAIAdapter.dump_messages(results[0].new_messages()) if one.role == "assistant"]
+    shown += [reply.model_dump(mode="json", by_alias=True, exclude_none=True) for reply in replies]
+
+
 def test_a_note_stays_at_its_place_in_a_history_that_a_browser_keeps():
     book, script = Seats().booking(), Script(books(1))
 
-    async def turn(fence: Fence, shown: list) -> None:
-        shown.append({"id": f"u{len(shown)}", "role": "user", "parts": [{"type": "text", "text": "please"}]})
-        body = json.dumps({"id": "trip-7", "trigger": "submit-message", "messages": shown}).encode()
-        agent = on_pydantic_ai.agent_with(fence, {"book": book}, script)
-        results = []
+    @in_a_fence(book)
+    async def _(fence):
+        agent, shown = on_pydantic_ai.agent_with(fence, {"book": book}, script), []
+        await turn_in_a_browser(agent, shown)
+        await fence.rollback("trip-7")
+        for _ in range(2):
+            await turn_in_a_browser(agent, shown)
+        assert ["taken back" in text for text in script.texts] == [False, True, False]
 
-        async def keep(result):  # a plain function would run in a thread that virtual time does not see
-            results.append(result)
 
-        adapter = VercelAIAdapter(agent, VercelAIAdapter.build_run_input(body), sdk_version=6)
-        assert "error" not in [event.type async for event in adapter.run_stream(on_complete=keep)]
-        replies = [one for one in VercelAIAdapter.dump_messages(results[0].new_messages()) if one.role == "assistant"]
-        shown += [reply.model_dump(mode="json", by_alias=True, exclude_none=True) for reply in replies]
+def test_an_answer_stays_in_place_in_a_history_that_a_browser_keeps():
+    book, script = Seats().booking(), Script(books(1, wait=3))
+    asked = {"type": "tool-book", "toolCallId": "call_1", "state": "input-available", "input": {"seat": 1, "wait": 3}}
 
     @in_a_fence(book)
     async def _(fence):
-        shown = []
-        await turn(fence, shown)
-        await fence.rollback("trip-7")
-        for _ in range(2):
-            await turn(fence, shown)
-        assert ["taken back" in text for text in script.texts] == [False, True, False]
+        agent, shown = on_pydantic_ai.agent_with(fence, {"book": book}, script), []
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(turn_in_a_browser(agent, shown), 2)
+        shown.append({"id": "a1", "role": "assistant", "parts": [asked]})
+        for _ in range(3):
+            await turn_in_a_browser(agent, shown)
+            assert script.answers == ["seat 1 is yours"]
+
+
+def test_pydantic_ai_still_refuses_a_prompt_while_a_call_waits_for_its_approval():
+    @fenced(undo=None)
+    async def book(seat: int) -> str:
+        """Book a seat."""
+        raise pydantic_ai.ApprovalRequired
+
+    @in_a_fence(book)
+    async def _(fence):
+        output = [str, pydantic_ai.DeferredToolRequests]
+        agent = on_pydantic_ai.agent_with(fence, {"book": book}, Script(books(1)), output_type=output)
+        asking = await agent.run("please")
+        with pytest.raises(pydantic_ai.UserError, match="unprocessed tool calls"):
+            await agent.run("hello?", message_history=asking.all_messages())
 
 
 # ---- OpenAI Agents --------------------------------------------------------------------------------------------------
