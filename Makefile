@@ -13,7 +13,7 @@ BIN := $(VENV)/bin
 PROGRAM := $(VENV)/.program
 INSTALLED := $(VENV)/.installed
 # Google's ADK needs older versions of three packages than the other frameworks, so it has an environment of its own.
-# langchain-mcp-adapters is there too, because it needs version 1 of mcp.
+# langchain-mcp-adapters is there too, because it needs version 1 of mcp. The adapters for servers are tested with it.
 GOOGLE_ADK := $(VENV)/google-adk
 # The tools of the site are large, and no test needs them.
 DOCS := $(VENV)/docs
@@ -51,7 +51,7 @@ google-adk: $(GOOGLE_ADK)/.installed
 $(GOOGLE_ADK)/.installed: $(INSTALLED) Makefile
 	@echo "installing Google's ADK into $(GOOGLE_ADK)"
 	@$(PYTHON) -m venv --clear --without-pip $(GOOGLE_ADK)
-	@EPOCHFENCE_COMPILE=0 $(INSTALL_FOR_ADK) --editable '.[google-adk,langchain]' langchain-mcp-adapters litellm pytest pytest-timeout
+	@EPOCHFENCE_COMPILE=0 $(INSTALL_FOR_ADK) --editable '.[fastmcp,google-adk,langchain,mcp]' 'langchain-mcp-adapters>=0.3.2' litellm pytest pytest-timeout
 	@touch $@
 
 compiled: $(COMPILED)/.made ## Compile the hot path to machine code: a minute

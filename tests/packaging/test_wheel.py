@@ -55,6 +55,7 @@ OF_AN_EXTRA = {
     "agents.langchain": "langchain_core",
     "agents.langchain_history": "langchain_core",
     "agents.mcp": "mcp",
+    "agents.mcp_versions": "mcp",
     "agents.openai_agents": "agents",
     "agents.openai_agents_history": "agents",
     "mcp_proxy.transport.listen": "starlette",

@@ -15,7 +15,7 @@ OF_AN_EXTRA = {
     "epochfence.agents.mcp": ("mcp", "mcp"),
     "epochfence.agents.openai_agents": ("agents", "openai-agents"),
     "epochfence.agents.pydantic_ai": ("pydantic_ai", "pydantic-ai"),
-    "epochfence.mcp_proxy.transport.url_server": ("httpx2", "mcp"),
+    "epochfence.mcp_proxy.transport.url_server": ("httpx2", "mcp-http"),
     "epochfence.clients.faust": ("faust", "faust"),
     "epochfence.clients.fence_guard": ("sqlalchemy", "sql"),
     "epochfence.clients.journal.sql": ("sqlalchemy", "sql"),

@@ -29,7 +29,7 @@ import sys
 from collections import Counter
 from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary
 
 from epochfence.agents import places
@@ -40,15 +40,33 @@ from epochfence.agents.model_messages import NotDone
 from epochfence.errors import extra
 
 with extra("fastmcp"):
-    from fastmcp import Context
+    from fastmcp import Context, __version__
+
+    from epochfence.agents.mcp import McpToolRequest
+    from epochfence.agents.mcp_versions import IS_VERSION_1, InputRequiredResult, require, sender_of
+
+    require("fastmcp", __version__, lowest=(3, 4))
+
     from fastmcp.exceptions import ToolError
     from fastmcp.server.middleware import CallNext, Middleware, MiddlewareContext
     from fastmcp.tools import ToolResult
+    from mcp.types import CallToolRequestParams
+
+if TYPE_CHECKING or not IS_VERSION_1:
     from fastmcp.tools.base import InputRequiredToolResult
     from fastmcp.utilities.tasks import TASKS_EXTENSION_ID
-    from mcp_types import CallToolRequestParams, InputRequiredResult
 
-    from epochfence.agents.mcp import McpToolRequest
+    _MODULE_OF_TASKS = "fastmcp_tasks.context"
+
+    def _may_become_a_task(here: Context) -> bool:
+        return here.client_extension_settings(TASKS_EXTENSION_ID) is not None
+
+else:
+    InputRequiredToolResult = InputRequiredResult
+    _MODULE_OF_TASKS = "fastmcp.server.tasks.context"
+
+    def _may_become_a_task(here: Context) -> bool:
+        return here.request_context.experimental.is_task
 
 
 @dataclass(frozen=True)
@@ -58,6 +76,8 @@ class _ServedCall:
     request: object
     server: object
     call: ModelCall
+    is_inside: bool
+    """Whether a tool has made the call, and not the client."""
     made: Counter[str] = field(default_factory=Counter)
 
 
@@ -77,9 +97,9 @@ class FenceMiddleware(Middleware):
         params = context.message
         here = context.fastmcp_context
         sent = None if here is None else here.request_context
-        one = sent.session if sent else here
-        request = McpToolRequest(self._fence, params.name, sent.meta if sent else None, one)
-        call = request.call(params.arguments)
+        meta, one = sender_of(sent) if sent else (None, here)
+        request = McpToolRequest(self._fence, params.name, meta, one)
+        call = of_the_client = request.call(params.arguments)
         outer = _RUNNING.get()
         if outer is not None and outer.request is not one:
             outer = None
@@ -88,7 +108,7 @@ class FenceMiddleware(Middleware):
         server = None if here is None else here.fastmcp
         if outer is not None:
             call = _inside(outer, server, call, request.may_come_again)
-        token = _RUNNING.set(_ServedCall(one, server, call))
+        token = _RUNNING.set(_ServedCall(one, server, call, is_inside=call is not of_the_client))
         try:
             result: Any = await request.around(call, lambda: call_next(context))
         except NotDone as error:
@@ -105,7 +125,7 @@ class FenceMiddleware(Middleware):
 
     async def _refuse_a_task_without_a_key(self, name: str, here: Context) -> None:
         """Each request makes a new task, whose worker cannot read `_meta`. A repetition would have a second effect."""
-        if here.client_extension_settings(TASKS_EXTENSION_ID) is None:
+        if not _may_become_a_task(here):
             return
         tool: Any = await here.fastmcp.get_tool(name)
         if tool is None or not tool.task_config.supports_tasks():
@@ -126,7 +146,7 @@ _TASKS: WeakKeyDictionary[object, places.Place] = WeakKeyDictionary()
 
 def _place_of_task(fence: Door) -> places.Place | None:
     """No middleware runs in a worker. A task's id is the same in each delivery, and after each question."""
-    tasks = sys.modules.get("fastmcp_tasks.context")
+    tasks = sys.modules.get(_MODULE_OF_TASKS)
     if tasks is None or (task := tasks.get_task_context()) is None:
         return None
     delivery = sys.modules["docket.dependencies"].current_execution.get()
@@ -155,7 +175,8 @@ def _inside(outer: _ServedCall, server: object, call: ModelCall, may_come_again:
     place = _digest_of(call)
     occurrence = outer.made[place]
     outer.made[place] += 1
-    if server is not outer.server and not occurrence and _is_mounted(call, outer.call):
+    is_passed_on = server is not outer.server and not occurrence and _is_mounted(call, outer.call)
+    if is_passed_on and not outer.is_inside:
         return call
     identity = CallIdentity(outer.call.identity().call_id, place, "inside", occurrence)
     if may_come_again and not occurrence:

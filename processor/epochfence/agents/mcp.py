@@ -40,25 +40,28 @@ from pydantic import BaseModel, TypeAdapter, ValidationError
 from epochfence.agents.adapter import CallIdentity, ErrorAnswer, ModelCall
 from epochfence.agents.declared import FencedTool
 from epochfence.agents.fence import Fence
+from epochfence.agents.mcp_versions import (
+    IS_VERSION_1,
+    CallNext,
+    Extension,
+    HandlerResult,
+    InputRequiredResult,
+    ServerRequestContext,
+    is_error,
+    protocol_error,
+    sender_of,
+    subject_of,
+)
 from epochfence.agents.missed_calls import Audience
 from epochfence.agents.model_messages import NotDone
 from epochfence.clients import call_ids
 from epochfence.clients.token import MCP_KEY, MCP_PREFIX
-from epochfence.errors import EpochfenceError, extra
+from epochfence.errors import EpochfenceError, UsageError, extra
 
 with extra("mcp"):
+    from mcp import types
     from mcp.server.auth.middleware.auth_context import get_access_token
-    from mcp.server.context import CallNext, HandlerResult, ServerRequestContext
-    from mcp.server.extension import Extension
-    from mcp.shared.exceptions import MCPError
-    from mcp_types import (
-        INTERNAL_ERROR,
-        CallToolRequestParams,
-        CallToolResult,
-        ContentBlock,
-        InputRequiredResult,
-        TextContent,
-    )
+    from mcp.types import CallToolRequestParams, CallToolResult, ContentBlock, TextContent
 
 MCP_CONVERSATION = f"{MCP_PREFIX}conversation"
 
@@ -78,14 +81,30 @@ class FencedTools(Extension):
         self, params: CallToolRequestParams, ctx: ServerRequestContext[Any, Any], call_next: CallNext
     ) -> HandlerResult:
         """Run a client's call of a tool in the fence, and append the notes of its conversation to the answer."""
-        request = McpToolRequest(self._fence, params.name, ctx.meta, ctx.session)
+        request = McpToolRequest(self._fence, params.name, *sender_of(ctx))
         try:
             result = await request.around(request.call(params.arguments), lambda: call_next(ctx))
         except NotDone as error:
-            result = CallToolResult(content=[TextContent(type="text", text=str(error))], is_error=True)
+            result = CallToolResult.model_validate({"content": [{"type": "text", "text": str(error)}], "isError": True})
         if isinstance(result, CallToolResult):
             return result.model_copy(update={"content": [*result.content, *await request.notes()]})
         return result
+
+    def add_to(self, server: Any) -> None:
+        """Fence the tools of a `mcp.server.fastmcp.FastMCP`, the server of version 1, which has no extensions."""
+        if not IS_VERSION_1:
+            raise UsageError("with version 2 of mcp, write MCPServer(…, extensions=[FencedTools(fence)])")
+        inner = server._mcp_server
+        handler = inner.request_handlers[types.CallToolRequest]
+        wrapped: Any = types.ServerResult
+
+        async def handle(request: types.CallToolRequest) -> Any:
+            async def call_next(context: Any) -> Any:
+                return (await handler(request)).root
+
+            return wrapped(await self.intercept_tool_call(request.params, inner.request_context, call_next))
+
+        inner.request_handlers[types.CallToolRequest] = handle
 
 
 class AsksClientError(Exception):
@@ -113,11 +132,11 @@ class McpToolRequest:
         if user is None:
             scope = "mcp"
         else:
-            scope = f"mcp {user.client_id} {user.subject or ''}"
+            scope = f"mcp {user.client_id} {subject_of(user) or ''}"
         self.identity = CallIdentity(scope, key or self._id_of(one), fence.in_log(name))
         self.conversation = conversation
         if conversation is not None and user is not None:
-            self.conversation = conversation_of(conversation, client_id=user.client_id, subject=user.subject)
+            self.conversation = conversation_of(conversation, client_id=user.client_id, subject=subject_of(user))
 
     def _id_of(self, one: Any) -> str:
         """An id for the request. A retry within the server gets the same id."""
@@ -143,7 +162,7 @@ class McpToolRequest:
 
         async def execute() -> Any:
             result = await handler()
-            if getattr(result, "is_error", False):
+            if is_error(result):
                 return ErrorAnswer(result)
             return result
 
@@ -187,7 +206,7 @@ def _as_protocol_error() -> Iterator[None]:
     try:
         yield
     except EpochfenceError as error:
-        raise MCPError(INTERNAL_ERROR, str(error)) from error
+        raise protocol_error(str(error)) from error
 
 
 def _text_in(meta: Mapping[str, Any] | None, field: str) -> str | None:

@@ -80,6 +80,25 @@ def test_a_tool_whose_name_looks_like_a_mounted_one_makes_two_calls() -> None:
         assert seats.taken == [1, 1]
 
 
+@pytest.mark.parametrize(("meta", "starts"), [(KEY, 2), (None, 4)])
+def test_a_tool_that_calls_a_mounted_tool_twice_makes_two_calls(meta: Any, starts: int) -> None:
+    seats = Seats()
+    book = seats.booking()
+
+    async def twice(context: Context) -> None:
+        for _ in range(2):
+            await context.fastmcp.call_tool("air_book", {"seat": 1})
+
+    @in_a_fence(book)
+    async def _(fence: Fence) -> None:
+        outer = FastMCP("outer", tools=[twice], middleware=[FenceMiddleware(fence)])
+        outer.mount(FastMCP("inner", tools=[book], middleware=[FenceMiddleware(fence)]), namespace="air")
+        async with Client(outer) as client:
+            for _ in range(2):
+                await told(client, "twice", {}, meta)
+        assert seats.starts == [1] * starts
+
+
 def test_middleware_retries_a_failure_without_an_effect() -> None:
     tries = []
 

@@ -95,7 +95,7 @@ THIRD_PARTY = {
         "pydantic_ai",
     },
     "calls": {"pydantic", "pydantic_core"},
-    # pydantic: the config of `epochfence mcp`. The others: only for HTTP (`epochfence[mcp]`).
+    # pydantic: the config of `epochfence mcp`. The others: only for HTTP (`epochfence[mcp-http]`).
     "mcp_proxy": {"httpx2", "mcp", "mcp_types", "pydantic", "starlette", "uvicorn"},
     # kafka: as in broker.
     "console": {"starlette", "uvicorn"},

@@ -1,7 +1,7 @@
 """`epochfence mcp serve --listen`: serves MCP clients over streamable HTTP.
 
 This module decides who may enter. `listen_sessions` and `listen_requests` serve the two kinds of clients. Needs
-`epochfence[mcp]`.
+`epochfence[mcp-http]`.
 """
 
 import asyncio
@@ -36,7 +36,7 @@ from epochfence.mcp_proxy.transport.messages import (
 from epochfence.mcp_proxy.transport.odd_text import masked
 from epochfence.mcp_proxy.transport.servers import Greeting, headers_for
 
-with extra("mcp"):
+with extra("mcp-http"):
     import uvicorn
     from mcp.server.transport_security import TransportSecurityMiddleware, TransportSecuritySettings
     from mcp.shared.inbound import MCP_PROTOCOL_VERSION_HEADER

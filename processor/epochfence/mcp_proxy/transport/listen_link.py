@@ -1,6 +1,6 @@
 """The parts that both kinds of clients on HTTP share: a connection to the keeper, and the HTTP status of an error.
 
-Needs `epochfence[mcp]`.
+Needs `epochfence[mcp-http]`.
 """
 
 import asyncio
@@ -18,7 +18,7 @@ from epochfence.mcp_proxy.transport import messages
 from epochfence.mcp_proxy.transport.messages import LongLine, Message, fault_of, lines_of, object_in, protocol_error
 from epochfence.mcp_proxy.transport.odd_text import masked, unmasked
 
-with extra("mcp"):
+with extra("mcp-http"):
     from starlette.responses import JSONResponse, Response
 
 Receive = Callable[[], Awaitable[Any]]

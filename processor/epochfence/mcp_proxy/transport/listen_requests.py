@@ -1,7 +1,7 @@
 """Requests on HTTP without a session (protocol 2026-07-28). Those with the same token share a connection to the keeper.
 
 The SDK's transport for this protocol only serves the SDK's own server, so only its checks are used here. Needs
-`epochfence[mcp]`.
+`epochfence[mcp-http]`.
 """
 
 import asyncio
@@ -48,7 +48,7 @@ from epochfence.mcp_proxy.transport.open_requests import (
 from epochfence.mcp_proxy.transport.tool_list import MAX_TOOL_PAGES
 from epochfence.system.asyncio_compat import timeout
 
-with extra("mcp"):
+with extra("mcp-http"):
     from mcp.shared.inbound import (
         ERROR_CODE_HTTP_STATUS,
         MCP_PARAM_HEADER_PREFIX,

@@ -1,6 +1,6 @@
 """Clients on HTTP with a session (up to protocol 2025-11-25), served by the SDK's transport.
 
-Each session has its own connection to the keeper, and so its own server. Needs `epochfence[mcp]`.
+Each session has its own connection to the keeper, and so its own server. Needs `epochfence[mcp-http]`.
 """
 
 import asyncio
@@ -36,7 +36,7 @@ from epochfence.mcp_proxy.transport.open_requests import (
 from epochfence.mcp_proxy.transport.presence import presence_notice, stream_notice
 from epochfence.system.asyncio_compat import timeout
 
-with extra("mcp"):
+with extra("mcp-http"):
     from mcp.server.streamable_http import EventCallback, EventMessage, EventStore, StreamableHTTPServerTransport
     from mcp.shared.inbound import MCP_PROTOCOL_VERSION_HEADER
     from mcp.shared.message import ServerMessageMetadata, SessionMessage

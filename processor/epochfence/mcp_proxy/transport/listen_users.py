@@ -1,7 +1,7 @@
 """Behind `--listen`, each client's own token passes through to a server behind a URL.
 
 The server alone judges a token. This module asks it, tells the users apart, and shows clients where to sign in. Needs
-`epochfence[mcp]`.
+`epochfence[mcp-http]`.
 """
 
 import re
@@ -17,7 +17,7 @@ from epochfence.mcp_proxy.transport.listen_sessions import SESSION_HEADER
 from epochfence.mcp_proxy.transport.messages import OURSELVES, SENDER_KEYS, TRANSPORT_ERROR, protocol_error
 from epochfence.mcp_proxy.transport.url_exchange import certificates
 
-with extra("mcp"):
+with extra("mcp-http"):
     import httpx2
     from starlette.responses import Response
 

@@ -1,6 +1,6 @@
 """`epochfence mcp login` and `logout`: OAuth for a server behind a URL, by the SDK's client.
 
-Needs `epochfence[mcp]`.
+Needs `epochfence[mcp-http]`.
 """
 
 import os
@@ -14,7 +14,7 @@ from epochfence.mcp_proxy.transport.servers import Greeting, secret_for
 from epochfence.mcp_proxy.transport.url_exchange import REDIRECT_URI, auth_of
 from epochfence.text.input import at_home
 
-with extra("mcp"):
+with extra("mcp-http"):
     import httpx2
     from mcp.client.oauth import (
         Challenge,

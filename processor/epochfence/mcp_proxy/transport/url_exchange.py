@@ -1,7 +1,7 @@
 """The HTTP requests to a server behind a URL: their tokens, and the meaning of each way in which they fail.
 
 The SDK's transport turns every failure into an error of the protocol, and drops the HTTP status. The fence needs it to
-know whether a tool may have run. Needs `epochfence[mcp]`.
+know whether a tool may have run. Needs `epochfence[mcp-http]`.
 """
 
 import json
@@ -23,7 +23,7 @@ from epochfence.mcp_proxy.transport.odd_text import masked_stream, unmasked
 from epochfence.mcp_proxy.transport.open_requests import OpenRequest
 from epochfence.system.asyncio_compat import timeout
 
-with extra("mcp"):
+with extra("mcp-http"):
     import httpx2
     from mcp.client.oauth import (
         AuthorizationRequiredError,

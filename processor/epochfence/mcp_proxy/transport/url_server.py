@@ -1,4 +1,4 @@
-"""A real server behind a URL. It gets and sends lines like a server process. Needs `epochfence[mcp]`."""
+"""A real server behind a URL. It gets and sends lines like a server process. Needs `epochfence[mcp-http]`."""
 
 import asyncio
 from collections.abc import AsyncIterator, Mapping
@@ -40,7 +40,7 @@ from epochfence.mcp_proxy.transport.url_exchange import (
     speaks_old_transport,
 )
 
-with extra("mcp"):
+with extra("mcp-http"):
     from mcp.client.streamable_http import streamable_http_client
     from mcp.shared.exceptions import SessionNotFoundError
     from mcp.shared.inbound import (
