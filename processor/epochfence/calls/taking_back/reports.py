@@ -60,12 +60,12 @@ class TakenBack:
     undone: list[Undone] = field(default_factory=list)
     not_undone: list[NotUndone] = field(default_factory=list)
 
-    def add(self, result: Undone | NotUndone | None) -> None:
+    def add(self, one: Undone | NotUndone | None) -> None:
         """Add the result of a call."""
-        if isinstance(result, NotUndone):
-            self.not_undone.append(result)
-        elif result is not None:
-            self.undone.append(result)
+        if isinstance(one, NotUndone):
+            self.not_undone.append(one)
+        elif one is not None:
+            self.undone.append(one)
 
     def __str__(self) -> str:
         return "\n".join(map(str, (*self.not_undone, *self.undone))) or "No call had an effect to undo."
