@@ -34,6 +34,7 @@ def tool_in_core(tool: FencedTool, agent: str) -> Tool:
             raise NoEffect(stored_answer(tool, found) | {"refused": True})
         if found is None:
             return None
+        tool.require_answer(found)
         return as_bytes(stored_answer(tool, found))
 
     return Tool(

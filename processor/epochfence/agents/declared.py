@@ -188,6 +188,11 @@ class FencedTool:
         result = json_form(answer.get("returned"), answer.get("shape"))
         return Undo(args, result, effect.idempotency_key, effect.run, self.old_state(effect.before), effect.labels)
 
+    def require_answer(self, found: object) -> None:
+        """Raise UsageError for a value of `lookup` that most likely means "not found". It would finish the call."""
+        if self.in_doubt == "finish" and (found is False or (isinstance(found, list) and not found)):
+            raise UsageError(f"the lookup of {self.name} has returned {found}: return the tool's answer, or None")
+
     def old_state(self, body: bytes | None) -> Any:
         """The stored value of `before`. Raises PersonNeeded if today's code would change it."""
         stored = read(body)

@@ -14,12 +14,12 @@ from typing import Any, NamedTuple
 from epochfence.agents.calls import value_of
 from epochfence.agents.declared import FencedTool
 from epochfence.agents.history_rules import new_ids, without_texts
-from epochfence.agents.model_messages import NotDone, end_of_call, given_up, taken_back
+from epochfence.agents.model_messages import NotDone, end_of_call, given_up, made_again, taken_back
 from epochfence.agents.places import Place, short
 from epochfence.calls import TAKEN_BACK, Calls
 from epochfence.calls.call_log import read
 from epochfence.calls.conversations import Seen, Unseen
-from epochfence.clients.outcomes import Committed, Compensated, Compensating, Escalated
+from epochfence.clients.outcomes import Committed, Compensated, Compensating, Escalated, Kept
 from epochfence.protocol.conventions import ledgers
 
 IsKnown = Callable[[str, str], bool]
@@ -138,10 +138,9 @@ class MissedCallsReader:
         unseen = await self.calls.unseen(name, bookmark, is_lost, self.place and self.place.outer)
         calls = [_missed_call(seen, len(around), self.tools.get(seen.call.tool)) for seen in unseen.lost]
         news = await self._news_of(name, _sentences_of(unseen, len(around)), around)
-        answered = {one.call_id for one in news if one.answered is not None}
-        await self.calls.record_told(
-            name, [*unseen.lost, *(end for end in unseen.ends if end.call.call_id in answered)]
-        )
+        told = {one.call_id for one in news}
+        standing = [end for end in unseen.ends if end.call.call_id in told and isinstance(end.state, Committed | Kept)]
+        await self.calls.record_told(name, [*unseen.lost, *standing])
         notes = [one.note for one in news if one.audience is Audience.EVERY]
         corrections = {one.mark: one.note for one in news if one.audience is not Audience.EVERY}
         return Missed(unseen.bookmark, calls, notes, corrections, news)
@@ -197,8 +196,9 @@ class _Sentence(NamedTuple):
 
 def _sentences_of(unseen: Unseen, depth: int) -> list[_Sentence]:
     """Each kind of news has one line here. `depth`: the number of model's calls around the reader."""
+    ends = [seen for seen in unseen.ends if _concerns_model(seen, depth)]
     return [
-        *(_Sentence(seen, _of_end(seen), Audience.EVERY) for seen in unseen.ends if _concerns_model(seen, depth)),
+        *(_Sentence(seen, _of_end(seen, unseen), Audience.EVERY) for seen in ends),
         *(_Sentence(seen, _of_undo(seen), Audience.EVERY) for seen in unseen.taken_back),
         *(_Sentence(seen, _of_undo(seen), Audience.HAS_NOTE) for seen in unseen.lost_and_undone),
     ]
@@ -213,7 +213,9 @@ def _concerns_model(end: Seen, depth: int) -> bool:
     return "outer" not in end.entry
 
 
-def _of_end(seen: Seen) -> Callable[[str], str]:
+def _of_end(seen: Seen, unseen: Unseen) -> Callable[[str], str]:
+    if seen.call.call_id in unseen.made_again:
+        return made_again
     return lambda call: end_of_call(call, seen.state)
 
 

@@ -129,6 +129,12 @@ def end_of_call(call: str, end: object) -> str:
     return f"{call} has ended, and no effect of it stands. {_MAY_CALL_AGAIN}"
 
 
+def made_again(call: str) -> str:
+    """The sentence about a call that has ended without an effect, after which the conversation has made it again."""
+    facts = f"{call} was made more than once. The earlier call has ended, and no effect of it stands."
+    return f"{facts} Go by the answer of the later call."
+
+
 def taken_back(call: str, undo: object) -> str:
     """The sentence about a call that succeeded and was then taken back. `undo`: the state of its undo."""
     if isinstance(undo, Kept):

@@ -82,6 +82,7 @@ class FenceOptions:
             found = await call_function(own_lookup, call)
             if found is None:
                 return None
+            self.declared.require_answer(found)
             return as_answer(found)
 
         return replace(self, declared=replace(self.declared, lookup=lookup))

@@ -26,7 +26,7 @@ from epochfence.calls.runs import Lineage, Phase, Run
 from epochfence.calls.steps import TAKEN_BACK, NextStep, Outcome, RunEnd
 from epochfence.calls.taking_back import TakenBackInPartError
 from epochfence.calls.waiting import Waiting
-from epochfence.clients.outcomes import Cancelled, Committed, Compensated, Escalated, Failed, Kept, Permit
+from epochfence.clients.outcomes import Cancelled, Committed, Compensated, Escalated, Failed, Kept, KeptAnswer, Permit
 from epochfence.errors import UsageError
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import CallAwaited, CallTold
@@ -305,9 +305,10 @@ class Call:
         is_given_up = not isinstance(outcome, Committed | Failed)
         if not isinstance(outcome, Committed | Failed) and outcome.reason == TAKEN_BACK:
             return  # the undo of a success has an entry of its own
+        may_seem_untold = ended.run is None or isinstance(outcome, KeptAnswer | Kept)
         if not steps.is_final(outcome):
             await self._append_to_conversation(self._awaited(outcome.call_id, outcome))
-        elif ended.run is None and not self.is_cancelled and (is_given_up or self.request.tool.finishes):
+        elif may_seem_untold and not self.is_cancelled and (is_given_up or self.request.tool.finishes):
             await self._append_to_conversation(CallTold(outcome.call_id, self._services.agent, self.request.note))
 
     def _awaited(self, call_id: str, outcome: Outcome | None = None) -> CallAwaited:

@@ -4,6 +4,7 @@
 2. A call that was told as under way, being undone or not known is told again at its end. If it needs a person
    before that, and its text did not say so, it is also told then.
 3. A success that is taken back is told when its undo begins, and again at the end of the undo.
+4. A call that has ended without an effect may be made again, unless the conversation has done that already.
 
 The bookmark of the history says which entries are new, and which calls still owe their ends.
 """
@@ -37,6 +38,7 @@ from epochfence.clients.outcomes import (
     Compensated,
     Compensating,
     Escalated,
+    Failed,
     Kept,
     Permit,
     UnderWay,
@@ -50,6 +52,7 @@ from epochfence.protocol.conventions.ledgers import (
     CallTold,
     ConversationEntry,
 )
+from epochfence.protocol.conventions.no_effect import NoEffectKind, no_effect_reason
 from epochfence.protocol.conventions.relations import CONVERSATION, OUTER
 from epochfence.protocol.conventions.tries import Ending
 from epochfence.protocol.events import ToolCall
@@ -89,6 +92,8 @@ class Unseen:
     taken_back: list[Seen] = field(default_factory=list)
     ends: list[Seen] = field(default_factory=list)
     """Calls that the history has as under way, being undone or not known, and that have ended or need a person."""
+    made_again: set[str] = field(default_factory=set)
+    """The call_ids of the `ends` without an effect for which a later, equal call stands or may stand."""
 
     def add_lost(self, lost: Seen, outer: Opened | None) -> None:
         """Add a call that the history lacks. `outer` is the state of a given-up call around it, or None."""
@@ -160,7 +165,8 @@ class _ConversationReading:
             for told in entries
             if isinstance(told.entry, CallTold) and told.entry.note is not None and not is_lost(_as_request(told.entry))
         }
-        for request in first_entries(entries, agent):
+        requests = first_entries(entries, agent)
+        for request in requests:
             if is_lost(request.entry.to_fields()) and request.entry.call_id not in delivered:
                 await self._read_lost(request)
 
@@ -180,6 +186,10 @@ class _ConversationReading:
         for call_id, left in awaited.items():
             if call_id not in delivered and not self._is_told_as_lost(left):
                 await self._read_awaited(left, expects_person=call_id in expecting_person)
+        for end in self._unseen.ends:
+            later = [request for request in requests if request.number > awaited[end.call.call_id].number]
+            if not end.may_stand and await self._has_equal_call(end.call, later):
+                self._unseen.made_again.add(end.call.call_id)
         for told in taken_back.values():
             await self._read_taken_back(told)
         self._unseen.bookmark = self._new.text(self._head)
@@ -242,6 +252,8 @@ class _ConversationReading:
         state, undo = await self._calls.with_undo(await self._calls.state(left.entry.call_id))
         if state is None or isinstance(state, Cancelled) or undo is not None:
             return  # the undo of a success has an entry of its own
+        if isinstance(state, Failed) and no_effect_reason(state.payload).kind is NoEffectKind.SAME_AS:
+            return  # the call only stood for an earlier, equal call, whose effect may stand
         has_ended = not isinstance(state, Permit) and is_final(state)
         is_person_news = isinstance(state, Escalated) and not expects_person
         if has_ended or is_person_news:
@@ -253,6 +265,18 @@ class _ConversationReading:
             self._new.without_end.append(left.number)
         else:
             self._new.untold.append(left.number)
+
+    async def _has_equal_call(self, call: ToolCall, requests: list[Numbered[CallRequested]]) -> bool:
+        """Whether one of these requests has the tool and the arguments of `call`, and an effect that may stand."""
+        for request in requests:
+            if request.entry.tool != call.tool:
+                continue
+            other = await _seen(
+                self._calls, request, self._conversation, await self._calls.state(request.entry.call_id)
+            )
+            if other is not None and other.may_stand and other.call.arguments == call.arguments:
+                return True
+        return False
 
     async def _read_taken_back(self, told: Numbered[CallTakenBack]) -> None:
         """Add to the news that a success was taken back. If its undo is not over, the next reading tells its end."""
@@ -277,10 +301,10 @@ def _as_request(told: CallTold) -> dict[str, Any]:
 
 
 async def record_told(calls: CallLog, agent: str, conversation: str, told: Iterable[Seen]) -> None:
-    """Record what a model gets of these calls: an answer of a finishing call, or a state that is not the end."""
+    """Record what a model gets of these calls: that a finishing call stands, or a state that is not the end."""
     ledger = calls.ledger(ledgers.conversation(conversation))
     for seen in told:
-        if isinstance(seen.state, Committed) and is_finishing(seen.call.labels):
+        if isinstance(seen.state, Committed | Kept) and is_finishing(seen.call.labels):
             await ledger.append(CallTold(seen.call.call_id, agent, None))
         elif not isinstance(seen.state, Permit) and not is_final(seen.state):
             request = ledgers.conversation(conversation).parse(seen.entry)

@@ -41,6 +41,7 @@ FATES = {
     "answer lost": ("answer lost",),
     "request lost": ("request lost",),
     "lost, then refused": ("answer lost", "refused"),
+    "lost, then refused for long": ("answer lost", *["refused"] * 16),
     "lost twice": ("request lost", "answer lost"),
 }
 PLOTS = ("obeys", "insists", "rolls back at 1", "rolls back at 13", "rolls back at 25")
@@ -143,7 +144,8 @@ class Conversation:
     @property
     def belief(self):
         """`done`, `absent` or `open`, by the last text."""
-        last = self.texts[-1] if self.texts else "You may call it again"
+        texts = [text for text in self.texts if "Go by the answer of the later call" not in text]
+        last = texts[-1] if texts else "You may call it again"
         if "taken back" in last:
             return "absent" if "has been undone" in last else "open"
         if last == "done" or "is done now" in last:

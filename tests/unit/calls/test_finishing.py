@@ -114,6 +114,36 @@ async def test_the_pauses_between_tries_grow(shop):
     assert pauses[-1] > 8 * pauses[0]
 
 
+@pytest.mark.parametrize("nothing", [False, []])
+@scene
+async def test_an_empty_search_result_is_not_taken_for_the_answer(shop, nothing):
+    office, alarms = PostOffice(REQUEST_LOST), []
+
+    @fenced(undo=None, in_doubt="finish", lookup=lambda call: nothing, timeout=5, settle=5)
+    async def send(order: int):
+        return await office.send(order, this_call().idempotency_key)
+
+    fence = await shop.open(send, on_attention=alarms.append)
+    assert isinstance(await shop.ask(fence, send, 7), NotDone)
+    await asyncio.sleep(200)
+    assert "return the tool's answer, or None" in alarms[0].cause
+    assert len(office.requests) == 1
+
+
+@pytest.mark.parametrize("undo", [False, True])
+@pytest.mark.parametrize("step", [1, 2], ids=["its own call", "the call of a dead replica"])
+@scene
+async def test_no_replica_ends_a_call_between_the_refused_tries_of_a_waiting_caller(shop, undo, step):
+    office = PostOffice(answer_lost(), *[REFUSED] * 30, takes_keys=True)
+    fence, send, alarms = await opened(shop, office, undo=undo, max_timeout=300)
+    _, _, other_alarms = await opened(shop, office, undo=undo, max_timeout=300)
+    if step == 2:
+        await crash_after(shop, 1, office.tool(undo=undo, max_timeout=300), step=1)
+    assert await shop.ask(fence, send, 7, step=step) == MAIL
+    await asyncio.sleep(200)
+    assert (office.counts, alarms, other_alarms) == ((1, 1), [], [])
+
+
 @scene
 async def test_a_search_that_is_down_never_lets_the_tool_run_again(shop):
     office = PostOffice(answer_lost())
@@ -335,6 +365,63 @@ async def test_an_equal_call_is_new_in_another_conversation_and_after_the_model_
     assert office.counts == (4, 4)
 
 
+@scene
+async def test_an_equal_call_is_new_after_the_first_caller_has_got_a_kept_answer(shop):
+    office = PostOffice(answer_lost())
+    office.search_is_down = True
+    fence, send, _ = await opened(shop, office, lookup=True)
+    await opened(shop, office, lookup=True)
+    asyncio.get_running_loop().call_later(90, setattr, office, "search_is_down", False)
+    assert await shop.ask(fence, send, 7) == MAIL
+    assert list(shop.states().values()) == ["kept"]
+    assert await shop.ask(fence, send, 7) == MAIL
+    assert office.counts == (2, 2)
+
+
+@pytest.mark.parametrize("told_by", ["an equal call", "the next turn"])
+@scene
+async def test_an_equal_call_is_not_new_until_the_model_knows_that_a_person_has_kept_the_first(shop, told_by):
+    office = PostOffice(answer_lost())
+    fence, send, _ = await opened(shop, office)
+    call_id = (await shop.ask(fence, send, 7)).outcome.call_id
+    await asyncio.sleep(100)
+    async with shop.cluster.connect() as connection:
+        assert [found async for found in Operator(connection, "support").keep(call_id)]
+    told = await (shop.ask(fence, send, 7) if told_by == "an equal call" else news(fence))
+    assert "its effect stays" in str(told)
+    assert office.counts == (1, 1)
+    assert await shop.ask(fence, send, 7) == MAIL
+    assert office.counts == (2, 2)
+
+
+@scene
+async def test_an_equal_call_does_not_double_an_effect_whose_answer_cannot_be_stored(shop):
+    made = []
+
+    @fenced(undo=None, in_doubt="finish")
+    async def send(order: int):
+        made.append(order)
+        return object()
+
+    fence = await shop.open(send)
+    for _ in range(2):
+        assert "It is not known" in str(await shop.ask(fence, send, 7))
+        await asyncio.sleep(100)
+    assert (made, len(shop.for_a_person())) == ([7], 1)
+
+
+@pytest.mark.parametrize("fates", [(slow(50), Fate()), (Fate(), slow(50)), (slow(50), REFUSED)])
+@scene
+async def test_an_equal_call_waits_for_the_one_of_two_parallel_calls_that_is_under_way(shop, fates):
+    office = PostOffice(*fates)
+    fence, send, _ = await opened(shop, office, max_timeout=30)
+    await asyncio.gather(shop.ask(fence, send, 7), shop.ask(fence, send, 7), return_exceptions=True)
+    assert await shop.ask(fence, send, 7) == MAIL
+    assert len(office.requests) == 2
+    assert await shop.ask(fence, send, 7) == MAIL
+    assert len(office.requests) == 3
+
+
 @pytest.mark.parametrize("replicas", [1, 2])
 @scene
 async def test_equal_calls_whose_callers_both_wait_are_two_calls(shop, replicas):
@@ -510,6 +597,32 @@ async def test_another_replica_finishes_the_call_of_a_dead_one(shop, fate, backe
         assert (told, office.counts, shop.for_a_person()) == (MAIL, (1, 1), [])
 
 
+@pytest.mark.parametrize("step", [1, 2], ids=["repeated step", "equal call"])
+@pytest.mark.parametrize("key", [None, lambda args: args["order"]], ids=["", "key"])
+@pytest.mark.parametrize(("backend", "options"), [({}, {"lookup": True}), ({"takes_keys": True}, {"undo": True})])
+@scene
+async def test_a_call_is_finished_although_no_replica_ran_until_its_alarm(shop, backend, options, key, step):
+    office = PostOffice(HANGS, **backend)
+    await crash_after(shop, 1, office.tool(key=key, **options), step=1)
+    await asyncio.sleep(LONG_S)
+    assert len(shop.for_a_person()) == 1
+    fence, send, _ = await opened(shop, office, key=key, **options)
+    assert await shop.ask(fence, send, 7, step=step) == MAIL
+    assert (office.counts, shop.for_a_person()) == ((1, 1), [])
+
+
+@scene
+async def test_no_note_calls_a_cancelled_equal_call_absent(shop):
+    office = PostOffice(Fate(3, 1e9))
+    fence, send, _ = await opened(shop, office, lookup=True)
+    await crash_after(shop, 1, office.tool(lookup=True), step=1)
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(shop.ask(fence, send, 7, step=2), 5)
+    await asyncio.sleep(200)
+    assert office.counts == (1, 1)
+    assert "no effect" not in str(await news(fence))
+
+
 @scene
 async def test_a_replica_without_a_caller_keeps_what_the_search_finds_and_sends_nothing(shop):
     office = PostOffice(Fate(40, 1e9), HANGS)
@@ -561,6 +674,31 @@ async def test_the_next_turn_tells_the_end_once(shop, fate, options, first, end)
     assert note.startswith("send(order=7)")
     assert end in note
     assert ((await news(fence, bookmark))[0], alarms) == ([], [])
+
+
+@pytest.mark.parametrize(
+    ("options", "step", "order", "may_call_again"),
+    [
+        ({}, 1, 7, False),
+        ({}, 2, 7, False),
+        ({"key": lambda args: args["order"]}, 2, 7, False),
+        ({"undo": True, "in_doubt": "undo"}, 2, 7, False),
+        ({}, 2, 8, True),
+    ],
+    ids=["repeated step", "equal call", "key", "undone", "another call"],
+)
+@scene
+async def test_no_note_invites_the_model_to_repeat_a_call_that_it_has_made_again(
+    shop, options, step, order, may_call_again
+):
+    office = PostOffice(REQUEST_LOST)
+    fence, send, _ = await opened(shop, office, lookup=True, max_timeout=30, **options)
+    await shop.ask(fence, send, 7, step=1)
+    await asyncio.sleep(100)
+    assert await shop.ask(fence, send, order, step=step) == f"mail {order}"
+    (note,), _ = await news(fence)
+    assert "no effect of it stands" in note
+    assert ("You may call it again" in note) == may_call_again
 
 
 @pytest.mark.parametrize("why", ["it is rolled back", "its tries are refused"])

@@ -108,7 +108,7 @@ class Caller:
             action, until_ms = rules.next_step(self._call.means, doubt)
             if action in _ENDINGS and doubt.tries.ending is None:
                 await self._call.ledger.replace(self._reading, rules.end(doubt.tries, _ENDINGS[action]))
-            elif action in (*_ENDINGS, NextAction.ASK_A_PERSON):
+            elif action in (*_ENDINGS, NextAction.ASK_A_PERSON) and not self._has_outdated_alarm(state):
                 return await self._fenced(state)
             elif isinstance(state, Compensated) and action is not NextAction.KEEP:
                 return state
@@ -131,6 +131,10 @@ class Caller:
     def _has_own_try_in_time(self) -> bool:
         """Whether a try of this caller runs, and neither its deadline nor the end of the wait has come."""
         return self._has_own_try and not self._run.is_late and self._loop.time() < self._until_s
+
+    def _has_outdated_alarm(self, state: Standing) -> bool:
+        """Whether the call needs a person only until a replica closes it, as after a time in which no replica ran."""
+        return isinstance(state, Escalated) and rules.will_be_closed(self._call.means, self._reading.tries.ending)
 
     def _on_loop_clock_s(self, at_ms: int | None) -> float:
         """The moment just after a time of the log's clock. None is never."""

@@ -2,9 +2,9 @@
 
 A model that has no answer often asks again, under a new tool_call_id. The rules for a finishing tool without a key:
 
-1. An equal call gets the answer of the newest earlier one, if no caller waits for that call any more and its effect is
-   still wanted.
-2. Once the conversation has been told that answer, an equal call is a new call.
+1. An equal call gets the end of an earlier one, if no caller waits for that call any more and its effect may stay. It
+   tries the newest earlier call, and then each whose caller has left, because equal calls may have run side by side.
+2. Once the conversation has been told that end, an equal call is a new call.
 3. A repeated step does not run a call anew if the conversation has made an equal call after it left the first one.
 
 The entries of the conversation say which calls are equal, which have lost their caller, and which were told. A process
@@ -21,15 +21,15 @@ from hashlib import sha256
 
 from epochfence.calls.call_log import CallLog, Numbered, Standing, is_absent, ref_of
 from epochfence.calls.finishing.ledger import stored_ending
-from epochfence.calls.finishing.rules import LEASE_MARGIN_MS
+from epochfence.calls.finishing.opened_call import means_of
+from epochfence.calls.finishing.rules import LEASE_MARGIN_MS, may_stay
 from epochfence.calls.tools import Tool
 from epochfence.calls.unfinished import Unfinished
 from epochfence.clients.ledgers import LedgerHead
-from epochfence.clients.outcomes import Committed, Compensating, Escalated, Failed, Kept, KeptAnswer, Permit
+from epochfence.clients.outcomes import Committed, Compensating, Escalated, Failed, KeptAnswer, Permit
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import CallAwaited, CallRequested, CallTold, ConversationEntry
 from epochfence.protocol.conventions.no_effect import NoEffectKind, no_effect_reason
-from epochfence.protocol.conventions.tries import Ending
 
 _CONVERSATIONS = 10_000
 """The number of conversations whose entries a process remembers."""
@@ -84,6 +84,18 @@ class Index:
         end = self.first_places.get((likeness, own.first_id), len(equal))
         return map(equal.__getitem__, reversed(range(end)))
 
+    def left_before(self, own: CallRequested) -> list[Numbered[CallRequested]]:
+        """The untold equal calls whose callers had left before the first request for this one, the newest first."""
+        untold = self.left_at.keys() - self.told
+        if not untold:
+            return []
+        likeness = own.tool, own.target, own.outer
+        place = self.first_places.get((likeness, own.first_id))
+        if place is not None:
+            own_number = self.requests[likeness][place].number
+            untold = {call_id for call_id in untold if self.left_at[call_id] < own_number}
+        return [earlier for earlier in self.before(own) if earlier.entry.call_id in untold]
+
     def comes_after_leaving(self, own: CallRequested, first_id: str) -> bool:
         """Whether the equal call just before `own` is `first_id`, and its caller left before `own` was requested."""
         earlier = next(self.before(own), None)
@@ -129,11 +141,15 @@ class EqualCalls:
                     return later.entry.first_id
         for earlier in index.before(own):
             if earlier.entry.call_id in index.succeeded and earlier.entry.call_id not in index.left_at:
-                return None  # its caller has got the answer (rule 2)
+                break  # its caller has got the answer (rule 2)
             state = await self._state_after_its_caller(earlier, index, tool)
-            if _has_not_started(state):
-                continue
-            return earlier.entry.first_id if await self._is_untold(state, index) else None
+            if await self._is_untold(state, index, tool):
+                return earlier.entry.first_id
+            if not _has_not_started(state):
+                break
+        for earlier in index.left_before(own):
+            if await self._is_untold(await self._calls.state(earlier.entry.call_id), index, tool):
+                return earlier.entry.first_id
         return None
 
     def has_every_request_followed(self, conversation: str, own: CallRequested, followed: str) -> bool:
@@ -184,15 +200,15 @@ class EqualCalls:
                     break
         return state
 
-    async def _is_untold(self, state: Standing | None, index: Index) -> bool:
-        """Whether the call has or may get an answer that is wanted, and that the conversation does not have."""
-        if state is None or state.call_id in index.told or is_absent(state) or isinstance(state, Kept):
+    async def _is_untold(self, state: Standing | None, index: Index, tool: Tool) -> bool:
+        """Whether the call may have an effect that stays, and the conversation does not know its end."""
+        if state is None or state.call_id in index.told or is_absent(state):
             return False
         if isinstance(state, Committed):
             has_lost_caller = isinstance(state, KeptAnswer) or state.call_id in index.left_at
             return has_lost_caller and await self._calls.with_undo(state) == (state, None)
         if isinstance(state, Compensating | Escalated):
-            return await stored_ending(self._calls, ref_of(state)) in (None, Ending.KEPT)
+            return may_stay(means_of(tool), await stored_ending(self._calls, ref_of(state)))
         return isinstance(state, Permit)
 
 

@@ -9,7 +9,7 @@ from contextlib import suppress
 from functools import partial
 
 from epochfence.calls.finishing import rules
-from epochfence.calls.finishing.opened_call import OpenedCall
+from epochfence.calls.finishing.opened_call import OpenedCall, pause_ms
 from epochfence.calls.inner_calls import InnerCallsStandError, take_back_inner_calls
 from epochfence.calls.request import Request, Services
 from epochfence.calls.runs import Happened, RunningCall
@@ -100,7 +100,8 @@ class OneTry:
         await self._end_renewals()
         if self._is_retry:
             self.error_remark = f"{ERROR}{type(refusal.__cause__ or refusal).__name__}"
-            await self._record_end(lands_until_ms=0)
+            try_at_ms = self._call.calls.now_ms() + pause_ms(self._call.tool, self._running.attempt)
+            await self._record_end(rules.held_after_refusal_ms(self._call.means, try_at_ms))
         else:
             await report_refusal(self._services, self._call, self._running, refusal)
 

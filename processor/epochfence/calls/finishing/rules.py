@@ -156,6 +156,26 @@ def quiet_ms(tries: Tries, settle_ms: int) -> int:
     return max(tries.lands_until_ms, of_running_try)
 
 
+def held_after_refusal_ms(means: Means, try_at_ms: int) -> int:
+    """The `lands_until_ms` of a refused retry, whose caller sends the next request at `try_at_ms`.
+
+    It keeps other processes from ending the call in that pause. With `lookup` they end only a call that is absent.
+    """
+    if means.has_lookup:
+        return 0
+    return try_at_ms + LEASE_MARGIN_MS
+
+
+def may_stay(means: Means, ending: Ending | None) -> bool:
+    """Whether an effect of a fenced call may stay, although nobody has given it up. An equal call would double it."""
+    return ending in (None, Ending.KEPT) or (ending is Ending.DROPPED and not means.has_undo)
+
+
+def will_be_closed(means: Means, ending: Ending | None) -> bool:
+    """Whether a replica closes the call without a person, so that a repetition can run anew. An alarm may be older."""
+    return may_run_anew(means, ending) and (ending is Ending.ABSENT or means.has_undo)
+
+
 def may_run_anew(means: Means, ending: Ending | None) -> bool:
     """Whether a repeated call runs anew, once the call is closed without an effect. Its work is still wanted then."""
     return ending is Ending.ABSENT or (ending is Ending.DROPPED and means.is_idempotent)
@@ -179,7 +199,7 @@ def renew_lease(tries: Tries, lease_until_ms: int) -> Tries:
 
 
 def end_try(tries: Tries, number: int, lands_until_ms: int) -> Tries:
-    """The state after the try `number` has ended without an answer. `lands_until_ms` is 0 for a refusal."""
+    """The state after the try `number` has ended without an answer."""
     if tries.ending is not None:
         return tries
     ended = replace(tries, lands_until_ms=max(tries.lands_until_ms, lands_until_ms))
