@@ -63,6 +63,7 @@ class Call:
         self._stops_waiting = False
 
     def _end_of_a_wait_s(self) -> float:
+        """The time on the event loop's clock at which a wait for other calls ends, if it begins now."""
         return asyncio.get_running_loop().time() + self._services.wait_timeout_ms / 1000
 
     async def run(self) -> Ended:
@@ -85,13 +86,13 @@ class Call:
         raise UsageError(f"{self.request.tool.name} was run {_MOST_RUNS:,} times for one call, without an effect")
 
     def is_for_call_of(self, other: "Call") -> bool:
-        """Whether two requests are known to be for one call. A step's call has no id before it has opened."""
+        """Whether this request and `other` are known to be for one call. A step's call has no id before it opens."""
         if self._identity.step and not self._identity.is_key:
             return self.call_id is not None and self.call_id == other.call_id
         return self._identity.first_id == other._identity.first_id
 
     def leave_finishing_call(self) -> None:
-        """The caller is cancelled, and its call goes on. An equal call of the conversation then gets this answer."""
+        """Let a finishing call go on without its cancelled caller. An equal call then gets its answer."""
         if self._opening is not None and self._opening.caller is not None and self.call_id is not None:
             self._opening.caller.stop_trying()
             self._services.spawn(self._append_to_conversation(self._awaited(self.call_id)))
@@ -134,12 +135,17 @@ class Call:
         return Ended(outcome, opening.run)
 
     def _close_opening(self) -> None:
+        """Stop following the present run."""
         if self._opening is not None:
             self._opening.close()
         self._opening = None
 
     async def _reach_run(self) -> tuple[Opening, Standing]:
-        """Find the present run in the log, or open it."""
+        """Find the present run in the log, or open it. Returns the object that follows it, and its state.
+
+        If earlier calls are in the way and the run does not exist, this waits for them. If the chosen id belongs to
+        another call of the step, it chooses again.
+        """
         identity, is_first = self._identity, self._number == 0
         free = None
         while True:
@@ -224,7 +230,11 @@ class Call:
         return RunEnd(outcome, is_wanted=may_run_anew(means_of(self.request.tool), ending))
 
     async def _hold_or_wait_for_undo_call(self, success: Committed) -> None:
-        """Take a hold on a keyed call. If the hold is refused, the call is being taken back, and its undo will open."""
+        """Take a hold on a keyed call, so that it stays while this caller needs it.
+
+        If the hold is refused, the call is being taken back, and this waits until its undo has opened. Raises
+        TakenBackInPartError if none does.
+        """
         if await self._services.taking_back.hold(success, self.request.conversation, self.request.outer):
             return
         if await self._calls.with_undo(success) != (success, None):
@@ -268,6 +278,7 @@ class Call:
         return await self._calls.state(self._identity.run_id(self._number + 1)) is None
 
     async def _answer_of(self, end: RunEnd) -> Outcome:
+        """The outcome for the caller at the end of a run. The log is asked whether a late effect's undo was refused."""
         state = end.given_up
         is_undo_refused = False
         if isinstance(state, Compensated) and state.unsettled:
@@ -298,7 +309,11 @@ class Call:
     # ---- the conversation -------------------------------------------------------------------------------------------
 
     async def _record_what_the_caller_learns(self, ended: Ended) -> None:
-        """A conversation is told the end of a call once: in an answer, or else at its next turn."""
+        """Enter into the conversation what the caller is told, so that the model learns each end once.
+
+        If the outcome is not final, the entry makes the conversation await the end. If the caller gets an end that
+        could seem untold, as that of a repeated or a kept call does, the entry says that it is told.
+        """
         outcome = ended.outcome
         if isinstance(outcome, Cancelled) or kind_of(outcome.call_id) == TRANSACTION:
             return
@@ -319,6 +334,7 @@ class Call:
         return CallAwaited(call_id, request.tool.name, self._services.agent, outer, request.note, expects_person)
 
     async def _append_to_conversation(self, entry: CallAwaited | CallTold) -> None:
+        """Append an entry to the ledger of the request's conversation, if it has one."""
         if self.request.conversation is not None:
             conversation = self._calls.ledger(ledgers.conversation(self.request.conversation))
             await conversation.append(entry, keep_ms=self.request.tool.quiet_ms)
@@ -329,8 +345,10 @@ def _has_started(run: Run) -> bool:
 
 
 def _is_opened(state: Standing | None) -> bool:
+    """Whether the log has a call with this state, and has not cancelled it before its opening."""
     return state is not None and not isinstance(state, Cancelled)
 
 
 def _has_no_undo_to_come(state: Standing | None) -> bool:
+    """Whether no further undo of a call will run by itself: it is over, or it is left to a person."""
     return is_over(state) or isinstance(state, Escalated | Kept)

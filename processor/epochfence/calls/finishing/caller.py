@@ -39,7 +39,10 @@ _ENDINGS = {NextAction.CLOSE: Ending.ABSENT, NextAction.UNDO: Ending.DROPPED}
 
 
 class Caller:
-    """`opening` is the ToolCall of `call`. `run` is for the tries of this caller. `history` has each new decision."""
+    """One caller's wait for the finishing call `call`.
+
+    `opening` is the call's ToolCall. `run` has the state of this caller's tries, and `history` gets each new decision.
+    """
 
     def __init__(
         self,
@@ -125,6 +128,7 @@ class Caller:
 
     @property
     def _has_own_try(self) -> bool:
+        """Whether a try that this caller has begun still runs."""
         return self._run.task is not None and not self._run.task.done()
 
     @property
@@ -144,25 +148,26 @@ class Caller:
 
     async def _after_news(self, state: Standing) -> Standing:
         """The state after the decisions that have come."""
-        while (found := next_now(self._history)) is not None:
-            state = await self._after_decision(state, found)
+        while (committed := next_now(self._history)) is not None:
+            state = await self._after_decision(state, committed)
         return state
 
     async def _after_pause(self, state: Standing, until_s: float) -> Standing:
         """Wait for a decision, for the end of a try in this process, or until this time of the event loop's clock."""
-        found = await self._unless_woken(self._history.next(), min(until_s, self._until_s))
-        return state if found is None else await self._after_decision(state, found)
+        committed = await self._unless_woken(self._history.next(), min(until_s, self._until_s))
+        return state if committed is None else await self._after_decision(state, committed)
 
-    async def _after_decision(self, state: Standing, found: CommittedDecision) -> Standing:
-        decision = found.decision
+    async def _after_decision(self, state: Standing, committed: CommittedDecision) -> Standing:
+        """The call's state after a decision. Notes whether that cancels the call, or brings a late answer."""
+        decision = committed.decision
         if decision.incarnation != self._call.ref.incarnation or decision.is_question:
             return state
         self._is_cancelled |= cancels(decision)
         self._has_answer |= decision.dispatch is not None and decision.dispatch.evidence is not None
-        return known(await self._history.standing(found))
+        return known(await self._history.standing(committed))
 
     async def _read_doubt(self, state: Standing) -> Doubt:
-        """While its own try runs and the call is open, a caller asks the log nothing."""
+        """Gather the facts for `rules.next_step`. The log is not asked while the call is open and its own try runs."""
         unfinished, call_id = self._services.unfinished, self._run.call_id
         was_running = unfinished.is_tool_running(call_id)
         if not (self._has_own_try and isinstance(state, Permit)):
@@ -214,6 +219,7 @@ class Caller:
                 task.remove_done_callback(self._wake)
 
     def _wake(self, _: object = None) -> None:
+        """End the present wait now. As the callback of a task it gets that task, which it ignores."""
         if self._pause is not None and not self._pause.expired():
             self._pause.reschedule(self._loop.time())
 
@@ -301,6 +307,7 @@ class Caller:
         return tries.begun == 1 and tries.ending is None
 
     async def _try(self, number: int, *, is_retry: bool) -> None:
+        """Run the tool once as the try `number`. Then set the times for the next lookup and the next try."""
         running = self._running_call(number)
         self._newest_try = OneTry(self._services, self._request, self._call, running, is_retry=is_retry)
         await self._newest_try.run()
@@ -323,6 +330,7 @@ class Caller:
 
 
 def _as_under_way(state: Outcome) -> Outcome:
+    """A fenced finishing call as UnderWay, because nothing is being undone. Any other state stays as it is."""
     if isinstance(state, Compensating):
         return UnderWay(state.call_id, state.incarnation, state.epoch, state.reason)
     return state
