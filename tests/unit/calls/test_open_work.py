@@ -10,6 +10,8 @@ from epochfence.calls.call_log import CallLog
 from epochfence.calls.taking_back import acting
 from epochfence.calls.taking_back.by_a_person import PersonsUndo
 from epochfence.calls.taking_back.memory import Memory
+from epochfence.errors import LogError
+from epochfence.testing.memory import MemoryConnection
 from tests.support.logs.shop import scene
 
 DAY_H = 24
@@ -44,6 +46,22 @@ async def test_an_open_call_keeps_its_before_while_no_agent_runs(shop, days, is_
     await pass_days(shop, days)
     left = await come_back(shop)
     assert (shop.changed, len(left)) == (({"a": 5}, 0) if is_undone else ({"a": 6}, 1))
+    await asyncio.gather(lost, return_exceptions=True)
+
+
+@scene
+async def test_an_open_call_whose_opening_is_deleted_needs_a_person(shop, monkeypatch):
+    async def deleted(connection, partition, offset):
+        raise LogError(f"tool-calls[{partition}]@{offset} is no ToolCall")
+
+    befores = []
+    fence, kill = await shop.mortal(add := shop.tool())
+    lost = asyncio.create_task(shop.ask(fence, add, "a", takes=2))
+    await asyncio.sleep(1)
+    kill()
+    monkeypatch.setattr(MemoryConnection, "tool_call", deleted)
+    left = await come_back(shop, undo=lambda undo: befores.append(undo.before))
+    assert (befores, len(left)) == ([], 1)
     await asyncio.gather(lost, return_exceptions=True)
 
 

@@ -120,12 +120,15 @@ class Undoing:
 
 
 async def _read_given_up(calls: CallLog, run: CompensationRun) -> UndoneCall:
-    """The given-up call that this compensation belongs to. It has no labels if the log has deleted its ToolCall."""
+    """The given-up call that `run` compensates. Raises PersonNeeded if the event that opened it is deleted or damaged.
+
+    Only that event says whether the call has an old state, which its undo must write back.
+    """
     ref = CallRef(run.call_id, run.token.incarnation)
     try:
         call = await calls.tool_call(*ref)
-    except LogError:  # the log has deleted a very old ToolCall
-        return UndoneCall(ref, _effect_of(run, {}), {}, 0)
+    except LogError:
+        raise PersonNeeded("the event that opened the call cannot be read any more") from None
     return UndoneCall(ref, _effect_of(run, call.labels), call.labels, call.occurred_at_ms)
 
 
