@@ -192,13 +192,16 @@ class Operator:
     async def keep(self, call_id: str, note: str = "") -> AsyncIterator[CommittedDecision]:
         """Say that the effect of the call stays, and close the call. Yields each decision.
 
-        The event is an OK with the execution_id `kept`. A late effect needs a newer epoch first. Compensators ignore
-        the dispatch of that epoch, so nothing is undone. Raises UsageError if the note is too long.
+        The event is an OK with the execution_id `kept`. The effect of a late result needs a newer epoch first. The
+        remark KEEPING tells compensators to ignore that epoch, so nothing is undone.
+
+        Raises UsageError if the note is too long.
         """
         remark = self._remark(Why.KEPT, note)
         with self._connection.watch(call_id) as watch:
             state = await self._ask_for_state(watch, call_id)
-            if state.status is not Status.ESCALATED or state.unsettled:
+            has_late_effect = state.status is not Status.ESCALATED or state.unsettled
+            if has_late_effect:
                 fenced = await self._send_fence(watch, state, Why.KEEPING)
                 yield fenced
                 if fenced.decision.verdict is not Verdict.FENCE:

@@ -119,7 +119,7 @@ class Keeper:
     async def _serve(self, link: socket.socket) -> None:
         """Serve one client, from its first line to the end of its server."""
         try:
-            errors = await asyncio.get_running_loop().run_in_executor(None, _receive_file, link)
+            errors = await asyncio.get_running_loop().run_in_executor(None, _receive_stderr, link)
         except ConnectionError:  # it has only checked that the keeper answers
             link.close()
             return
@@ -239,8 +239,11 @@ async def _end(server: RealServer, relaying: "asyncio.Task[None]") -> None:
 # ---- the process ----------------------------------------------------------------------------------------------------
 
 
-def _receive_file(link: socket.socket) -> int:
-    """The file descriptor that a client sends first."""
+def _receive_stderr(link: socket.socket) -> int:
+    """Wait for the descriptor of the client's standard error, which gets the server's errors and our warnings.
+
+    It comes with the client's first byte. Raises ConnectionError if the client only checks that the keeper answers.
+    """
     link.setblocking(True)
     _, descriptors, _, _ = socket.recv_fds(link, 1, 1)
     if not descriptors:

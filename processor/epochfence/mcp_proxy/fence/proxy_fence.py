@@ -479,7 +479,11 @@ class ProxyFence:
     # ---- a call that does not start ---------------------------------------------------------------------------------
 
     def _refuse_later(self, call: ProxiedCall, deciding: "asyncio.Task[None]") -> None:
-        """Look after `timeout_s` whether the call has started."""
+        """Refuse the call if it has not reached its server after `timeout_s`.
+
+        Its wait for earlier calls has no other limit. `deciding` is the task that works on the call, and `call.run` is
+        set when the call is sent.
+        """
 
         def look() -> None:
             if call.run is None and not call.reply.done():

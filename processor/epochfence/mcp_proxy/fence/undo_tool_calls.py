@@ -157,7 +157,7 @@ class Undoer:
             return sent.session
         return await self._session_for(values.get("environment"))
 
-    async def _send(self, effect: Effect, values: Values, request: ToolRequest) -> ServerAnswer:
+    async def _send(self, effect: Effect, values: Values, asked: ToolRequest) -> ServerAnswer:
         """Call a tool for the undo or the lookup of this effect, with the rights of its account.
 
         Raises CannotUndoNow if it must wait for a client or a sign-in, NotCompensated if the request was not sent, and
@@ -166,18 +166,18 @@ class Undoer:
         try:
             session = await self._session(effect, values)
             async with timeout(_ANSWER_S):
-                answer = await call_to_the_end(session, *request)
+                answer = await call_to_the_end(session, *asked)
         except (NoClientError, SignInNeededError) as error:
             self._note_waiting(effect, error)
             raise CannotUndoNow from None
         except (TimeoutError, ServerGoneError):
-            raise NoReplyError(f"{request.tool} did not answer") from None
+            raise NoReplyError(f"{asked.tool} did not answer") from None
         except EpochfenceError as error:
-            raise NotCompensated(f"{request.tool} could not be called: {error}") from None
+            raise NotCompensated(f"{asked.tool} could not be called: {error}") from None
         if effect.call_id in self.waiting:
             del self.waiting[effect.call_id]
             if (sent := self._sent.get(values.get("request", ""))) is not None:
-                sent.session = session
+                sent.session = session  # the call's own session has ended, or its token was refused
         return answer
 
     # ---- undo and lookup --------------------------------------------------------------------------------------------
