@@ -9,8 +9,8 @@ import pytest
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.taking_back import plan
 from epochfence.calls.taking_back.holding import HoldsLedger
-from epochfence.calls.taking_back.memory import Memory
 from epochfence.calls.taking_back.planning import Planning
+from epochfence.calls.taking_back.retention import Memory
 from epochfence.protocol.conventions import holds
 from tests.support.logs.shop import scene
 from tests.support.replicas.holds.explore import EXPLORATIONS

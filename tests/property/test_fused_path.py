@@ -11,13 +11,13 @@ from pathlib import Path
 import pytest
 
 from epochfence.audit.export_reading import DirectoryArchive
+from epochfence.engine.closed_calls_on_disk import is_late
 from epochfence.engine.fused.calls import CASES
 from epochfence.engine.fused.path import KNOWN_RULES
 from epochfence.engine.fused.reading import Reader, UnusualError
 from epochfence.engine.fused.rows import closing_time_ms
 from epochfence.engine.process.health import Health
 from epochfence.engine.process.metrics import Metrics
-from epochfence.engine.stored_table import is_late
 from epochfence.log.interface import TopicFacts
 from epochfence.protocol import ledgers
 from epochfence.protocol.admission import Parameters

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple
 
-from epochfence.engine.memory_table import MemoryTable
+from epochfence.engine.closed_calls_in_memory import MemoryTable
 from epochfence.engine.task import PartitionTask, TaskState
 from epochfence.log.interface import TopicFacts
 from epochfence.log.running_hash import START, RunningChain

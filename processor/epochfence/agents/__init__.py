@@ -10,9 +10,9 @@ from epochfence.public import import_when_used
 
 if TYPE_CHECKING:
     from epochfence.agents.fence import Fence
-    from epochfence.agents.likeness import ToolChangedError
     from epochfence.agents.model_messages import FenceAwayError, NotDone, RepeatedCallWarning
     from epochfence.agents.places import carry
+    from epochfence.agents.same_call import ToolChangedError
     from epochfence.agents.tools import CallIdentity, FencedTool, Undo, fenced, this_call
 else:
     _NAMES = {

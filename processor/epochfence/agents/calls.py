@@ -15,7 +15,6 @@ from epochfence.agents.declared import NOT_SAID, Door, FencedTool
 from epochfence.agents.hosts import warn_of_unknown_place
 from epochfence.agents.identities import identity_of, what_of
 from epochfence.agents.keys import key_text
-from epochfence.agents.likeness import ToolChangedError
 from epochfence.agents.model_messages import (
     FenceAwayError,
     NotDone,
@@ -23,6 +22,7 @@ from epochfence.agents.model_messages import (
     given_up,
     no_effect,
 )
+from epochfence.agents.same_call import ToolChangedError
 from epochfence.agents.values import StoredValue, ValueChangedError, declared_error, described, json_form, lacks_parts
 from epochfence.calls import BusyError, Calls, Ended, OuterCallEndedError, Request, RunningCall, Tool
 from epochfence.calls.call_log import read

@@ -9,10 +9,10 @@ from epochfence.agents import places
 from epochfence.agents.arguments import Given, Values
 from epochfence.agents.declared import NOT_SAID, Door, OfArguments
 from epochfence.agents.keys import SECRET, earlier_key_texts, key_text
-from epochfence.agents.likeness import Comparison
+from epochfence.agents.method_objects import is_by_texts, texts_of
 from epochfence.agents.model_messages import RepeatedCallWarning
-from epochfence.agents.owners import is_by_texts, texts_of
 from epochfence.agents.places import ModelCall, Place
+from epochfence.agents.same_call import Comparison
 from epochfence.agents.stored_arguments import OBJECT
 from epochfence.calls import Identity, Key
 from epochfence.calls.identity import InStep

@@ -36,7 +36,7 @@ from dataclasses import replace
 from functools import lru_cache, partial
 from typing import Annotated, Any, NotRequired, TypeAlias
 
-from epochfence.agents import langchain_history, places, recorded, restoring
+from epochfence.agents import langchain_history, places, recorded_answer, restoring
 from epochfence.agents.adapter import CallIdentity, ErrorAnswer, MissedCall, ModelCall
 from epochfence.agents.declared import FencedTool
 from epochfence.agents.fence import Fence
@@ -392,7 +392,7 @@ class _Restoring:
 
     def __enter__(self) -> "_Restoring":
         if self.call is not None:  # middleware may put the real tool back
-            self._stack.enter_context(recorded.answering(self.call.tool, self.call.answer))
+            self._stack.enter_context(recorded_answer.answering(self.call.tool, self.call.answer))
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, at: object) -> bool:

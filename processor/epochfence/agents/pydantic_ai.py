@@ -29,7 +29,7 @@ from typing import Any, TypeGuard
 
 from pydantic import TypeAdapter
 
-from epochfence.agents import history_rules, recorded, restoring
+from epochfence.agents import history_rules, recorded_answer, restoring
 from epochfence.agents.adapter import CallIdentity, MissedCall, ModelCall
 from epochfence.agents.declared import FencedTool, tool_of
 from epochfence.agents.fence import Fence
@@ -121,7 +121,7 @@ class FenceCapability(AbstractCapability[Any]):
         self, ctx: RunContext[Any], *, call: ToolCallPart, tool_def: ToolDefinition, args: dict[str, Any], handler: Any
     ) -> Any:
         """Run a tool call of the model in the fence."""
-        if recorded.RECORDED.get() is not None:
+        if recorded_answer.RECORDED.get() is not None:
             return await handler(args)
         tool = self._fence.tool_of(_function_of(ctx, call.tool_name))
         identity = partial(_identity_of, ctx, call)
@@ -516,7 +516,7 @@ async def _through_the_hooks(call: MissedCall, ctx: RunContext[Any]) -> Any:
         answer = _as_returned(call.answer)
     else:
         answer = call.answer
-    with recorded.answering(call.tool, answer):
+    with recorded_answer.answering(call.tool, answer):
         return await manager.execute_tool_call(validated, wrap_validation_errors=False)
 
 

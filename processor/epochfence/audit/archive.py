@@ -18,7 +18,7 @@ from epochfence.log.file.database import LogFile
 from epochfence.log.file.history import FileHistory, FileSchemaLookup
 from epochfence.log.file.paths import is_file, path_of
 from epochfence.log.interface import Bounds, LogRecord, PartitionHistory, SearchableHistory, TopicFacts
-from epochfence.log.kafka.archive_note import noted_folder
+from epochfence.log.kafka.archive_location import noted_folder
 from epochfence.log.kafka.first_connection import open_admin
 from epochfence.log.kafka.options import reader_config
 from epochfence.log.kafka.reader import KafkaHistory

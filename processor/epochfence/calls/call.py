@@ -1,7 +1,7 @@
 """One request for a call, from its identity to its end. It takes these steps for each run of the call:
 
 1. Wait for the calls that must be over first (`waiting`). A repeated call only fetches its end, and does not wait.
-2. Open the run. If this request has the right to start the tool, it writes its entries (`entering`) and starts it.
+2. Open the run. If this request has the right to start the tool, it writes its entries (`before_start`) and starts it.
 3. Follow the run to its end: `single_try` for a tool that is undone in doubt, `finishing` for one that is finished.
 4. Answer, or go on with another run. `steps` has the rules for that.
 """
@@ -12,9 +12,9 @@ from contextlib import aclosing, nullcontext
 from dataclasses import replace
 
 from epochfence.calls import steps
+from epochfence.calls.before_start import Entering
 from epochfence.calls.call_log import Standing, is_absent, is_over, kind_of, ref_of
 from epochfence.calls.conversations import has_later_effect
-from epochfence.calls.entering import Entering
 from epochfence.calls.finishing.ledger import stored_ending
 from epochfence.calls.finishing.opened_call import means_of
 from epochfence.calls.finishing.rules import may_run_anew

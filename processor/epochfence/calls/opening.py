@@ -8,8 +8,8 @@ import asyncio
 from functools import partial
 
 from epochfence.calls import single_try
+from epochfence.calls.before_start import Entering
 from epochfence.calls.call_log import Opened, Standing, is_over, known, ref_of
-from epochfence.calls.entering import Entering
 from epochfence.calls.finishing.caller import Caller
 from epochfence.calls.finishing.ledger import START_DELAY_MS, TriesLedger, first_try
 from epochfence.calls.finishing.opened_call import OpenedCall

@@ -7,8 +7,8 @@ import asyncio
 from collections.abc import Callable
 from contextlib import suppress
 
+from epochfence.calls.before_start import Entering
 from epochfence.calls.call_log import known, ref_of
-from epochfence.calls.entering import Entering
 from epochfence.calls.inner_calls import take_back_inner_calls
 from epochfence.calls.request import Outcome, Request, Services
 from epochfence.calls.resources import Free

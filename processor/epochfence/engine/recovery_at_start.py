@@ -10,16 +10,16 @@ are decided again. `epoch-table` is a cache with a checkpoint of its own:
 
 If needed decisions or inputs are missing, or belong to other topics, the processor does not start. It writes nothing.
 
-A store on this machine (stored_table.py) is a cache of the table. If it is not far behind and the topic is complete,
-the start reads only the end of the topic.
+A store on this machine (closed_calls_on_disk.py) is a cache of the table. If it is not far behind and the topic is
+complete, the start reads only the end of the topic.
 """
 
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import TypeVar
 
-from epochfence.engine.memory_table import MemoryTable
-from epochfence.engine.stored_table import TableStore, keep
+from epochfence.engine.closed_calls_in_memory import MemoryTable
+from epochfence.engine.closed_calls_on_disk import TableStore, keep
 from epochfence.engine.table_catch_up import Refold
 from epochfence.engine.table_topic import (
     PROGRESS_EVERY,

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import fields
 from typing import Final
 
-from epochfence.engine.stored_table import keep
+from epochfence.engine.closed_calls_on_disk import keep
 from epochfence.engine.task import TaskState
 from epochfence.errors import LogError
 from epochfence.log.archive_marks import taken_up

@@ -5,11 +5,11 @@ from dataclasses import dataclass
 from itertools import chain
 from typing import Final
 
+from epochfence.engine.closed_calls_in_memory import MemoryTable
+from epochfence.engine.closed_calls_on_disk import ClosedStore, TableStore
 from epochfence.engine.fused.reading import Reader
 from epochfence.engine.fused.rows import closing_time_ms
 from epochfence.engine.hot_path import is_compiled
-from epochfence.engine.memory_table import MemoryTable
-from epochfence.engine.stored_table import ClosedStore, TableStore
 from epochfence.engine.table_writing import Change
 from epochfence.errors import LogError, TableFaultError
 from epochfence.log.interface import LogRecord, PartitionHistory, Rows, TopicFacts, further_back

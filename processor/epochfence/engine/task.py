@@ -11,11 +11,11 @@ from dataclasses import dataclass, field
 from itertools import chain
 from typing import NamedTuple
 
+from epochfence.engine.closed_calls_in_memory import MemoryTable
+from epochfence.engine.closed_calls_on_disk import ClosedStore
 from epochfence.engine.fused.path import KNOWN_RULES, Answered, FusedPath
 from epochfence.engine.hot_path import is_compiled
-from epochfence.engine.memory_table import MemoryTable
 from epochfence.engine.merge import InputRecord, Merge
-from epochfence.engine.stored_table import ClosedStore
 from epochfence.engine.table_writing import Change, ChangedCall, Lacks, TableLag, changes_of, rows_of
 from epochfence.errors import ClusterError
 from epochfence.log.interface import Sink, TopicFacts

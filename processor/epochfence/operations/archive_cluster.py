@@ -28,7 +28,7 @@ from epochfence.errors import LogError
 from epochfence.log import archive_marks, open_work
 from epochfence.log.interface import LogRecord, further_back
 from epochfence.log.kafka.admin_requests import ANSWER_TIMEOUT_S, as_person_reads, ask, no_answer, wait
-from epochfence.log.kafka.archive_note import note_key
+from epochfence.log.kafka.archive_location import note_key
 from epochfence.log.kafka.first_connection import open_admin
 from epochfence.log.kafka.options import open_client, sender_config
 from epochfence.log.kafka.rights_by_role import TOPIC, missing_rights, refuse_without

@@ -5,8 +5,8 @@ from collections.abc import Iterator
 from dataclasses import replace
 from typing import Any, NamedTuple
 
-from epochfence.engine.memory_table import MemoryTable
-from epochfence.engine.stored_table import StoredTable
+from epochfence.engine.closed_calls_in_memory import MemoryTable
+from epochfence.engine.closed_calls_on_disk import StoredTable
 from epochfence.engine.task import CommitResult, PartitionTask, TaskState
 from epochfence.log.interface import TopicFacts
 from epochfence.log.running_hash import RunningChain

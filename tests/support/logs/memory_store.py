@@ -1,4 +1,4 @@
-"""A store of sorted keys in memory: what stored_table.py sees of one on disk."""
+"""A store of sorted keys in memory: what closed_calls_on_disk.py sees of one on disk."""
 
 from bisect import bisect_left
 from collections.abc import Iterator

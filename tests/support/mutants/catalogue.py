@@ -226,7 +226,7 @@ ENGINE = (
 )
 
 _LEDGERS = "epochfence.protocol.ledgers"
-_STORE = "epochfence.engine.stored_table"
+_STORE = "epochfence.engine.closed_calls_on_disk"
 
 LEDGER = tuple(Mutant(*one, "ledger") for one in (
     ("a closed ledger takes an entry", _LEDGERS, "    if ledger.closed:\n", "    if False:\n"),
@@ -252,7 +252,7 @@ LEDGER = tuple(Mutant(*one, "ledger") for one in (
     ("a busy ledger fills the store", _STORE, "            if key in self._recalled_times:\n", "            if False:\n"),
 ))
 
-_MEMORY = "epochfence.engine.memory_table"
+_MEMORY = "epochfence.engine.closed_calls_in_memory"
 
 MEMORY = tuple(Mutant(name, _MEMORY, old, new, "memory") for name, old, new in (
     ("a hash stands for its call", " or self.call_id(slot) != call_id", ""),

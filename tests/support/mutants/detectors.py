@@ -27,7 +27,7 @@ from tests.support.independent.generate import RETENTION_MS, Generator
 from tests.support.independent.reference import ReferencePartition
 from tests.support.logs import builders as one_call
 from tests.support.mutants.swap import Mutant, in_place
-from tests.unit.engine import test_memory_table as memory_tables
+from tests.unit.engine import test_closed_calls_in_memory as memory_tables
 from tests.unit.engine import test_merge as merges
 from tests.unit.engine import test_recovery as recoveries
 from tests.unit.engine import test_task as tasks

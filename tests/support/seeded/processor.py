@@ -10,9 +10,9 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import Protocol
 
+from epochfence.engine.closed_calls_on_disk import StoredTable
 from epochfence.engine.process.assignment import GroupPlace, table_transactions
 from epochfence.engine.recovery_at_start import Recovery, TableRewrite
-from epochfence.engine.stored_table import StoredTable
 from epochfence.engine.task import PartitionTask
 from epochfence.engine.watchdog import Watchdog, is_open, timeout_of
 from epochfence.errors import ClusterError, FencedError

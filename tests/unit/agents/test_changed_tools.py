@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 
 import pytest
 
-from epochfence.agents import Fence, NotDone, ToolChangedError, classes, fenced, this_call
+from epochfence.agents import Fence, NotDone, ToolChangedError, fenced, this_call, value_classes
 from epochfence.agents.adapter import CallIdentity, ModelCall
 from epochfence.agents.checking import check_tools
 from epochfence.clients import MemoryJournal, Planner, call_ids
@@ -39,7 +39,7 @@ async def release(shop, source, module="app"):
             yield fence, app
     finally:
         del sys.modules[module]
-        classes._NAMED.clear()  # the next release is another process
+        value_classes._NAMED.clear()  # the next release is another process
 
 
 def source(parameters, classes="", undo="undone.append(dict(undo.args))", options="", answer="str", returns="'ok'"):

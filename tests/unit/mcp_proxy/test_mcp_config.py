@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from epochfence.errors import UsageError
-from epochfence.mcp_proxy.authoring.misfits import in_itself, with_the_server
+from epochfence.mcp_proxy.authoring.config_mistakes import in_itself, with_the_server
 from epochfence.mcp_proxy.config import ToolConfig, config_of
 from epochfence.mcp_proxy.fence.undo_plan import NeedsPersonError, undo_request
 from epochfence.mcp_proxy.paths import MISSING, fill

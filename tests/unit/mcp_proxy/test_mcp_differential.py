@@ -11,8 +11,8 @@ from dataclasses import dataclass
 
 import pytest
 
+from epochfence.mcp_proxy.transport.client_presence import stream_notice
 from epochfence.mcp_proxy.transport.messages import to_line
-from epochfence.mcp_proxy.transport.presence import stream_notice
 from epochfence.mcp_proxy.transport.session import PassThrough
 from epochfence.testing import MemoryCluster, run
 from tests.support.mcp_peers.in_virtual_time import held

@@ -7,8 +7,8 @@ import itertools
 import pytest
 
 from epochfence.mcp_proxy.fence.cancellations import CancellationStep, CancelledCall, is_timeout, next_step
+from epochfence.mcp_proxy.transport.client_presence import presence_notice, stream_notice
 from epochfence.mcp_proxy.transport.messages import to_line
-from epochfence.mcp_proxy.transport.presence import presence_notice, stream_notice
 from epochfence.mcp_proxy.transport.session import Account
 from epochfence.protocol.conventions.closings import KEPT_EXECUTION_ID
 from epochfence.protocol.vocabulary import Status

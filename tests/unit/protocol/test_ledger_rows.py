@@ -8,7 +8,7 @@ from epochfence.audit.last_writer import last_writer_wins
 from epochfence.audit.verify import prove
 from epochfence.audit.verify_findings import FindingKind
 from epochfence.audit.what_if import Change, what_if
-from epochfence.engine.stored_table import StoredTable, keep
+from epochfence.engine.closed_calls_on_disk import StoredTable, keep
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.events import Input
 from epochfence.protocol.invariants import InvariantError, check_ledger_step

@@ -10,8 +10,8 @@ from collections.abc import Coroutine
 from functools import partial
 from typing import Any
 
+from epochfence.calls.before_start import Entering
 from epochfence.calls.call_log import Standing, is_over, known
-from epochfence.calls.entering import Entering
 from epochfence.calls.finishing import rules
 from epochfence.calls.finishing.ledger import Reading
 from epochfence.calls.finishing.one_try import OneTry, lease_ms, report_refusal

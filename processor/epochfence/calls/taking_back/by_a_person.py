@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from epochfence.calls.call_log import CallLog, Standing, is_absent, is_over, ref_of
 from epochfence.calls.resources import CHANGED_SINCE, Resources
-from epochfence.calls.taking_back.acting import TakingBack
+from epochfence.calls.taking_back.carrying_out import TakingBack
 from epochfence.calls.taking_back.plan import Gone, KnownCall, Listed, PlanFacts, Scope, ScopeKind, UndoStep
 from epochfence.calls.taking_back.planning import Planning
 from epochfence.calls.taking_back.reports import Obstacle, WhyNotUndone

@@ -10,7 +10,6 @@ from epochfence.calls.call_log import CallLog, Standing, is_absent, known, ref_o
 from epochfence.calls.identity import again_id
 from epochfence.calls.taking_back import holding
 from epochfence.calls.taking_back.holding import Change, HoldsLedger
-from epochfence.calls.taking_back.memory import Memory, for_each
 from epochfence.calls.taking_back.plan import (
     Gone,
     KnownCall,
@@ -21,6 +20,7 @@ from epochfence.calls.taking_back.plan import (
     UndoStep,
     decide,
 )
+from epochfence.calls.taking_back.retention import Memory, for_each
 from epochfence.clients.outcomes import Cancelled, Committed, Failed
 from epochfence.errors import LogError
 from epochfence.protocol.conventions import holds, ledgers

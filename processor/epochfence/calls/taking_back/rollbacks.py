@@ -10,7 +10,7 @@ from dataclasses import asdict, dataclass, replace
 from typing import NamedTuple
 
 from epochfence.calls.call_log import ROLLBACK, CallLog, Numbered, read
-from epochfence.calls.taking_back.acting import TakingBack
+from epochfence.calls.taking_back.carrying_out import TakingBack
 from epochfence.calls.taking_back.plan import Listed, Scope, ScopeKind
 from epochfence.calls.taking_back.planning import Planning
 from epochfence.calls.taking_back.reports import Obstacle, TakenBack, UndoResult, WhyNotUndone, report_of

@@ -20,7 +20,7 @@ from epochfence.errors import AccessError, ClusterError, EpochfenceError
 from epochfence.log.committed_decision import CommittedDecision, decision_of
 from epochfence.log.interface import look_back_from
 from epochfence.log.kafka.admin_requests import ANSWER_TIMEOUT_S, list_offsets, missing_right
-from epochfence.log.kafka.archive_note import noted_folder
+from epochfence.log.kafka.archive_location import noted_folder
 from epochfence.log.kafka.async_reader import CommittedReading
 from epochfence.log.kafka.first_connection import open_admin
 from epochfence.log.kafka.input_topics import InputTopics, Outgoing

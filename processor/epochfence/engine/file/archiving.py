@@ -6,7 +6,7 @@ before the beginning of their partition, where a client finds them by their offs
 
 from collections.abc import Callable
 
-from epochfence.engine.stored_table import is_late
+from epochfence.engine.closed_calls_on_disk import is_late
 from epochfence.errors import LogError
 from epochfence.log import open_work
 from epochfence.log.archive_marks import needs_only_newest_entry

@@ -1,13 +1,13 @@
 """The epoch table of a log in a file. Closed calls stay in the file, open ones are in memory too.
 
-On Kafka a start reads the whole topic, or a copy on disk that can be searched (stored_table.py). A file can be searched
-itself. So a start reads only the open calls, and only these are in memory.
+On Kafka a start reads the whole topic, or a copy on disk that can be searched (closed_calls_on_disk.py). A file can
+be searched itself. So a start reads only the open calls, and only these are in memory.
 """
 
 import math
 from collections.abc import Callable, Iterable, Iterator
 
-from epochfence.engine.stored_table import is_late
+from epochfence.engine.closed_calls_on_disk import is_late
 from epochfence.engine.table_writing import Change
 from epochfence.log.file.database import LogFile, TableRow
 from epochfence.protocol.decisions import Checkpoint

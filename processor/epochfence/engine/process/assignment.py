@@ -9,10 +9,10 @@ from typing import Any, NamedTuple
 from confluent_kafka import Consumer, KafkaException, TopicPartition
 from confluent_kafka.admin import AdminClient
 
+from epochfence.engine.closed_calls_on_disk import StoredTable
 from epochfence.engine.kafka.transactions import TransactionAbortedError, Transactions
 from epochfence.engine.process.metrics import Metrics
 from epochfence.engine.recovery_at_start import Recovery, TableRewrite
-from epochfence.engine.stored_table import StoredTable
 from epochfence.engine.table_writing import Change, table_row
 from epochfence.engine.task import PartitionTask
 from epochfence.errors import ClusterError, UsageError

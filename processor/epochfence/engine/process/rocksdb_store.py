@@ -1,4 +1,4 @@
-"""Keys and values on disk, for the calls of stored_table.py: RocksDB, by rocksdict (`epochfence[store]`)."""
+"""Keys and values on disk, for the calls of closed_calls_on_disk.py: RocksDB, by rocksdict (`epochfence[store]`)."""
 
 import shutil
 import time

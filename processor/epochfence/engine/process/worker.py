@@ -27,6 +27,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 from confluent_kafka import Consumer, KafkaException, Producer, ThrottleEvent, TopicPartition
 from confluent_kafka.admin import AdminClient
 
+from epochfence.engine.closed_calls_on_disk import StoredTable
 from epochfence.engine.hot_path import hot_path
 from epochfence.engine.kafka.commit_interval import BACKLOG_RECORDS, commit_interval
 from epochfence.engine.kafka.consumer_errors import PartitionFaultError, place_of_bug
@@ -39,7 +40,6 @@ from epochfence.engine.process.health import Health
 from epochfence.engine.process.metrics import Metrics
 from epochfence.engine.process.supervisor import Duty
 from epochfence.engine.process.watchdog_sender import open_watchdogs
-from epochfence.engine.stored_table import StoredTable
 from epochfence.engine.table_writing import TABLE_QUIET_S, TablePace
 from epochfence.engine.task import PartitionTask
 from epochfence.errors import ClusterError, EpochfenceError, FencedError, LogError, UsageError

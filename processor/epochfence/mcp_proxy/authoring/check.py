@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from epochfence.errors import EpochfenceError, UsageError
-from epochfence.mcp_proxy.authoring import drafts, misfits, proofs
+from epochfence.mcp_proxy.authoring import config_mistakes, drafts, proofs
 from epochfence.mcp_proxy.authoring.drafts import Table
 from epochfence.mcp_proxy.authoring.observed import seen_in
 from epochfence.mcp_proxy.authoring.resource_guessing import by_kind, named_things, resource_of, shared_resource
@@ -125,7 +125,7 @@ class ToolAssessment(NamedTuple):
 def _how_it_is_undone(name: str, table: ToolConfig) -> str:
     """A few words for the undo in the table of the tool `name`, and for the source of its arguments."""
     undo = table.undo or table.undo_new
-    if misfits.is_write_back(name, undo, table.undo_arguments):
+    if config_mistakes.is_write_back(name, undo, table.undo_arguments):
         return "written back"
     if uses(table.templates, "result"):
         return f"by {undo}, from its answer"
@@ -195,9 +195,9 @@ def _finding(
     if table is None:
         return ToolAssessment(tool, None, guess, [], proven or {}, comment)
     warnings = [
-        *misfits.with_the_server(tool.name, table, tools),
-        *misfits.in_itself(table),
-        *misfits.risks(tool, table),
+        *config_mistakes.with_the_server(tool.name, table, tools),
+        *config_mistakes.in_itself(table),
+        *config_mistakes.risks(tool, table),
     ]
     active = {key: value for key, value in (proven or {}).items() if key not in table.model_fields_set}
     if guess is None or (comment and comment[-1] in text):

@@ -6,7 +6,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from epochfence.logger import Log
-from epochfence.mcp_proxy.authoring import misfits, proofs
+from epochfence.mcp_proxy.authoring import config_mistakes, proofs
 from epochfence.mcp_proxy.config import Config, ToolConfig
 from epochfence.mcp_proxy.state_directory import KeeperFiles
 from epochfence.mcp_proxy.transport.tool_list import ListedTool
@@ -28,14 +28,16 @@ class ConfigWarnings:
     def at_the_start(self) -> None:
         """Tell the mistakes that show without the server."""
         for name, table in self._config.tools.items():
-            self._tell(name, misfits.in_itself(table))
-            if misfits.may_be_a_guess(table) and not proofs.is_proven(self._path, self._config.server, name, table):
+            self._tell(name, config_mistakes.in_itself(table))
+            if config_mistakes.may_be_a_guess(table) and not proofs.is_proven(
+                self._path, self._config.server, name, table
+            ):
                 self._tell_once_of_a_guess(name, table)
 
     def compare_with(self, tools: Mapping[str, ListedTool]) -> None:
         """Tell the mistakes that the server's list of tools shows."""
         for name, table in self._config.tools.items():
-            self._tell(name, misfits.with_the_server(name, table, tools))
+            self._tell(name, config_mistakes.with_the_server(name, table, tools))
 
     def of_a_call(self, warning: str) -> None:
         """Write a warning that a call may take effect twice to the log and to the client's standard error."""

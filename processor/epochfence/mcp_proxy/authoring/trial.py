@@ -13,8 +13,8 @@ from typing import Any, NamedTuple
 
 from epochfence.errors import EpochfenceError, UsageError
 from epochfence.mcp_proxy.authoring import readings
+from epochfence.mcp_proxy.authoring.config_mistakes import dropped_options, is_write_back, lost_by_write_back
 from epochfence.mcp_proxy.authoring.drafts import Table
-from epochfence.mcp_proxy.authoring.misfits import dropped_options, is_write_back, lost_by_write_back
 from epochfence.mcp_proxy.authoring.readings import ServerState, answer_to, difference, read_state, words_in
 from epochfence.mcp_proxy.authoring.toml_text import key_lines
 from epochfence.mcp_proxy.authoring.undo_guessing import UndoGuess

@@ -19,8 +19,8 @@ from epochfence.mcp_proxy.fence.cancellations import CancellationStep, Cancelled
 from epochfence.mcp_proxy.fence.core_terms import FINISH_S, settle_s_of
 from epochfence.mcp_proxy.fence.fenced_call import ProxiedCall
 from epochfence.mcp_proxy.fence.untold_calls import CallNews
+from epochfence.mcp_proxy.transport.client_presence import ONE_TURN_S
 from epochfence.mcp_proxy.transport.messages import Message, ServerAnswer, is_id, to_line
-from epochfence.mcp_proxy.transport.presence import ONE_TURN_S
 from epochfence.mcp_proxy.transport.session import Session
 from epochfence.mcp_proxy.transport.tasks import ServerTask, is_handle
 

@@ -19,6 +19,7 @@ from epochfence.errors import EpochfenceError, UsageError, extra
 from epochfence.mcp_proxy.config import read_config
 from epochfence.mcp_proxy.transport import messages
 from epochfence.mcp_proxy.transport.credentials import NEW_TOKEN, has_own_authorization
+from epochfence.mcp_proxy.transport.invalid_unicode import masked
 from epochfence.mcp_proxy.transport.listen_link import Receive, Send, User, open_link, refusal
 from epochfence.mcp_proxy.transport.listen_requests import SessionlessRequests
 from epochfence.mcp_proxy.transport.listen_sessions import SESSION_HEADER, Sessions
@@ -33,7 +34,6 @@ from epochfence.mcp_proxy.transport.messages import (
     object_in,
     too_long,
 )
-from epochfence.mcp_proxy.transport.odd_text import masked
 from epochfence.mcp_proxy.transport.servers import Greeting, headers_for
 
 with extra("mcp-http"):

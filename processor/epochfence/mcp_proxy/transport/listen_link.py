@@ -15,8 +15,8 @@ from epochfence.errors import extra
 from epochfence.mcp_proxy.pipe import END, link_to_keeper
 from epochfence.mcp_proxy.state_directory import place_of
 from epochfence.mcp_proxy.transport import messages
+from epochfence.mcp_proxy.transport.invalid_unicode import masked, unmasked
 from epochfence.mcp_proxy.transport.messages import LongLine, Message, fault_of, lines_of, object_in, protocol_error
-from epochfence.mcp_proxy.transport.odd_text import masked, unmasked
 
 with extra("mcp-http"):
     from starlette.responses import JSONResponse, Response

@@ -16,7 +16,9 @@ from pydantic import ValidationError
 
 from epochfence.errors import EpochfenceError, extra
 from epochfence.logger import Log
+from epochfence.mcp_proxy.transport.client_presence import presence_notice, stream_notice
 from epochfence.mcp_proxy.transport.credentials import NEW_TOKEN
+from epochfence.mcp_proxy.transport.invalid_unicode import unmasked
 from epochfence.mcp_proxy.transport.listen_link import Challenge, Connect, Link, Send, User, refusal, servers_refusal
 from epochfence.mcp_proxy.transport.messages import (
     INVALID_REQUEST,
@@ -25,7 +27,6 @@ from epochfence.mcp_proxy.transport.messages import (
     object_in,
     protocol_error,
 )
-from epochfence.mcp_proxy.transport.odd_text import unmasked
 from epochfence.mcp_proxy.transport.open_requests import (
     OpenRequests,
     RenamedRequest,
@@ -33,7 +34,6 @@ from epochfence.mcp_proxy.transport.open_requests import (
     progress_token_of,
     remove_request_key,
 )
-from epochfence.mcp_proxy.transport.presence import presence_notice, stream_notice
 from epochfence.system.asyncio_compat import timeout
 
 with extra("mcp-http"):

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple, Protocol
 
 from epochfence.errors import EpochfenceError
+from epochfence.mcp_proxy.transport.client_presence import ONE_TURN_S, PRESENCE_NOTICE, STREAM_NOTICE, Presence
 from epochfence.mcp_proxy.transport.messages import (
     INVALID_REQUEST,
     METHOD_NOT_FOUND,
@@ -34,7 +35,6 @@ from epochfence.mcp_proxy.transport.messages import (
     to_line,
 )
 from epochfence.mcp_proxy.transport.open_requests import OpenRequest, OpenRequests, progress_token_of
-from epochfence.mcp_proxy.transport.presence import ONE_TURN_S, PRESENCE_NOTICE, STREAM_NOTICE, Presence
 from epochfence.mcp_proxy.transport.tool_list import MAX_TOOL_PAGES, ListedTool, tool_of
 from epochfence.system.asyncio_compat import timeout
 

@@ -18,8 +18,8 @@ from epochfence.errors import UsageError, extra
 from epochfence.mcp_proxy.config import ServerConfig
 from epochfence.mcp_proxy.transport import messages
 from epochfence.mcp_proxy.transport.credentials import Login, Passed, login_of
+from epochfence.mcp_proxy.transport.invalid_unicode import masked_stream, unmasked
 from epochfence.mcp_proxy.transport.messages import OWN_ID, Message, TransportFault, fault_error, too_long
-from epochfence.mcp_proxy.transport.odd_text import masked_stream, unmasked
 from epochfence.mcp_proxy.transport.open_requests import OpenRequest
 from epochfence.system.asyncio_compat import timeout
 

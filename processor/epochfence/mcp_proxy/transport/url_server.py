@@ -12,6 +12,7 @@ from epochfence.logger import Log
 from epochfence.mcp_proxy.config import ServerConfig
 from epochfence.mcp_proxy.transport import messages
 from epochfence.mcp_proxy.transport.credentials import NEW_TOKEN, Passed, login_of
+from epochfence.mcp_proxy.transport.invalid_unicode import masked, unmasked
 from epochfence.mcp_proxy.transport.messages import (
     OWN_ID,
     PARSE_ERROR,
@@ -26,7 +27,6 @@ from epochfence.mcp_proxy.transport.messages import (
     to_line,
     too_long,
 )
-from epochfence.mcp_proxy.transport.odd_text import masked, unmasked
 from epochfence.mcp_proxy.transport.open_requests import OpenRequests
 from epochfence.mcp_proxy.transport.tool_list import MAX_TOOL_PAGES
 from epochfence.mcp_proxy.transport.url_exchange import (

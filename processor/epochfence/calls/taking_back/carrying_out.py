@@ -24,10 +24,10 @@ from epochfence.calls.resources import Resources
 from epochfence.calls.runs import Run
 from epochfence.calls.taking_back import holding
 from epochfence.calls.taking_back.holding import HoldsLedger
-from epochfence.calls.taking_back.memory import for_each, note_inner_call, note_undo
 from epochfence.calls.taking_back.plan import Gone, KnownCall, Listed, Scope, ScopeKind, UndoStep, left_to_others
 from epochfence.calls.taking_back.planning import Planning
 from epochfence.calls.taking_back.reports import Obstacle, TakenBack, UndoResult, WhyNotUndone, report_of
+from epochfence.calls.taking_back.retention import for_each, note_inner_call, note_undo
 from epochfence.calls.tools import PersonNeeded
 from epochfence.calls.unfinished import Unfinished
 from epochfence.clients.call_state import CallHistory

@@ -6,9 +6,9 @@ from dataclasses import replace
 
 import pytest
 
-from epochfence.engine import memory_table
-from epochfence.engine.memory_table import MemoryTable
-from epochfence.engine.stored_table import is_late
+from epochfence.engine import closed_calls_in_memory
+from epochfence.engine.closed_calls_in_memory import MemoryTable
+from epochfence.engine.closed_calls_on_disk import is_late
 from epochfence.errors import TableFaultError
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.events import Input
@@ -78,7 +78,7 @@ def test_it_decides_and_forgets_as_whole_records_do(seed):
 def test_calls_with_the_same_hash_are_told_apart():
     table = MemoryTable()
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(memory_table, "_HASH_MASK", 0)
+        patch.setattr(closed_calls_in_memory, "_HASH_MASK", 0)
         for call_id in "abcd":
             table.put(replace(CLOSED, call_id=call_id))
         table.remove("b")

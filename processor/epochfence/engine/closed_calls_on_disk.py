@@ -48,7 +48,7 @@ class KeyValueStore(Protocol):
 
 
 class ClosedStore(ClosedCalls, Protocol):
-    """The closed calls of a partition as bytes: in memory (memory_table.py), or in a TableStore. One thread owns it."""
+    """The closed calls of a partition as bytes: in a MemoryTable, or in a TableStore. One thread owns it."""
 
     @property
     def closed_calls(self) -> int:

@@ -18,11 +18,11 @@ from typing import Any
 from uuid import UUID
 
 from epochfence.agents.arguments import Given, comparable, json_of
-from epochfence.agents.classes import find_class, short_name
-from epochfence.agents.differences import Difference, differences
-from epochfence.agents.kinds import has_enum
-from epochfence.agents.owners import id_in, is_by_texts
+from epochfence.agents.method_objects import id_in, is_by_texts
 from epochfence.agents.stored_arguments import ASKED, OBJECT, UNLOGGED, StoredArguments
+from epochfence.agents.value_classes import find_class, short_name
+from epochfence.agents.value_differences import Difference, differences
+from epochfence.agents.value_kinds import has_enum
 from epochfence.agents.values import BYTES, classes_by_place
 from epochfence.errors import UsageError
 from epochfence.protocol.conventions.relations import CONVERSATION

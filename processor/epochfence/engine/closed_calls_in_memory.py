@@ -13,7 +13,7 @@ from typing import Final
 from librt.vecs import append, vec
 from mypy_extensions import i32, i64
 
-from epochfence.engine.stored_table import is_late
+from epochfence.engine.closed_calls_on_disk import is_late
 from epochfence.engine.table_writing import Change, ChangedCall, changes_of
 from epochfence.protocol.ledgers import is_ledger_key
 from epochfence.protocol.partition import TableChanges
