@@ -21,9 +21,10 @@ def test_the_backend_holds_what_the_model_has_read(mode):
     "scene",
     [
         Scene("finish", "keys", False, "very slow", "insists"),
+        Scene("finish", "keys", True, "very slow", "insists"),
         Scene("undo", "keys and search", True, "lost, then refused", "obeys"),
     ],
-    ids=["an equal call takes over after a crash", "a second start is refused"],
+    ids=["an equal call takes over after a crash", "it had to wait for the first call", "a second start is refused"],
 )
 def test_every_stop_of_a_scene(scene):
     assert wrong(explore([scene])) == []

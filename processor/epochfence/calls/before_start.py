@@ -115,9 +115,10 @@ class Entering:
         Returns None if the opener may have started the tool.
         """
         conversation = self._request.conversation
-        if conversation is None or self._entries is None or self._number or await self.may_take_over(call_id):
+        is_own_first_run = self._identity is self._request.identity and not self._number
+        if conversation is None or not is_own_first_run:
             return None
-        if self.equal_call is None:
+        if await self.may_take_over(call_id) or self.equal_call is None:
             return None
         equal_calls = self._services.equal_calls
         if not equal_calls.has_every_request_followed(conversation, self._requested(call_id), self.equal_call):
