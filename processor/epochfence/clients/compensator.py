@@ -382,7 +382,7 @@ class Compensator(DispatchLoop):
             execution_id = first_done.execution_id
             payload = first_done.payload
             self._erase_later(first_done)
-        elif opened.attempt >= _KEEPS_FAILING and not why.startswith(Why.REFUSED):
+        elif opened.attempt >= _KEEPS_FAILING and not why.startswith((Why.REFUSED, Why.NO_UNDO)):
             self._log_once_as_failing(run, dispatch.idempotency_key, why)
         await self._answer(opened, execution_id, outcome, payload, why)
 

@@ -10,6 +10,7 @@ from epochfence.clients import Compensated, Escalated, Kept, MemoryJournal, NotC
 from epochfence.clients.attention import story_up_to, with_all_clear
 from epochfence.clients.operator import NothingToResolveError, Operator
 from epochfence.errors import UsageError
+from epochfence.protocol.conventions.remarks import Why
 from epochfence.protocol.vocabulary import Orphans
 from epochfence.stories import State, state_of_record
 from epochfence.testing import MemoryCluster, run
@@ -59,6 +60,19 @@ def test_the_function_gets_tool_conversation_cause_and_command_once(caplog):
     errors = [record.getMessage() for record in caplog.records if record.levelno == logging.ERROR]
     assert ["keeps failing" in errors[0], "needs a person" in errors[1], len(errors)] == [True, True, 2]
     assert "pay.test" not in caplog.text
+
+
+def test_a_tool_without_an_undo_is_not_logged_as_a_failing_undo(caplog):
+    async def has_none(run):
+        raise NotCompensated(Why.NO_UNDO.value)
+
+    async def scene():
+        async with shop() as (cluster, connection, planner), compensator(connection, "charge", has_none):
+            await give_up(planner, max_epochs=8)
+            await until(lambda: cluster.records()[0].live_epoch > 4)
+
+    run(scene())
+    assert "keeps failing" not in caplog.text
 
 
 def test_an_undo_that_keeps_failing_is_logged_once_although_a_late_answer_has_replaced_its_third_try(caplog):
