@@ -266,11 +266,13 @@ def listed(seen: Seen, tools: Mapping[str, FencedTool], *, stands: bool) -> List
     )
 
 
-def recalled(calls: Sequence[Seen], mark: str, tools: Mapping[str, FencedTool]) -> str | None:
-    """The arguments and the end of the call with this mark, for a tool's answer. None if no call has the mark."""
-    seen = next((seen for seen in calls if _short_id(seen) in mark), None)
-    if seen is None:
-        return None
+def with_mark(calls: Sequence[Seen], mark: str) -> Seen | None:
+    """The call whose note ends with this mark."""
+    return next((seen for seen in calls if _short_id(seen) in mark), None)
+
+
+def recalled(seen: Seen, tools: Mapping[str, FencedTool]) -> str:
+    """The arguments and the end of a call, for a tool's answer."""
     tool = tools.get(seen.call.tool)
     call = _with_texts(seen, tool)
     if not isinstance(seen.state, Committed):

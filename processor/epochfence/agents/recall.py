@@ -7,6 +7,7 @@ from typing import Any
 from epochfence.agents import missed_calls
 from epochfence.agents.fence import Fence
 from epochfence.agents.places import current_conversation
+from epochfence.calls.conversations import with_undo_around
 
 RECALL = "recall_call"
 """The name of the tool. A note mentions the tool if the model has one of this name."""
@@ -55,6 +56,8 @@ def recall_tool(fence: Fence, *, blocking: bool = False) -> Callable[[str], Any]
 async def _recalled(fence: Fence, conversation: str | None, mark: str) -> str:
     if conversation is None:
         return "This request belongs to no conversation."
-    calls = await fence._core.calls.calls_of(conversation)
-    words = missed_calls.recalled(calls, mark, fence._by_name_in_log())
-    return words or "This conversation has no call with this mark."
+    calls = fence._core.calls
+    seen = missed_calls.with_mark(await calls.calls_of(conversation), mark)
+    if seen is None:
+        return "This conversation has no call with this mark."
+    return missed_calls.recalled(await with_undo_around(calls.log, seen), fence._by_name_in_log())

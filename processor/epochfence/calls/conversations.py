@@ -322,6 +322,16 @@ async def calls_of(calls: CallLog, agent: str, conversation: str) -> list[Seen]:
     return [seen for seen in found if seen is not None]
 
 
+async def with_undo_around(calls: CallLog, seen: Seen) -> Seen:
+    """The same call. If it is a success that the undo of a call around it will reach, `undo` is that call's state."""
+    if not isinstance(seen.state, Committed) or seen.undo is not None:
+        return seen
+    outer = await _unfinished_outer(calls, seen.call.labels.get(OUTER), within=(), until_s=0)
+    if isinstance(outer, Permit):
+        return seen
+    return seen._replace(undo=outer)
+
+
 async def _ended(calls: CallLog, call_id: str, until_s: float) -> Opened | Cancelled | None:
     state = None
     async with aclosing(calls.states(call_id, until_s)) as states:
