@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 else:
     _NAMES = {
         "fence": "Fence",
-        "likeness": "ToolChangedError",
+        "same_call": "ToolChangedError",
         "model_messages": "FenceAwayError NotDone RepeatedCallWarning",
         "places": "carry",
         "tools": "CallIdentity FencedTool Undo fenced this_call",
