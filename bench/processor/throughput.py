@@ -66,19 +66,11 @@ def bench(who: list[Contestant], mixes: dict[Mix, int], rounds: int, bootstrap: 
     runs = []
     for mix, events in mixes.items():
         backlog = fill(new_stage("bench", bootstrap), mix, events)
-        _warm_broker(backlog, directory)
         for _ in range(rounds):
             for contestant in who:
                 runs.append(measure(backlog, contestant, directory))
                 print(describe(runs[-1]), flush=True)
     return runs
-
-
-def _warm_broker(backlog: Backlog, directory: Path) -> None:
-    """A run that does not count. In its first run, the broker's JVM takes a tenth of the cores to compile its code."""
-    stage, who = backlog.stage, ours(2)
-    with running(who.name, who.command(stage, directory), directory, 1, who.environment) as process:
-        wait_until_decided(stage, process, backlog.events)
 
 
 def describe(run: Run) -> str:
