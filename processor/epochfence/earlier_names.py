@@ -80,7 +80,6 @@ MOVED = {
     "engine.process.halts": "engine.process.worker",
     "engine.process.http_server": "engine.process.status_server",
     "engine.process.logs": "logger",
-    "engine.process.preflight": "engine.process.rights",
     "engine.process.restore": "engine.process.assignment",
     "engine.process.standing": "engine.process.call_counts",
     "engine.process.status": "engine.process.status_server",

@@ -43,7 +43,8 @@ from epochfence.clients import (
 from epochfence.clients.call_ids import mint
 from epochfence.engine.process.health import Health
 from epochfence.engine.process.metrics import Metrics
-from epochfence.engine.process.rights import refuse_unfit_topics, work
+from epochfence.engine.process.preflight import refuse_unfit_topics
+from epochfence.engine.process.rights import work
 from epochfence.errors import AccessError
 from epochfence.log.kafka.rights_by_role import ROLES, Right, rights_of
 from epochfence.log.topics import Role

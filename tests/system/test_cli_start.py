@@ -19,8 +19,10 @@ from tests.support.processes.verbs import command_line, environment
 pytestmark = pytest.mark.cold_start
 
 CLUSTERS = ("confluent_kafka", "fastavro", "yaml", "pydantic_settings", "asyncio")
+OF_A_WORKER = ("prometheus_client", "epochfence.engine.task")
+"""A worker begins its imports when the parent has ended its own."""
 UNNEEDED = {
-    "run": ("epochfence.simulation", "epochfence.demo", "epochfence.audit", "epochfence.clients"),
+    "run": (*OF_A_WORKER, "epochfence.simulation", "epochfence.demo", "epochfence.audit", "epochfence.clients"),
     "send": ("prometheus_client", "epochfence.simulation", "epochfence.demo", "epochfence.audit"),
     "decisions": ("prometheus_client", "epochfence.simulation", "epochfence.demo", "epochfence.audit"),
     "topics": ("prometheus_client", "epochfence.wire.codec", "epochfence.clients"),
@@ -55,6 +57,13 @@ def test_a_verb_does_not_import_the_others(verb: str) -> None:
     assert f"epochfence.cli.{verb}" in modules
     found = [module for module in modules if f"{module}.".startswith(tuple(f"{name}." for name in UNNEEDED[verb]))]
     assert found == []
+
+
+@pytest.mark.parametrize("module", ["engine.process.rights", "engine.process.status_server", "engine.file.run"])
+def test_a_deciding_process_does_not_import_the_other_verbs(module: str) -> None:
+    modules = said(f"import sys, epochfence.{module}; print(*sys.modules)").split()
+    others = tuple(f"{name}." for name in UNNEEDED["run"] if name not in OF_A_WORKER)
+    assert [name for name in modules if f"{name}.".startswith(others)] == []
 
 
 def test_the_garbage_collector_is_on_again_while_a_verb_runs() -> None:

@@ -1,4 +1,7 @@
-"""`epochfence run`: the processor."""
+"""`epochfence run`: the processor.
+
+The code that decides is imported only by a process that decides, because the workers wait for their parent's imports.
+"""
 
 import sys
 from typing import Annotated
@@ -8,9 +11,7 @@ import typer
 from epochfence.broker import find_log
 from epochfence.cli._options import BootstrapServers, Prefix
 from epochfence.cli._streams import Loss, output_loss
-from epochfence.engine.file.run import decide_until_stopped
-from epochfence.engine.process.rights import refuse_unfit_topics, work
-from epochfence.engine.process.status_server import served
+from epochfence.engine.process.preflight import refuse_unfit_topics
 from epochfence.engine.process.supervisor import StopFlag, supervise, tell_parent, worker_command
 from epochfence.log.file.paths import is_file, path_of
 from epochfence.log.kafka.elections import despite_an_election
@@ -67,6 +68,8 @@ def run(
     bootstrap = find_log(settings)
     stopping = StopFlag(is_child=child)
     if is_file(bootstrap):
+        from epochfence.engine.file.run import decide_until_stopped
+
         spare_the_collector()
         decide_until_stopped(path_of(bootstrap), settings, _announce, stopping)
         return
@@ -80,6 +83,9 @@ def run(
             options += ["--several"]
         code = supervise(slots, lambda name: worker_command([*options, "--worker", name.rpartition("-")[2]]), stopping)
         sys.exit(code)
+    from epochfence.engine.process.rights import work
+    from epochfence.engine.process.status_server import served
+
     spare_the_collector()
     name = f"{settings.slot}-{worker}"
     with served(settings, bootstrap, name, worker) as metrics:

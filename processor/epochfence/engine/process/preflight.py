@@ -1,0 +1,70 @@
+"""Checks the topics, the rights and the brokers before a processor on Kafka starts its workers."""
+
+from contextlib import suppress
+
+from confluent_kafka.admin import AdminClient
+
+from epochfence.errors import UsageError
+from epochfence.log.kafka.admin_requests import ANSWER_TIMEOUT_S, ask
+from epochfence.log.kafka.broker_needs import broker_faults, broker_settings
+from epochfence.log.kafka.first_connection import open_admin
+from epochfence.log.kafka.options import reader_config, sender_config
+from epochfence.log.kafka.rights_by_role import GROUP, TOPIC, Right, may, missing_rights, refuse_without
+from epochfence.log.kafka.schema_writing import missing_schemas, write_schemas
+from epochfence.log.kafka.topic_facts import describe_topics
+from epochfence.log.kafka.topic_needs import TopicNeeds
+from epochfence.log.kafka.topic_setup import TopicDifference, compare_topics, in_one_line
+from epochfence.log.topics import CALL_TOPICS, SCHEMAS, topic_name
+from epochfence.logger import Log
+from epochfence.settings import Settings
+
+log = Log()
+
+
+def refuse_unfit_topics(settings: Settings, bootstrap: str) -> None:
+    """Raise UsageError if a topic cannot be used as it is, and log all other differences. Write missing schemas, if
+    the rights allow that. Raises ClusterError if no broker answers."""
+    prefix, needs = settings.topic_prefix, TopicNeeds.of(settings)
+    admin, reader = open_admin(settings, bootstrap), reader_config(settings, bootstrap)
+    refuse_without("processor", rights_missing_for_work(admin, settings, starting=True))
+    with suppress(UsageError):  # the check below names everything that is wrong
+        describe_topics(admin, [topic_name(prefix, name) for name in CALL_TOPICS])
+    compared = compare_topics(admin, reader, prefix, needs=needs)
+    differences = compared.differences
+    decisive = [difference for difference in differences if difference.stops_processor(prefix)]
+    if decisive:
+        raise UsageError("the processor cannot use these topics: " + in_one_line(decisive))
+    schemas = topic_name(prefix, SCHEMAS)
+    others = [difference for difference in differences if not difference.is_schema]
+    if others != differences and may(admin, "WRITE", schemas):
+        write_schemas(sender_config(settings, bootstrap), schemas, missing_schemas(admin, reader, schemas))
+        differences = others
+    for difference in differences:
+        _warn(difference)
+    for note in compared.notes():
+        log.warning(note)
+    topics = ask("list the topics", lambda: admin.list_topics(timeout=ANSWER_TIMEOUT_S)).topics
+    for fault in broker_faults(broker_settings(admin), settings, topics):
+        log.warning(fault.sentence, broker=fault.broker)
+
+
+def rights_missing_for_work(admin: AdminClient, settings: Settings, *, starting: bool = False) -> list[Right]:
+    """The rights that a processor needs and lacks.
+
+    `starting` includes the right to the group, and the right to see the topics' settings, which only a start needs.
+    """
+    kinds = (TOPIC, GROUP) if starting else (TOPIC,)
+    missing = missing_rights(admin, "processor", settings.topic_prefix, kinds)
+    unused = [SCHEMAS] if settings.watchdog else [SCHEMAS, "timeouts"]
+    spare = [Right(TOPIC, topic_name(settings.topic_prefix, name), "WRITE") for name in unused]
+    return [right for right in missing if (starting or right.operation != "DESCRIBE_CONFIGS") and right not in spare]
+
+
+def _warn(difference: TopicDifference) -> None:
+    log.warning(
+        "a topic differs from its file in topics/",
+        topic=difference.topic,
+        what=difference.what,
+        expected=difference.expected,
+        actual=difference.actual,
+    )
