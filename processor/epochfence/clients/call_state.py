@@ -52,6 +52,8 @@ _WHAT_TO_DO = {
     Reason.UNDECODABLE: "the processor cannot read it. Run `epochfence topics apply`, or start a newer processor",
 }
 _DECISIONS_MAX = 1_000
+_SMALL_BODIES_BYTES = 1_000
+"""Smaller bodies stay in a decision, because a copy without them would take time and save little."""
 _LOOKUPS_MAX = 10_000
 """A connection that cannot search looks at this many decisions after the commit, one by one."""
 _LOOK_BACK_S = 5.0
@@ -326,12 +328,14 @@ class CallHistory:
 
 
 def _without_repeated_bodies(committed: CommittedDecision) -> CommittedDecision:
-    """A copy of a later decision without the arguments and the evidence in its dispatch, to save memory.
+    """A copy of a later decision without large arguments and evidence in its dispatch, to save memory.
 
     Each dispatch repeats the arguments, and a fence may try an undo for days.
     """
     dispatch = committed.decision.dispatch
     if dispatch is None or committed.decision.call_seq == 1:
+        return committed
+    if len(dispatch.arguments or b"") + len(dispatch.evidence or b"") < _SMALL_BODIES_BYTES:
         return committed
     decision = replace(committed.decision, dispatch=replace(dispatch, arguments=None, evidence=None))
     return committed._replace(decision=decision)

@@ -307,7 +307,7 @@ class DispatchLoop(ABC):
             self._open.take(committed)
             self._read_back(committed)
         self._open.read_up_to(batch.next_offsets)
-        if self._open or self._queue or batch.caught_up != self._caught_up:
+        if self._open.has_fresh or self._queue or batch.caught_up != self._caught_up:
             self._wake.set()
         self._caught_up = batch.caught_up
         if batch.next_offsets:
@@ -406,7 +406,8 @@ class DispatchLoop(ABC):
         turn = self._next_turns.pop(call_id, None)
         if turn is not None:
             heappush(self._queue, turn)
-        self._wake.set()
+        if self._queue:
+            self._wake.set()
 
     async def _dispatch(self, opened: OpenDispatch) -> Dispatch:
         """The dispatch with its bodies. Large bodies are read again from the log."""

@@ -122,6 +122,11 @@ class OpenDispatches:
         if self._fresh.get(opened.call_id) is opened:
             del self._fresh[opened.call_id]
 
+    @property
+    def has_fresh(self) -> bool:
+        """Whether `take_fresh` would return a dispatch."""
+        return bool(self._fresh)
+
     def take_fresh(self) -> Iterator[OpenDispatch]:
         """The dispatches that were not returned before, in the order of their decisions."""
         while self._fresh:
