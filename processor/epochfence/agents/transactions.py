@@ -64,6 +64,7 @@ class TransactionBlock:
                 outer = None
                 if around.outer_fence is self._fence:
                     outer = around.outer
+                    self._transaction.enclosing = around.transaction
                 step, occurrence = around.step.place_of_transaction(self._fence, self._name)
                 ended = await self._transaction.begin(around.conversation(), outer, step, occurrence)
         except (BusyError, OuterCallEndedError) as error:

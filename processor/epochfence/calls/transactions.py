@@ -71,6 +71,10 @@ class Transaction:
         self.name = name
         self._tool = replace(tool, timeout_ms=timeout_ms)
         self._inner: list[InnerCall] = []
+        self._with_nested: list[InnerCall] = []
+        """The requests of its own block and of the transactions within it."""
+        self.enclosing: Transaction | None = None
+        """The transaction in whose block this one has begun."""
         self._takings_back: list[asyncio.Task[Ended | None]] = []
         self.checks_of_callers: set[Callable[[], None]] = set()
         """For each open call whose caller cannot say that it has left: a function that abandons the call if it has."""
@@ -154,6 +158,10 @@ class Transaction:
     def add(self, call: InnerCall) -> None:
         """The block has started a request."""
         self._inner.append(call)
+        transaction: Transaction | None = self
+        while transaction is not None:
+            transaction._with_nested.append(call)
+            transaction = transaction.enclosing
 
     def abandon(self, call: InnerCall, *, may_be_repeated: bool) -> None:
         """The caller of a request has stopped waiting. A call that may be repeated is left running until the end."""
@@ -168,8 +176,8 @@ class Transaction:
 
     @property
     def calls_with_effect(self) -> dict[str, str]:
-        """The tool of each call of the block that has had an effect, or may have had one, by its call_id."""
-        ends = [(call.ended, call.tool) for call in self._inner]
+        """By call_id, the tool of each call that has had an effect or may have had one, also in nested blocks."""
+        ends = [(call.ended, call.tool) for call in self._with_nested]
         return {end.outcome.call_id: tool for end, tool in ends if end and not isinstance(end.outcome, Failed)}
 
     async def _leave_nothing_in_flight(self) -> None:

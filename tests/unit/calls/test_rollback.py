@@ -305,6 +305,30 @@ async def test_an_exception_undoes_a_transaction_and_its_name_is_free_again(shop
     assert shop.changed == {}
 
 
+@pytest.mark.parametrize("own_calls", ["", "ad"])
+@scene
+async def test_the_note_of_a_failed_transaction_names_the_calls_of_its_nested_ones(shop, own_calls):
+    fence, add = await shop.replica()
+
+    async def block():
+        async with fence.transaction("trip"):
+            for item in own_calls[:1]:
+                await add(item)
+            async with fence.transaction("day"):
+                await add("b")
+                async with fence.transaction("noon"):
+                    await add("c")
+            for item in own_calls[1:]:
+                await add(item)
+            raise KeyError
+
+    with pytest.raises(KeyError) as raised:
+        await block()
+    assert (sorted(shop.undone), shop.changed) == (sorted(f"bc{own_calls}"), {})
+    named = ", ".join(f"add ({call_id})" for call_id in shop.ids)
+    assert raised.value.__notes__ == [f"The calls of the transaction trip have been undone. They are: {named}."]
+
+
 @scene
 async def test_a_transaction_that_has_ended_well_takes_no_new_call(shop):
     fence, add = await shop.replica()
