@@ -17,7 +17,7 @@ from epochfence.agents.history_rules import new_ids, without_texts
 from epochfence.agents.model_messages import NotDone, end_of_call, given_up, made_again, taken_back
 from epochfence.agents.places import Place, short
 from epochfence.calls import TAKEN_BACK, Calls
-from epochfence.calls.call_log import read
+from epochfence.calls.call_log import is_absent, read
 from epochfence.calls.conversations import Seen, Unseen
 from epochfence.clients.outcomes import Committed, Compensated, Compensating, Escalated, Kept
 from epochfence.protocol.conventions import ledgers
@@ -275,6 +275,8 @@ def recalled(seen: Seen, tools: Mapping[str, FencedTool]) -> str:
     """The arguments and the end of a call, for a tool's answer."""
     tool = tools.get(seen.call.tool)
     call = _with_texts(seen, tool)
+    if is_absent(seen.state):
+        return f"{call} was called, and has no answer. No effect of it stands."
     if not isinstance(seen.state, Committed):
         return f"{call} was called, and has no answer."
     if seen.undo is not None:

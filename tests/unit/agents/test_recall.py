@@ -34,3 +34,25 @@ async def test_a_call_whose_transaction_is_being_undone_is_not_recalled_as_done(
     may_end.set()
     await asyncio.sleep(600)
     assert ("has been undone" in await recall_the_first(), shop.changed) == (True, {})
+
+
+@scene
+async def test_a_call_that_was_given_up_is_recalled_as_absent_only_after_its_undo(shop):
+    may_end = asyncio.Event()
+
+    async def slow_undo(undo):
+        await may_end.wait()
+        shop.rows[undo.args["row"]] = undo.before
+
+    async def recall():
+        (seen,) = await fence._core.calls.calls_of("trip")
+        with fence.step("trip", step=2, tool_call_id="b"):
+            return await recall_tool(fence)(_short_id(seen))
+
+    fence, add = await shop.replica(undo=slow_undo)
+    await shop.ask(fence, add, "a", lands=1, step="lost")
+    assert (await recall()).endswith("was called, and has no answer.")
+    may_end.set()
+    await asyncio.sleep(600)
+    assert (await recall()).endswith("was called, and has no answer. No effect of it stands.")
+    assert shop.changed == {}
