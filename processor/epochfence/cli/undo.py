@@ -108,7 +108,7 @@ async def _undo(settings: Settings, chosen: Chosen, wait_s: float | None, as_jso
             lines = [_print(out, line, as_json) async for line in asked.apply(lines, wait_s)]
     states = [line.state for line in lines]
     if not lines:
-        notify("none of the chosen calls has an effect")
+        notify("none of the chosen calls has an effect of its own")
     elif wait_s is not None:
         notify(f"{states.count(UNDONE):,} of {len(states):,} calls are undone")
         if stuck := next((line for line in lines if line.state in UNFINISHED), None):
