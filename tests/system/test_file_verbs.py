@@ -48,6 +48,13 @@ def test_the_ghost_write_by_hand(folder: Path) -> None:
     assert b"VERIFIED" in run_verb("audit", "verify", "--from", str(folder / "export")).stdout
 
 
+def test_send_does_not_warn_of_an_old_event_that_a_file_accepts(folder: Path) -> None:
+    old = json.dumps({**json.loads(CALL), "occurred_at_ms": 1_700_000_000_000})
+    sent = run_verb("send", "--log", address(folder), stdin=old.encode())
+    assert (sent.returncode, sent.stderr) == (0, b"")
+    assert "OPEN" in verb(folder, "decisions")
+
+
 def test_an_operator_says_that_an_effect_is_undone(folder: Path) -> None:
     compensated = '{"type":"compensation","call_id":"7","epoch":2,"incarnation":0,"outcome":"OK"}\n'
     verb(folder, "send", stdin=CALL + LATE + compensated + ANSWER)

@@ -14,6 +14,7 @@ from confluent_kafka import KafkaError, KafkaException, Message
 
 from epochfence.clients.connections.interface import Acknowledged as Acknowledged
 from epochfence.errors import ClusterError, EpochfenceError, UsageError
+from epochfence.log.file.options import ProcessorOptions
 from epochfence.log.file.paths import is_file, path_of
 from epochfence.log.kafka.input_topics import InputTopics, Outgoing
 from epochfence.log.kafka.options import sender_config
@@ -231,6 +232,8 @@ class LineSending:
         self._report = acknowledged
         self._doubtful = doubtful
         self._parameters = Parameters(settings.retention_ms, settings.max_body_bytes)
+        if is_file(bootstrap):
+            self._parameters = ProcessorOptions.of(settings).parameters
         self._sender = self._open(settings, bootstrap)
         self._failure: tuple[int, EpochfenceError] | None = None
         self._taken = 0
