@@ -6,6 +6,7 @@ next.
 """
 
 import os
+import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, ClassVar
@@ -127,6 +128,7 @@ def extra(name: str) -> Iterator[None]:
         raise ModuleNotFoundError(message, name=error.name) from None
 
 
+_HALF_OF_A_CHARACTER = re.compile(r"[\ud800-\udfff]")
 _SHOWN = 60
 
 
@@ -136,6 +138,15 @@ def must_be(*kinds: type, **given: object) -> None:
         if not isinstance(value, kinds):
             asked = " or ".join(f"{'an' if kind.__name__[0] in 'aeiou' else 'a'} {kind.__name__}" for kind in kinds)
             _refuse_value(name, value, asked)
+
+
+def must_be_text(**given: object) -> None:
+    """Raise UsageError for a value that is no str, or that the log cannot store because it has half of a character."""
+    for name, value in given.items():
+        if not isinstance(value, str):
+            _refuse_value(name, value, "a str")
+        elif not value.isascii() and _HALF_OF_A_CHARACTER.search(value):
+            raise UsageError(f"{name} is not valid Unicode")
 
 
 def must_be_function(function: object, name: str = "function") -> None:

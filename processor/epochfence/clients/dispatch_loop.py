@@ -28,7 +28,7 @@ from epochfence.clients.open_dispatches import OpenDispatch, OpenDispatches
 from epochfence.clients.retries import pauses_s, retry
 from epochfence.clients.round_trip import end_tasks
 from epochfence.clients.token import FenceToken
-from epochfence.errors import AccessError, ClusterError, LogError, UsageError
+from epochfence.errors import AccessError, ClusterError, LogError, UsageError, must_be_text
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.logger import Log
 from epochfence.protocol.decisions import Dispatch
@@ -69,6 +69,7 @@ class DispatchLoop(ABC):
     def __init__(self, connection: Connection, name: str, wanted: Callable[[Dispatch], bool], concurrency: int) -> None:
         if not name:
             raise UsageError("the name must not be empty: the journal finds earlier starts by it")
+        must_be_text(name=name)
         if concurrency < 1:
             raise UsageError(f"concurrency must be 1 or more, not {concurrency}")
         self.name = name

@@ -11,7 +11,7 @@ from typing import NamedTuple
 from epochfence.clients.connections.interface import Connection
 from epochfence.clients.connections.log_reader import reader_of
 from epochfence.clients.round_trip import UnansweredError, ask, new_id
-from epochfence.errors import LogError, UsageError, must_be
+from epochfence.errors import LogError, UsageError, must_be, must_be_text
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.log.interface import TooLargeError
 from epochfence.protocol import ledgers
@@ -92,6 +92,7 @@ class Ledgers:
     """
 
     def __init__(self, connection: Connection, source: str, *, answer_timeout_ms: int = 10_000) -> None:
+        must_be_text(source=source)
         self._connection = connection
         self._source = source
         self._answer_timeout_ms = answer_timeout_ms

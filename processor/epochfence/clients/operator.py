@@ -8,7 +8,7 @@ from typing import NamedTuple
 from epochfence.clients.connections.interface import Connection, Watch
 from epochfence.clients.connections.log_reader import reader_of
 from epochfence.clients.round_trip import NoSuchCallError, ask, end_tasks, new_id, question
-from epochfence.errors import EpochfenceError, UsageError
+from epochfence.errors import EpochfenceError, UsageError, must_be_text
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.protocol.conventions.closings import KEPT_EXECUTION_ID, signed_note
 from epochfence.protocol.conventions.remarks import DETAIL_CHARACTERS, Why
@@ -81,6 +81,7 @@ class Operator:
     """
 
     def __init__(self, connection: Connection, name: str, *, answer_timeout_ms: int = 30_000) -> None:
+        must_be_text(name=name)
         self._connection = connection
         self._name = name
         self._answer_timeout_ms = answer_timeout_ms

@@ -7,6 +7,7 @@ read, the outcome is `Unknown`, not a failure.
 import asyncio
 from collections.abc import Callable, Coroutine, Mapping
 from dataclasses import dataclass
+from enum import StrEnum
 from functools import partial, wraps
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
@@ -27,7 +28,7 @@ from epochfence.clients.outcomes import (
     Unknown,
 )
 from epochfence.clients.round_trip import new_id, question
-from epochfence.errors import ClusterError, UsageError, must_be, must_be_function
+from epochfence.errors import ClusterError, UsageError, must_be, must_be_function, must_be_text
 from epochfence.protocol.events import (
     MAX_MAX_EPOCHS,
     MAX_TIMEOUT_MS,
@@ -40,10 +41,19 @@ from epochfence.protocol.events import (
 from epochfence.protocol.vocabulary import Cause, Orphans, Outcome, Policy
 
 Value = TypeVar("Value")
+Choice = TypeVar("Choice", bound=StrEnum)
 Parameters = ParamSpec("Parameters")
 
 DEFAULT_TIMEOUT_MS = 30_000
 GATEWAY = "gateway"
+
+
+def _member(kind: type[Choice], name: str, value: str) -> Choice:
+    """The member of an enum that has this value. Raises UsageError."""
+    try:
+        return kind(value)
+    except ValueError:
+        raise UsageError(f"{name} is {value!r:.60}: it must be {' or '.join(kind)}") from None
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,6 +65,8 @@ class Terms:
     - `orphans`: the treatment of a late success. COMPENSATE is the default and safe with every compensator. Use REPORT
       only if the OK of the compensator is final, because the resource remembers the token (FenceGuard).
     - `max_epochs`: 2 to 100.
+
+    A policy or a treatment may also be given by its name, such as "REPLAY". Raises UsageError for any other value.
 
     Example:
 
@@ -74,6 +86,11 @@ class Terms:
     policy: Policy = Policy.COMPENSATE
     orphans: Orphans = Orphans.COMPENSATE
     max_epochs: int = 8
+
+    def __post_init__(self) -> None:
+        # A compiled event takes only members of these enums.
+        object.__setattr__(self, "policy", _member(Policy, "policy", self.policy))
+        object.__setattr__(self, "orphans", _member(Orphans, "orphans", self.orphans))
 
 
 def _in_connection_loop(
@@ -144,6 +161,7 @@ class Planner:
     ) -> None:
         if name == GATEWAY or not name:
             raise UsageError(f"a planner's name may not be {name!r}: that is the runner of the gateways")
+        must_be_text(name=name)
         self.name = name
         self._connection = connection
         self._terms = terms
@@ -222,6 +240,7 @@ class Planner:
 
         If the call was replayed, this ends its live epoch.
         """
+        must_be(str, call_id=call_id)
         answer = await self._end_epoch(call_id, 1, None)
         while isinstance(answer, Permit):
             answer = await self._end_epoch(call_id, answer.epoch, answer.incarnation)
@@ -377,6 +396,7 @@ class Planner:
 
     def _question(self, call_id: str) -> Timeout:
         """An event that changes nothing, and whose decision has the state of the call."""
+        must_be(str, call_id=call_id)
         return question(call_id, self.name, self._connection.now_ms())
 
     async def _answer(self, permit: Permit, outcome: Outcome, payload: bytes | None, why: str = "") -> Answer:
@@ -398,12 +418,13 @@ class Planner:
         terms = terms or self._terms
         if call_id is None:
             call_id = mint()
-        must_be(str, call_id=call_id, tool=tool, runner=runner, idempotency_key=idempotency_key)
+        must_be(str, call_id=call_id)
+        must_be_text(tool=tool, runner=runner, idempotency_key=idempotency_key)
         must_be(Terms, terms=terms)
         if labels:
             must_be(Mapping, labels=labels)
             for name, value in labels.items():
-                must_be(str, **{"a label's name": name, "a label's value": value})
+                must_be_text(**{"a label's name": name, "a label's value": value})
         _refuse_out_of_range(tool, timeout_ms, runner, idempotency_key, terms)
         return ToolCall(
             event_id=new_id(),

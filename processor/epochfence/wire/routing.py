@@ -5,7 +5,7 @@ librdkafka's default is CRC32, which gives another partition. Records that are s
 
 import sys
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, cast
 
 from epochfence.errors import UsageError, must_be
 
@@ -66,11 +66,11 @@ def lies_in(partition: int, key: bytes | None, partition_count: int) -> bool:
     return key is not None and murmur2(key, partition_count) == partition
 
 
-def key_of(call_id: str) -> bytes:
+def key_of(call_id: object) -> bytes:
     """The key of a call's records in every topic. Raises UsageError if the call_id is no text or not valid Unicode."""
-    if type(call_id) is not str:
+    if type(call_id) is not str:  # with the annotation `str`, compiled code would raise TypeError first
         must_be(str, call_id=call_id)
     try:
-        return call_id.encode("utf-8")
+        return cast(str, call_id).encode("utf-8")
     except UnicodeEncodeError:
         raise UsageError("the call's id is not UTF-8, so no call can have it") from None

@@ -54,12 +54,13 @@ _COLLECTED_NOTHING = 5
 
 COMPILED = ROOT / "build" / "compiled"
 """What `make compiled` leaves: the package as a wheel has it, its hot path as machine code."""
-# The tests of the modules that hatch_build.py compiles. Their own rings run them on the source, except
-# those with the mark `once`.
+# The tests of the modules that hatch_build.py compiles, and of the values that users give to them. Their own rings run
+# them on the source, except those with the mark `once`.
 TESTS_OF_COMPILED = [
     *(
         f"tests/unit/{name}.py"
         for name in (
+            "clients/test_argument_types",
             "protocol/test_admission",
             "audit/test_audit_verify",
             "protocol/test_fold_rows",

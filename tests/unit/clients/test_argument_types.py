@@ -5,7 +5,9 @@ from typing import Any
 
 import pytest
 
-from epochfence.clients import Compensator, MemoryJournal, Planner, ToolGateway, call_ids
+from epochfence.clients import Compensator, MemoryJournal, Planner, Terms, ToolGateway, call_ids
+from epochfence.clients.ledgers import Ledgers
+from epochfence.clients.operator import Operator
 from epochfence.errors import UsageError
 from epochfence.testing import MemoryCluster, Trace, run
 
@@ -48,6 +50,12 @@ def test_an_id_of_the_wrong_type(make: Callable[[], Any], why: str) -> None:
         (lambda planner: planner.run(book, idempotency_key=7), "idempotency_key is 7: it must be a str"),
         (lambda planner: planner.open("book", runner=7), "runner is 7: it must be a str"),
         (lambda planner: planner.run(book, terms="REPLAY"), "terms is 'REPLAY': it must be a Terms"),
+        (lambda planner: planner.run(book, terms=Terms("AGAIN")), "policy is 'AGAIN': it must be COMPENSATE or REPLAY"),
+        (lambda planner: planner.run(book, terms=Terms(orphans=None)), "orphans is None: it must be "),
+        (lambda planner: planner.run(book, terms=Terms("REPLAY")), "policy REPLAY needs an idempotency_key"),
+        (lambda planner: planner.run(book, labels={"order": "\udc80"}), "a label's value is not valid Unicode"),
+        (lambda planner: planner.run(book, idempotency_key="\udc80"), "idempotency_key is not valid Unicode"),
+        (lambda planner: planner.run(book, tool="\udc80"), "tool is not valid Unicode"),
     ],
 )
 def test_a_planner_that_is_asked_with_the_wrong_type(ask: Callable[[Planner], Any], why: str) -> None:
@@ -58,6 +66,43 @@ def test_a_planner_that_is_asked_with_the_wrong_type(ask: Callable[[Planner], An
                 await ask(planner)
         assert str(raised.value).startswith(why)
         assert cluster.decisions() == []
+
+    run(scene())
+
+
+def test_an_operator_that_is_asked_with_the_wrong_type() -> None:
+    async def scene() -> None:
+        async with MemoryCluster().connect() as connection:
+            with pytest.raises(UsageError, match="call_id is 12: it must be a str"):
+                await anext(Operator(connection, "support").done(12))
+
+    run(scene())
+
+
+def test_terms_may_be_given_by_their_names() -> None:
+    async def scene() -> None:
+        async with MemoryCluster().connect() as connection, Planner(connection) as planner:
+            permit = await planner.open("book", idempotency_key="7", terms=Terms("REPLAY", "REPORT"))
+            assert (await planner.timeout(permit)).epoch == 2
+
+    run(scene())
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        Planner,
+        Operator,
+        Ledgers,
+        lambda connection, name: ToolGateway(connection, {}, journal=MemoryJournal(), name=name),
+        lambda connection, name: Compensator(connection, {}, journal=MemoryJournal(), name=name),
+    ],
+)
+def test_a_name_that_is_no_text(make) -> None:
+    async def scene() -> None:
+        async with MemoryCluster().connect() as connection:
+            with pytest.raises(UsageError, match=" is 7: it must be a str"):
+                make(connection, 7)
 
     run(scene())
 
