@@ -12,7 +12,7 @@ from pathlib import Path
 from bench.harness import earlier_release, machine, made_table
 from bench.harness.contestants import Contestant, ours
 from bench.harness.processes import running
-from bench.harness.report import Cell, count, steady, table
+from bench.harness.report import Cell, count, figure, table
 from bench.harness.stage import Stage, broker, new_stage
 from bench.harness.workload import FENCED, SMALL
 from bench.processor.throughput import Run, bench
@@ -20,8 +20,8 @@ from bench.processor.throughput import Run, bench
 _EVENTS = 500_000
 _CALLS = 1_000_000
 
-Figures = dict[str, float | None]
-"""By the name of the program."""
+Figures = dict[str, list[float | None]]
+"""A figure of each round, by the name of the program."""
 
 
 def contestants() -> list[Contestant]:
@@ -48,20 +48,21 @@ def starts(who: list[Contestant], calls: int, rounds: int, bootstrap: str, direc
         for one in who:
             measured[one.name].append(start(one, full, directory))
             print(f"start, {one.name}: {measured[one.name][-1][0]:.1f} s", flush=True)
-    seconds = {name: steady(ready_s for ready_s, _ in own) for name, own in measured.items()}
-    sizes = {name: steady((size - empty_bytes[name]) / calls for _, size in own) for name, own in measured.items()}
+    seconds: Figures = {name: [ready_s for ready_s, _ in own] for name, own in measured.items()}
+    sizes: Figures = {name: [(size - empty_bytes[name]) / calls for _, size in own] for name, own in measured.items()}
     return seconds, sizes
 
 
 def row(what: str, figures: Figures) -> list[Cell]:
-    """The figures of the release and of this version, and the second one divided by the first."""
+    """The figures of the release and of this version, and the second one divided by the first, round by round."""
     released, now = figures.values()
-    return [what, released, now, now / released if now and released else None]
+    ratios = [mine / theirs if mine and theirs else None for theirs, mine in zip(released, now, strict=True)]
+    return [what, figure(released), figure(now), figure(ratios)]
 
 
-def _of_runs(runs: list[Run], figure: str) -> Figures:
+def _of_runs(runs: list[Run], field: str) -> Figures:
     names = dict.fromkeys(run.who for run in runs)
-    return {name: steady(getattr(run, figure) for run in runs if run.who == name) for name in names}
+    return {name: [getattr(run, field) for run in runs if run.who == name] for name in names}
 
 
 def section(rounds: int, few: bool) -> str:

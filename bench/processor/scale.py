@@ -20,7 +20,7 @@ from bench.harness.backlog import Backlog, fill
 from bench.harness.contestants import Contestant, ours
 from bench.harness.made_table import write
 from bench.harness.processes import Running, running
-from bench.harness.report import Cell, cell, count, steady, table
+from bench.harness.report import Cell, cell, count, figure, table
 from bench.harness.stage import Stage, broker, new_stage
 from bench.harness.watching import wait_until_decided
 from bench.harness.workload import SMALL, records
@@ -64,7 +64,7 @@ class Scale:
     def _with_store(self, stage: Stage) -> Contestant:
         return replace(ours(1), environment={"EPOCHFENCE_STORE_DIRECTORY": str(self._directory / stage.prefix)})
 
-    def start(self, found: Table) -> tuple[float | None, int | None]:
+    def start(self, found: Table) -> tuple[Cell, int | None]:
         """Seconds until it is ready, and bytes of memory. A store is filled by an earlier start."""
         stage = new_stage("scale", self._bootstrap)
         write(stage, found.calls, closed=found.closed, body_bytes=found.body_bytes)
@@ -74,7 +74,7 @@ class Scale:
             with self._started(stage, who) as (process, ready_s):
                 starts.append(ready_s)
                 resident = process.resident_bytes()
-        return steady(starts[-self._rounds :]), resident
+        return figure(starts[-self._rounds :]), resident
 
     def costs(self, events: int) -> tuple[list[list[Cell]], str]:
         """Rows with the CPU time of an event, and a sentence about the disk."""
@@ -87,12 +87,12 @@ class Scale:
         rows.append(["12 partitions", self._cpu_us(wide, ours(1))])
         return rows, disk
 
-    def _cpu_us(self, backlog: Backlog, who: Contestant) -> float | None:
+    def _cpu_us(self, backlog: Backlog, who: Contestant) -> Cell:
         rounds = []
         for _ in range(self._rounds):
             shutil.rmtree(self._directory / backlog.stage.prefix, ignore_errors=True)  # the store of the last round
             rounds.append(measure(backlog, who, self._directory).cpu_us_per_event)
-        return steady(rounds)
+        return figure(rounds)
 
     def history(self, lengths: list[int]) -> str:
         """A sentence about starts after so many decided events, where old calls were forgotten and few are open."""
@@ -122,8 +122,13 @@ class Scale:
         )
 
     def _on_disk(self, stage: Stage, name: str) -> int:
-        pattern = f"broker/data/{topic_name(stage.prefix, name)}-*/*.log"
-        return sum(file.stat().st_size for file in self._directory.glob(pattern))
+        return bytes_on_disk(self._directory / "broker" / "data", topic_name(stage.prefix, name))
+
+
+def bytes_on_disk(data: Path, topic: str) -> int:
+    """The size of a topic's segments. A broker keeps a deleted topic of that name for a while, under `…-delete`."""
+    partitions = [found for found in data.iterdir() if found.name.removeprefix(f"{topic}-").isdecimal()]
+    return sum(segment.stat().st_size for partition in partitions for segment in partition.glob("*.log"))
 
 
 def section(rounds: int, few: bool) -> str:
@@ -144,7 +149,7 @@ def section(rounds: int, few: bool) -> str:
     )
 
 
-def _starts(starts: dict[Table, tuple[float | None, int | None]], quiet: bool) -> str:
+def _starts(starts: dict[Table, tuple[Cell, int | None]], quiet: bool) -> str:
     empty = starts[Table(0)][1]
     rows = []
     for found, (ready_s, resident) in starts.items():

@@ -20,7 +20,7 @@ from bench.harness import report
 from bench.harness.backlog import Expectations, first_fault, noted
 from bench.harness.watching import Look, second_half
 from bench.harness.workload import FENCED, PARTITIONS, SMALL, Mix, fenced_story, records
-from bench.processor import latency, release, throughput
+from bench.processor import latency, release, scale, throughput
 from bench.processor.profile_paths import PARAMETERS, by_partition, profile
 from epochfence import Fence, fenced
 from epochfence.log.file.database import LogFile
@@ -144,8 +144,20 @@ def test_the_readme_states_the_ratio_of_the_page(tmp_path: Path, monkeypatch: py
 
 
 def test_a_row_beside_the_release_has_a_ratio_only_with_both_figures() -> None:
-    assert release.row("start", {"old": 6.0, "new": 3.0}) == ["start", 6.0, 3.0, 0.5]
-    assert release.row("start", {"old": None, "new": 3.0}) == ["start", None, 3.0, None]
+    assert release.row("start", {"old": [6.0], "new": [3.0]}) == ["start", 6.0, 3.0, 0.5]
+    assert release.row("start", {"old": [None], "new": [3.0]}) == ["start", None, 3.0, None]
+
+
+def test_a_row_beside_the_release_has_the_range_of_rounds_that_differ_much() -> None:
+    rounds = {"old": [4.0, 4.0, 4.0], "new": [8.0, 7.0, 6.0]}
+    assert release.row("rate", rounds) == ["rate", 4.0, "6.0 to 8.0", "1.5 to 2.0"]
+
+
+def test_the_disk_of_a_topic_leaves_out_what_an_earlier_round_has_deleted(tmp_path: Path) -> None:
+    for partition, size in (("decisions-0", 3), ("decisions-11", 4), ("decisions-0.5f0c-delete", 100)):
+        (tmp_path / partition).mkdir()
+        (tmp_path / partition / "0.log").write_bytes(bytes(size))
+    assert scale.bytes_on_disk(tmp_path, "decisions") == 7
 
 
 def test_a_run_with_a_wrong_missing_repeated_or_unreadable_decision_does_not_count() -> None:
