@@ -2,18 +2,18 @@
 
     python upgrade_client.py NAME BOOTSTRAP_OR_FILE PREFIX
 
-Every third call is slower than its deadline: it is fenced and undone, and its answer comes late. Each line of the
+Every third call answers only after it is fenced, so it is undone, and its answer comes late. Each line of the
 output is a call_id and how the call ended. It stops at SIGTERM, when every call has come to its end.
 """
 
 import asyncio
 import signal
 import sys
+from collections import defaultdict
 
 from epochfence.clients import Committed, CompensationRun, Compensator, MemoryJournal, Planner, ToolRun, connect
 from epochfence.settings import load_settings
 
-IN_TIME_S, LATE_S = 0.0, 0.7
 AT_ONCE = 6
 
 
@@ -22,11 +22,13 @@ async def main(name: str, bootstrap: str, prefix: str) -> None:
     stopping = asyncio.Event()
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stopping.set)
     started: set[str] = set()
+    decided: defaultdict[str, asyncio.Event] = defaultdict(asyncio.Event)
 
     async def book(run: ToolRun) -> str:
         assert run.call_id not in started, f"{run.call_id} was started twice"
         started.add(run.call_id)
-        await asyncio.sleep(LATE_S if run.arguments == b"late" else IN_TIME_S)
+        if run.arguments == b"late":
+            await decided[run.call_id].wait()
         return "booked"
 
     async def free(run: CompensationRun) -> None:
@@ -52,6 +54,7 @@ async def main(name: str, bootstrap: str, prefix: str) -> None:
                     call_id=call_id,
                     timeout_ms=500 if late else 30_000,
                 )
+                decided[call_id].set()
                 if not isinstance(outcome, Committed):
                     outcome = await planner.settled(call_id, 60_000)
                 print(call_id, type(outcome).__name__, flush=True)
