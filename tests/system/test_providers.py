@@ -103,6 +103,12 @@ def test_pydantic_ai_answers_an_interrupted_call_in_place(accident, kept, client
 
 USER, REPLY, ANSWER = Said("user", "please"), Said("model", "done"), Said("tool", "booked", answers="a")
 ASKS = Said("model", calls=[Call("a", "book", {})])
+OFFERS = [
+    Said("model", calls=[Call("s", "search_tools", {})]),
+    Said("tool", answers="s"),
+    Said("user", "<system>The following tool(s) are now available: `book`, `order`</system>"),
+]
+NOTICE = Said("user", "<system>The following tool(s) are no longer available: `book`</system>")
 
 
 @pytest.mark.parametrize(
@@ -119,6 +125,11 @@ ASKS = Said("model", calls=[Call("a", "book", {})])
             lambda history: rules.changed_before_a_reply(history, {"t": [REPLY, USER]}),
             [USER, Said("model", token="t")],
             [Said("user", "please, with a note"), Said("model", token="t")],
+        ),
+        (
+            lambda history: rules.changed_before_a_reply(history, {"t": [USER, *OFFERS, NOTICE]}),
+            [USER, NOTICE, Said("model", token="t")],
+            [USER, *OFFERS, Said("model", token="t")],
         ),
     ],
 )

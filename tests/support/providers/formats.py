@@ -69,7 +69,9 @@ class Responses:
     """Of OpenAI."""
 
     def tools(self, request: dict) -> list[str]:
-        return [tool["name"] for tool in request.get("tools") or ()]
+        """A tool that comes in the middle of a conversation may be declared there."""
+        later = [item for item in request["input"] if item.get("type") == "additional_tools"]
+        return [tool["name"] for declares in (request, *later) for tool in declares.get("tools") or ()]
 
     def history(self, request: dict) -> list[Said]:
         history: list[Said] = []

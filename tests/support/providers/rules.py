@@ -8,6 +8,8 @@ from typing import Any
 
 from epochfence.agents.history_rules import HEADING
 
+_OFFER = re.compile(r"<system>The following tool\(s\) are now available: [`\w, ]+</system>")
+
 
 @dataclass(frozen=True)
 class Call:
@@ -101,12 +103,27 @@ def changed_before_a_reply(history: Sequence[Said], answered: dict[str, list[Sai
     The mock asks this of every provider, because a change also empties their caches. It lets a trim cut the beginning.
     `answered`: the history of each reply, by its token.
     """
+    history = _without_offers(history)
     for at, said in enumerate(history):
-        if said.token in answered and at and not _is_end_of(answered[said.token], history[:at]):
-            pairs = zip(reversed(answered[said.token]), reversed(history[:at]), strict=False)
+        if said.token not in answered or at == 0:
+            continue
+        read = _without_offers(answered[said.token])
+        if not _is_end_of(read, history[:at]):
+            pairs = zip(reversed(read), reversed(history[:at]), strict=False)
             was, now = next(((was, now) for was, now in pairs if was != now), (None, history[0]))
             return f"before {said.token} the model has read {was}, and reads now {now}, in {history}"
     return None
+
+
+def _without_offers(history: Sequence[Said]) -> list[Said]:
+    """Pydantic AI offers a tool that has come back, in a text or as the result of a search.
+
+    When the tool goes again, it takes the offer out of the history, also in an agent without a fence.
+    """
+    searches = [said for said in history if [call.name for call in said.calls] == ["search_tools"]]
+    search_ids = [said.calls[0].id for said in searches]
+    rest = [said for said in history if said not in searches and said.answers not in search_ids]
+    return [said for said in rest if not _OFFER.fullmatch(said.text)]
 
 
 def _is_end_of(whole: Sequence[Said], end: Sequence[Said]) -> bool:
