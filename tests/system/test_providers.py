@@ -10,12 +10,14 @@ from importlib import import_module
 
 import pytest
 
+from epochfence.agents import fenced
 from epochfence.testing.adapter_scenes import SCENES, Ask, Script, play
 from tests.support.frameworks import require
 from tests.support.frameworks.conversation import Seats, books, in_a_fence
 from tests.support.providers import rules
 from tests.support.providers.clients import CLIENTS, through
-from tests.support.providers.conversations import SEEDS, talk_at_random
+from tests.support.providers.conversations import SEEDS, Replies, talk_at_random
+from tests.support.providers.mock import ProviderDownError
 from tests.support.providers.rules import Call, Said
 
 FRAMEWORKS = ("langchain", "pydantic_ai", "openai_agents")
@@ -99,6 +101,39 @@ def test_pydantic_ai_answers_an_interrupted_call_in_place(accident, kept, client
     assert [said.role for said in first[:4]] == ["user", "model", "tool", "tool"]
     assert (["seat 1 is yours" in answer for answer in answers], first[-1].text) == ([False, True], "hello?")
     assert (second[:-2], seats.starts) == (first, [1])
+
+
+def test_pydantic_ai_restores_a_late_success_once_while_the_provider_is_down():
+    """The framework merges the requests of failed runs, and drops their metadata with the bookmark."""
+    driver = driver_of("pydantic_ai")("trip-7")
+    from pydantic_ai import ModelHTTPError
+
+    @fenced(undo=None, in_doubt="finish")
+    async def book(seat: int) -> str:
+        """Book a seat."""
+        await asyncio.sleep(4)
+        return f"seat {seat} is yours"
+
+    with through("pydantic_ai", "openai") as provider:
+
+        @in_a_fence(book)
+        async def _(fence):
+            async def turn(*replies):
+                await driver.turn(fence, {"book": book}, Replies(replies))
+
+            await turn(Ask("book", {"seat": 1}, ""))
+            saved = await driver.save()
+            with pytest.raises(TimeoutError):
+                await asyncio.wait_for(turn(Ask("book", {"seat": 2}, "")), 2)
+            await driver.load(saved)
+            await asyncio.sleep(60)
+            for _ in range(2):
+                with pytest.raises(ModelHTTPError):
+                    await turn(ProviderDownError())
+            await turn()
+
+    answers = [said.text for said in provider.requests[-1] if said.role == "tool"]
+    assert answers == ["seat 1 is yours", "seat 2 is yours"]
 
 
 USER, REPLY, ANSWER = Said("user", "please"), Said("model", "done"), Said("tool", "booked", answers="a")

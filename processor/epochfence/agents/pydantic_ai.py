@@ -74,7 +74,10 @@ _NOTE = "epochfence_note"
 _IN_PLACE = "epochfence_in_place"
 """The key in a new message's metadata for the answers that were put into an older message."""
 _SUCCESSES = "epochfence_successes"
-"""The key in a response's metadata for the call_ids of its calls that were answered in place with a success."""
+"""The key in a response's metadata for the call_ids of its calls whose success was restored.
+
+The bookmark does not suffice: the framework merges requests that follow each other, and drops their metadata.
+"""
 _NOTE_KEY = "note_from_the_program"
 _ASKS = (ApprovalRequired, CallDeferred)
 _FOR_THE_FRAMEWORK = (ModelRetry, SkipToolExecution, ToolFailed, ToolFailedError, ToolRetryError)
@@ -194,7 +197,7 @@ class FenceCapability(AbstractCapability[Any]):
         at = _newest_response(ctx.messages)
         _insert_answers(at, answers, ctx.messages, request)
         response = replace(ctx.messages[at])
-        _store(_SUCCESSES, [call.call_id for call in found.in_place if call.error is None], response)
+        _store_successes(found.in_place, response)
         _exchange(at, response, ctx.messages, request)
         for_a_browser = [replace(answer, metadata=None) for answer in answers]
         return ModelMessagesTypeAdapter.dump_json([ModelRequest(for_a_browser)]).decode()
@@ -524,6 +527,11 @@ def _messages_for(
     call: MissedCall, answer: ToolReturnPart, ctx: RunContext[Any], instructions: str | None
 ) -> list[ModelMessage]:
     run: dict[str, Any] = {"run_id": ctx.run_id, "conversation_id": ctx.conversation_id}
-    asked = ToolCallPart(call.name, dict(call.arguments), call.tool_call_id)
+    asked = ModelResponse([ToolCallPart(call.name, dict(call.arguments), call.tool_call_id)], **run)
+    _store_successes([call], asked)
     answered = ModelRequest([answer], instructions=instructions, metadata={_ADDED: True}, **run)
-    return [ModelResponse([asked], **run), answered]
+    return [asked, answered]
+
+
+def _store_successes(restored: Sequence[MissedCall], response: ModelMessage) -> None:
+    _store(_SUCCESSES, [call.call_id for call in restored if call.error is None], response)

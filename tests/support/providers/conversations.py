@@ -33,7 +33,7 @@ _SECONDS = [1, 1, 2, 3, 15, 45, None]
 _CALL = r"seat=(\d+)[^)]*\) "
 
 
-class _Replies(Script):
+class Replies(Script):
     """A reply may be several calls, or an error."""
 
     def __init__(self, replies: Sequence[Any]) -> None:
@@ -148,7 +148,7 @@ class _Conversation:
         self.saved = await driver.save() if accident == "history lost" else None
         driver.streams = chance.random() < 0.5
         driver.says = f"request {next(self.numbers)}."
-        self.running = asyncio.create_task(driver.turn(self.fence, tools, _Replies(replies)))
+        self.running = asyncio.create_task(driver.turn(self.fence, tools, Replies(replies)))
         (error,) = await asyncio.gather(self.running, return_exceptions=True)
         if error is not None and accident not in ("cancel", "crash", "provider down"):
             raise error
