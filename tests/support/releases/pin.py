@@ -2,8 +2,9 @@
 
     python -m tests.support.releases.pin
 
-A release offers its public API and the import paths of its modules. The manual shows only public names, which
-tests/unit/test_public_api.py checks. tests/unit/test_earlier_names.py holds every later version to the lists.
+A release offers its public API. Releases up to 0.3.0 also offered the path of every module.
+The manual shows only public names, which tests/unit/test_public_api.py checks.
+tests/unit/test_earlier_names.py holds every later version to the lists.
 """
 
 import inspect
@@ -18,14 +19,11 @@ FOLDER = Path(__file__).parent
 IN_ANOTHER_ENVIRONMENT = "epochfence.agents.google_adk"
 
 
-def modules() -> Iterator[str]:
-    """The import path of each module that has no leading underscore."""
-    package = Path(epochfence.__file__).parent
-    for path in package.rglob("*.py"):
-        parts = path.relative_to(package.parent).with_suffix("").parts
-        name = ".".join(parts).removesuffix(".__init__")
-        if "._" not in name:
-            yield name
+def modules(public: dict[str, list[str]]) -> set[str]:
+    """The public modules, and each module that defines a public class, because a pickle stores that path."""
+    values = [getattr(import_module(module), name) for module, names in public.items() for name in names]
+    homes = {value.__module__ for value in values if inspect.isclass(value)}
+    return {*PUBLIC_API, *(home for home in homes if home.startswith("epochfence"))}
 
 
 def parameters_of(function: object) -> str:
@@ -62,7 +60,7 @@ def main() -> None:
     """Write the three lists."""
     public = {module: sorted(names.split()) for module, names in PUBLIC_API.items() if module != IN_ANOTHER_ENVIRONMENT}
     lists = {
-        "modules": list(modules()),
+        "modules": modules(public),
         "names": [f"{module}: {' '.join(names)}" for module, names in public.items()],
         "signatures": [
             line
