@@ -5,7 +5,7 @@
 
 from typing import TYPE_CHECKING
 
-from epochfence.earlier_names import keep_earlier_names
+from epochfence.compat.import_paths import keep_earlier_names
 from epochfence.public import import_when_used
 
 if TYPE_CHECKING:
@@ -15,6 +15,6 @@ else:
     __getattr__, __dir__ = import_when_used(__name__, {"agents": "Fence fenced", "clients": "connect"})
 
 __all__ = ["Fence", "connect", "fenced"]
-__version__ = "0.4.0"
+__version__ = "0.5.0"
 
 keep_earlier_names()

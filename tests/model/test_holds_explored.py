@@ -7,10 +7,10 @@ from unittest import mock
 import pytest
 
 from epochfence.calls.call_log import CallLog
-from epochfence.calls.taking_back import plan
-from epochfence.calls.taking_back.holding import HoldsLedger
-from epochfence.calls.taking_back.planning import Planning
-from epochfence.calls.taking_back.retention import Memory
+from epochfence.calls.rollback import plan
+from epochfence.calls.rollback.holding import HoldsLedger
+from epochfence.calls.rollback.planning import Planning
+from epochfence.calls.rollback.retention import Memory
 from epochfence.protocol.conventions import holds
 from tests.support.logs.shop import scene
 from tests.support.replicas.holds.explore import EXPLORATIONS

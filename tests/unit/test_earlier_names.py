@@ -14,7 +14,7 @@ from unittest import mock
 import pytest
 
 import epochfence
-from epochfence.earlier_names import ELSEWHERE, MOVED, RENAMED, RENAMED_IN_PLACE
+from epochfence.compat.import_paths import ELSEWHERE, MOVED, RENAMED, RENAMED_IN_PLACE
 
 RELEASES = Path(__file__).parents[1] / "support" / "releases"
 
@@ -36,14 +36,14 @@ after `*` are given by name."""
 
 @pytest.mark.parametrize("module", lines_of("modules_of_*.txt"))
 def test_every_released_import_path_is_there(module: str) -> None:
-    assert find_spec(module), "give it a row in epochfence/earlier_names.py"
+    assert find_spec(module), "give it a row in epochfence/compat/import_paths.py"
 
 
 @pytest.mark.parametrize("module", NAMES)
 def test_every_public_name_is_there(module: str) -> None:
     found = import_module(module)
     missing = sorted(name for name in NAMES[module] if not hasattr(found, name))
-    assert not missing, "give each a row in epochfence/earlier_names.py"
+    assert not missing, "give each a row in epochfence/compat/import_paths.py"
 
 
 def is_field_of_dataclass(module, path):

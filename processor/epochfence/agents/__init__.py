@@ -10,16 +10,16 @@ from epochfence.public import import_when_used
 
 if TYPE_CHECKING:
     from epochfence.agents.fence import Fence
-    from epochfence.agents.model_messages import FenceAwayError, NotDone, RepeatedCallWarning
-    from epochfence.agents.places import carry
-    from epochfence.agents.same_call import ToolChangedError
+    from epochfence.agents.history.model_messages import FenceAwayError, NotDone, RepeatedCallWarning
+    from epochfence.agents.identity.same_call import ToolChangedError
+    from epochfence.agents.scope.places import carry
     from epochfence.agents.tools import CallIdentity, FencedTool, Undo, fenced, this_call
 else:
     _NAMES = {
         "fence": "Fence",
-        "same_call": "ToolChangedError",
-        "model_messages": "FenceAwayError NotDone RepeatedCallWarning",
-        "places": "carry",
+        "identity.same_call": "ToolChangedError",
+        "history.model_messages": "FenceAwayError NotDone RepeatedCallWarning",
+        "scope.places": "carry",
         "tools": "CallIdentity FencedTool Undo fenced this_call",
     }
     __getattr__, __dir__ = import_when_used(__name__, _NAMES)

@@ -1,7 +1,13 @@
 """The interface for the adapter of a framework: see docs/adapters.md."""
 
-from epochfence.agents.missed_calls import ListedCall, Missed, MissedCall
-from epochfence.agents.places import CallIdentity, ErrorAnswer, ModelCall, current_conversation, current_model_call
+from epochfence.agents.history.missed_calls import ListedCall, Missed, MissedCall
+from epochfence.agents.scope.places import (
+    CallIdentity,
+    ErrorAnswer,
+    ModelCall,
+    current_conversation,
+    current_model_call,
+)
 
 __all__ = [
     "CallIdentity",

@@ -7,23 +7,30 @@ from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import partial
 from typing import Any, TypeVar
 
-from epochfence.agents import places
-from epochfence.agents.arguments import Given
-from epochfence.agents.awaiters import Waits, future_of_this_thread, is_forsaken, running_future
 from epochfence.agents.core_access import Core
 from epochfence.agents.declared import NOT_SAID, Door, FencedTool
-from epochfence.agents.hosts import warn_of_unknown_place
-from epochfence.agents.identities import identity_of, what_of
-from epochfence.agents.keys import key_text
-from epochfence.agents.model_messages import (
+from epochfence.agents.history.model_messages import (
     FenceAwayError,
     NotDone,
     answer_lost,
     given_up,
     no_effect,
 )
-from epochfence.agents.same_call import ToolChangedError
-from epochfence.agents.values import StoredValue, ValueChangedError, declared_error, described, json_form, lacks_parts
+from epochfence.agents.identity.identities import identity_of, what_of
+from epochfence.agents.identity.keys import key_text
+from epochfence.agents.identity.same_call import ToolChangedError
+from epochfence.agents.scope import places
+from epochfence.agents.scope.awaiters import Waits, future_of_this_thread, is_forsaken, running_future
+from epochfence.agents.scope.hosts import warn_of_unknown_place
+from epochfence.agents.values.arguments import Given
+from epochfence.agents.values.conversion import (
+    StoredValue,
+    ValueChangedError,
+    declared_error,
+    described,
+    json_form,
+    lacks_parts,
+)
 from epochfence.calls import BusyError, Calls, Ended, OuterCallEndedError, Request, RunningCall, Tool
 from epochfence.calls.call_log import read
 from epochfence.calls.core import Started

@@ -8,12 +8,12 @@ from datetime import datetime
 from os import PathLike
 from typing import Any, NamedTuple
 
-from epochfence.agents.arguments import Given
 from epochfence.agents.declared import FencedTool
 from epochfence.agents.fence import declared_tools
-from epochfence.agents.identities import ids_of_key
-from epochfence.agents.stored_arguments import ASKED, StoredArguments
-from epochfence.agents.undo_arguments import Misfit, MisfitConsequence, recover
+from epochfence.agents.identity.identities import ids_of_key
+from epochfence.agents.values.arguments import Given
+from epochfence.agents.values.stored_arguments import ASKED, StoredArguments
+from epochfence.agents.values.undo_arguments import Misfit, MisfitConsequence, recover
 from epochfence.audit import Archive, TimeRange, open_cluster, read_decisions
 from epochfence.calls.call_log import read
 from epochfence.calls.tools import PersonNeeded

@@ -6,8 +6,8 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
-from epochfence.agents import places
-from epochfence.agents.model_messages import FenceAwayError
+from epochfence.agents.history.model_messages import FenceAwayError
+from epochfence.agents.scope import places
 from epochfence.calls import Calls
 from epochfence.clients.connections.interface import ConnectionClosedError, Home
 from epochfence.errors import ClusterError, MisplacedError

@@ -6,11 +6,11 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from epochfence.agents import places
-from epochfence.agents.arguments import target_of
 from epochfence.agents.calls import stored_answer
 from epochfence.agents.declared import FencedTool, Undo
-from epochfence.agents.undo_arguments import UndoArguments
+from epochfence.agents.scope import places
+from epochfence.agents.values.arguments import target_of
+from epochfence.agents.values.undo_arguments import UndoArguments
 from epochfence.calls import Effect, Tool
 from epochfence.clients.bodies import as_bytes
 from epochfence.clients.handlers import NoEffect, call_function

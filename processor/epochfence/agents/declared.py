@@ -6,10 +6,10 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any, Protocol
 
-from epochfence.agents.parameters import ToolParameters
-from epochfence.agents.stored_arguments import StoredArguments
-from epochfence.agents.undo_arguments import MisfitConsequence, undo_arguments
-from epochfence.agents.values import Form, StoredValue, ValueChangedError, json_form
+from epochfence.agents.values.conversion import Form, StoredValue, ValueChangedError, json_form
+from epochfence.agents.values.parameters import ToolParameters
+from epochfence.agents.values.stored_arguments import StoredArguments
+from epochfence.agents.values.undo_arguments import MisfitConsequence, undo_arguments
 from epochfence.calls.call_log import read
 from epochfence.calls.tools import SETTLE_MS, Effect, InDoubt, PersonNeeded
 from epochfence.clients.compensator import CompensationRun

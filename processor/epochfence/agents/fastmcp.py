@@ -32,11 +32,11 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary
 
-from epochfence.agents import places
 from epochfence.agents.adapter import CallIdentity, ModelCall
 from epochfence.agents.declared import Door
 from epochfence.agents.fence import Fence
-from epochfence.agents.model_messages import NotDone
+from epochfence.agents.history.model_messages import NotDone
+from epochfence.agents.scope import places
 from epochfence.errors import extra
 
 with extra("fastmcp"):

@@ -17,16 +17,17 @@ from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, TypeAlias, TypedDict, Unpack, cast
 
-from epochfence.agents import hosts, missed_calls, places
 from epochfence.agents.calls import FencedCall
 from epochfence.agents.core_access import Core
 from epochfence.agents.core_tools import with_earlier_names
 from epochfence.agents.declared import NOT_SAID, OPEN_FENCES, FencedTool, tool_of
-from epochfence.agents.missed_calls import IsKnown, ListedCall, Missed, knows_all
-from epochfence.agents.model_calls import answer_or_raise, undelivered
-from epochfence.agents.model_messages import NotDone
-from epochfence.agents.places import CallIdentity, ModelCall
-from epochfence.agents.transactions import TransactionBlock
+from epochfence.agents.history import missed_calls
+from epochfence.agents.history.missed_calls import IsKnown, ListedCall, Missed, knows_all
+from epochfence.agents.history.model_messages import NotDone
+from epochfence.agents.scope import hosts, places
+from epochfence.agents.scope.model_calls import answer_or_raise, undelivered
+from epochfence.agents.scope.places import CallIdentity, ModelCall
+from epochfence.agents.scope.transactions import TransactionBlock
 from epochfence.agents.whole_runs import WholeRuns
 from epochfence.calls import Calls, TakenBack
 from epochfence.calls.core import WAIT_TIMEOUT_MS

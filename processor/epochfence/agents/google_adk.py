@@ -20,10 +20,11 @@ from functools import partial
 from inspect import isawaitable
 from typing import Any
 
-from epochfence.agents import Fence, NotDone, history_rules, restoring
+from epochfence.agents import Fence, NotDone, restoring
 from epochfence.agents.adapter import CallIdentity, MissedCall, ModelCall, current_model_call
 from epochfence.agents.declared import tool_of
-from epochfence.agents.history_rules import AskedCall, Message, MessageKind
+from epochfence.agents.history import rules as history_rules
+from epochfence.agents.history.rules import AskedCall, Message, MessageKind
 from epochfence.agents.ready_made import Question, adk_tool_behind, unknown_tool
 from epochfence.agents.restoring import BOOKMARK, History, Restore, Restored
 from epochfence.errors import extra

@@ -36,11 +36,12 @@ from dataclasses import replace
 from functools import lru_cache, partial
 from typing import Annotated, Any, NotRequired, TypeAlias
 
-from epochfence.agents import langchain_history, places, recorded_answer, restoring
+from epochfence.agents import restoring
 from epochfence.agents.adapter import CallIdentity, ErrorAnswer, MissedCall, ModelCall
 from epochfence.agents.declared import FencedTool
 from epochfence.agents.fence import Fence
-from epochfence.agents.langchain_history import (
+from epochfence.agents.history import langchain_messages, recorded_answer
+from epochfence.agents.history.langchain_messages import (
     ANSWERED,
     ModelNodeRun,
     history_of,
@@ -48,9 +49,10 @@ from epochfence.agents.langchain_history import (
     with_bookmark,
     with_repairs,
 )
-from epochfence.agents.model_messages import FenceAwayError, NotDone
+from epochfence.agents.history.model_messages import FenceAwayError, NotDone
 from epochfence.agents.restoring import BOOKMARK, Restore
-from epochfence.calls.taking_back import TakenBack
+from epochfence.agents.scope import places
+from epochfence.calls.rollback import TakenBack
 from epochfence.errors import UsageError, extra
 
 with extra("langchain"):
@@ -105,7 +107,7 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
         self, request: ToolCallRequest, handler: Callable[[ToolCallRequest], Awaitable[ToolOutput]]
     ) -> ToolOutput:
         """Run a tool call of the model in the fence. A restored call gets its recorded answer instead."""
-        if langchain_history.is_carried(request.state, request.tool_call["id"]):
+        if langchain_messages.is_carried(request.state, request.tool_call["id"]):
             with _Restoring(self._fence, request) as restored:
                 if restored.call is not None:
                     return await handler(restored.request())
@@ -124,7 +126,7 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
 
     def wrap_tool_call(self, request: ToolCallRequest, handler: Callable[[ToolCallRequest], ToolOutput]) -> ToolOutput:
         """Run a tool call of the model in the fence. A restored call gets its recorded answer instead."""
-        if langchain_history.is_carried(request.state, request.tool_call["id"]):
+        if langchain_messages.is_carried(request.state, request.tool_call["id"]):
             with _Restoring(self._fence, request) as restored:
                 if restored.call is not None:
                     return handler(restored.request())
@@ -147,7 +149,7 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
 
     def _call_of(self, request: ToolCallRequest, tool: FencedTool | None) -> ModelCall:
         asked = request.tool_call
-        langchain_history.record_call(request.runtime.config, asked["id"] or "", asked["name"])
+        langchain_messages.record_call(request.runtime.config, asked["id"] or "", asked["name"])
         return ModelCall(
             partial(_identity_of, request),
             asked["name"],
@@ -234,7 +236,7 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
 
     def _request(self, state: Any, config: RunnableConfig, tools: Mapping[str, Any] | None) -> ModelNodeRun | None:
         """None if the history is left as it is."""
-        if self._restore == "nothing" or langchain_history.thread_of(config) is None:
+        if self._restore == "nothing" or langchain_messages.thread_of(config) is None:
             return None
         return ModelNodeRun(self._fence, state, config, tools)
 
@@ -253,7 +255,7 @@ def only_new_calls(asking: HumanInTheLoopMiddleware[Any, Any, Any]) -> HumanInTh
 
 
 def _needs_a_person(when: Callable[[ToolCallRequest], bool] | None, request: ToolCallRequest) -> bool:
-    if langchain_history.is_carried(request.state, request.tool_call["id"]):
+    if langchain_messages.is_carried(request.state, request.tool_call["id"]):
         return False
     return when is None or when(request)
 
@@ -281,7 +283,7 @@ def _ending_the_run() -> Iterator[None]:
 
 def _identity_of(request: ToolCallRequest) -> CallIdentity:
     """The identity: the thread, the model's message, and the number of the call among those with the same id."""
-    thread = langchain_history.thread_of(request.runtime.config)
+    thread = langchain_messages.thread_of(request.runtime.config)
     if thread is None:
         raise UsageError('give the agent a checkpointer, and its run config={"configurable": {"thread_id": …}}')
     call_id = request.tool_call["id"]
@@ -388,7 +390,7 @@ class _Restoring:
     def __init__(self, fence: Fence, request: ToolCallRequest) -> None:
         self._asked = request
         self._stack = ExitStack()
-        self.call = langchain_history.carried_call(fence, request.runtime.config, request.tool_call["id"])
+        self.call = langchain_messages.carried_call(fence, request.runtime.config, request.tool_call["id"])
 
     def __enter__(self) -> "_Restoring":
         if self.call is not None:  # middleware may put the real tool back

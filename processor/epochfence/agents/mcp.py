@@ -40,6 +40,8 @@ from pydantic import BaseModel, TypeAdapter, ValidationError
 from epochfence.agents.adapter import CallIdentity, ErrorAnswer, ModelCall
 from epochfence.agents.declared import FencedTool
 from epochfence.agents.fence import Fence
+from epochfence.agents.history.missed_calls import Audience
+from epochfence.agents.history.model_messages import NotDone
 from epochfence.agents.mcp_versions import (
     IS_VERSION_1,
     CallNext,
@@ -52,8 +54,6 @@ from epochfence.agents.mcp_versions import (
     sender_of,
     subject_of,
 )
-from epochfence.agents.missed_calls import Audience
-from epochfence.agents.model_messages import NotDone
 from epochfence.clients import call_ids
 from epochfence.clients.token import MCP_KEY, MCP_PREFIX
 from epochfence.errors import EpochfenceError, UsageError, extra

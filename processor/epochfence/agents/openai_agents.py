@@ -34,14 +34,15 @@ from inspect import isawaitable
 from typing import Any
 from weakref import WeakKeyDictionary, finalize
 
-from epochfence.agents import openai_agents_history, restoring
+from epochfence.agents import restoring
 from epochfence.agents.adapter import CallIdentity, ModelCall
 from epochfence.agents.declared import FencedTool, tool_of
 from epochfence.agents.fence import Fence
-from epochfence.agents.model_messages import FenceAwayError, NotDone
+from epochfence.agents.history import openai_agents_items
+from epochfence.agents.history.model_messages import FenceAwayError, NotDone
 from epochfence.agents.ready_made import invoker_of
 from epochfence.agents.restoring import Restore
-from epochfence.calls.taking_back import TakenBack
+from epochfence.calls.rollback import TakenBack
 from epochfence.errors import UsageError, extra, must_be
 from epochfence.logger import Log
 
@@ -121,7 +122,7 @@ def _enclose(
         fence = fence_of(context)
         if fence is None:
             return await invoke(context, arguments)
-        given = openai_agents_history.object_in(arguments)
+        given = openai_agents_items.object_in(arguments)
         if given is None and tool is not None:
             return f"{made.name} was not done, and had no effect: its arguments are not a JSON object"
         if tool is not None and _filter_of(context) is None:
@@ -223,10 +224,8 @@ def fenced_run(
 async def rollback_to(fence: Fence, conversation: str, items: Sequence[Any]) -> TakenBack:
     """Take back the conversation's calls after these items, and report them. The items are an earlier history, from its
     beginning."""
-    whole = openai_agents_history.with_additions(
-        items, await openai_agents_history.stored_additions(fence, conversation)
-    )
-    return await restoring.rollback_to(fence, openai_agents_history.history_of(conversation, None, whole, whole))
+    whole = openai_agents_items.with_additions(items, await openai_agents_items.stored_additions(fence, conversation))
+    return await restoring.rollback_to(fence, openai_agents_items.history_of(conversation, None, whole, whole))
 
 
 @dataclass(frozen=True)
@@ -254,7 +253,7 @@ class _RestoringFilter:
     async def _restored(self, data: CallModelData[Any]) -> list[Any]:
         if self.restore == "nothing":
             return data.model_data.input
-        restorer = openai_agents_history.RequestRestorer(self.fence, self.conversation, self.session, data)
+        restorer = openai_agents_items.RequestRestorer(self.fence, self.conversation, self.session, data)
         try:
             return await restorer.request(self.restore)
         except FenceAwayError as error:

@@ -29,15 +29,17 @@ from typing import Any, TypeGuard
 
 from pydantic import TypeAdapter
 
-from epochfence.agents import history_rules, recorded_answer, restoring
+from epochfence.agents import restoring
 from epochfence.agents.adapter import CallIdentity, MissedCall, ModelCall
 from epochfence.agents.declared import FencedTool, tool_of
 from epochfence.agents.fence import Fence
-from epochfence.agents.history_rules import AskedCall, MessageKind
-from epochfence.agents.model_messages import NotDone
+from epochfence.agents.history import recorded_answer
+from epochfence.agents.history import rules as history_rules
+from epochfence.agents.history.model_messages import NotDone
+from epochfence.agents.history.rules import AskedCall, MessageKind
 from epochfence.agents.ready_made import FENCED_AS, requested, unknown_tool
 from epochfence.agents.restoring import BOOKMARK, History, Restore, Restored
-from epochfence.calls.taking_back import TakenBack
+from epochfence.calls.rollback import TakenBack
 from epochfence.errors import UsageError, extra
 
 with extra("pydantic-ai"):

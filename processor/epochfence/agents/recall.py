@@ -4,9 +4,9 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from epochfence.agents import missed_calls
 from epochfence.agents.fence import Fence
-from epochfence.agents.places import current_conversation
+from epochfence.agents.history import missed_calls
+from epochfence.agents.scope.places import current_conversation
 from epochfence.calls.conversations import with_undo_around
 
 RECALL = "recall_call"

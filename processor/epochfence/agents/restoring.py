@@ -1,7 +1,7 @@
 """Compares a framework's history with the calls of its conversation: see docs/adapters.md.
 
 After a crash or a fork, a history may lack a call whose effect stands. After an undo, it shows an effect that is gone.
-This module finds what to add. `history_rules` says where it goes.
+This module finds what to add. `history.rules` says where it goes.
 """
 
 import re
@@ -10,13 +10,13 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Literal, get_args
 
-from epochfence.agents import history_rules
 from epochfence.agents.fence import Fence
-from epochfence.agents.history_rules import AskedCall
-from epochfence.agents.missed_calls import Audience, ListedCall, Missed, MissedCall, News
+from epochfence.agents.history import rules as history_rules
+from epochfence.agents.history.missed_calls import Audience, ListedCall, Missed, MissedCall, News
+from epochfence.agents.history.rules import AskedCall
 from epochfence.agents.recall import RECALL
 from epochfence.calls.call_log import TRANSACTION, kind_of
-from epochfence.calls.taking_back import NotUndone, TakenBack, UnknownConversationError
+from epochfence.calls.rollback import NotUndone, TakenBack, UnknownConversationError
 from epochfence.errors import UsageError
 from epochfence.logger import Log
 

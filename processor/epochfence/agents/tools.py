@@ -9,8 +9,8 @@ from typing import Any, TypeVar, overload
 
 from epochfence.agents import ready_made
 from epochfence.agents.declared import NOT_SAID, OPEN_FENCES, Door, FencedTool, OfArguments, Undo, tool_of
-from epochfence.agents.places import CallIdentity, ErrorAnswer, current, this_call
-from epochfence.agents.recorded_answer import RECORDED, Recorded
+from epochfence.agents.history.recorded_answer import RECORDED, Recorded
+from epochfence.agents.scope.places import CallIdentity, ErrorAnswer, current, this_call
 from epochfence.agents.whole_runs import ON_ITS_WAY, AnsweredWithError, StartedTwiceError
 from epochfence.calls.tools import SETTLE_MS, InDoubt, require_in_doubt
 from epochfence.errors import UsageError, must_be, must_be_function

@@ -13,15 +13,15 @@ from contextvars import ContextVar
 from threading import Lock
 from typing import Any, cast
 
-from epochfence.agents import places
 from epochfence.agents.calls import FencedCall, stored_answer
 from epochfence.agents.core_access import Core
 from epochfence.agents.declared import NOT_SAID, Door, FencedTool
-from epochfence.agents.identities import NoKeyError
-from epochfence.agents.model_calls import plain_answer
-from epochfence.agents.model_messages import NotDone, no_effect
-from epochfence.agents.places import CallIdentity, ErrorAnswer, ModelCall
-from epochfence.agents.values import declared_error, described, json_form
+from epochfence.agents.history.model_messages import NotDone, no_effect
+from epochfence.agents.identity.identities import NoKeyError
+from epochfence.agents.scope import places
+from epochfence.agents.scope.model_calls import plain_answer
+from epochfence.agents.scope.places import CallIdentity, ErrorAnswer, ModelCall
+from epochfence.agents.values.conversion import declared_error, described, json_form
 from epochfence.calls import Ended, RunningCall
 from epochfence.calls.call_log import read
 from epochfence.clients.handlers import NoEffect

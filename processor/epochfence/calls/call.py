@@ -22,9 +22,9 @@ from epochfence.calls.identity import Identity, raise_newest_run
 from epochfence.calls.opening import Opening
 from epochfence.calls.request import Ended, OuterCallEndedError, Request, Services
 from epochfence.calls.resources import Free
+from epochfence.calls.rollback import TakenBackInPartError
 from epochfence.calls.runs import Lineage, Phase, Run
 from epochfence.calls.steps import TAKEN_BACK, NextStep, Outcome, RunEnd
-from epochfence.calls.taking_back import TakenBackInPartError
 from epochfence.calls.waiting import Waiting
 from epochfence.clients.outcomes import Cancelled, Committed, Compensated, Escalated, Failed, Kept, KeptAnswer, Permit
 from epochfence.errors import UsageError

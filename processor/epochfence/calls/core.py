@@ -9,15 +9,15 @@ from typing import Any, NamedTuple
 from epochfence.calls import conversations
 from epochfence.calls.call import Call
 from epochfence.calls.call_log import ROLLBACK, TRANSACTION, CallLog, known
-from epochfence.calls.caretaker import Caretaker
 from epochfence.calls.finishing.equal_calls import EqualCalls
 from epochfence.calls.giving_up import give_up
 from epochfence.calls.labels import MOST_OF_A_USER, require_fit
+from epochfence.calls.recovery import Caretaker
 from epochfence.calls.request import Ended, Request, Services
 from epochfence.calls.resources import Resources
+from epochfence.calls.rollback import Rollbacks, TakenBack, TakingBack
 from epochfence.calls.runs import Happened, Run
 from epochfence.calls.steps import TAKEN_BACK
-from epochfence.calls.taking_back import Rollbacks, TakenBack, TakingBack
 from epochfence.calls.tools import Effect, Tool
 from epochfence.calls.transactions import Transaction
 from epochfence.calls.undoing.compensation import Undoing

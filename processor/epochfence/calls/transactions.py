@@ -22,8 +22,8 @@ from typing import Any
 from epochfence.calls.call_log import TRANSACTION
 from epochfence.calls.identity import Key
 from epochfence.calls.request import Ended, Request, Services
+from epochfence.calls.rollback import NotUndone
 from epochfence.calls.runs import Run, RunningCall
-from epochfence.calls.taking_back import NotUndone
 from epochfence.calls.tools import Tool
 from epochfence.clients import call_ids
 from epochfence.clients.handlers import AbortedError

@@ -7,7 +7,7 @@ from typing import Annotated, NamedTuple
 import typer
 
 from epochfence.calls.call_log import CallLog, read
-from epochfence.calls.taking_back.by_a_person import (
+from epochfence.calls.rollback.by_an_operator import (
     CANNOT,
     NEEDS_A_PERSON,
     NO_PROCESS,

@@ -7,7 +7,7 @@ for tests. `choice.py` chooses one by the settings. Only decisions that a checkp
 
 
 def __getattr__(name: str) -> object:
-    """Release 0.1.0 had the program's logger here (see `epochfence.earlier_names`)."""
+    """Release 0.1.0 had the program's logger here (see `epochfence.compat.import_paths`)."""
     if name not in ("Log", "PrintableLines"):
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     from epochfence import logger

@@ -13,7 +13,7 @@ from itertools import count
 from typing import Any
 
 from epochfence.agents import Fence, fenced
-from epochfence.agents.history_rules import BRIDGE, HEADING
+from epochfence.agents.history.rules import BRIDGE, HEADING
 from epochfence.agents.take_back import take_back_tool
 from epochfence.calls import UnknownConversationError
 from epochfence.testing import MemoryCluster, run

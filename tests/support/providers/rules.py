@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from itertools import pairwise
 from typing import Any
 
-from epochfence.agents.history_rules import HEADING
+from epochfence.agents.history.rules import HEADING
 
 _OFFER = re.compile(r"<system>The following tool\(s\) are now available: [`\w, ]+</system>")
 

@@ -11,9 +11,10 @@ from dataclasses import dataclass, replace
 
 import pytest
 
-from epochfence.agents import Fence, NotDone, ToolChangedError, fenced, this_call, value_classes
+from epochfence.agents import Fence, NotDone, ToolChangedError, fenced, this_call
 from epochfence.agents.adapter import CallIdentity, ModelCall
 from epochfence.agents.checking import check_tools
+from epochfence.agents.values import classes as value_classes
 from epochfence.clients import MemoryJournal, Planner, call_ids
 from epochfence.errors import UsageError
 from tests.support.logs.shop import scene

@@ -4,8 +4,8 @@ from itertools import permutations, product
 
 import pytest
 
-from epochfence.agents import history_rules
-from epochfence.agents.history_rules import AskedCall, Message, MessageKind, arranged, lacks_bridge, unanswered
+from epochfence.agents.history import rules as history_rules
+from epochfence.agents.history.rules import AskedCall, Message, MessageKind, arranged, lacks_bridge, unanswered
 
 BRIDGE = Message(MessageKind.BRIDGE, "bridge")
 NOTE = Message(MessageKind.NOTE, "note", note="taken back")

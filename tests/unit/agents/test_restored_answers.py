@@ -10,7 +10,7 @@ from typing import Annotated, Any, TypedDict
 import pytest
 
 from epochfence.agents import Fence, fenced
-from epochfence.agents.history_rules import BRIDGE
+from epochfence.agents.history.rules import BRIDGE
 from epochfence.testing import MemoryCluster, run
 from epochfence.testing.adapter_scenes import Ask, Script
 from tests.support.frameworks.conversation import Seats, books, in_a_fence

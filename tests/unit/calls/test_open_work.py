@@ -7,9 +7,9 @@ from functools import partial
 import pytest
 
 from epochfence.calls.call_log import CallLog
-from epochfence.calls.taking_back import carrying_out
-from epochfence.calls.taking_back.by_a_person import PersonsUndo
-from epochfence.calls.taking_back.retention import Memory
+from epochfence.calls.rollback import execution
+from epochfence.calls.rollback.by_an_operator import PersonsUndo
+from epochfence.calls.rollback.retention import Memory
 from epochfence.errors import LogError
 from epochfence.testing.memory import MemoryConnection
 from tests.support.logs.shop import scene
@@ -279,7 +279,7 @@ async def test_a_call_that_the_earlier_version_has_undone_is_not_undone_again_da
     for row in "ab":
         await shop.ask(fence, add, row)
     with monkeypatch.context() as patch:
-        patch.setattr(carrying_out, "note_undo", lambda *_: asyncio.sleep(0))
+        patch.setattr(execution, "note_undo", lambda *_: asyncio.sleep(0))
         await fence.undo(shop.ids[0])
     kill()
     await ask_as_a_person(shop, states={"waits", "undone"})

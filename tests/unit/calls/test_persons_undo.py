@@ -6,8 +6,8 @@ import pytest
 
 from epochfence.agents import fenced
 from epochfence.calls.call_log import CallLog
-from epochfence.calls.taking_back import WhyNotUndone
-from epochfence.calls.taking_back.by_a_person import NO_TOOL, UNFINISHED, PersonsUndo
+from epochfence.calls.rollback import WhyNotUndone
+from epochfence.calls.rollback.by_an_operator import NO_TOOL, UNFINISHED, PersonsUndo
 from epochfence.clients.operator import Operator
 from epochfence.protocol.conventions.relations import undo_id
 from tests.support.logs.shop import scene

@@ -11,9 +11,9 @@ import pytest
 from epochfence.agents import NotDone, fenced
 from epochfence.agents.adapter import CallIdentity, ModelCall
 from epochfence.calls.call_log import CallLog
-from epochfence.calls.taking_back import TakingBack
-from epochfence.calls.taking_back.by_a_person import PersonsUndo
-from epochfence.calls.taking_back.holding import HoldsLedger
+from epochfence.calls.rollback import TakingBack
+from epochfence.calls.rollback.by_an_operator import PersonsUndo
+from epochfence.calls.rollback.holding import HoldsLedger
 from epochfence.clients import Planner
 from tests.support.logs.shop import scene
 

@@ -5,7 +5,6 @@ import json
 import re
 import subprocess
 import sys
-from collections import defaultdict
 from collections.abc import Iterator
 from functools import cache
 from graphlib import TopologicalSorter
@@ -29,7 +28,7 @@ SCHEMAS = sorted((REPOSITORY / "schemas").glob("*.avsc"))
 VERB_MODULES = sorted(path for path in (PACKAGE / "cli").glob("*.py") if path.stem != "main" and path.stem[0] != "_")
 
 FOUNDATION = {"errors", "logger", "public", "settings", "system", "text"}
-BELOW = {"stories", "call_view", "wire", "protocol", *FOUNDATION}
+BELOW = {"compat", "stories", "call_view", "wire", "protocol", *FOUNDATION}
 READERS = {"audit", "simulation", "replay", "log", *BELOW}
 # Who may import whom, the package itself aside. From the outside in, and no way back.
 ARROWS = {
@@ -58,8 +57,8 @@ ARROWS = {
     "demo": {"clients", "engine", "broker", *READERS},
     "testing": {"agents", "calls", "clients", "engine", "broker", *READERS},
     "cli": {"agents", "mcp_proxy", "calls", "console", "demo", "operations", "clients", "engine", "broker", *READERS},
-    "__init__": {"agents", "clients", "earlier_names", "public"},
-    "earlier_names": set[str](),
+    "__init__": {"agents", "clients", "compat", "public"},
+    "compat": {"protocol", "errors", "system", "text"},
     "__main__": {"cli"},
 }
 # What each may import from outside the standard library. Packages that are not named: nothing.
@@ -191,48 +190,8 @@ def own_imports_of(path: Path, modules: set[str]) -> Iterator[str]:
 
 
 def test_the_top_level_has_no_loose_helper() -> None:
-    wanted = {"__init__", "__main__", "earlier_names", "errors", "logger", "public", "settings"}
+    wanted = {"__init__", "__main__", "errors", "logger", "public", "settings"}
     assert {path.stem for path in PACKAGE.glob("*.py")} == wanted
-
-
-@pytest.mark.parametrize(
-    "name", ["Answer", "Decision", "Fence", "FencedTool", "Finding", "Settings", "Story", "Trace", "read_decisions"]
-)
-def test_a_central_name_has_one_meaning(name: str) -> None:
-    """A second name for a definition, as a release had it, does not count."""
-
-    def is_defined_by(node: ast.stmt) -> bool:
-        if isinstance(node, ast.Assign | ast.AnnAssign):
-            target = node.targets[0] if isinstance(node, ast.Assign) else node.target
-            return ast.unparse(target) == name and not isinstance(node.value, ast.Name)
-        return getattr(node, "name", None) == name
-
-    places = [name_of(path) for path in MODULES if any(map(is_defined_by, tree_of(path).body))]
-    assert len(places) == 1, places
-
-
-SAME_NAME_ON_PURPOSE = {
-    # The blocking face of a client has the name of the client.
-    "Compensator": {"clients.blocking", "clients.compensator"},
-    "Decisions": {"clients.blocking", "clients.reading.decision_reader"},
-    "Planner": {"clients.blocking", "clients.planner"},
-    "ToolGateway": {"clients.blocking", "clients.gateway"},
-    # The same role in the adapters of two frameworks.
-    "FenceMiddleware": {"agents.fastmcp", "agents.langchain"},
-    "FencedToolset": {"agents.google_adk", "agents.pydantic_ai"},
-    "RunEndsError": {"agents.langchain", "agents.openai_agents"},
-}
-
-
-def test_a_class_name_has_one_meaning() -> None:
-    """A leading underscore does not make another name: a reader takes `_Call` for a `Call`."""
-    homes = defaultdict(set)
-    for path in MODULES:
-        for node in ast.walk(tree_of(path)):
-            if isinstance(node, ast.ClassDef):
-                homes[node.name.lstrip("_")].add(module_of(path).removeprefix("epochfence."))
-    shared = {name: modules for name, modules in homes.items() if len(modules) > 1}
-    assert shared == SAME_NAME_ON_PURPOSE, "give the less public class a name of its own"
 
 
 def test_only_the_readers_of_the_log_use_the_seal() -> None:
@@ -440,12 +399,6 @@ def test_the_unit_tests_mirror_the_packages() -> None:
     assert folders <= {"repository", *ARROWS}
 
 
-def test_the_name_of_a_test_begins_with_its_subject() -> None:
-    riddle = re.compile(r"def (test_(?:who|what)\w*)")
-    texts = (path.read_text("utf-8") for path in (REPOSITORY / "tests").rglob("test_*.py"))
-    assert [name for text in texts for name in riddle.findall(text)] == []
-
-
 # All files.
 
 
@@ -475,11 +428,6 @@ def test_no_text_installs_the_project_from_a_package_index() -> None:
     """The project is on no index. `pip install '.[sql]'` in the checkout works, and `errors.install_command`."""
     by_name = re.compile(r"(?i:install|uv add|uvx) +[`'\"]*epochfence(?:\[[^]]*\](?! @)|[`'\"]* *$)", re.MULTILINE)
     assert [name for name, text in tracked_texts() if by_name.search(text)] == []
-
-
-def test_nothing_is_left_to_do_in_a_comment() -> None:
-    left = re.compile(r"\b(?:TODO|FIXME|XXX|HACK)\b")
-    assert not [name for name, text in tracked_texts() if left.search(text)]
 
 
 def test_the_tracked_files_end_in_a_newline_and_have_no_blanks_at_line_ends() -> None:

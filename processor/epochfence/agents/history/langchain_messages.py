@@ -1,4 +1,4 @@
-"""Translates the messages of LangChain for `history_rules` and `restoring`.
+"""Translates the messages of LangChain for `history.rules` and `restoring`.
 
 A middleware cannot call the hooks of another one. So a restored answer takes the way of every other answer:
 
@@ -14,12 +14,12 @@ from typing import Any, TypeAlias
 from uuid import uuid4
 from weakref import WeakKeyDictionary
 
-from epochfence.agents import history_rules
 from epochfence.agents.fence import Fence
-from epochfence.agents.history_rules import AskedCall, Message, MessageKind
-from epochfence.agents.missed_calls import MissedCall
-from epochfence.agents.places import current_model_call
+from epochfence.agents.history import rules as history_rules
+from epochfence.agents.history.missed_calls import MissedCall
+from epochfence.agents.history.rules import AskedCall, Message, MessageKind
 from epochfence.agents.restoring import BOOKMARK, History, Restored
+from epochfence.agents.scope.places import current_model_call
 from epochfence.errors import extra
 
 with extra("langchain"):

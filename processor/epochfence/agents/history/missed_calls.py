@@ -13,9 +13,9 @@ from typing import Any, NamedTuple
 
 from epochfence.agents.calls import value_of
 from epochfence.agents.declared import FencedTool
-from epochfence.agents.history_rules import new_ids, without_texts
-from epochfence.agents.model_messages import NotDone, end_of_call, given_up, made_again, taken_back
-from epochfence.agents.places import Place, short
+from epochfence.agents.history.model_messages import NotDone, end_of_call, given_up, made_again, taken_back
+from epochfence.agents.history.rules import new_ids, without_texts
+from epochfence.agents.scope.places import Place, short
 from epochfence.calls import TAKEN_BACK, Calls
 from epochfence.calls.call_log import is_absent, read
 from epochfence.calls.conversations import Seen, Unseen

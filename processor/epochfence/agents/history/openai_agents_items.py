@@ -1,4 +1,4 @@
-"""Translates the items of OpenAI Agents for `history_rules` and `restoring`.
+"""Translates the items of OpenAI Agents for `history.rules` and `restoring`.
 
 The framework lets a filter change one request, and stores nothing of that change. So the filter stores its additions
 itself: in the run's session, or else in a ledger of the log. Each request puts them at their places again.
@@ -12,12 +12,13 @@ from dataclasses import dataclass, replace
 from typing import Any, TypeAlias
 from weakref import WeakKeyDictionary
 
-from epochfence.agents import history_rules, restoring
+from epochfence.agents import restoring
 from epochfence.agents.fence import Fence
-from epochfence.agents.history_rules import AskedCall, Message, MessageKind
-from epochfence.agents.missed_calls import MissedCall
-from epochfence.agents.places import current_model_call
+from epochfence.agents.history import rules as history_rules
+from epochfence.agents.history.missed_calls import MissedCall
+from epochfence.agents.history.rules import AskedCall, Message, MessageKind
 from epochfence.agents.restoring import History, Restore, Restored
+from epochfence.agents.scope.places import current_model_call
 from epochfence.clients.ledgers import EntryTooLargeError
 from epochfence.errors import extra
 from epochfence.protocol.conventions import ledgers

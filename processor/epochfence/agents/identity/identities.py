@@ -5,15 +5,15 @@ import warnings
 from contextlib import suppress
 from typing import Any
 
-from epochfence.agents import places
-from epochfence.agents.arguments import Given, Values
 from epochfence.agents.declared import NOT_SAID, Door, OfArguments
-from epochfence.agents.keys import SECRET, earlier_key_texts, key_text
-from epochfence.agents.method_objects import is_by_texts, texts_of
-from epochfence.agents.model_messages import RepeatedCallWarning
-from epochfence.agents.places import ModelCall, Place
-from epochfence.agents.same_call import Comparison
-from epochfence.agents.stored_arguments import OBJECT
+from epochfence.agents.history.model_messages import RepeatedCallWarning
+from epochfence.agents.identity.keys import SECRET, earlier_key_texts, key_text
+from epochfence.agents.identity.method_objects import is_by_texts, texts_of
+from epochfence.agents.identity.same_call import Comparison
+from epochfence.agents.scope import places
+from epochfence.agents.scope.places import ModelCall, Place
+from epochfence.agents.values.arguments import Given, Values
+from epochfence.agents.values.stored_arguments import OBJECT
 from epochfence.calls import Identity, Key
 from epochfence.calls.identity import InStep
 from epochfence.clients import call_ids

@@ -9,7 +9,7 @@ from fractions import Fraction
 from itertools import combinations
 from typing import Any
 
-from epochfence.agents.value_classes import has_its_default, is_secret, parts_of
+from epochfence.agents.values.classes import has_its_default, is_secret, parts_of
 from epochfence.errors import UsageError
 
 SECRET = "secret-"

@@ -19,7 +19,7 @@ from collections.abc import Iterator
 from types import FrameType
 from weakref import WeakSet
 
-from epochfence.agents.awaiters import is_awaited_by
+from epochfence.agents.scope.awaiters import is_awaited_by
 from epochfence.errors import MisplacedError
 
 _GENERATOR = inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR

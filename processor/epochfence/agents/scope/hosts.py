@@ -11,7 +11,7 @@ from contextlib import contextmanager
 
 from epochfence.agents.core_access import Core
 from epochfence.agents.declared import FencedTool
-from epochfence.agents.places import IS_IN_UNDO, Place
+from epochfence.agents.scope.places import IS_IN_UNDO, Place
 from epochfence.calls.call_log import TRANSACTION, kind_of
 
 _THREADS_OF_PYTHON = ("ThreadPoolExecutor", "asyncio_", "Thread-")

@@ -2,8 +2,8 @@
 
 from typing import Any
 
-from epochfence.agents.model_messages import NotDone
-from epochfence.agents.places import Asked, CallInside, ErrorAnswer
+from epochfence.agents.history.model_messages import NotDone
+from epochfence.agents.scope.places import Asked, CallInside, ErrorAnswer
 
 
 def plain_answer(answer: Any) -> Any:

@@ -14,9 +14,9 @@ from functools import wraps
 from hashlib import sha256
 from typing import Any, NamedTuple, Protocol, TypeVar, cast
 
-from epochfence.agents.blocks import Block, frame_of_block, stack_from
 from epochfence.agents.declared import Door, FencedTool
-from epochfence.agents.model_messages import FenceAwayError, NotDone
+from epochfence.agents.history.model_messages import FenceAwayError, NotDone
+from epochfence.agents.scope.blocks import Block, frame_of_block, stack_from
 from epochfence.calls.call_log import TRANSACTION, kind_of
 from epochfence.calls.identity import Slots
 from epochfence.calls.runs import Run, RunningCall

@@ -5,12 +5,12 @@ from collections import Counter
 from functools import partial
 from types import FrameType, TracebackType
 
-from epochfence.agents import places
-from epochfence.agents.awaiters import running_future
-from epochfence.agents.blocks import Block, frame_of_block
 from epochfence.agents.core_access import Core
 from epochfence.agents.declared import Door
-from epochfence.agents.model_messages import FenceAwayError, given_up, no_effect
+from epochfence.agents.history.model_messages import FenceAwayError, given_up, no_effect
+from epochfence.agents.scope import places
+from epochfence.agents.scope.awaiters import running_future
+from epochfence.agents.scope.blocks import Block, frame_of_block
 from epochfence.calls import BusyError, Ended, NotUndone, OuterCallEndedError
 from epochfence.clients.outcomes import Committed, Compensated, Escalated, Failed
 from epochfence.errors import UsageError

@@ -5,14 +5,14 @@ from collections.abc import Mapping
 from hashlib import sha256
 from typing import Any
 
-from epochfence.agents.context_parameters import is_context
 from epochfence.agents.declared import NOT_SAID, FencedTool
-from epochfence.agents.keys import slow_digest
-from epochfence.agents.method_objects import mark_of
-from epochfence.agents.stored_arguments import ASKED, OBJECT, SHAPES, UNLOGGED, StoredArguments
-from epochfence.agents.undo_arguments import KeywordValues
-from epochfence.agents.value_classes import is_secret
-from epochfence.agents.values import secrets_in
+from epochfence.agents.identity.keys import slow_digest
+from epochfence.agents.identity.method_objects import mark_of
+from epochfence.agents.values.classes import is_secret
+from epochfence.agents.values.context_parameters import is_context
+from epochfence.agents.values.conversion import secrets_in
+from epochfence.agents.values.stored_arguments import ASKED, OBJECT, SHAPES, UNLOGGED, StoredArguments
+from epochfence.agents.values.undo_arguments import KeywordValues
 from epochfence.clients.bodies import NoBodyError, as_bytes
 from epochfence.wire.jsonl import canonical_json
 

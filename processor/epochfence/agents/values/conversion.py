@@ -23,11 +23,11 @@ from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, NamedTuple, get_type_hints
 from uuid import UUID
 
-from epochfence.agents.value_classes import classes_in, fields_of, find_class, name_in_log
-from epochfence.agents.value_classes import is_secret as is_secret
-from epochfence.agents.value_classes import parts_of as parts_of
-from epochfence.agents.value_differences import Difference, differences
-from epochfence.agents.value_kinds import is_of_kind, kind_of
+from epochfence.agents.values.classes import classes_in, fields_of, find_class, name_in_log
+from epochfence.agents.values.classes import is_secret as is_secret
+from epochfence.agents.values.classes import parts_of as parts_of
+from epochfence.agents.values.differences import Difference, differences
+from epochfence.agents.values.kinds import is_of_kind, kind_of
 from epochfence.clients.bodies import NoBodyError, as_bytes
 from epochfence.errors import UsageError
 

@@ -10,7 +10,7 @@ from decimal import Decimal, InvalidOperation
 from enum import Enum
 from typing import Any
 
-from epochfence.agents.value_classes import has_its_default, names_in_tuple, parts_of
+from epochfence.agents.values.classes import has_its_default, names_in_tuple, parts_of
 
 _JSON_LEAVES = (str, int, float, bool, type(None))
 _NO_VALUE: Any = object()

@@ -14,7 +14,7 @@ from collections.abc import Collection, Iterator, Mapping, Set
 from enum import Enum
 from typing import Any
 
-from epochfence.agents.value_classes import names_in_tuple, parts_of
+from epochfence.agents.values.classes import names_in_tuple, parts_of
 
 _JSON_LEAVES = (str, int, float, bool, type(None))
 

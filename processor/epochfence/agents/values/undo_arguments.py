@@ -13,9 +13,9 @@ from collections.abc import Iterator
 from enum import Enum
 from typing import Any, NamedTuple, NoReturn
 
-from epochfence.agents.parameters import ToolParameters
-from epochfence.agents.stored_arguments import StoredArguments
-from epochfence.agents.values import StoredValue, ValueChangedError
+from epochfence.agents.values.conversion import StoredValue, ValueChangedError
+from epochfence.agents.values.parameters import ToolParameters
+from epochfence.agents.values.stored_arguments import StoredArguments
 from epochfence.calls.tools import PersonNeeded
 
 _NOT_KNOWN = object()

@@ -9,11 +9,11 @@ from dataclasses import replace
 from functools import partial
 from typing import NoReturn
 
-from epochfence.calls.caretaker import Caretaker
 from epochfence.calls.finishing import rules
 from epochfence.calls.finishing.ledger import Reading
 from epochfence.calls.finishing.opened_call import Lookups, OpenedCall
 from epochfence.calls.finishing.rules import Doubt, NextAction
+from epochfence.calls.recovery import Caretaker
 from epochfence.calls.tools import Effect, PersonNeeded, UndoFailedError
 from epochfence.calls.unfinished import Unfinished, UnfinishedCall
 from epochfence.clients.compensator import CompensationRun, NoAnswer

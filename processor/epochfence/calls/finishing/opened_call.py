@@ -8,7 +8,8 @@ from epochfence.calls.finishing.ledger import TriesLedger
 from epochfence.calls.finishing.rules import Doubt, Means
 from epochfence.calls.tools import Effect, Tool
 from epochfence.clients.handlers import NoEffect
-from epochfence.clients.round_trip import again_and_again, ask, new_id
+from epochfence.clients.retries import retry
+from epochfence.clients.round_trip import ask, new_id
 from epochfence.log.interface import TooLargeError
 from epochfence.logger import Log
 from epochfence.protocol.conventions import ledgers
@@ -85,7 +86,7 @@ class OpenedCall:
 
     async def drop(self, why: str) -> None:
         """End the finishing, so that the call is undone or needs a person."""
-        tries = await again_and_again(partial(self.ledger.end, Ending.DROPPED))
+        tries = await retry(partial(self.ledger.end, Ending.DROPPED))
         if tries.ending is not Ending.KEPT:
             await self.send_unknown(why)
 
@@ -96,7 +97,7 @@ class OpenedCall:
         now_ms = calls.connection.now_ms()
         result = Result(new_id(why), call_id, 1, incarnation, execution_id, outcome, payload, calls.source, now_ms)
         with calls.connection.watch(call_id) as watch:
-            found = await again_and_again(partial(ask, calls.connection, watch, result, calls.answer_timeout_ms))
+            found = await retry(partial(ask, calls.connection, watch, result, calls.answer_timeout_ms))
         return found.decision
 
 

@@ -7,11 +7,11 @@ from typing import NamedTuple
 
 from epochfence.calls.call_log import CallLog, Standing, is_absent, is_over, ref_of
 from epochfence.calls.resources import CHANGED_SINCE, Resources
-from epochfence.calls.taking_back.carrying_out import TakingBack
-from epochfence.calls.taking_back.plan import Gone, KnownCall, Listed, PlanFacts, Scope, ScopeKind, UndoStep
-from epochfence.calls.taking_back.planning import Planning
-from epochfence.calls.taking_back.reports import Obstacle, WhyNotUndone
-from epochfence.calls.taking_back.rollbacks import RollbackRange, Rollbacks, rollback_id
+from epochfence.calls.rollback.execution import TakingBack
+from epochfence.calls.rollback.plan import Gone, KnownCall, Listed, PlanFacts, Scope, ScopeKind, UndoStep
+from epochfence.calls.rollback.planning import Planning
+from epochfence.calls.rollback.reports import Obstacle, WhyNotUndone
+from epochfence.calls.rollback.rollbacks import RollbackRange, Rollbacks, rollback_id
 from epochfence.calls.unfinished import Unfinished
 from epochfence.clients.outcomes import Cancelled, Committed, Compensating, Escalated, Kept, Permit
 from epochfence.clients.round_trip import pauses_s

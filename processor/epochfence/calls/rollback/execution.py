@@ -21,20 +21,21 @@ from epochfence.calls.giving_up import give_up
 from epochfence.calls.identity import again_id
 from epochfence.calls.labels import of_user
 from epochfence.calls.resources import Resources
+from epochfence.calls.rollback import holding
+from epochfence.calls.rollback.holding import HoldsLedger
+from epochfence.calls.rollback.plan import Gone, KnownCall, Listed, Scope, ScopeKind, UndoStep, left_to_others
+from epochfence.calls.rollback.planning import Planning
+from epochfence.calls.rollback.reports import Obstacle, TakenBack, UndoResult, WhyNotUndone, report_of
+from epochfence.calls.rollback.retention import for_each, note_inner_call, note_undo
 from epochfence.calls.runs import Run
-from epochfence.calls.taking_back import holding
-from epochfence.calls.taking_back.holding import HoldsLedger
-from epochfence.calls.taking_back.plan import Gone, KnownCall, Listed, Scope, ScopeKind, UndoStep, left_to_others
-from epochfence.calls.taking_back.planning import Planning
-from epochfence.calls.taking_back.reports import Obstacle, TakenBack, UndoResult, WhyNotUndone, report_of
-from epochfence.calls.taking_back.retention import for_each, note_inner_call, note_undo
 from epochfence.calls.tools import PersonNeeded
 from epochfence.calls.unfinished import Unfinished
 from epochfence.clients.call_state import CallHistory
 from epochfence.clients.operator import NothingToResolveError, Operator
 from epochfence.clients.outcomes import Cancelled, Committed, Compensating, Escalated, Failed, Kept, Permit
 from epochfence.clients.planner import Terms
-from epochfence.clients.round_trip import CallConflictError, again_and_again, end_tasks, new_id
+from epochfence.clients.retries import retry
+from epochfence.clients.round_trip import CallConflictError, end_tasks, new_id
 from epochfence.errors import LogError, UsageError
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.failed_undos import has_no_undo
@@ -235,19 +236,19 @@ class TakingBack:
 
     async def carry_out(self, planning: Planning, *, asks_again: bool = True) -> list[tuple[UndoStep, UndoResult]]:
         """Make a plan, and undo its steps. This waits while the log does not answer."""
-        steps = await again_and_again(planning.steps)
+        steps = await retry(planning.steps)
         if not steps:
             return []
-        await again_and_again(partial(self._end_finishing, steps))
-        await again_and_again(partial(planning.memory.renew, planning.facts))
+        await retry(partial(self._end_finishing, steps))
+        await retry(partial(planning.memory.renew, planning.facts))
         renewing = asyncio.create_task(planning.memory.renew_while_waiting(planning.facts))
         work = _Work(planning, asks_again=asks_again)
         ends = []
         try:
             for index, step in enumerate(steps):
                 if index % _TOLD_AHEAD == 0:
-                    await again_and_again(partial(self._tell_ahead, steps[index : index + _TOLD_AHEAD], work))
-                result = await again_and_again(partial(self._take_back, step, work))
+                    await retry(partial(self._tell_ahead, steps[index : index + _TOLD_AHEAD], work))
+                result = await retry(partial(self._take_back, step, work))
                 if result is None:
                     continue
                 ends.append((step, result))

@@ -4,9 +4,9 @@ from collections.abc import Callable
 
 from epochfence.calls.call_log import CallLog, ref_of
 from epochfence.calls.resources import BusyError
+from epochfence.calls.rollback.plan import KnownCall
+from epochfence.calls.rollback.retention import note_of
 from epochfence.calls.runs import Run
-from epochfence.calls.taking_back.plan import KnownCall
-from epochfence.calls.taking_back.retention import note_of
 from epochfence.clients.outcomes import Committed
 from epochfence.errors import EpochfenceError
 from epochfence.protocol.conventions import holds, ledgers

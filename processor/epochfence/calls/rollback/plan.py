@@ -31,7 +31,7 @@ from itertools import chain, takewhile
 from typing import NamedTuple
 
 from epochfence.calls.call_log import TRANSACTION, Opened, kind_of, ref_of
-from epochfence.calls.taking_back.reports import Obstacle, UndoResult, WhyNotUndone
+from epochfence.calls.rollback.reports import Obstacle, UndoResult, WhyNotUndone
 from epochfence.clients.outcomes import Committed, Failed, Kept
 from epochfence.protocol.conventions.failed_undos import has_no_undo
 from epochfence.protocol.conventions.holds import OPENER, Holder, Holds

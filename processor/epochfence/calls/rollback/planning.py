@@ -8,9 +8,9 @@ from functools import partial
 
 from epochfence.calls.call_log import CallLog, Standing, is_absent, known, ref_of
 from epochfence.calls.identity import again_id
-from epochfence.calls.taking_back import holding
-from epochfence.calls.taking_back.holding import Change, HoldsLedger
-from epochfence.calls.taking_back.plan import (
+from epochfence.calls.rollback import holding
+from epochfence.calls.rollback.holding import Change, HoldsLedger
+from epochfence.calls.rollback.plan import (
     Gone,
     KnownCall,
     Listed,
@@ -20,7 +20,7 @@ from epochfence.calls.taking_back.plan import (
     UndoStep,
     decide,
 )
-from epochfence.calls.taking_back.retention import Memory, for_each
+from epochfence.calls.rollback.retention import Memory, for_each
 from epochfence.clients.outcomes import Cancelled, Committed, Failed
 from epochfence.errors import LogError
 from epochfence.protocol.conventions import holds, ledgers

@@ -29,10 +29,10 @@ from contextlib import suppress
 from typing import TypeVar
 
 from epochfence.calls.call_log import CallLog, Standing, TypedLedger, is_absent, is_over, ref_of
+from epochfence.calls.rollback.plan import Gone, KnownCall, PlanFacts, Scope, ScopeKind
 from epochfence.calls.runs import Run
-from epochfence.calls.taking_back.plan import Gone, KnownCall, PlanFacts, Scope, ScopeKind
 from epochfence.clients.outcomes import Cancelled, Committed, Compensating, Escalated, Failed
-from epochfence.clients.round_trip import again_and_again
+from epochfence.clients.retries import retry
 from epochfence.errors import ClusterError, LogError
 from epochfence.protocol.conventions import holds, ledgers
 from epochfence.protocol.conventions.ledgers import (
@@ -193,7 +193,7 @@ class Memory:
         """Renew until this is cancelled. A call that ends meanwhile gets its note before it can be forgotten."""
         while self._calls.forgets_by_time:
             await asyncio.sleep(max(1_000, min(self._calls.surely_remembered_ms, KEEP_WHILE_UNDONE_MS) / 2) / 1000)
-            await again_and_again(lambda: self.renew(facts))
+            await retry(lambda: self.renew(facts))
 
     async def renew(self, facts: PlanFacts) -> None:
         """Note the calls of a plan, and keep their ledgers."""

@@ -10,16 +10,17 @@ from dataclasses import asdict, dataclass, replace
 from typing import NamedTuple
 
 from epochfence.calls.call_log import ROLLBACK, CallLog, Numbered, read
-from epochfence.calls.taking_back.carrying_out import TakingBack
-from epochfence.calls.taking_back.plan import Listed, Scope, ScopeKind
-from epochfence.calls.taking_back.planning import Planning
-from epochfence.calls.taking_back.reports import Obstacle, TakenBack, UndoResult, WhyNotUndone, report_of
+from epochfence.calls.rollback.execution import TakingBack
+from epochfence.calls.rollback.plan import Listed, Scope, ScopeKind
+from epochfence.calls.rollback.planning import Planning
+from epochfence.calls.rollback.reports import Obstacle, TakenBack, UndoResult, WhyNotUndone, report_of
 from epochfence.calls.tools import PersonNeeded
 from epochfence.calls.unfinished import Unfinished
 from epochfence.clients import call_ids
 from epochfence.clients.call_state import CallHistory
 from epochfence.clients.outcomes import Compensating
-from epochfence.clients.round_trip import again_and_again, end_tasks
+from epochfence.clients.retries import retry
+from epochfence.clients.round_trip import end_tasks
 from epochfence.errors import UsageError, must_be
 from epochfence.logger import Log
 from epochfence.protocol.conventions import ledgers
@@ -283,7 +284,7 @@ class Rollbacks:
 
         Returns all results, and the calls that were forgotten too early.
         """
-        scope = await again_and_again(lambda: self.scope_of(begun.chosen, begun.call_id))
+        scope = await retry(lambda: self.scope_of(begun.chosen, begun.call_id))
         if scope is None:
             everything = [UndoResult(f"conversation {begun.chosen.conversation}", "", _FORGOTTEN)]
             return _RollbackResults(everything, everything)
@@ -295,7 +296,7 @@ class Rollbacks:
         forgotten = [(step, result) for step, result in ends if result.obstacle == _FORGOTTEN]
         lost = []
         if forgotten:
-            since_ms = await again_and_again(lambda: self._begin_ms(begun)) - self._calls.surely_remembered_ms
+            since_ms = await retry(lambda: self._begin_ms(begun)) - self._calls.surely_remembered_ms
             lost = [result for step, result in forgotten if (step.listed.at_ms or 0) > since_ms]
         for left in report_of(result for _, result in ends).not_undone:
             log.warning("a rollback has left an effect", rollback=begun.call_id, call_id=left.call_id, why=left.reason)
@@ -306,7 +307,7 @@ class Rollbacks:
         ledger = self._calls.ledger(ledgers.conversation(conversation))
         while self._calls.forgets_by_time:
             await asyncio.sleep(_KEEP_CONVERSATION_EVERY_S)
-            await again_and_again(lambda: ledger.head(keep_ms=KEEP_WHILE_UNDONE_MS))
+            await retry(lambda: ledger.head(keep_ms=KEEP_WHILE_UNDONE_MS))
 
     async def _begin_ms(self, begun: Begun) -> int:
         """The log's time of the rollback's entry in its conversation."""

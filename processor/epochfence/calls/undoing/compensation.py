@@ -14,16 +14,16 @@ from dataclasses import dataclass, replace
 from functools import partial
 
 from epochfence.calls.call_log import KEEP_WHILE_UNDONE_MS, CallLog, kind_of
-from epochfence.calls.caretaker import Caretaker
 from epochfence.calls.finishing.keeper import LateAnswerKeeper
 from epochfence.calls.finishing.ledger import TriesLedger, first_try
 from epochfence.calls.finishing.opened_call import OpenedCall, pause_ms
 from epochfence.calls.finishing.rules import quiet_ms
 from epochfence.calls.identity import raise_newest_run
 from epochfence.calls.labels import of_user
+from epochfence.calls.recovery import Caretaker
 from epochfence.calls.request import Services
+from epochfence.calls.rollback import Rollbacks, WhyNotUndone
 from epochfence.calls.runs import Happened, Phase
-from epochfence.calls.taking_back import Rollbacks, WhyNotUndone
 from epochfence.calls.tools import CannotUndoNow, Effect, PersonNeeded, Tool, UndoFailedError
 from epochfence.calls.undoing import rules
 from epochfence.calls.undoing.rules import Removal, Stage, UndoAction

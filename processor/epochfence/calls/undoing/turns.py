@@ -10,7 +10,7 @@ from dataclasses import replace
 from functools import partial
 
 from epochfence.calls.call_log import CallLog
-from epochfence.calls.caretaker import Caretaker
+from epochfence.calls.recovery import Caretaker
 from epochfence.calls.tools import PersonNeeded, Tool, UndoFailedError
 from epochfence.calls.undoing.rules import Stage, TurnState, next_turn
 from epochfence.calls.unfinished import UnfinishedCall

@@ -5,7 +5,7 @@ from collections.abc import Callable
 from uuid import uuid4
 
 from epochfence.agents import Fence, NotDone, Undo, fenced, this_call
-from epochfence.calls.taking_back import TakingBack
+from epochfence.calls.rollback import TakingBack
 from epochfence.calls.undoing import rules
 from epochfence.calls.undoing.turns import Turns
 from tests.support.chaos.conversations import shop

@@ -9,9 +9,10 @@ from collections import Counter
 from contextlib import asynccontextmanager, suppress
 from typing import NamedTuple
 
-from epochfence.agents import Fence, fenced, places, this_call
+from epochfence.agents import Fence, fenced, this_call
+from epochfence.agents.scope import places
 from epochfence.calls.call_log import CallLog
-from epochfence.calls.taking_back.by_a_person import PersonsUndo
+from epochfence.calls.rollback.by_an_operator import PersonsUndo
 from epochfence.testing import MemoryCluster
 from tests.support.replicas.holds.model import Model
 from tests.support.replicas.machines import Machine

@@ -1,0 +1,1 @@
+"""What a model reads about its calls: the rules of a history, and the texts."""

@@ -1,0 +1,1 @@
+"""Decides which calls of a fenced function are the same call."""

@@ -1,0 +1,1 @@
+"""What earlier releases wrote or were called. This code applies only to old programs and old data."""
