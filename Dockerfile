@@ -1,4 +1,4 @@
-# The processor, and every other verb of the command line. The base is any image with Python 3.11 or newer and pip. What
+# The processor, and every other subcommand of the command line. The base is any image with Python 3.11 or newer and pip. What
 # it is built in has the same Python, and a C compiler: without one the hot path is interpreted, and slower.
 #
 #   docker build --build-arg BASE_IMAGE=python:3.11-slim --build-arg BUILD_IMAGE=python:3.11 --tag epochfence .
@@ -7,13 +7,14 @@ ARG BUILD_IMAGE=python:3.11
 
 FROM ${BUILD_IMAGE} AS build
 WORKDIR /source
-COPY pyproject.toml hatch_build.py LICENSE ./
+COPY pyproject.toml hatch_build.py LICENSE README.md ./
+COPY constraints/main.txt constraints.txt
 COPY processor processor
 COPY schemas schemas
 COPY topics topics
 # An environment of its own: a base from a distribution keeps pip out of the system's Python.
 RUN python3 -m venv /opt/epochfence && \
-    /opt/epochfence/bin/pip install --no-cache-dir .
+    PIP_CONSTRAINT=constraints.txt PIP_BUILD_CONSTRAINT=constraints.txt /opt/epochfence/bin/pip install --no-cache-dir .
 
 FROM ${BASE_IMAGE}
 COPY --from=build /opt/epochfence /opt/epochfence

@@ -20,38 +20,72 @@ DOCS := $(VENV)/docs
 # The package with its hot path as machine code, as in a wheel. The integration tests and the bench use it.
 COMPILED := build/compiled
 
+# Every installation takes its versions from constraints/, also for the tools that build a wheel.
+LOCK ?= constraints/main.txt
+LOCK_OF_ADK := constraints/google-adk.txt
+PINNED := PIP_CONSTRAINT=$(LOCK) PIP_BUILD_CONSTRAINT=$(LOCK) UV_CONSTRAINT=$(LOCK) UV_BUILD_CONSTRAINT=$(LOCK)
+PINNED_FOR_ADK := $(PINNED) PIP_CONSTRAINT=$(LOCK_OF_ADK) UV_CONSTRAINT=$(LOCK_OF_ADK)
+RESOLVE = $(BIN)/uv pip compile --quiet --no-annotate --custom-compile-command 'make lock' pyproject.toml constraints/tools.in
+UPGRADE ?= --upgrade
+PYTHONS ?= 3.11 3.12 3.13 3.14
+
 PIP_INSTALL = $(BIN)/python -m pip install --quiet --disable-pip-version-check
 # CI gives a faster installer.
 INSTALL_PACKAGES ?= $(PIP_INSTALL) --no-compile
 INSTALL_FOR_ADK ?= $(BIN)/python -m pip --python $(GOOGLE_ADK) install --quiet --disable-pip-version-check --no-compile
 INSTALL_FOR_DOCS ?= $(DOCS)/bin/python -m pip install --quiet --disable-pip-version-check --no-compile
 
-.PHONY: help docs setup google-adk compiled demo test test-all bench bench-check kills explore seeds coverage chaos chaos-conversations chaos-mutants chaos-backlog mutation check container-images broker-start broker-stop clean
+.PHONY: help lock test-newest test-lowest test-pythons docs setup google-adk compiled demo test test-all bench bench-check kills explore seeds coverage chaos chaos-conversations chaos-mutants chaos-backlog mutation check container-images broker-start broker-stop clean
 
 help: ## List the commands
 	@grep -E '^[a-z-]+:.*## ' Makefile | sed -E 's/^([a-z-]+):.*## /\1\t/' | expand -t 20
 
 setup: $(INSTALLED) ## Create the virtual environment and install the project and its tools into it
 
-# Both run again after each change of pyproject.toml.
-$(PROGRAM): pyproject.toml
+# Both run again after each change of pyproject.toml or of the versions.
+$(PROGRAM): pyproject.toml $(LOCK)
 	@$(PYTHON) -c 'import sys; sys.version_info >= (3, 11) or sys.exit("Python 3.11 or newer is needed: make PYTHON=...")'
 	@[ -x $(BIN)/python ] || $(PYTHON) -m venv $(VENV)
 	@echo "installing epochfence into $(VENV)"
-	@EPOCHFENCE_COMPILE=0 $(INSTALL_PACKAGES) --editable .
+	@EPOCHFENCE_COMPILE=0 $(PINNED) $(INSTALL_PACKAGES) --editable .
 	@touch $@
 
 $(INSTALLED): $(PROGRAM)
 	@echo "installing the tools of its developers, and the agent frameworks: a minute or more"
-	@EPOCHFENCE_COMPILE=0 $(INSTALL_PACKAGES) --editable '.[dev]'
+	@EPOCHFENCE_COMPILE=0 $(PINNED) $(INSTALL_PACKAGES) --editable '.[dev]'
 	@touch $@
+
+$(BIN)/uv:
+	@[ -x $(BIN)/python ] || $(PYTHON) -m venv $(VENV)
+	@$(PINNED) $(PIP_INSTALL) uv
+
+lock: $(BIN)/uv ## Pin the newest versions in constraints/ (UPGRADE= keeps the pins that still fit)
+	@$(RESOLVE) --universal --python-version 3.11 $(UPGRADE) --extra dev --extra docs --output-file $(LOCK)
+	@$(RESOLVE) constraints/google-adk.in --universal --python-version 3.11 $(UPGRADE) \
+	  --extra fastmcp --extra google-adk --extra langchain --extra mcp --output-file $(LOCK_OF_ADK)
+
+# The quick tests in a new environment build/$(1), with the Python $(2) and the installer's options $(3).
+define test_in
+$(BIN)/uv venv --quiet --clear --python $(2) build/$(1) && \
+EPOCHFENCE_COMPILE=0 $(BIN)/uv pip install --quiet --python build/$(1) $(3) --editable '.[dev]' && \
+build/$(1)/bin/python -m tests.support.runner.rings $(or $(RINGS),quick)
+endef
+
+test-newest: $(BIN)/uv ## Run the quick tests with the newest version of every package
+	@$(call test_in,newest,$(BIN)/python,--upgrade)
+
+test-lowest: $(BIN)/uv ## Run them with the lowest versions that pyproject.toml allows together
+	@$(call test_in,lowest,$(BIN)/python,--resolution lowest-direct)
+
+test-pythons: $(BIN)/uv ## Run them with the pinned versions on each Python (PYTHONS=3.14: only this one)
+	@for version in $(PYTHONS); do $(call test_in,python$$version,$$version,--constraint $(LOCK)) || exit; done
 
 google-adk: $(GOOGLE_ADK)/.installed
 
-$(GOOGLE_ADK)/.installed: $(INSTALLED) Makefile
+$(GOOGLE_ADK)/.installed: $(INSTALLED) $(LOCK_OF_ADK)
 	@echo "installing Google's ADK into $(GOOGLE_ADK)"
 	@$(PYTHON) -m venv --clear --without-pip $(GOOGLE_ADK)
-	@EPOCHFENCE_COMPILE=0 $(INSTALL_FOR_ADK) --editable '.[fastmcp,google-adk,langchain,mcp]' 'langchain-mcp-adapters>=0.3.2' litellm pytest pytest-timeout
+	@EPOCHFENCE_COMPILE=0 $(PINNED_FOR_ADK) $(INSTALL_FOR_ADK) --editable '.[fastmcp,google-adk,langchain,mcp]' --requirement constraints/google-adk.in
 	@touch $@
 
 compiled: $(COMPILED)/.made ## Compile the hot path to machine code: a minute
@@ -69,10 +103,10 @@ docs: $(DOCS)/.installed ## Build the manual and the reference of the API as a s
 	@PATH="$(abspath $(DOCS))/bin:$$PATH" NO_MKDOCS_2_WARNING=1 python -m docs.site build/site
 	@echo "to read it: $(PYTHON) -m http.server --bind 127.0.0.1 --directory build/site"
 
-$(DOCS)/.installed: pyproject.toml
+$(DOCS)/.installed: pyproject.toml $(LOCK)
 	@echo "installing the tools of the site into $(DOCS)"
 	@[ -x $(DOCS)/bin/python ] || $(PYTHON) -m venv $(DOCS)
-	@EPOCHFENCE_COMPILE=0 $(INSTALL_FOR_DOCS) --editable '.[docs]'
+	@EPOCHFENCE_COMPILE=0 $(PINNED) $(INSTALL_FOR_DOCS) --editable '.[docs]'
 	@touch $@
 
 # The quick rings need no machine code. A ring that RINGS names may need it.

@@ -17,7 +17,7 @@ from epochfence.settings import Settings
 
 ROOT = Path(__file__).resolve().parents[3]
 DOCUMENTS = [
-    *(ROOT / name for name in ("README.md", "CHANGELOG.md", "CONTRIBUTING.md")),
+    *(ROOT / name for name in ("README.md", "CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md")),
     *(ROOT / folder / "README.md" for folder in ("topics", "tests/vectors", "tests/support/chaos")),
     *sorted((ROOT / "docs").rglob("*.md")),
 ]
