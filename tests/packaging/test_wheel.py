@@ -126,7 +126,7 @@ def installed(wheel: Path, tmp_path_factory: pytest.TempPathFactory) -> Installe
     place = tmp_path_factory.mktemp("installed")
     venv.create(place / "environment")
     made = Installed(place / "environment", place / "elsewhere")
-    made.install("--no-compile", str(wheel))
+    made.install("--no-compile", "--constraint", str(REPOSITORY / "constraints" / "main.txt"), str(wheel))
     return made
 
 

@@ -15,6 +15,7 @@ from epochfence.calls.tools import SETTLE_MS, Effect, InDoubt, PersonNeeded
 from epochfence.clients.compensator import CompensationRun
 from epochfence.errors import UsageError
 from epochfence.logger import Log
+from epochfence.wire.call_uuid import HasUuid
 
 log = Log()
 
@@ -26,13 +27,13 @@ OfArguments = Callable[[dict[str, Any]], Any]
 
 
 @dataclass(frozen=True)
-class Undo:
+class Undo(HasUuid):
     """The call to undo. When the undo returns, the effect of the call must be absent.
 
     - `args`: the values that the tool got, with defaults, and without the `unlogged` ones. If the tool has changed so
       that a value is not known any more, reading it ends the undo, and a person is asked.
     - `result`: the tool's answer as JSON values, or None if it never came.
-    - `key`: the `this_call().idempotency_key` of the call.
+    - `uuid`, `key`: the `this_call().uuid` and `this_call().idempotency_key` of the call.
     - `before`: the value of the tool's `before`.
     - `labels`: the value of the tool's `labels`.
     """
@@ -43,6 +44,9 @@ class Undo:
     run: CompensationRun = field(repr=False)
     before: Any = None
     labels: Mapping[str, str] = field(default_factory=dict)
+
+    def _key_of_call(self) -> str:
+        return self.key
 
     @classmethod
     def of(cls, run: CompensationRun, tool: "FencedTool") -> "Undo":

@@ -76,7 +76,7 @@ def fenced(
     - `settle`: seconds after the deadline in which a request can still land. The undo runs again after them.
     - `key`: makes a key from the arguments. Calls with one key are one call, while the log remembers it.
     - `no_effect`, `refused`: the exceptions, and a test of the answer, that say that the tool did nothing.
-    - `idempotent`: the function may start again for the same call, because it honours `this_call().idempotency_key`.
+    - `idempotent`: the function may start again for the same call, because it sends `this_call().uuid` as its key.
     - `resource`: gives the names of what the call changes. Calls on one resource run one after another.
     - `before`: reads the old state when the call has its resources. Its value is `undo.before`.
     - `lookup`: gets what an undo gets, and returns the answer that was lost, or None.
@@ -91,9 +91,9 @@ def fenced(
 
         charges = {}
 
-        @fenced(undo=lambda undo: charges.pop(undo.key, None), timeout=5, key=lambda args: args["order"])
+        @fenced(undo=lambda undo: charges.pop(undo.uuid, None), timeout=5, key=lambda args: args["order"])
         def charge(order: int, cents: int) -> None:
-            charges[this_call().idempotency_key] = cents
+            charges[this_call().uuid] = cents
 
         with Fence.start([charge]):
             charge(4711, 1200)

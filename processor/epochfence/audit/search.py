@@ -7,6 +7,7 @@ import json
 import re
 from collections.abc import Collection, Iterator
 from difflib import get_close_matches
+from itertools import chain
 from typing import NamedTuple
 from urllib.parse import quote
 
@@ -23,6 +24,7 @@ from epochfence.stories import Story
 from epochfence.stories.bodies import arguments_in, as_text
 from epochfence.stories.sentences import function_name, is_named
 from epochfence.text.printable import printable
+from epochfence.wire.call_uuid import uuid_of
 from epochfence.wire.codec import event_decoders
 
 MOST = 50
@@ -31,6 +33,7 @@ _FEW = 1_000
 """The stories of this many calls are read faster than the states of all calls."""
 _BETWEEN_WORDS = r"""[\s"=:,{}\\]+"""
 """A name and its value are written in many ways: `order 4711`, `order=4711`, `"order":4711`."""
+_UUID_OF_A_CALL = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-5[0-9a-f]{3}-[0-9a-f]{4}-[0-9a-f]{12}")
 _MOST_TOOLS = 10_000
 _NAMED_TOOLS = 8
 
@@ -63,7 +66,8 @@ def find(
     """
     with Overview() as overview:
         if text:
-            marked, whole = overview.mark(_marks(archive, _Text(text), within))
+            marks = chain(_marks(archive, _Text(text), within), _marks_by_uuid(archive, text.lower(), within))
+            marked, whole = overview.mark(marks)
         else:
             marked = 0
             whole = 0
@@ -137,6 +141,17 @@ def _marks(archive: Archive, text: _Text, within: TimeRange) -> Iterator[tuple[s
                     said = b"\0".join(_texts(event)).lower()
                     if text.is_in(said):
                         yield event.call_id, timestamp_ms, text.is_word_in(said)
+
+
+def _marks_by_uuid(archive: Archive, uuid: str, within: TimeRange) -> Iterator[tuple[str, int, bool]]:
+    """The calls with this UUID. The log does not store it, so it is derived from the key of each dispatch."""
+    if not _UUID_OF_A_CALL.fullmatch(uuid):
+        return
+    for number in archive.partitions:
+        for decided in read_decisions(archive, number, within):
+            dispatch = decided.decision.dispatch
+            if dispatch is not None and uuid_of(dispatch.call_idempotency_key or dispatch.idempotency_key) == uuid:
+                yield decided.decision.call_id, decided.decision.input.timestamp_ms, True
 
 
 def _texts(event: Event) -> list[bytes]:

@@ -34,6 +34,7 @@ from epochfence.protocol.events import Compensation
 from epochfence.protocol.vocabulary import Action, EventType, Outcome, Reason, Verdict
 from epochfence.stories.sentences import command
 from epochfence.system.threads import in_thread
+from epochfence.wire.call_uuid import HasUuid
 
 log = Log()
 
@@ -66,10 +67,10 @@ class NoAnswer(Exception):  # noqa: N818 - no fault of the program
 
 
 @dataclass(frozen=True, slots=True)
-class CompensationRun:
+class CompensationRun(HasUuid):
     """One try to undo a call. The compensator's function gets this.
 
-    - `call_idempotency_key`: the key of the call's own effect. The function finds the effect by it.
+    - `uuid`, `call_idempotency_key`: the keys that the tool had. The function finds the effect by the one it sent.
     - `idempotency_key`: the key of the compensation. It is the same in every try.
     - `evidence`: the payload of a late answer about the effect, or None.
     - `token`: store it at the resource (`epochfence.clients.fence_guard`), also if there is nothing to undo. Then the
@@ -87,6 +88,9 @@ class CompensationRun:
     execution_id: str
     deadline_s: float
     attempt: int
+
+    def _key_of_call(self) -> str:
+        return self.call_idempotency_key
 
 
 CompensationFunction = Callable[[CompensationRun], Awaitable[Body]] | Callable[[CompensationRun], Body]

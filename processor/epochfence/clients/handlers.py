@@ -21,6 +21,7 @@ from epochfence.logger import Log
 from epochfence.protocol.conventions.remarks import ERROR, without_credentials
 from epochfence.protocol.vocabulary import Outcome
 from epochfence.system.threads import Threads, in_thread
+from epochfence.wire.call_uuid import HasUuid
 
 log = Log()
 
@@ -49,12 +50,12 @@ class NoEffect(PortableError):  # noqa: N818 - an answer, not a fault of the pro
 
 
 @dataclass(frozen=True, slots=True)
-class ToolRun:
+class ToolRun(HasUuid):
     """One start of a tool. The function of the tool gets this.
 
-    The function sends `token` and `idempotency_key` with each request, so that the resource can refuse a late one. See
-    `epochfence.clients.token` and `epochfence.clients.fence_guard`. `deadline_s` is on the event loop's clock. An
-    answer after the deadline is rejected.
+    Send `uuid` to the backend as the request's idempotency key. A resource that checks `token` can also refuse a late
+    request: see `epochfence.clients.token` and `epochfence.clients.fence_guard`. `deadline_s` is on the event loop's
+    clock. An answer after the deadline is rejected.
     """
 
     call_id: str
@@ -65,6 +66,9 @@ class ToolRun:
     execution_id: str
     deadline_s: float
     attempt: int
+
+    def _key_of_call(self) -> str:
+        return self.idempotency_key
 
 
 ToolFunction = Callable[[ToolRun], Awaitable[Body]] | Callable[[ToolRun], Body]

@@ -11,10 +11,11 @@ from dataclasses import dataclass, field
 
 from epochfence.call_view.states import State
 from epochfence.clients.token import FenceToken
+from epochfence.wire.call_uuid import HasUuid
 
 
 @dataclass(frozen=True, slots=True)
-class Permit:
+class Permit(HasUuid):
     """The call is open. Its `epoch` is live, and its runner may act under it.
 
     `deadline_s` is on the event loop's clock (`loop.time()`, which is monotonic). At the deadline the planner asks for
@@ -30,6 +31,9 @@ class Permit:
     deadline_s: float
     execution_id: str
     opened_here: bool
+
+    def _key_of_call(self) -> str:
+        return self.idempotency_key
 
     @property
     def token(self) -> FenceToken:
