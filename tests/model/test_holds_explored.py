@@ -9,7 +9,7 @@ import pytest
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.rollback import plan
 from epochfence.calls.rollback.holding import HoldsLedger
-from epochfence.calls.rollback.planning import Planning
+from epochfence.calls.rollback.planning import PlanLoader
 from epochfence.calls.rollback.retention import Memory
 from epochfence.protocol.conventions import holds
 from tests.support.logs.shop import scene
@@ -49,7 +49,7 @@ def a_plan_acts_before_it_has_decided():
         await planning._do(plan.decide(planning.scope, planning.facts).pending)
         return plan.decide(planning.scope, planning.facts).steps
 
-    return mock.patch.object(Planning, "steps", steps)
+    return mock.patch.object(PlanLoader, "steps", steps)
 
 
 def the_preview_writes():

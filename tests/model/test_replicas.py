@@ -7,7 +7,7 @@ from unittest import mock
 
 import pytest
 
-from epochfence.calls.rollback.planning import Planning
+from epochfence.calls.rollback.planning import PlanLoader
 from tests.support.mutants.catalogue import LEDGER
 from tests.support.mutants.swap import in_place
 from tests.support.replicas.explore import explore, play
@@ -45,10 +45,10 @@ def test_the_explorer_notices_a_faulty_ledger(mutant, scene):
 
 
 def test_the_audit_notices_a_rollback_from_the_oldest_call():
-    newest_first = Planning.steps
+    newest_first = PlanLoader.steps
 
     async def oldest_first(planning):
         return (await newest_first(planning))[::-1]
 
-    with mock.patch.object(Planning, "steps", oldest_first):
+    with mock.patch.object(PlanLoader, "steps", oldest_first):
         assert any("UNDONE_EARLY" in fault for fault in play("rollback").wrong)

@@ -12,11 +12,11 @@ CLOCKS = ("now_ms", "opened_ms", "try_at_ms", "look_at_ms", "asked_ms", "found_n
 
 
 def random_case(chance):
-    means = rules.Means(*chance.choices([False, True], k=3), chance.choice([0, 5_000]))
+    options = rules.FinishOptions(*chance.choices([False, True], k=3), chance.choice([0, 5_000]))
     tries = Tries(chance.randint(1, 3), *chance.choices(TIMES_MS, k=2))
     flags = {name: chance.random() < 0.5 for name in FLAGS}
     clocks = {name: chance.choice(TIMES_MS) for name in CLOCKS}
-    return means, rules.Doubt(tries, **flags, **clocks)
+    return options, rules.Doubt(tries, **flags, **clocks)
 
 
 def test_no_step_can_double_an_effect_or_hide_one():
@@ -25,14 +25,14 @@ def test_no_step_can_double_an_effect_or_hide_one():
     assert actions == {"RETRY", "RERUN", "CLOSE", "UNDO", "ASK_A_PERSON", "WAIT", "LOOK"}
 
 
-def checked_action(means, doubt):
-    action, until_ms = rules.next_step(means, doubt)
-    may_still_land = doubt.found_nothing_ms < rules.quiet_ms(doubt.tries, means.settle_ms)
-    is_proven_absent = means.has_lookup and not may_still_land and not doubt.runs_here
+def checked_action(options, doubt):
+    action, until_ms = rules.next_step(options, doubt)
+    may_still_land = doubt.found_nothing_ms < rules.quiet_ms(doubt.tries, options.settle_ms)
+    is_proven_absent = options.has_lookup and not may_still_land and not doubt.runs_here
     match action.name:
         case "RETRY":
             assert doubt.may_try
-            assert means.is_idempotent
+            assert options.is_idempotent
             assert doubt.now_ms - doubt.opened_ms < 24 * 3_600_000
         case "RERUN":
             assert doubt.may_try
@@ -40,14 +40,14 @@ def checked_action(means, doubt):
         case "CLOSE":
             assert is_proven_absent or not doubt.has_started
         case "UNDO" | "ASK_A_PERSON":
-            assert not means.has_lookup
+            assert not options.has_lookup
             assert not doubt.runs_here
             assert doubt.now_ms >= rules.lease_end_ms(doubt.tries)
         case "WAIT":
             assert doubt.runs_here or until_ms > doubt.now_ms, "a wait must end, and must not spin"
         case other:
             assert other == "LOOK"
-            assert means.has_lookup
+            assert options.has_lookup
     return action.name
 
 

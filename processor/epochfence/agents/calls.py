@@ -463,7 +463,7 @@ class FencedCall:
         elif isinstance(outcome, Failed):
             error = no_effect(tool.name, outcome, read(outcome.payload).get("message", "it did not begin"))
         else:
-            has_started = ended.run is None or ended.run.is_second_start or ended.run.phase is not Phase.NOT_STARTED
+            has_started = ended.run is None or ended.run.phase is not Phase.NOT_STARTED
             has_undo = tool.undo is not None or not has_started
             error = given_up(tool.name, outcome, has_undo=has_undo, is_followed=self._conversation is not None)
         error.__cause__ = cause

@@ -18,7 +18,7 @@ from epochfence.calls.finishing.ledger import bar_older_replicas
 from epochfence.calls.identity import Identity, newest_run
 from epochfence.calls.request import OuterCallEndedError, Request, Services
 from epochfence.calls.resources import Free
-from epochfence.calls.runs import Happened, Phase, Run
+from epochfence.calls.runs import Phase, Run, RunEvent
 from epochfence.calls.unfinished import target_of
 from epochfence.calls.waiting import Waiting
 from epochfence.clients.handlers import NoEffect
@@ -36,7 +36,7 @@ from epochfence.protocol.conventions.ledgers import (
 from epochfence.protocol.conventions.no_effect import NOT_STARTED_PAYLOAD, SAME_AS
 
 
-class Entering:
+class Prerequisites:
     """The entries of one request. Call `begin_run` before each run that the request may open."""
 
     def __init__(self, services: Services, request: Request, waiting: Waiting) -> None:
@@ -100,7 +100,13 @@ class Entering:
             self._entries = self._services.spawn(self._write_entries(call_id))
         self._has_sent_entries = True
 
-    async def may_take_over(self, call_id: str) -> bool:
+    async def may_try_again(self, run: Run) -> bool:
+        """Whether the request may begin a further try. A rollback, or a later call in the way, forbids it."""
+        # A rollback closes this ledger when it begins, and cancels the call only after the undos of later calls.
+        is_in_rollback = await self._calls.ledger(ledgers.inner(str(run.lineage))).is_closed()
+        return not is_in_rollback and await self._may_take_over(run.call_id)
+
+    async def _may_take_over(self, call_id: str) -> bool:
         """Wait for the entries of a request that repeats a call. Returns whether it may start the tool."""
         if self._entries is None:
             self._entries = self._services.spawn(self._write_entries(call_id))
@@ -118,7 +124,7 @@ class Entering:
         is_own_first_run = self._identity is self._request.identity and not self._number
         if conversation is None or not is_own_first_run:
             return None
-        if await self.may_take_over(call_id) or self.equal_call is None:
+        if await self._may_take_over(call_id) or self.equal_call is None:
             return None
         equal_calls = self._services.equal_calls
         if not equal_calls.has_every_request_followed(conversation, self._requested(call_id), self.equal_call):
@@ -211,9 +217,9 @@ class Entering:
         except Exception as error:  # noqa: BLE001 - `before` is the user's
             self.error = error
         if run.is_late:
-            run.meets(Happened.GIVEN_UP)
+            run.apply(RunEvent.GIVEN_UP)
         else:
-            run.meets(Happened.REFUSED if start is None else Happened.ENTERED)
+            run.apply(RunEvent.REFUSED if start is None else RunEvent.ENTERED)
         if start is not None and run.phase is Phase.RUNNING:
             return start.before
         if self.equal_call is not None:

@@ -1,40 +1,56 @@
-"""One request for a call, from its identity to its end. It takes these steps for each run of the call:
+"""The life of one call. `Call.run` has every step from the request to its outcome.
 
-1. Wait for the calls that must be over first (`waiting`). A repeated call only fetches its end, and does not wait.
-2. Open the run. If this request has the right to start the tool, it writes its entries (`before_start`) and starts it.
-3. Follow the run to its end: `single_try` for a tool that is undone in doubt, `finishing` for one that is finished.
-4. Answer, or go on with another run. `steps` has the rules for that.
+A call has one *run* after another, each with a call_id of its own. A further run begins only if the earlier ones had no
+effect. Of all requests for a run, one has the right to start its tool, and the others wait for its outcome.
 """
 
 import asyncio
 from collections.abc import Callable
 from contextlib import aclosing, nullcontext
 from dataclasses import replace
+from typing import NamedTuple
 
 from epochfence.calls import steps
-from epochfence.calls.before_start import Entering
-from epochfence.calls.call_log import Standing, is_absent, is_over, kind_of, ref_of
+from epochfence.calls.before_start import Prerequisites
+from epochfence.calls.call_log import Opened, Standing, is_absent, is_over, kind_of, known, ref_of
 from epochfence.calls.conversations import has_later_effect
-from epochfence.calls.finishing.ledger import stored_ending
-from epochfence.calls.finishing.opened_call import means_of
+from epochfence.calls.finishing.caller import Caller
+from epochfence.calls.finishing.ledger import START_DELAY_MS, stored_ending
+from epochfence.calls.finishing.opened_call import finish_options
 from epochfence.calls.finishing.rules import may_run_anew
 from epochfence.calls.identity import Identity, raise_newest_run
-from epochfence.calls.opening import Opening
+from epochfence.calls.opening_event import opening_event
 from epochfence.calls.request import Ended, OuterCallEndedError, Request, Services
 from epochfence.calls.resources import Free
 from epochfence.calls.rollback import TakenBackInPartError
 from epochfence.calls.runs import Lineage, Phase, Run
+from epochfence.calls.single_try import SingleTry
 from epochfence.calls.steps import TAKEN_BACK, NextStep, Outcome, RunEnd
 from epochfence.calls.waiting import Waiting
+from epochfence.clients.call_state import CallHistory
 from epochfence.clients.outcomes import Cancelled, Committed, Compensated, Escalated, Failed, Kept, KeptAnswer, Permit
+from epochfence.clients.round_trip import CallConflictError
 from epochfence.errors import UsageError
 from epochfence.protocol.conventions import ledgers
+from epochfence.protocol.conventions.finishing import is_finishing
 from epochfence.protocol.conventions.ledgers import CallAwaited, CallTold
 from epochfence.protocol.conventions.no_effect import NoEffectKind, no_effect_reason
 from epochfence.protocol.conventions.relations import TRANSACTION, undo_id
+from epochfence.protocol.events import ToolCall
 
 _MOST_RUNS = 1_000
 """The largest number of runs of one call that one request passes. All but the last had no effect."""
+
+
+class _OpenedRun(NamedTuple):
+    """The log's answer to a request for a run. `sent` is set if the log has accepted this request's ToolCall for it."""
+
+    state: Standing
+    sent: ToolCall | None = None
+    free: list[Free] | None = None
+    """The call's resources, if this request has the right to start the tool."""
+    is_delayed: bool = False
+    """Whether the right came so late that other replicas cannot infer the start from the time of the opening."""
 
 
 class Call:
@@ -52,8 +68,12 @@ class Call:
         self._calls = services.calls
         self._at_open = at_open
         self._waiting = Waiting(services, request)
-        self._entering = Entering(services, request, self._waiting)
-        self._opening: Opening | None = None
+        self._prerequisites = Prerequisites(services, request, self._waiting)
+        self._history: CallHistory | None = None
+        """The decisions about the present run."""
+        self._followed: str | None = None
+        self._caller: Caller | None = None
+        """Set while the present run is a finishing call."""
         self._identity = request.identity
         self._number = 0
         """The number of the present run."""
@@ -73,7 +93,19 @@ class Call:
         does not answer.
         """
         for _ in range(_MOST_RUNS):
-            ended = await self._follow_run()
+            try:
+                # 1. Wait for the earlier calls in the way. Then open the run, or find that the log has it.
+                opened = await self._open_run()
+
+                # 2. With the right to start, store the prerequisites and start the tool. Otherwise join the run.
+                tries = self._start_tool(opened) if opened.free is not None else await self._join(opened.state)
+
+                # 3. Wait until the run commits or is fenced. A fenced call goes on in `recovery` and `undoing`.
+                ended = await self._wait_for_outcome(opened, tries)
+            finally:
+                self._leave_run()
+
+            # 4. If the outcome is not this request's own, `steps` says whether it is the answer or another run follows.
             if ended.run is None or not steps.is_own_end(ended.outcome, has_started=_has_started(ended.run)):
                 end = await self._read_end(ended.outcome)
                 step = steps.next_step(end)
@@ -81,6 +113,8 @@ class Call:
                     await self._go_on(step, end)
                     continue
                 ended = Ended(await self._answer_of(end), None)
+
+            # 5. Record what the caller is told, so that its conversation learns the rest later.
             await self._record_what_the_caller_learns(ended)
             return ended
         raise UsageError(f"{self.request.tool.name} was run {_MOST_RUNS:,} times for one call, without an effect")
@@ -93,60 +127,26 @@ class Call:
 
     def leave_finishing_call(self) -> None:
         """Let a finishing call go on without its cancelled caller. An equal call then gets its answer."""
-        if self._opening is not None and self._opening.caller is not None and self.call_id is not None:
-            self._opening.caller.stop_trying()
+        if self._caller is not None and self.call_id is not None:
+            self._caller.stop_trying()
             self._services.spawn(self._append_to_conversation(self._awaited(self.call_id)))
 
     def stop_waiting(self) -> None:
         """Let the request end now with its finishing call under way, as it does at `max_timeout`."""
         self._stops_waiting = True
-        if self._opening is not None and self._opening.caller is not None:
-            self._opening.caller.stop_waiting()
+        if self._caller is not None:
+            self._caller.stop_waiting()
 
-    # ---- 1. to 3. one run -------------------------------------------------------------------------------------------
+    # ---- 1. open the run ---------------------------------------------------------------------------------------------
 
-    async def _follow_run(self) -> Ended:
-        """Open the current run of the call, or join it if it exists, and wait for its outcome.
-
-        The outer call, if there is one, is told the outcome unless a late answer may still be kept.
-        """
-        try:
-            opening, state = await self._reach_run()
-            await opening.prepare_to_follow(state)
-            if opening.run is None:
-                self._waiting.leave()
-            if isinstance(state, Permit) or opening.caller is not None:
-                self.call_id = state.call_id
-                self._at_open(self)
-            if self._stops_waiting:
-                self.stop_waiting()
-            outcome = await opening.follow(state)
-            if opening.caller is not None:
-                self._wait_until_s = self._end_of_a_wait_s()  # the time of a doubt is no wait for other calls
-        finally:
-            self._waiting.leave()
-            self._close_opening()
-            self.call_id = None
-        may_be_kept = opening.caller is not None and not steps.is_final(outcome)
-        if self.request.outer is not None and not may_be_kept:
-            await self._services.taking_back.note_end(self.request.outer, self.request.tool.name, outcome)
-        if self._entering.error is not None:
-            raise self._entering.error
-        return Ended(outcome, opening.run)
-
-    def _close_opening(self) -> None:
-        """Stop following the present run."""
-        if self._opening is not None:
-            self._opening.close()
-        self._opening = None
-
-    async def _reach_run(self) -> tuple[Opening, Standing]:
-        """Find the present run in the log, or open it. Returns the object that follows it, and its state.
+    async def _open_run(self) -> _OpenedRun:
+        """Find the present run in the log, or open it.
 
         If earlier calls are in the way and the run does not exist, this waits for them. If the chosen id belongs to
         another call of the step, it chooses again.
         """
-        identity, is_first = self._identity, self._number == 0
+        identity = self._identity
+        is_first = self._number == 0
         free = None
         while True:
             async with identity.choosing() if is_first else nullcontext():
@@ -156,26 +156,42 @@ class Call:
                 if free is None:
                     free = await self._waiting.take_turn(call_id, None)
                 is_outer_over = self.request.outer is not None and self.request.outer.is_over
-                opening, state = await self._open_or_find(call_id, None if is_outer_over else free)
-                if state is not None and is_first:
-                    if not opening.has_equal_bytes and not await self._is_ours(state):
+                self._stop_watching()
+                opened = await (self._find(call_id) if free is None or is_outer_over else self._send(call_id, free))
+                if opened is not None and is_first:
+                    if opened.sent is None and not await self._is_ours(opened.state):
                         continue
-                    identity.opened(self.request.tool.name, is_new=opening.run is not None)
-                if state is not None:
-                    return opening, state
+                    identity.opened(self.request.tool.name, is_new=opened.free is not None)
+                if opened is not None:
+                    return opened
             if is_outer_over:
                 raise OuterCallEndedError
             free = await self._wait_for_turn(call_id)
 
-    async def _open_or_find(self, call_id: str, free: list[Free] | None) -> tuple[Opening, Standing | None]:
-        """Open a run if its resources are `free`. Otherwise only ask whether it exists."""
-        self._close_opening()
-        self._opening = Opening(
-            self._services, self.request, self._entering, self._identity, self._number, self._lineage
-        )
-        if free is None:
-            return self._opening, await self._calls.state(call_id, with_reason=True)
-        return self._opening, await self._opening.open(call_id, free)
+    async def _find(self, call_id: str) -> _OpenedRun | None:
+        """Ask whether the run exists, without opening it."""
+        state = await self._calls.state(call_id, with_reason=True)
+        return None if state is None else _OpenedRun(state)
+
+    async def _send(self, call_id: str, free: list[Free]) -> _OpenedRun:
+        """Send the run's ToolCall, and ask for the right to start its tool."""
+        if self.request.last_arguments is not None:
+            self.request.arguments = await self.request.last_arguments()
+        call_run = self._services.call_run(self._watch(call_id))
+        self._prerequisites.send_entries(call_id)
+        event = opening_event(self._calls, self.request, self._identity, self._number, self._lineage)
+        loop = asyncio.get_running_loop()
+        sent_s = loop.time()
+        try:
+            state = known(await call_run.open(event, None, idempotent=False))
+        except CallConflictError as error:
+            if error.standing is None:
+                raise
+            return _OpenedRun(known(error.standing))
+        if not isinstance(state, Permit) or not call_run.has_started:
+            return _OpenedRun(state, event)
+        is_delayed = not state.opened_here or (loop.time() - sent_s) * 1000 > START_DELAY_MS
+        return _OpenedRun(state, event, free, is_delayed)
 
     async def _is_ours(self, state: Standing) -> bool:
         """Whether the call that has the chosen id is the call of this request."""
@@ -190,10 +206,10 @@ class Call:
 
         A request that will follow an equal call does not wait, because it starts no tool.
         """
-        await self._entering.look_for_equal_call(call_id)
-        if self._entering.equal_call is not None:
+        await self._prerequisites.look_for_equal_call(call_id)
+        if self._prerequisites.equal_call is not None:
             return []
-        await self._entering.record_waiting()
+        await self._prerequisites.record_waiting()
         if self.is_cancelled:
             raise asyncio.CancelledError
         self.is_waiting = True
@@ -202,7 +218,105 @@ class Call:
         finally:
             self.is_waiting = False
 
-    # ---- 4. the end of a run that this request has not started ------------------------------------------------------
+    # ---- 2. start the tool, or join the run --------------------------------------------------------------------------
+
+    def _start_tool(self, opened: _OpenedRun) -> SingleTry | Caller:
+        """Begin the first try in a task of its own. Nothing may be awaited between the right to start and this."""
+        permit, event, free, is_delayed = opened
+        assert isinstance(permit, Permit), "only an open call starts"
+        assert event is not None
+        assert free is not None
+        tries = self._tries_of(permit, event)
+        if self.request.outer is not None:
+            self.request.outer.inner.append(permit.call_id)
+        tries.begin_first_try(free, is_delayed=is_delayed)
+        return tries
+
+    async def _join(self, state: Standing) -> SingleTry | Caller | None:
+        """Prepare to wait for a run that another request has started. None if its outcome is known already.
+
+        The labels of the stored ToolCall say whether it is a finishing call, because the tool may have changed since.
+        """
+        self._stop_watching()
+        self._waiting.leave()
+        if isinstance(state, Cancelled | Committed | Failed) or is_over(state):
+            return None
+        event = await self._calls.tool_call(state.call_id, state.incarnation)
+        if not isinstance(state, Permit) and not is_finishing(event.labels):
+            return None
+        self._watch(state.call_id, is_followed=is_finishing(event.labels))
+        return self._tries_of(state, event)
+
+    def _tries_of(self, state: Opened, event: ToolCall) -> SingleTry | Caller:
+        """The object that runs the tool and waits: `Caller` finishes a call in doubt, and `SingleTry` gives it up."""
+        assert self._history is not None, "the run is watched"
+        request = self.request
+        run = Run(request.tool, state.call_id, request.outer, self._services.record_heartbeat)
+        run.opened(state.incarnation, self._lineage)
+        run.resources = frozenset(request.resources)
+        run.is_later_run = run.lineage.call_id != self._identity.first_id
+        if is_finishing(event.labels):
+            self._caller = Caller(self._services, request, self._prerequisites, event, run, self._history)
+            return self._caller
+        assert isinstance(state, Permit), "a fenced call has no further try"
+        return SingleTry(self._services, request, self._prerequisites, event, run, self._history, state)
+
+    # ---- 3. wait for the outcome -------------------------------------------------------------------------------------
+
+    async def _wait_for_outcome(self, opened: _OpenedRun, tries: SingleTry | Caller | None) -> Ended:
+        """Wait for the run, and tell its outer call the outcome, unless a late answer may still be kept."""
+        state = opened.state
+        if tries is not None:
+            self.call_id = state.call_id
+            self._at_open(self)
+            if self._stops_waiting:
+                self.stop_waiting()
+            state = await (tries.join() if opened.free is None else tries.wait(state))
+            self._note_success(state)
+        assert not isinstance(state, Permit), "an open run is waited for"
+        self._leave_run()
+        is_finished = isinstance(tries, Caller)
+        if is_finished:
+            self._wait_until_s = self._end_of_a_wait_s()  # the time of a doubt is no wait for other calls
+        if self.request.outer is not None and (not is_finished or steps.is_final(state)):
+            await self._services.rollback.note_end(self.request.outer, self.request.tool.name, state)
+        if self._prerequisites.error is not None:
+            raise self._prerequisites.error
+        return Ended(state, None if tries is None or opened.free is None else tries.run)
+
+    def _note_success(self, outcome: Outcome) -> None:
+        """Spare the next call on the resource, and the next equal call, a question about a success."""
+        if not isinstance(outcome, Committed):
+            return
+        if self.request.resources:
+            self._services.resources.note_success(outcome)
+        if self._caller is not None and self.request.conversation is not None:
+            self._services.equal_calls.note_success(self.request.conversation, outcome)
+
+    def _watch(self, call_id: str, *, is_followed: bool = True) -> CallHistory:
+        """Begin to watch the decisions about a run. Recovery in this process leaves a followed run to this request."""
+        if is_followed:
+            self._services.unfinished.follow(call_id)
+            self._followed = call_id
+        self._history = CallHistory(self._calls.connection, call_id)
+        return self._history
+
+    def _stop_watching(self) -> None:
+        if self._history is not None:
+            self._history.close()
+        if self._followed is not None:
+            self._services.unfinished.leave(self._followed)
+        self._history = None
+        self._followed = None
+
+    def _leave_run(self) -> None:
+        """Release all that the request holds for the present run. It may be called twice."""
+        self._waiting.leave()
+        self._stop_watching()
+        self._caller = None
+        self.call_id = None
+
+    # ---- 4. the outcome of a run that this request has not started --------------------------------------------------
 
     async def _read_end(self, outcome: Outcome) -> RunEnd:
         """Gather the facts for `steps.next_step`, until it has a step that ends the run."""
@@ -227,7 +341,7 @@ class Call:
         if is_key or isinstance(outcome, Failed | Cancelled) or not self.request.tool.finishes:
             return RunEnd(outcome, is_wanted=is_key)
         ending = await stored_ending(self._calls, ref_of(outcome))
-        return RunEnd(outcome, is_wanted=may_run_anew(means_of(self.request.tool), ending))
+        return RunEnd(outcome, is_wanted=may_run_anew(finish_options(self.request.tool), ending))
 
     async def _hold_or_wait_for_undo_call(self, success: Committed) -> None:
         """Take a hold on a keyed call, so that it stays while this caller needs it.
@@ -235,7 +349,7 @@ class Call:
         If the hold is refused, the call is being taken back, and this waits until its undo has opened. Raises
         TakenBackInPartError if none does.
         """
-        if await self._services.taking_back.hold(success, self.request.conversation, self.request.outer):
+        if await self._services.rollback.hold(success, self.request.conversation, self.request.outer):
             return
         if await self._calls.with_undo(success) != (success, None):
             return
@@ -257,7 +371,7 @@ class Call:
 
     async def _wait_for_state(self, call_id: str, is_enough: Callable[[Standing | None], bool]) -> Standing | None:
         """The first state of a call that is enough, or its state at the end of this request's wait."""
-        await self._entering.record_waiting()
+        await self._prerequisites.record_waiting()
         state = None
         self.is_waiting = True
         try:
@@ -294,7 +408,7 @@ class Call:
             self._number = 0
         elif step is NextStep.NEXT_RUN:
             self._number += 1
-        self._number = max(self._number, self._entering.newest_run)
+        self._number = max(self._number, self._prerequisites.newest_run)
         if self._identity.is_key and self._number:
             self._number = await raise_newest_run(self._calls, self._identity.first_id, self._number)
 
@@ -304,9 +418,9 @@ class Call:
             self._lineage = None
 
         is_undone = reason is None and is_absent(end.given_up)
-        self._entering.begin_run(self._identity, self._number, outcome.call_id if is_undone else None)
+        self._prerequisites.begin_run(self._identity, self._number, outcome.call_id if is_undone else None)
 
-    # ---- the conversation -------------------------------------------------------------------------------------------
+    # ---- 5. the conversation ----------------------------------------------------------------------------------------
 
     async def _record_what_the_caller_learns(self, ended: Ended) -> None:
         """Enter into the conversation what the caller is told, so that the model learns each end once.

@@ -15,12 +15,12 @@ from epochfence.calls.labels import MOST_OF_A_USER, require_fit
 from epochfence.calls.recovery import Caretaker
 from epochfence.calls.request import Ended, Request, Services
 from epochfence.calls.resources import Resources
-from epochfence.calls.rollback import Rollbacks, TakenBack, TakingBack
-from epochfence.calls.runs import Happened, Run
+from epochfence.calls.rollback import RollbackExecutor, Rollbacks, TakenBack
+from epochfence.calls.runs import Run, RunEvent
 from epochfence.calls.steps import TAKEN_BACK
 from epochfence.calls.tools import Effect, Tool
 from epochfence.calls.transactions import Transaction
-from epochfence.calls.undoing.compensation import Undoing
+from epochfence.calls.undoing.compensation import CompensationRunner
 from epochfence.calls.unfinished import Unfinished
 from epochfence.clients import spans
 from epochfence.clients.attention import AttentionFunction
@@ -127,8 +127,8 @@ class Calls:
         self._services = shared
         self._tools = tools
         self._caretaker = caretaker
-        self._rollbacks = Rollbacks(self.log, shared.agent, self.unfinished, shared.taking_back)
-        self._undoing = Undoing(shared, tools, caretaker, self._rollbacks)
+        self._rollbacks = Rollbacks(self.log, shared.agent, self.unfinished, shared.rollback)
+        self._compensations = CompensationRunner(shared, tools, caretaker, self._rollbacks)
         self._requests: dict[Call, asyncio.Task[Ended]] = {}
         self._is_ending = False
         self._has_waited_for_log = False
@@ -164,10 +164,10 @@ class Calls:
         known_tools: dict[str, Tool] = {}
         unfinished = Unfinished(known_tools)
         running = RunningTools(connection, name, compensated_elsewhere=True)
-        taking_back = TakingBack(calls, agent, unfinished, known_tools.__contains__)
+        rollback = RollbackExecutor(calls, agent, unfinished, known_tools.__contains__)
         resources = Resources(calls)
         equal_calls = EqualCalls(calls, unfinished)
-        services = Services(calls, agent, unfinished, resources, taking_back, running, wait_timeout_ms, equal_calls)
+        services = Services(calls, agent, unfinished, resources, rollback, running, wait_timeout_ms, equal_calls)
         caretaker = Caretaker(calls, unfinished, journal or MemoryJournal(), on_attention, agent)
         opened = cls(services, known_tools, caretaker)
         for tool in (*opened._own_tools.values(), *tools):
@@ -195,7 +195,7 @@ class Calls:
     def register(self, tool: Tool) -> None:
         """Add a tool, or replace the one with its name. Calls of it that wait for an undo get it now."""
         self._tools[tool.name] = tool
-        self._caretaker.register(tool.name, self._undoing.undo)
+        self._caretaker.register(tool.name, self._compensations.undo)
 
     async def until_log_is_read(self) -> None:
         """Wait until `unfinished` has the calls of earlier processes."""
@@ -357,7 +357,7 @@ class Calls:
             cancelling = self._services.spawn(self._cancel(call_id))
             if run is not None:
                 run.cancelling = cancelling
-                run.meets(Happened.GIVEN_UP)
+                run.apply(RunEvent.GIVEN_UP)
 
     async def _cancel(self, call_id: str) -> None:
         """Give a call up. While the log does not answer, try again, unless the fence is closing."""
@@ -387,7 +387,7 @@ class Calls:
         `asking`: the calls whose tools ask for this undo. A tool that undoes its own inner call keeps its answer.
         """
         must_be(str, call_id=call_id)
-        return await self._services.taking_back.undo(call_id, wait=wait, asking=set(asking))
+        return await self._services.rollback.undo(call_id, wait=wait, asking=set(asking))
 
     async def rollback(
         self, conversation: str, *, after: str | None = None, bookmark: str | None = None, asking: Iterable[str] = ()

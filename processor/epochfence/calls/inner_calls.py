@@ -22,6 +22,6 @@ async def take_back_inner_calls(services: Services, run: Run, refusal: NoEffect)
     may_have_others = run.lineage.call_id != run.call_id or run.tool.finishes
     if not run.inner and not may_have_others:
         return
-    inner = await services.taking_back.inner_calls(str(run.lineage), run.inner)
+    inner = await services.rollback.inner_calls(str(run.lineage), run.inner)
     if inner.refusal is not None:
         raise InnerCallsStandError(inner.refusal.reason)

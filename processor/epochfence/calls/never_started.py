@@ -20,7 +20,7 @@ from epochfence.protocol.conventions.tries import Ending
 async def close_if_never_started(calls: CallLog, call: UnfinishedCall) -> None:
     """Report the open call as not started, if this process can prove it. Raises ClusterError."""
     if call.tool.idempotent and not call.finishes:
-        return  # every repetition starts such a tool, without the right
+        return  # a repetition on a replica of 0.4.0 starts such a tool without the right, and leaves no trace
     permit = await take_unused_right(calls.connection, call.call_id, calls.source, calls.answer_timeout_ms)
     if permit is None:
         return

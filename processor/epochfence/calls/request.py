@@ -9,12 +9,13 @@ from epochfence.calls.call_log import CallLog
 from epochfence.calls.finishing.equal_calls import EqualCalls
 from epochfence.calls.identity import Identity
 from epochfence.calls.resources import Resources
-from epochfence.calls.rollback import TakingBack
+from epochfence.calls.rollback import RollbackExecutor
 from epochfence.calls.runs import Run, RunningCall
 from epochfence.calls.steps import Outcome as Outcome
 from epochfence.calls.tools import Tool
 from epochfence.calls.unfinished import Unfinished
-from epochfence.clients.call_run import RunningTools
+from epochfence.clients.call_run import CallRun, RunningTools
+from epochfence.clients.call_state import CallHistory
 from epochfence.errors import EpochfenceError
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import CallRef, Heartbeat
@@ -74,7 +75,7 @@ class Services:
     agent: str
     unfinished: Unfinished
     resources: Resources
-    taking_back: TakingBack
+    rollback: RollbackExecutor
     running: RunningTools
     wait_timeout_ms: int
     equal_calls: EqualCalls
@@ -82,6 +83,15 @@ class Services:
     def spawn(self, work: Coroutine[Any, Any, Any]) -> "asyncio.Task[Any]":
         """Run work that the end of the process waits for. Its error is for the tasks that await it."""
         return self.running.spawn(work)
+
+    def call_run(self, history: CallHistory) -> CallRun:
+        """The planner's side of the call that `history` watches."""
+        return CallRun(self.calls.connection, history, self.calls.source, self.calls.answer_timeout_ms, self.running)
+
+    def opened_ms(self, call_id: str) -> int:
+        """The log's time of a call's opening, or now if this process has not read the opening yet."""
+        call = self.unfinished.calls.get(call_id)
+        return self.calls.now_ms() if call is None or call.opened_ms is None else call.opened_ms
 
     def record_heartbeat(self, run: Run) -> None:
         """Tell the other replicas that the tool is still at work."""

@@ -29,7 +29,7 @@ class Phase(Enum):
     IN_DOUBT = "the tool has ended without an answer"
 
 
-class Happened(Enum):
+class RunEvent(Enum):
     """An event in the life of a run."""
 
     ENTERED = "the entries and claims are in the log"
@@ -41,17 +41,17 @@ class Happened(Enum):
 
 
 TRANSITIONS = {
-    (Phase.ENTERING, Happened.ENTERED): Phase.RUNNING,
-    (Phase.ENTERING, Happened.GIVEN_UP): Phase.NOT_STARTED,
-    (Phase.ENTERING, Happened.REFUSED): Phase.NOT_STARTED,
-    (Phase.RUNNING, Happened.RETURNED): Phase.ANSWERED,
-    (Phase.RUNNING, Happened.REFUSED): Phase.NO_EFFECT,
-    (Phase.RUNNING, Happened.RAISED): Phase.IN_DOUBT,
-    (Phase.RUNNING, Happened.LOST): Phase.LOOKING,
-    (Phase.LOOKING, Happened.RETURNED): Phase.ANSWERED,
-    (Phase.LOOKING, Happened.REFUSED): Phase.NO_EFFECT,
-    (Phase.LOOKING, Happened.RAISED): Phase.IN_DOUBT,
-    (Phase.LOOKING, Happened.GIVEN_UP): Phase.IN_DOUBT,
+    (Phase.ENTERING, RunEvent.ENTERED): Phase.RUNNING,
+    (Phase.ENTERING, RunEvent.GIVEN_UP): Phase.NOT_STARTED,
+    (Phase.ENTERING, RunEvent.REFUSED): Phase.NOT_STARTED,
+    (Phase.RUNNING, RunEvent.RETURNED): Phase.ANSWERED,
+    (Phase.RUNNING, RunEvent.REFUSED): Phase.NO_EFFECT,
+    (Phase.RUNNING, RunEvent.RAISED): Phase.IN_DOUBT,
+    (Phase.RUNNING, RunEvent.LOST): Phase.LOOKING,
+    (Phase.LOOKING, RunEvent.RETURNED): Phase.ANSWERED,
+    (Phase.LOOKING, RunEvent.REFUSED): Phase.NO_EFFECT,
+    (Phase.LOOKING, RunEvent.RAISED): Phase.IN_DOUBT,
+    (Phase.LOOKING, RunEvent.GIVEN_UP): Phase.IN_DOUBT,
 }
 """Any other event leaves the state as it is. A running tool is not stopped, because its undo needs its answer."""
 
@@ -84,8 +84,6 @@ class Run:
         """Set for a transaction whose block is over. It takes no new inner calls."""
         self.has_lost_caller = False
         """Set for a finishing call whose caller is cancelled."""
-        self.is_second_start = False
-        """Whether an idempotent tool may have started for this call before. Its phase says nothing about that start."""
         self.is_later_run = False
         """Whether an earlier run of the call had inner calls of its own, which were undone."""
         self.incarnation = -1
@@ -101,9 +99,9 @@ class Run:
         self._loop = asyncio.get_running_loop()
         self._record_heartbeat = record_heartbeat
 
-    def meets(self, event: Happened) -> Phase:
+    def apply(self, event: RunEvent) -> Phase:
         """Take an event: change the phase by TRANSITIONS, and return the new phase."""
-        self.is_given_up |= event is Happened.GIVEN_UP
+        self.is_given_up |= event is RunEvent.GIVEN_UP
         self.phase = TRANSITIONS.get((self.phase, event), self.phase)
         return self.phase
 
@@ -142,6 +140,10 @@ class Run:
         now_s = self._loop.time()
         self.deadline_s = now_s + self.tool.timeout_ms / 1000
         self._latest_s = now_s + longest_s
+
+    def latest_deadline_s(self, within_s: float) -> float:
+        """The latest deadline that heartbeats can reach within this time from now."""
+        return min(self._loop.time() + within_s + self.tool.timeout_ms / 1000, self._latest_s)
 
     def postpone(self, seconds: float) -> None:
         """Move the deadline and its limit by this time. The tool's `max_timeout_ms` must include it."""

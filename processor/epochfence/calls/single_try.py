@@ -1,26 +1,37 @@
 """Runs the tool of a call that is undone when it is in doubt. The tool gets one try, and the time until its deadline.
 
-If the tool raises, or its process may have died, its `lookup` is asked for the answer until that deadline.
+If the tool raises, or its process may have died, its `lookup` is asked for the answer until that deadline. If the
+tool is `idempotent`, a repetition replaces a try whose process has died: see `finishing.lease`.
 """
 
 import asyncio
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import nullcontext, suppress
+from functools import partial
 
-from epochfence.calls.before_start import Entering
-from epochfence.calls.call_log import known, ref_of
+from epochfence.calls.before_start import Prerequisites
+from epochfence.calls.call_log import Standing, known, ref_of
+from epochfence.calls.finishing import rules
+from epochfence.calls.finishing.lease import Lease
+from epochfence.calls.finishing.ledger import TriesLedger
 from epochfence.calls.inner_calls import take_back_inner_calls
 from epochfence.calls.request import Outcome, Request, Services
 from epochfence.calls.resources import Free
-from epochfence.calls.runs import Happened, Run, RunningCall, effect_of
+from epochfence.calls.runs import Run, RunEvent, RunningCall, effect_of
 from epochfence.calls.tools import Effect, Tool
+from epochfence.calls.unfinished import target_of
 from epochfence.clients import spans
+from epochfence.clients.call_state import CallHistory
 from epochfence.clients.handlers import NoEffect, ToolRun
-from epochfence.clients.outcomes import Permit
-from epochfence.clients.round_trip import end_tasks, pauses_s
-from epochfence.errors import EpochfenceError
+from epochfence.clients.outcomes import Committed, Failed, Permit
+from epochfence.clients.retries import retry
+from epochfence.clients.round_trip import end_tasks, pauses_s, question
+from epochfence.errors import ClusterError, EpochfenceError
 from epochfence.logger import Log
 from epochfence.protocol.conventions import ledgers
+from epochfence.protocol.conventions.relations import CLAIMS
+from epochfence.protocol.conventions.tries import Tries
+from epochfence.protocol.events import ToolCall
 from epochfence.system.asyncio_compat import timeout_at
 
 log = Log()
@@ -28,53 +39,170 @@ log = Log()
 _LONGEST_PAUSE_S = 1.0
 
 
-class SecondStartRefusedError(EpochfenceError):
-    """The second start of an idempotent tool has had no effect. The first start may have one, so the doubt stays."""
+class OtherTryInDoubtError(EpochfenceError):
+    """A try has had no effect, but another try of the call may have one. So the call is undone."""
 
 
-async def run_tool(
-    services: Services, request: Request, entering: Entering, run: Run, free: list[Free], given: ToolRun
-) -> bytes:
-    """The function that the planner runs for an open call: write the call's entries and claims, and run its tool.
+class SingleTry:
+    """One request's part in the open call `permit`: it runs the tool, or waits for the request that does.
 
-    Returns the answer for the log, and raises NoEffect if the tool did nothing. If the caller has cancelled the call,
-    this ends only after the log has the cancellation, so that the answer comes too late.
+    `opening` is the call's ToolCall. `run` has the state of this request's try, and `history` gets each new decision.
     """
-    run.task = asyncio.current_task()
-    assert run.task is not None
-    run.task.add_done_callback(lambda _: services.unfinished.forget_if_over(run.call_id) if run.is_given_up else None)
-    try:
-        before = await entering.enter(run, free)
-        answer = await _execute(services, request, RunningCall.of(given, run), before)
-        if run.is_late:
-            with spans.span("late answer", run.tool.name, call_id=run.call_id):
-                return answer
-        return answer
-    except NoEffect as refusal:
-        if run.is_second_start:
-            raise SecondStartRefusedError from refusal
-        raise
-    finally:
-        if run.cancelling is not None:
-            await asyncio.shield(run.cancelling)
 
+    def __init__(
+        self,
+        services: Services,
+        request: Request,
+        prerequisites: Prerequisites,
+        opening: ToolCall,
+        run: Run,
+        history: CallHistory,
+        permit: Permit,
+    ) -> None:
+        self._services = services
+        self._calls = services.calls
+        self._request = request
+        self._prerequisites = prerequisites
+        self._opening = opening
+        self.run = run
+        self._history = history
+        self._permit = permit
+        self._has_try = False
+        self._ledger: TriesLedger | None = None
+        """Set if the call can have more than one try."""
+        if run.tool.idempotent and CLAIMS not in opening.labels:
+            lease_ms = rules.lease_ms(run.tool.timeout_ms, finishes=False)
+            first = Tries(runs_until_ms=services.opened_ms(run.call_id) + lease_ms)
+            self._ledger = TriesLedger(self._calls, ref_of(permit), first, finishes=False)
+        self._call_run = services.call_run(history)
 
-async def _execute(services: Services, request: Request, call: RunningCall, before: bytes | None) -> bytes:
-    """Run the tool, and note in its run how it has ended. A tool without an effect takes its inner calls back first."""
-    try:
-        answer = await _answer_of_tool_or_lookup(request, call, before)
-    except NoEffect as refusal:
-        if call.run.is_second_start:
-            call.run.meets(Happened.RAISED)
+    def begin_first_try(self, free: list[Free], *, is_delayed: bool) -> None:
+        """Start the tool, for the request that has the right to. `is_delayed`: the try needs an entry for its lease."""
+        self._begin_try(1, free, is_delayed=is_delayed)
+
+    async def wait(self, state: Standing) -> Outcome:
+        """Wait until the call commits or is given up. After a giving up, equal calls must wait for its undo."""
+        unfinished = self._services.unfinished
+        try:
+            if isinstance(state, Permit):
+                state = known(await self._call_run.to_the_end(self._permit, self._deadline_s))
+        finally:
+            del self._call_run  # it refers to this object, and a cycle is costly to free
+            if self._has_try and isinstance(state, Committed | Failed):
+                unfinished.runs.pop(self.run.call_id, None)
+            elif self._has_try:
+                self.run.apply(RunEvent.GIVEN_UP)
+                unfinished.note_target(self.run.call_id, target_of(self.run.tool, self._opening.arguments))
+        assert not isinstance(state, Permit), "the run has ended"
+        return state
+
+    async def join(self) -> Outcome:
+        """Wait for a call that another request has started. Its process may have died, so this one stands in for it."""
+        call_id = self.run.call_id
+        asked = question(call_id, self._calls.source, self._calls.connection.now_ms())
+        state = known(await self._history.ask(asked, self._calls.answer_timeout_ms))
+        if isinstance(state, Permit) and state.token != self._permit.token:
+            self._permit = state
+            self._ledger = None
+        standing_in = []
+        if isinstance(state, Permit) and call_id not in self._services.unfinished.runs:
+            if self.run.tool.lookup is not None:
+                standing_in.append(
+                    asyncio.create_task(_answer_by_lookup(self._services, self._request, state, self._ledger))
+                )
+            if self._ledger is not None and self._opening.arguments == self._request.arguments:
+                standing_in.append(asyncio.create_task(self._take_over(self._ledger)))
+        try:
+            return await self.wait(state)
+        finally:
+            await end_tasks(standing_in)
+
+    def _deadline_s(self) -> float:
+        return self.run.deadline_s if self._has_try else self._permit.deadline_s
+
+    async def _take_over(self, ledger: TriesLedger) -> None:
+        """Begin the next try when the lease of the newest one has expired. It runs until it is cancelled."""
+        unfinished = self._services.unfinished
+        while True:
+            reading = await retry(ledger.read)
+            due_ms = rules.takeover_ms(reading.tries)
+            if due_ms is None or self.run.call_id in unfinished.runs or not self._calls.has_ledgers:
+                return
+            if self._calls.now_ms() < due_ms:
+                await asyncio.sleep((due_ms - self._calls.now_ms() + 1) / 1000)
+                continue
+            try:
+                if self.run.is_over or not await self._prerequisites.may_try_again(self.run):
+                    return
+                taken = await Lease(self._calls, ledger, self.run).take_next(reading)
+            except ClusterError:
+                return  # the call ends at its deadline
+            if taken is not None:
+                break
+        self._begin_try(taken.tries.begun, [], is_delayed=False)
+        unfinished.follow(self.run.call_id)
+        try:
+            await asyncio.Future()
+        finally:
+            unfinished.leave(self.run.call_id)
+
+    # ---- the try -----------------------------------------------------------------------------------------------------
+
+    def _begin_try(self, number: int, free: list[Free], *, is_delayed: bool) -> None:
+        self._has_try = True
+        self._services.unfinished.runs[self.run.call_id] = self.run
+        self._call_run.start(self._opening, partial(self._run_try, free, is_delayed), self._permit, number)
+
+    async def _run_try(self, free: list[Free], is_delayed: bool, given: ToolRun) -> bytes:
+        """The function that the planner runs. Returns the answer for the log, and raises NoEffect if no try has one.
+
+        If the caller has cancelled the call, this ends only after the log has the cancellation, so that the answer
+        comes too late.
+        """
+        run = self.run
+        unfinished = self._services.unfinished
+        run.task = asyncio.current_task()
+        assert run.task is not None
+        run.task.add_done_callback(lambda _: unfinished.forget_if_over(run.call_id) if run.is_given_up else None)
+        lease = None if self._ledger is None else Lease(self._calls, self._ledger, run)
+        try:
+            if lease is not None and is_delayed and not await lease.take_first():
+                run.apply(RunEvent.REFUSED)
+            async with lease or nullcontext():
+                answer = await self._execute(RunningCall.of(given, run), free)
+            if run.is_late:
+                with spans.span("late answer", run.tool.name, call_id=run.call_id):
+                    return answer
+            return answer
+        finally:
+            if run.cancelling is not None:
+                await asyncio.shield(run.cancelling)
+
+    async def _execute(self, call: RunningCall, free: list[Free]) -> bytes:
+        """Store the prerequisites, run the tool, and note how it has ended. A refusal rolls back the inner calls."""
+        try:
+            before = await self._prerequisites.enter(self.run, free)
+            answer = await _answer_of_tool_or_lookup(self._request, call, before)
+        except NoEffect as refusal:
+            if call.attempt > 1 or not await _end_after_first_try(self._ledger):
+                self.run.apply(RunEvent.RAISED)
+                raise OtherTryInDoubtError from refusal
+            await take_back_inner_calls(self._services, self.run, refusal)
+            self.run.apply(RunEvent.REFUSED)
             raise
-        await take_back_inner_calls(services, call.run, refusal)
-        call.run.meets(Happened.REFUSED)
-        raise
-    except BaseException:
-        call.run.meets(Happened.RAISED)
-        raise
-    call.run.meets(Happened.RETURNED)
-    return answer
+        except BaseException:
+            self.run.apply(RunEvent.RAISED)
+            raise
+        self.run.apply(RunEvent.RETURNED)
+        return answer
+
+
+async def _end_after_first_try(ledger: TriesLedger | None) -> bool:
+    """Let no further try begin, because the first was refused. Returns False if one has begun."""
+    if ledger is None:
+        return True
+    tries = await retry(partial(ledger.change, partial(rules.refuse, number=1)))
+    return tries.begun == 1
 
 
 async def _answer_of_tool_or_lookup(request: Request, call: RunningCall, before: bytes | None) -> bytes:
@@ -85,7 +213,7 @@ async def _answer_of_tool_or_lookup(request: Request, call: RunningCall, before:
     except Exception as error:
         if request.tool.lookup is None or isinstance(error, NoEffect):
             raise
-        run.meets(Happened.LOST)
+        run.apply(RunEvent.LOST)
         effect = effect_of(call, before, request.labels)
         answer = await _look_up(request.tool, effect, run.deadline_s, lambda: run.is_late)
         if answer is None:
@@ -118,20 +246,7 @@ async def _look_up(tool: Tool, effect: Effect, deadline_s: float, is_late: Calla
     return None
 
 
-async def follow_other_request(services: Services, request: Request, permit: Permit) -> Outcome:
-    """Wait for a call whose tool another request has started. Its process may have died, so its answer is looked up."""
-    looking = []
-    if request.tool.lookup is not None and permit.call_id not in services.unfinished.runs:
-        looking.append(asyncio.create_task(_answer_by_lookup(services, request, permit)))
-    try:
-        outcome = known(await services.calls.planner.wait(permit))
-    finally:
-        await end_tasks(looking)
-    assert not isinstance(outcome, Permit)
-    return outcome
-
-
-async def _answer_by_lookup(services: Services, request: Request, permit: Permit) -> None:
+async def _answer_by_lookup(services: Services, request: Request, permit: Permit, ledger: TriesLedger | None) -> None:
     """Answer another process's open call with what `lookup` finds before its deadline.
 
     An error of the log is ignored.
@@ -148,7 +263,8 @@ async def _answer_by_lookup(services: Services, request: Request, permit: Permit
         try:
             answer = await _look_up(request.tool, effect, deadline_s, lambda: left_ms <= 0)
         except NoEffect as refusal:
-            await calls.planner.fail(permit, refusal.payload)
+            if await _end_after_first_try(ledger):
+                await calls.planner.fail(permit, refusal.payload)
             return
         if answer is not None:
             await calls.planner.complete(permit, answer)

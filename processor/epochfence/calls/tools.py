@@ -64,7 +64,7 @@ class Tool:
     - `settle_ms`: time after the deadline in which a request without an answer can still land.
     - `max_timeout_ms`: heartbeats move the deadline up to this time after the start.
     - `lookup`: returns the answer of a call whose own answer was lost, or None. It raises NoEffect for a refusal.
-    - `idempotent`: a repeated call starts the tool again while the call is open.
+    - `idempotent`: a repeated call starts the tool again while the call is open, if its lease has expired.
     - `linger_ms`: the first undo waits this long for a tool that still runs.
     - `target`: makes the arguments comparable. A call waits for a given-up call with the same target. None from it
       means that the call waits for no other.

@@ -279,7 +279,7 @@ class Transaction:
             return ended, None
         with suppress(TimeoutError):
             async with timeout(self._shared.wait_timeout_ms / 1000):
-                report = await self._shared.taking_back.until_undone(state)
+                report = await self._shared.rollback.until_undone(state)
             left = next(iter(report.not_undone), None)
             kind: type[Compensated | Escalated] = Compensated
             if left is not None and left.call_id == state.call_id:

@@ -252,6 +252,11 @@ class CallRun:
         self._start(permit, attempt=1)
         return permit
 
+    def start(self, call: ToolCall, function: ToolFunction, permit: Permit, attempt: int) -> None:
+        """Start the tool of an open call, for a caller that has got the right to do so."""
+        self._to_run = function, call
+        self._start(permit, attempt)
+
     def _start(self, permit: Permit, attempt: int) -> None:
         """Note the permit's execution as this planner's own, and start the tool if this object has its function."""
         self._own_ids.add(permit.execution_id)

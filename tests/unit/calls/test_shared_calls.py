@@ -11,7 +11,7 @@ import pytest
 from epochfence.agents import NotDone, fenced
 from epochfence.agents.adapter import CallIdentity, ModelCall
 from epochfence.calls.call_log import CallLog
-from epochfence.calls.rollback import TakingBack
+from epochfence.calls.rollback import RollbackExecutor
 from epochfence.calls.rollback.by_an_operator import PersonsUndo
 from epochfence.calls.rollback.holding import HoldsLedger
 from epochfence.clients import Planner
@@ -224,7 +224,7 @@ async def test_a_transaction_that_asks_just_as_the_undo_begins_has_the_effect(sh
     """It asks when the rollback has found no other holder, or at the last step before the undo opens."""
     fence, add = await shop.replica(key=by_row)
     await shop.ask(fence, add, "a")
-    owner, name = (HoldsLedger, "_read") if moment == "before" else (TakingBack, "_tell_conversations")
+    owner, name = (HoldsLedger, "_read") if moment == "before" else (RollbackExecutor, "_tell_conversations")
     step, asked = getattr(owner, name), []
 
     async def then_ask(*arguments):
@@ -402,7 +402,7 @@ async def test_a_repetition_finishes_an_undo_by_id_whose_process_has_died_after_
     fence, add = await shop.replica(key=by_row)
     await shop.ask(fence, add, "a")
     with monkeypatch.context() as patch:
-        patch.setattr(TakingBack, "_take_back", lambda *_: give_up())
+        patch.setattr(RollbackExecutor, "_take_back", lambda *_: give_up())
         with pytest.raises(LookupError):
             await fence.undo(shop.ids[0])
     assert (await add("a"), shop.undone, shop.started) == (1, ["a"], ["a", "a"])

@@ -1,25 +1,25 @@
 """The wait of one caller for a finishing call. It follows `rules.next_step`: it asks `lookup`, and begins tries.
 
 The caller that has opened the call runs the first try. A caller that repeats the call takes the same steps, also after
-the call is fenced. At the end of its wait a caller fences the call, and `keeper` takes over.
+the call is fenced. At the end of its wait a caller fences the call, and `reconciler` takes over.
 """
 
 import asyncio
 import math
 from collections.abc import Coroutine
-from functools import partial
 from typing import Any
 
-from epochfence.calls.before_start import Entering
+from epochfence.calls.before_start import Prerequisites
 from epochfence.calls.call_log import Standing, is_over, known
 from epochfence.calls.finishing import rules
-from epochfence.calls.finishing.ledger import Reading
-from epochfence.calls.finishing.one_try import OneTry, lease_ms, report_refusal
+from epochfence.calls.finishing.lease import Lease
+from epochfence.calls.finishing.ledger import Reading, TriesLedger, first_try
+from epochfence.calls.finishing.one_try import OneTry, report_refusal
 from epochfence.calls.finishing.opened_call import Lookups, OpenedCall, pause_ms
 from epochfence.calls.finishing.rules import Doubt, NextAction
 from epochfence.calls.request import Outcome, Request, Services
 from epochfence.calls.resources import Free
-from epochfence.calls.runs import Happened, Phase, Run, RunningCall, effect_of
+from epochfence.calls.runs import Phase, Run, RunEvent, RunningCall, effect_of
 from epochfence.calls.unfinished import cancels
 from epochfence.clients.call_run import next_now
 from epochfence.clients.call_state import CallHistory
@@ -28,8 +28,9 @@ from epochfence.clients.outcomes import Committed, Compensated, Compensating, Es
 from epochfence.clients.round_trip import new_id, question
 from epochfence.clients.token import FenceToken
 from epochfence.log.committed_decision import CommittedDecision
-from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.finishing import FinishedBy
+from epochfence.protocol.conventions.ledgers import CallRef
+from epochfence.protocol.conventions.relations import CLAIMS
 from epochfence.protocol.conventions.tries import Ending
 from epochfence.protocol.events import Timeout, ToolCall
 from epochfence.protocol.vocabulary import Cause
@@ -39,7 +40,7 @@ _ENDINGS = {NextAction.CLOSE: Ending.ABSENT, NextAction.UNDO: Ending.DROPPED}
 
 
 class Caller:
-    """One caller's wait for the finishing call `call`.
+    """One caller's wait for a finishing call.
 
     `opening` is the call's ToolCall. `run` has the state of this caller's tries, and `history` gets each new decision.
     """
@@ -48,18 +49,21 @@ class Caller:
         self,
         services: Services,
         request: Request,
-        entering: Entering,
-        call: OpenedCall,
+        prerequisites: Prerequisites,
         opening: ToolCall,
         run: Run,
         history: CallHistory,
     ) -> None:
+        ref = CallRef(run.call_id, run.incarnation)
+        timeout_ms, _ = run.tool.timeouts_of(opening.timeout_ms)
+        ledger = TriesLedger(services.calls, ref, first_try(services.opened_ms(run.call_id), timeout_ms))
+        call = OpenedCall(services.calls, run.tool, ref, ledger, CLAIMS in opening.labels)
         self._services = services
         self._request = request
-        self._entering = entering
+        self._prerequisites = prerequisites
         self._call = call
         self._opening = opening
-        self._run = run
+        self.run = run
         self._history = history
         self._loop = asyncio.get_running_loop()
         self._until_s = self._loop.time() + call.tool.longest_ms / 1000
@@ -82,16 +86,22 @@ class Caller:
         self._has_started = True
         self._spawn_try(self._first_try(free, is_delayed=is_delayed))
 
-    async def close_if_it_stands_for_another(self) -> None:
-        """Close a repeated call that only stands for an equal one. Its opener may have died before it could."""
-        refusal = await self._entering.refusal_of_opener(self._run.call_id)
+    async def join(self) -> Outcome:
+        """Wait for a call that another request has opened.
+
+        If the call only stands for an equal one, this closes it, because its opener may have died before it could.
+        """
+        refusal = await self._prerequisites.refusal_of_opener(self.run.call_id)
         if refusal is not None:
             await report_refusal(self._services, self._call, self._running_call(1), refusal)
+        calls = self._call.calls
+        asked = question(self.run.call_id, calls.source, calls.connection.now_ms())
+        return await self.wait(known(await self._history.ask(asked, calls.answer_timeout_ms)))
 
     def stop_trying(self) -> None:
         """The caller is cancelled. The call goes on, but gets no further try from here."""
         self._may_try = False
-        self._run.has_lost_caller = True
+        self.run.has_lost_caller = True
 
     def stop_waiting(self) -> None:
         """End the wait now, as `max_timeout` does."""
@@ -105,10 +115,10 @@ class Caller:
             if not isinstance(state, Permit) and (is_over(state) or isinstance(state, Committed | Failed)):
                 return state
             if isinstance(state, Permit) and self._has_own_try_in_time:
-                state = await self._after_pause(state, self._run.deadline_s)  # there is no doubt yet
+                state = await self._after_pause(state, self.run.deadline_s)  # there is no doubt yet
                 continue
             doubt = await self._read_doubt(state)
-            action, until_ms = rules.next_step(self._call.means, doubt)
+            action, until_ms = rules.next_step(self._call.options, doubt)
             if action in _ENDINGS and doubt.tries.ending is None:
                 await self._call.ledger.replace(self._reading, rules.end(doubt.tries, _ENDINGS[action]))
             elif action in (*_ENDINGS, NextAction.ASK_A_PERSON) and not self._has_outdated_alarm(state):
@@ -129,16 +139,16 @@ class Caller:
     @property
     def _has_own_try(self) -> bool:
         """Whether a try that this caller has begun still runs."""
-        return self._run.task is not None and not self._run.task.done()
+        return self.run.task is not None and not self.run.task.done()
 
     @property
     def _has_own_try_in_time(self) -> bool:
         """Whether a try of this caller runs, and neither its deadline nor the end of the wait has come."""
-        return self._has_own_try and not self._run.is_late and self._loop.time() < self._until_s
+        return self._has_own_try and not self.run.is_late and self._loop.time() < self._until_s
 
     def _has_outdated_alarm(self, state: Standing) -> bool:
         """Whether the call needs a person only until a replica closes it, as after a time in which no replica ran."""
-        return isinstance(state, Escalated) and rules.will_be_closed(self._call.means, self._reading.tries.ending)
+        return isinstance(state, Escalated) and rules.will_be_closed(self._call.options, self._reading.tries.ending)
 
     def _on_loop_clock_s(self, at_ms: int | None) -> float:
         """The moment just after a time of the log's clock. None is never."""
@@ -168,18 +178,18 @@ class Caller:
 
     async def _read_doubt(self, state: Standing) -> Doubt:
         """Gather the facts for `rules.next_step`. The log is not asked while the call is open and its own try runs."""
-        unfinished, call_id = self._services.unfinished, self._run.call_id
+        unfinished, call_id = self._services.unfinished, self.run.call_id
         was_running = unfinished.is_tool_running(call_id)
         if not (self._has_own_try and isinstance(state, Permit)):
             await self._read_ledgers()
         if was_running and not unfinished.is_tool_running(call_id):
             await self._read_ledgers()  # the first reading may lack the end of that try
-        is_outer_over = self._run.outer is not None and self._run.outer.is_over
+        is_outer_over = self.run.outer is not None and self.run.outer.is_over
         has_lost_resources = isinstance(state, Escalated) and self._call.has_resources
         doubt = Doubt(
             self._reading.tries,
             self._call.calls.now_ms(),
-            has_answer=self._has_answer or self._run.phase is Phase.ANSWERED,
+            has_answer=self._has_answer or self.run.phase is Phase.ANSWERED,
             runs_here=unfinished.is_tool_running(call_id),
             may_try=self._may_try and not is_outer_over and not has_lost_resources,
             opened_ms=self._opening.occurred_at_ms,
@@ -191,7 +201,7 @@ class Caller:
 
     async def _read_ledgers(self) -> None:
         """Read the call's start and its tries. If the call was cancelled, first record that its finishing has ended."""
-        unfinished = self._services.unfinished.calls.get(self._run.call_id)
+        unfinished = self._services.unfinished.calls.get(self.run.call_id)
         if self._is_cancelled or (unfinished is not None and unfinished.is_cancelled):
             await self._call.ledger.end(Ending.TAKEN_BACK)
         if not self._has_started:
@@ -204,7 +214,7 @@ class Caller:
 
     async def _unless_woken(self, work: Coroutine[Any, Any, Any], until_s: float) -> Any:
         """The result of `work`. None if `until_s` comes first, or the end of a try in this process."""
-        running = self._services.unfinished.runs.get(self._run.call_id)
+        running = self._services.unfinished.runs.get(self.run.call_id)
         task = None if running is None or not running.is_at_work else running.task
         if task is not None:
             task.add_done_callback(self._wake)
@@ -227,7 +237,7 @@ class Caller:
 
     async def _look(self) -> None:
         """Ask the tool's `lookup` once, and send the answer or the refusal that it finds."""
-        calm_in_s = self._run.deadline_s + self._call.tool.settle_ms / 1000 - self._loop.time()
+        calm_in_s = self.run.deadline_s + self._call.tool.settle_ms / 1000 - self._loop.time()
         if self._has_own_try and calm_in_s > 0:  # a running try is looked up only if it takes unusually long
             self._lookups.begin_at(self._call.calls.now_ms() + math.ceil(calm_in_s * 1000))
             return
@@ -249,21 +259,14 @@ class Caller:
 
         A rollback of the call, or a later call in the way, forbids it.
         """
-        tool, calls = self._call.tool, self._call.calls
-        # A rollback closes this ledger when it begins, and cancels the call only after the undos of later calls.
-        is_in_rollback = await calls.ledger(ledgers.inner(str(self._run.lineage))).is_closed()
-        if is_in_rollback or not await self._entering.may_take_over(self._run.call_id):
+        if not await self._prerequisites.may_try_again(self.run):
             self._may_try = False
             return
-        lease_until_ms = calls.now_ms() + lease_ms(tool.timeout_ms)
-        begun = rules.begin_try(self._reading.tries, lease_until_ms, tool.settle_ms)
-        self._run.restart(tool.longest_ms / 1000)
-        if not await self._call.ledger.replace(self._reading, begun):
-            return
-        self._reading = Reading(begun, self._reading.entries + 1)
-        if calls.now_ms() < lease_until_ms:  # otherwise this process stood still, and others may have gone on
-            self._run.meets(Happened.ENTERED)
-            self._spawn_try(self._try(begun.begun, is_retry=is_retry))
+        taken = await Lease(self._call.calls, self._call.ledger, self.run).take_next(self._reading)
+        if taken is not None:
+            self._reading = taken
+            self.run.apply(RunEvent.ENTERED)
+            self._spawn_try(self._try(taken.tries.begun, is_retry=is_retry))
 
     async def _fenced(self, state: Standing) -> Outcome:
         """Fence the call if it is open. Returns its state."""
@@ -285,26 +288,20 @@ class Caller:
 
     def _spawn_try(self, one_try: Coroutine[Any, Any, None]) -> None:
         """Run a try in a task of its own."""
-        self._run.task = self._services.spawn(one_try)
-        self._services.unfinished.note_try(self._run)
+        self.run.task = self._services.spawn(one_try)
+        self._services.unfinished.note_try(self.run)
 
     async def _first_try(self, free: list[Free], *, is_delayed: bool) -> None:
         """Store what the tool needs before its start, and run it for the first time. A delayed start needs a lease."""
-        if is_delayed and not await self._take_first_lease():
-            self._run.meets(Happened.GIVEN_UP)
+        if is_delayed and not await Lease(self._call.calls, self._call.ledger, self.run).take_first():
+            self.run.apply(RunEvent.GIVEN_UP)
             return
         try:
-            self._before = await self._entering.enter(self._run, free)
+            self._before = await self._prerequisites.enter(self.run, free)
         except NoEffect as not_started:
             await report_refusal(self._services, self._call, self._running_call(1), not_started)
         else:
             await self._try(1, is_retry=False)
-
-    async def _take_first_lease(self) -> bool:
-        """Returns False if another process has gone on with the call meanwhile."""
-        lease_until_ms = self._call.calls.now_ms() + lease_ms(self._call.tool.timeout_ms)
-        tries = await self._call.ledger.change(partial(rules.renew_lease, lease_until_ms=lease_until_ms))
-        return tries.begun == 1 and tries.ending is None
 
     async def _try(self, number: int, *, is_retry: bool) -> None:
         """Run the tool once as the try `number`. Then set the times for the next lookup and the next try."""
@@ -323,9 +320,9 @@ class Caller:
         opening, ref = self._opening, self._call.ref
         key = opening.idempotency_key or str(ref)
         token = FenceToken(ref.incarnation, 1)
-        deadline_s = self._run.deadline_s
+        deadline_s = self.run.deadline_s
         return RunningCall(
-            ref.call_id, opening.tool, opening.arguments, token, key, new_id(), deadline_s, number, self._run
+            ref.call_id, opening.tool, opening.arguments, token, key, new_id(), deadline_s, number, self.run
         )
 
 

@@ -21,7 +21,7 @@ from hashlib import sha256
 
 from epochfence.calls.call_log import CallLog, Numbered, Standing, is_absent, ref_of
 from epochfence.calls.finishing.ledger import stored_ending
-from epochfence.calls.finishing.opened_call import means_of
+from epochfence.calls.finishing.opened_call import finish_options
 from epochfence.calls.finishing.rules import LEASE_MARGIN_MS, may_stay
 from epochfence.calls.tools import Tool
 from epochfence.calls.unfinished import Unfinished
@@ -208,7 +208,7 @@ class EqualCalls:
             has_lost_caller = isinstance(state, KeptAnswer) or state.call_id in index.left_at
             return has_lost_caller and await self._calls.with_undo(state) == (state, None)
         if isinstance(state, Compensating | Escalated):
-            return may_stay(means_of(tool), await stored_ending(self._calls, ref_of(state)))
+            return may_stay(finish_options(tool), await stored_ending(self._calls, ref_of(state)))
         return isinstance(state, Permit)
 
 

@@ -1,4 +1,4 @@
-"""Reads and changes the ledger of a finishing call's tries. `rules` has the transitions."""
+"""Reads and changes the ledger of a call's tries. `rules` has the transitions."""
 
 from collections.abc import Callable
 from dataclasses import replace
@@ -54,10 +54,12 @@ def _begins_with_the_bar(turns: list[Numbered[UndoTurn]]) -> bool:
 class TriesLedger:
     """The ledger of one call. `first` is its state while it has no entry. Its methods raise ClusterError."""
 
-    def __init__(self, calls: CallLog, call: CallRef, first: Tries) -> None:
+    def __init__(self, calls: CallLog, call: CallRef, first: Tries, *, finishes: bool = True) -> None:
         self._calls = calls
         self._call = call
         self.first = first
+        self.finishes = finishes
+        """False for a call that is undone in doubt. It also runs on a log without ledgers, with one try."""
 
     @property
     def _ledger(self) -> TypedLedger[Tries]:
@@ -75,9 +77,10 @@ class TriesLedger:
     async def replace(self, reading: Reading, changed: Tries) -> bool:
         """Store a state that was decided from `reading`. Returns False if the ledger now has another state."""
         stored = changed
-        if not reading.entries and not await bar_older_replicas(self._calls, self._call):
+        if self.finishes and not reading.entries and not await bar_older_replicas(self._calls, self._call):
             stored = replace(reading.tries, ending=Ending.TAKEN_BACK)
-        head = await self._ledger.append(stored, expect=reading.entries, keep_ms=KEEP_WHILE_UNDONE_MS)
+        keep_ms = KEEP_WHILE_UNDONE_MS if self.finishes else self._calls.keep_for_open_work_ms
+        head = await self._ledger.append(stored, expect=reading.entries, keep_ms=keep_ms)
         return head is not None and head.accepted and stored == changed
 
     async def change(self, transition: Callable[[Tries], Tries]) -> Tries:
@@ -86,6 +89,8 @@ class TriesLedger:
             reading = await self.read()
             changed = transition(reading.tries)
             if changed == reading.tries or await self.replace(reading, changed):
+                return changed
+            if not self.finishes and not self._calls.has_ledgers:
                 return changed
 
     async def end(self, ending: Ending) -> Tries:

@@ -5,7 +5,7 @@ from functools import partial
 
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.finishing.ledger import TriesLedger
-from epochfence.calls.finishing.rules import Doubt, Means
+from epochfence.calls.finishing.rules import Doubt, FinishOptions
 from epochfence.calls.tools import Effect, Tool
 from epochfence.clients.handlers import NoEffect
 from epochfence.clients.retries import retry
@@ -44,9 +44,9 @@ class OpenedCall:
     has_resources: bool
 
     @property
-    def means(self) -> Means:
+    def options(self) -> FinishOptions:
         """The options of the tool that the rules need."""
-        return means_of(self.tool)
+        return finish_options(self.tool)
 
     async def read_start(self) -> StartEntry | None:
         """The claims and the old state. None if the call has resources, and its tool has not started."""
@@ -101,9 +101,9 @@ class OpenedCall:
         return found.decision
 
 
-def means_of(tool: Tool) -> Means:
+def finish_options(tool: Tool) -> FinishOptions:
     """The options of a tool that can end a doubt."""
-    return Means(tool.idempotent, tool.lookup is not None, tool.undo is not None, tool.settle_ms)
+    return FinishOptions(tool.idempotent, tool.lookup is not None, tool.undo is not None, tool.settle_ms)
 
 
 def pause_ms(tool: Tool, earlier_pauses: int) -> int:

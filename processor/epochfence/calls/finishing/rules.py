@@ -8,6 +8,8 @@ answer is known.
    land.
 4. If nothing can end the doubt, the call is undone or needs a person. The fence never guesses.
 5. The first ending in the ledger is final, except that a call which is not kept can still be taken back.
+6. An `idempotent` tool that is undone in doubt has tries too. A repetition begins one only while the call is open, and
+   only after the lease of the newest try has expired.
 
 `next_step` decides for a waiting caller, and for the compensation of a call whose caller has left. The other functions
 are the transitions of the ledger. Nothing here reads a clock or the log: all times come in as data.
@@ -24,8 +26,12 @@ LEASE_MARGIN_MS = 2_000
 KEY_LIFETIME_MS = 23 * 3_600_000
 """The age of a call up to which the fence relies on its key. Many backends forget a key after 24 hours."""
 
+_SHORTEST_LEASE_MS = 2_000
+_TAKEOVER_LEASE_MS = 4_000
+_LEASES_IN_A_TIMEOUT = 4
 
-class Means(NamedTuple):
+
+class FinishOptions(NamedTuple):
     """The options of a tool that can end a doubt."""
 
     is_idempotent: bool
@@ -96,7 +102,7 @@ _AFTER_ENDING = {
 }
 
 
-def next_step(means: Means, doubt: Doubt) -> FinishingStep:
+def next_step(options: FinishOptions, doubt: Doubt) -> FinishingStep:
     """The next step for a call that has not committed."""
     if doubt.tries.ending is not None:
         return FinishingStep(_AFTER_ENDING[doubt.tries.ending])
@@ -107,12 +113,12 @@ def next_step(means: Means, doubt: Doubt) -> FinishingStep:
         if is_running:
             return FinishingStep(NextAction.WAIT, lease_end_ms(doubt.tries))
         return FinishingStep(NextAction.CLOSE)
-    if not is_running and means.has_lookup and doubt.found_nothing_ms >= quiet_ms(doubt.tries, means.settle_ms):
+    if not is_running and options.has_lookup and doubt.found_nothing_ms >= quiet_ms(doubt.tries, options.settle_ms):
         return FinishingStep(NextAction.RERUN if doubt.may_try else NextAction.CLOSE)
 
-    due = _due_actions(means, doubt, is_running=is_running)
+    due = _due_actions(options, doubt, is_running=is_running)
     if not due and not doubt.runs_here:
-        return FinishingStep(NextAction.UNDO if means.has_undo or doubt.has_inner_calls else NextAction.ASK_A_PERSON)
+        return FinishingStep(NextAction.UNDO if options.has_undo or doubt.has_inner_calls else NextAction.ASK_A_PERSON)
     if not due:
         return FinishingStep(NextAction.WAIT)
     action = min(due, key=due.__getitem__)
@@ -121,24 +127,36 @@ def next_step(means: Means, doubt: Doubt) -> FinishingStep:
     return FinishingStep(NextAction.WAIT, due[action])
 
 
-def _due_actions(means: Means, doubt: Doubt, *, is_running: bool) -> dict[NextAction, int]:
+def _due_actions(options: FinishOptions, doubt: Doubt, *, is_running: bool) -> dict[NextAction, int]:
     """The actions that may still end the doubt, each with its time. A WAIT stands for the time of a new decision."""
     due = {}
-    lands_until_ms = quiet_ms(doubt.tries, means.settle_ms)
-    if means.has_lookup:
+    lands_until_ms = quiet_ms(doubt.tries, options.settle_ms)
+    if options.has_lookup:
         due[NextAction.LOOK] = doubt.look_at_ms
         if not is_running and doubt.asked_ms < lands_until_ms:
             due[NextAction.LOOK] = min(doubt.look_at_ms, lands_until_ms)
     # A caller that takes over starts at once, because the try of the lease has most likely died with its process.
     is_its_turn = not is_running or not (doubt.has_tried or doubt.runs_here)
-    is_key_known = means.is_idempotent and doubt.now_ms < doubt.opened_ms + KEY_LIFETIME_MS
+    is_key_known = options.is_idempotent and doubt.now_ms < doubt.opened_ms + KEY_LIFETIME_MS
     if is_key_known and doubt.may_try and is_its_turn:
         due[NextAction.RETRY] = doubt.try_at_ms
     if is_running and not doubt.runs_here:
         due[NextAction.WAIT] = lease_end_ms(doubt.tries)
-    elif means.is_idempotent and not is_running and doubt.now_ms < lands_until_ms:
+    elif options.is_idempotent and not is_running and doubt.now_ms < lands_until_ms:
         due[NextAction.WAIT] = lands_until_ms  # a caller may still ask again
     return due
+
+
+def lease_ms(timeout_ms: int, *, finishes: bool) -> int:
+    """The length of a lease. A call that is undone at its deadline has short ones, to leave time for another try."""
+    if finishes:
+        return max(timeout_ms, _SHORTEST_LEASE_MS)
+    return min(max(timeout_ms // _LEASES_IN_A_TIMEOUT, 100), _TAKEOVER_LEASE_MS)
+
+
+def takeover_ms(tries: Tries) -> int | None:
+    """Rule 6: the time from which a repetition may begin the next try. None if no try may begin any more."""
+    return tries.runs_until_ms if tries.ending is None else None
 
 
 def lease_end_ms(tries: Tries) -> int:
@@ -156,29 +174,29 @@ def quiet_ms(tries: Tries, settle_ms: int) -> int:
     return max(tries.lands_until_ms, of_running_try)
 
 
-def held_after_refusal_ms(means: Means, try_at_ms: int) -> int:
+def held_after_refusal_ms(options: FinishOptions, try_at_ms: int) -> int:
     """The `lands_until_ms` of a refused retry, whose caller sends the next request at `try_at_ms`.
 
     It keeps other processes from ending the call in that pause. With `lookup` they end only a call that is absent.
     """
-    if means.has_lookup:
+    if options.has_lookup:
         return 0
     return try_at_ms + LEASE_MARGIN_MS
 
 
-def may_stay(means: Means, ending: Ending | None) -> bool:
+def may_stay(options: FinishOptions, ending: Ending | None) -> bool:
     """Whether an effect of a fenced call may stay, although nobody has given it up. An equal call would double it."""
-    return ending in (None, Ending.KEPT) or (ending is Ending.DROPPED and not means.has_undo)
+    return ending in (None, Ending.KEPT) or (ending is Ending.DROPPED and not options.has_undo)
 
 
-def will_be_closed(means: Means, ending: Ending | None) -> bool:
+def will_be_closed(options: FinishOptions, ending: Ending | None) -> bool:
     """Whether a replica closes the call without a person, so that a repetition can run anew. An alarm may be older."""
-    return may_run_anew(means, ending) and (ending is Ending.ABSENT or means.has_undo)
+    return may_run_anew(options, ending) and (ending is Ending.ABSENT or options.has_undo)
 
 
-def may_run_anew(means: Means, ending: Ending | None) -> bool:
+def may_run_anew(options: FinishOptions, ending: Ending | None) -> bool:
     """Whether a repeated call runs anew, once the call is closed without an effect. Its work is still wanted then."""
-    return ending is Ending.ABSENT or (ending is Ending.DROPPED and means.is_idempotent)
+    return ending is Ending.ABSENT or (ending is Ending.DROPPED and options.is_idempotent)
 
 
 # ---- the transitions of the ledger. Each returns its argument if it changes nothing ---------------------------------
@@ -196,6 +214,13 @@ def renew_lease(tries: Tries, lease_until_ms: int) -> Tries:
     if tries.ending is not None:
         return tries
     return replace(tries, runs_until_ms=max(tries.runs_until_ms, lease_until_ms))
+
+
+def expect_request(tries: Tries, lands_until_ms: int) -> Tries:
+    """The state after a running try has said until when its request can land."""
+    if tries.ending is not None:
+        return tries
+    return replace(tries, lands_until_ms=max(tries.lands_until_ms, lands_until_ms))
 
 
 def end_try(tries: Tries, number: int, lands_until_ms: int) -> Tries:

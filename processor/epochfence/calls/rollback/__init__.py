@@ -12,7 +12,7 @@
 | `by_an_operator.py` | `epochfence undo`, which has no tools and watches an agent |
 """
 
-from epochfence.calls.rollback.execution import InnerCalls, Success, TakingBack
+from epochfence.calls.rollback.execution import InnerCalls, RollbackExecutor, Success
 from epochfence.calls.rollback.holding import TakenBackInPartError
 from epochfence.calls.rollback.reports import NotUndone, TakenBack, Undone, WhyNotUndone
 from epochfence.calls.rollback.rollbacks import Rollbacks, UnknownConversationError, first_entries, of_conversation
@@ -20,11 +20,11 @@ from epochfence.calls.rollback.rollbacks import Rollbacks, UnknownConversationEr
 __all__ = [
     "InnerCalls",
     "NotUndone",
+    "RollbackExecutor",
     "Rollbacks",
     "Success",
     "TakenBack",
     "TakenBackInPartError",
-    "TakingBack",
     "Undone",
     "UnknownConversationError",
     "WhyNotUndone",

@@ -7,9 +7,9 @@ from typing import NamedTuple
 
 from epochfence.calls.call_log import CallLog, Standing, is_absent, is_over, ref_of
 from epochfence.calls.resources import CHANGED_SINCE, Resources
-from epochfence.calls.rollback.execution import TakingBack
+from epochfence.calls.rollback.execution import RollbackExecutor
 from epochfence.calls.rollback.plan import Gone, KnownCall, Listed, PlanFacts, Scope, ScopeKind, UndoStep
-from epochfence.calls.rollback.planning import Planning
+from epochfence.calls.rollback.planning import PlanLoader
 from epochfence.calls.rollback.reports import Obstacle, WhyNotUndone
 from epochfence.calls.rollback.rollbacks import RollbackRange, Rollbacks, rollback_id
 from epochfence.calls.unfinished import Unfinished
@@ -129,14 +129,14 @@ class PersonsUndo:
     def _act_for(self, agent: str) -> None:
         """Take calls back from now on as the agent whose tools begin with this prefix."""
         unfinished = Unfinished({})
-        self._taking_back = TakingBack(self._calls, agent, unfinished, lambda tool: True)
-        self._rollbacks = Rollbacks(self._calls, agent, unfinished, self._taking_back)
+        self._rollback = RollbackExecutor(self._calls, agent, unfinished, lambda tool: True)
+        self._rollbacks = Rollbacks(self._calls, agent, unfinished, self._rollback)
 
     async def choose_call(self, call_id: str) -> None:
         """Choose one call. Its inner calls are undone with it."""
         if is_undo(call_id):
             raise UsageError(f"{call_id!r} is itself the undo of a call. `epochfence resolve` tries it again")
-        self._scope = Scope(ScopeKind.ONE_CALL, listed=[Listed(await self._taking_back.newest_run(call_id))])
+        self._scope = Scope(ScopeKind.ONE_CALL, listed=[Listed(await self._rollback.newest_run(call_id))])
 
     async def choose_conversation(self, conversation: str, after: str | None, agent: str | None) -> None:
         """Choose the calls of a conversation. `agent` is needed if several agents have one of this name."""
@@ -161,7 +161,7 @@ class PersonsUndo:
 
         For one call, the further lines are keyed calls: those that stay for their holders, and those that go with it.
         """
-        planning = Planning(self._calls, self._scope, is_preview=True)
+        planning = PlanLoader(self._calls, self._scope, is_preview=True)
         rows = await self._rows_of(await planning.steps())
         self._rows = {row.step.listed.call_id: row for row in rows}
         if self._chosen is not None:
@@ -258,7 +258,7 @@ class PersonsUndo:
         The plan of a rollback is made here, because an agent may start only after the log would have forgotten it.
         """
         if self._chosen is None:
-            await self._taking_back.undo(self._scope.listed[0].call_id, wait=False)
+            await self._rollback.undo(self._scope.listed[0].call_id, wait=False)
             return None, shown
         begun = await self._rollbacks.open_one_like(self._chosen)
         if begun is None:
@@ -266,7 +266,7 @@ class PersonsUndo:
         scope = await self._rollbacks.scope_of(begun.chosen, begun.call_id)
         if scope is None:
             return begun.call_id, shown
-        planning = Planning(self._calls, scope, is_preview=False)
+        planning = PlanLoader(self._calls, scope, is_preview=False)
         steps = await planning.steps()
         await planning.memory.renew(planning.facts)
         rows = []

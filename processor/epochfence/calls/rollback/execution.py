@@ -24,7 +24,7 @@ from epochfence.calls.resources import Resources
 from epochfence.calls.rollback import holding
 from epochfence.calls.rollback.holding import HoldsLedger
 from epochfence.calls.rollback.plan import Gone, KnownCall, Listed, Scope, ScopeKind, UndoStep, left_to_others
-from epochfence.calls.rollback.planning import Planning
+from epochfence.calls.rollback.planning import PlanLoader
 from epochfence.calls.rollback.reports import Obstacle, TakenBack, UndoResult, WhyNotUndone, report_of
 from epochfence.calls.rollback.retention import for_each, note_inner_call, note_undo
 from epochfence.calls.runs import Run
@@ -83,7 +83,7 @@ class InnerCalls(NamedTuple):
 class _Work:
     """A plan that is being carried out."""
 
-    planning: Planning
+    planning: PlanLoader
     wait: bool = True
     asks_again: bool = True
     """Whether an undo that was refused gets another try."""
@@ -94,7 +94,7 @@ class _Work:
     tools_of_nobody: set[str] = field(default_factory=set)
 
 
-class TakingBack:
+class RollbackExecutor:
     """Takes calls back for one process.
 
     `agent` begins the names of the agent's tools. `has_tool` says whether a tool's undo can run in this process.
@@ -169,7 +169,7 @@ class TakingBack:
         The report also lists the keyed calls that it has released: those that stay, and those that others had opened.
         """
         listed = Listed(await self.newest_run(call_id))
-        planning = Planning(self._calls, Scope(ScopeKind.ONE_CALL, listed=[listed], asking=asking), is_preview=True)
+        planning = PlanLoader(self._calls, Scope(ScopeKind.ONE_CALL, listed=[listed], asking=asking), is_preview=True)
         step = next((step for step in await planning.steps() if step.listed.call_id == listed.call_id), None)
         if step is None:
             return TakenBack()
@@ -198,11 +198,11 @@ class TakingBack:
         released = await self._end_released_calls(inner)
         return report_of([result, *released, *left_to_others(await inner.steps(), inner.facts)])
 
-    def _preview_of_inner_calls(self, outer: KnownCall) -> Planning:
+    def _preview_of_inner_calls(self, outer: KnownCall) -> PlanLoader:
         """A plan for the inner calls of a call that only reads the log."""
-        return Planning(self._calls, Scope(ScopeKind.INNER_CALLS, outer.lineage), is_preview=True)
+        return PlanLoader(self._calls, Scope(ScopeKind.INNER_CALLS, outer.lineage), is_preview=True)
 
-    async def _end_released_calls(self, inner: Planning) -> list[UndoResult]:
+    async def _end_released_calls(self, inner: PlanLoader) -> list[UndoResult]:
         """The results for the keyed inner calls of an outer call whose undo has ended.
 
         These are the calls that stay for their other holders, and those of other openers that went with this last
@@ -230,11 +230,13 @@ class TakingBack:
         that was refused gets another try.
         """
         lineage = as_label(lineage)
-        planning = Planning(self._calls, Scope(ScopeKind.INNER_CALLS, lineage), is_preview=False, known_here=known_here)
+        planning = PlanLoader(
+            self._calls, Scope(ScopeKind.INNER_CALLS, lineage), is_preview=False, known_here=known_here
+        )
         ends = await self.carry_out(planning, asks_again=asks_again)
         return InnerCalls(not planning.facts.inner_calls[lineage], _refusal(lineage, ends))
 
-    async def carry_out(self, planning: Planning, *, asks_again: bool = True) -> list[tuple[UndoStep, UndoResult]]:
+    async def carry_out(self, planning: PlanLoader, *, asks_again: bool = True) -> list[tuple[UndoStep, UndoResult]]:
         """Make a plan, and undo its steps. This waits while the log does not answer."""
         steps = await retry(planning.steps)
         if not steps:
@@ -296,7 +298,7 @@ class TakingBack:
             for followed in (call_id, undo_id(call_id)):
                 self._unfinished.leave(followed)
 
-    async def _present_fact(self, found: KnownCall, planning: Planning) -> KnownCall | Gone:
+    async def _present_fact(self, found: KnownCall, planning: PlanLoader) -> KnownCall | Gone:
         """The state of a planned call now. It is read again, unless it is a success too young to be forgotten."""
         if isinstance(found.state, Committed) and self._calls.is_surely_remembered(found.call.occurred_at_ms):
             return found

@@ -30,7 +30,7 @@ from epochfence.protocol.conventions.relations import KEY, KEY_RUN, LINEAGE, OUT
 from epochfence.protocol.events import ToolCall
 
 
-class Planning:
+class PlanLoader:
     """The facts for one request. After a ClusterError, `steps` may be called again and goes on.
 
     `known_here`: the inner calls that this process has seen, for rules without ledgers.

@@ -10,9 +10,9 @@ from dataclasses import asdict, dataclass, replace
 from typing import NamedTuple
 
 from epochfence.calls.call_log import ROLLBACK, CallLog, Numbered, read
-from epochfence.calls.rollback.execution import TakingBack
+from epochfence.calls.rollback.execution import RollbackExecutor
 from epochfence.calls.rollback.plan import Listed, Scope, ScopeKind
-from epochfence.calls.rollback.planning import Planning
+from epochfence.calls.rollback.planning import PlanLoader
 from epochfence.calls.rollback.reports import Obstacle, TakenBack, UndoResult, WhyNotUndone, report_of
 from epochfence.calls.tools import PersonNeeded
 from epochfence.calls.unfinished import Unfinished
@@ -139,11 +139,11 @@ def _rollbacks_since_a_repetition(entries: Iterable[Numbered[ConversationEntry]]
 class Rollbacks:
     """The rollbacks of one process. `agent` begins the names of the agent's tools."""
 
-    def __init__(self, calls: CallLog, agent: str, unfinished: Unfinished, taking_back: TakingBack) -> None:
+    def __init__(self, calls: CallLog, agent: str, unfinished: Unfinished, executor: RollbackExecutor) -> None:
         self._calls = calls
         self._agent = agent
         self._unfinished = unfinished
-        self._taking_back = taking_back
+        self._executor = executor
         self._running: dict[str, asyncio.Task[_RollbackResults]] = {}
 
     @property
@@ -242,7 +242,7 @@ class Rollbacks:
             labels={CONVERSATION: as_label(chosen.conversation)},
         )
         with CallHistory(self._calls.connection, call_id) as history:
-            await self._taking_back.cancel(await self._taking_back.open_for_nobody(call, history), history)
+            await self._executor.cancel(await self._executor.open_for_nobody(call, history), history)
         return Begun(call_id, chosen)
 
     # ---- the work ---------------------------------------------------------------------------------------------------
@@ -290,7 +290,7 @@ class Rollbacks:
             return _RollbackResults(everything, everything)
         keeping = asyncio.create_task(self._keep_conversation(begun.chosen.conversation))
         try:
-            ends = await self._taking_back.carry_out(Planning(self._calls, scope, is_preview=False))
+            ends = await self._executor.carry_out(PlanLoader(self._calls, scope, is_preview=False))
         finally:
             await end_tasks([keeping])
         forgotten = [(step, result) for step, result in ends if result.obstacle == _FORGOTTEN]

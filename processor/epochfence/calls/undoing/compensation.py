@@ -1,6 +1,6 @@
 """The steps of a compensation, from its dispatch to the OK.
 
-1. A finishing call first waits for its answer: see `finishing.keeper`. If it is kept, nothing is undone.
+1. A finishing call first waits for its answer: see `finishing.reconciler`. If it is kept, nothing is undone.
 2. Close the call's ledgers. From then on its tool cannot start, and neither can an inner call.
 3. Take back its inner calls, newest first.
 4. Remove its own effect, as `rules` says. The compensation stays open while a request may still land. A late answer
@@ -14,16 +14,16 @@ from dataclasses import dataclass, replace
 from functools import partial
 
 from epochfence.calls.call_log import KEEP_WHILE_UNDONE_MS, CallLog, kind_of
-from epochfence.calls.finishing.keeper import LateAnswerKeeper
 from epochfence.calls.finishing.ledger import TriesLedger, first_try
 from epochfence.calls.finishing.opened_call import OpenedCall, pause_ms
+from epochfence.calls.finishing.reconciler import Reconciler
 from epochfence.calls.finishing.rules import quiet_ms
 from epochfence.calls.identity import raise_newest_run
 from epochfence.calls.labels import of_user
 from epochfence.calls.recovery import Caretaker
 from epochfence.calls.request import Services
 from epochfence.calls.rollback import Rollbacks, WhyNotUndone
-from epochfence.calls.runs import Happened, Phase
+from epochfence.calls.runs import Phase, RunEvent
 from epochfence.calls.tools import CannotUndoNow, Effect, PersonNeeded, Tool, UndoFailedError
 from epochfence.calls.undoing import rules
 from epochfence.calls.undoing.rules import Removal, Stage, UndoAction
@@ -67,7 +67,7 @@ class UndoneCall:
         return self.labels.get(LINEAGE, str(self.ref))
 
 
-class Undoing:
+class CompensationRunner:
     """Runs the compensations of an agent's tools. `undo` is the compensator's function."""
 
     def __init__(self, services: Services, tools: dict[str, Tool], caretaker: Caretaker, rollbacks: Rollbacks) -> None:
@@ -108,7 +108,7 @@ class Undoing:
 
     async def _read_success(self, run: CompensationRun) -> UndoneCall:
         """The succeeded call that this undo call takes back. Raises PersonNeeded if the log has forgotten it."""
-        success = await self._services.taking_back.success_undone_by(CallRef(run.call_id, run.token.incarnation))
+        success = await self._services.rollback.success_undone_by(CallRef(run.call_id, run.token.incarnation))
         if success is None:
             raise PersonNeeded(WhyNotUndone.FORGOTTEN.value)
         state, call, may_have_inner_calls = success
@@ -163,7 +163,7 @@ class CompensationTry:
         self._start: StartEntry | None = None
         """The claims and the old state of a call with resources."""
         self._tries: Tries | None = None
-        """The final state of the tries of a finishing call."""
+        """The final state of the tries, if the call can have several."""
         self._is_found = False
         self._looks = 0
         self._look_at_ms: int | None = 0
@@ -172,9 +172,11 @@ class CompensationTry:
         """Return when the OK may be sent."""
         if is_finishing(self._undone.labels):
             self._tries = await self._end_finishing()
+        elif self._tool.idempotent:
+            self._tries = await TriesLedger(self._calls, self._undone.ref, Tries(), finishes=False).end(Ending.DROPPED)
         own_run = self._services.unfinished.runs.get(self._run.call_id)
         if own_run is not None:
-            own_run.meets(Happened.GIVEN_UP)
+            own_run.apply(RunEvent.GIVEN_UP)
         has_started = await self._close_start()
         turns = self._new_turns()
         kind = kind_of(self._effect.call_id)
@@ -217,8 +219,8 @@ class CompensationTry:
         if is_undo(self._run.call_id):
             return (await ledger.read()).tries
         opened = OpenedCall(self._calls, self._tool, self._undone.ref, ledger, CLAIMS in self._undone.labels)
-        keeper = LateAnswerKeeper(self._caretaker, self._services.unfinished, opened, self._run, self._undone.lineage)
-        return await keeper.keep_or_let_undo(self._effect)
+        reconciler = Reconciler(self._caretaker, self._services.unfinished, opened, self._run, self._undone.lineage)
+        return await reconciler.keep_or_let_undo(self._effect)
 
     async def _close_start(self) -> bool:
         """Close the ledger of the call's start, so that its tool cannot start any more. Returns whether it may have.
@@ -240,7 +242,7 @@ class CompensationTry:
         """The phase of the call's tool, if this process has run its only try."""
         own_run = self._services.unfinished.runs.get(self._run.call_id)
         has_several_tries = self._tries is not None and self._tries.begun > 1
-        if own_run is None or own_run.is_second_start or has_several_tries:
+        if own_run is None or has_several_tries:
             return None
         return own_run.phase
 
@@ -254,7 +256,7 @@ class CompensationTry:
         call = self._services.unfinished.calls.get(self._run.call_id)
         # The first try may have removed the reason of a refusal. More tries would only repeat the alarms.
         asks_again = call is None or not call.is_refused or call.failures <= 1
-        inner = await self._services.taking_back.inner_calls(self._undone.lineage, known_here, asks_again=asks_again)
+        inner = await self._services.rollback.inner_calls(self._undone.lineage, known_here, asks_again=asks_again)
         if inner.is_empty and kind_of(self._effect.call_id) == TRANSACTION and self._may_be_forgotten():
             return PersonNeeded("the log has forgotten its calls")
         return inner.refusal
@@ -293,8 +295,6 @@ class CompensationTry:
         given_up_ms = call.given_up_ms or 0
         timeout_ms, longest_ms = call.timeouts_ms
         deadline_ms = min(self._opened_ms(call) + longest_ms, given_up_ms + timeout_ms)
-        # Another start of an idempotent tool may have an effect, unless a ledger counts the tries.
-        is_only_start = not tool.idempotent or self._tries is not None
         removal = Removal(
             now_ms=self._calls.now_ms(),
             has_undo=tool.undo is not None,
@@ -304,7 +304,7 @@ class CompensationTry:
             linger_until_ms=min(deadline_ms, given_up_ms) + tool.linger_ms if tool.linger_ms else 0,
             ended_ms=call.heard_ms,
             has_answer=self._effect.answer is not None,
-            had_no_effect=call.had_no_effect or (is_only_start and self._own_phase() is Phase.NO_EFFECT),
+            had_no_effect=call.had_no_effect or self._own_phase() is Phase.NO_EFFECT,
             is_found=self._is_found,
             look_at_ms=self._look_at_ms,
             done=done,
@@ -315,9 +315,12 @@ class CompensationTry:
         return self._with_tries(removal, self._tries)
 
     def _with_tries(self, removal: Removal, tries: Tries) -> Removal:
-        """The facts for a finishing call, whose ledger of tries says how long one of its requests can still land."""
+        """The facts for a call whose ledger of tries says how long one of its requests can still land."""
         has_other_requests = not removal.has_answer or (tries.begun > 1 and self._tool.idempotent)
         is_absent = tries.ending is Ending.ABSENT and not self._follows_late_result()
+        if not is_finishing(self._undone.labels):
+            lands_ms = tries.lands_until_ms if has_other_requests else 0
+            return replace(removal, other_tries_land_ms=lands_ms, had_no_effect=removal.had_no_effect or is_absent)
         return replace(
             removal,
             deadline_ms=0,

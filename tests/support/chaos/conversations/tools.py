@@ -5,7 +5,7 @@ from collections.abc import Callable
 from uuid import uuid4
 
 from epochfence.agents import Fence, NotDone, Undo, fenced, this_call
-from epochfence.calls.rollback import TakingBack
+from epochfence.calls.rollback import RollbackExecutor
 from epochfence.calls.undoing import rules
 from epochfence.calls.undoing.turns import Turns
 from tests.support.chaos.conversations import shop
@@ -135,8 +135,8 @@ def patch_the_core(without: str | None) -> None:
         assert callable(rules.due_times)
         rules.due_times = lambda *_: {rules.Stage.LAST: 0}
     if without == "holds":
-        hold = TakingBack.hold
-        TakingBack.hold = lambda taking_back, success, conversation, _: hold(taking_back, success, conversation, None)
+        hold = RollbackExecutor.hold
+        RollbackExecutor.hold = lambda executor, success, conversation, _: hold(executor, success, conversation, None)
     if without == "exclusive undo":
         assert callable(Turns._write)
         Turns._write = unrecorded

@@ -30,7 +30,7 @@ from epochfence.protocol.vocabulary import Outcome, Status
 _ENDINGS = {NextAction.KEEP: Ending.KEPT, NextAction.CLOSE: Ending.ABSENT, NextAction.UNDO: Ending.DROPPED}
 
 
-class LateAnswerKeeper:
+class Reconciler:
     """One try of the compensation `run`. `lineage` names the ledger of the call's inner calls."""
 
     def __init__(
@@ -82,7 +82,7 @@ class LateAnswerKeeper:
 
     async def _take_step(self, doubt: Doubt, reading: Reading, effect: Effect) -> None:
         """Do what the rules say next: wait, ask `lookup`, ask a person, or record how the finishing has ended."""
-        action, until_ms = rules.next_step(self._call.means, doubt)
+        action, until_ms = rules.next_step(self._call.options, doubt)
         quiet_ms = rules.quiet_ms(doubt.tries, self._call.tool.settle_ms)
         if action is NextAction.WAIT:
             await self._caretaker.pause(self._run, math.inf if until_ms is None else until_ms, quiet_ms)

@@ -1,0 +1,56 @@
+"""The ToolCall that opens a run of a fenced call, with the labels that tie it to its conversation and key."""
+
+from epochfence.calls.call_log import CallLog
+from epochfence.calls.identity import Identity
+from epochfence.calls.request import Request
+from epochfence.calls.runs import Lineage
+from epochfence.clients import spans
+from epochfence.clients.call_state import opening_id
+from epochfence.protocol.conventions.finishing import FinishLabel
+from epochfence.protocol.conventions.ledgers import as_label
+from epochfence.protocol.conventions.relations import CLAIMS, CONVERSATION, FINISH, KEY, KEY_RUN, LINEAGE, OUTER
+from epochfence.protocol.events import ToolCall
+from epochfence.protocol.vocabulary import Orphans, Policy
+
+
+def opening_event(
+    calls: CallLog, request: Request, identity: Identity, number: int, lineage: Lineage | None
+) -> ToolCall:
+    """The event that opens the run `number`. `lineage`: the earlier run whose inner calls it takes over."""
+    call_id = identity.run_id(number)
+    tool = request.tool
+    return ToolCall(
+        event_id=opening_id(calls.answer_timeout_ms, finishes=tool.finishes),
+        call_id=call_id,
+        tool=tool.name,
+        arguments=request.arguments,
+        # Without the incarnation, the key stays the same after the log has forgotten the call.
+        idempotency_key=call_id if identity.is_key else "",
+        timeout_ms=tool.timeout_in_log_ms,
+        policy=Policy.COMPENSATE,
+        orphans=Orphans.COMPENSATE,
+        max_epochs=tool.max_epochs,
+        runner=calls.source,
+        source=calls.source,
+        occurred_at_ms=calls.connection.now_ms(),
+        labels=_labels(request, identity, number, lineage),
+    )
+
+
+def _labels(request: Request, identity: Identity, number: int, lineage: Lineage | None) -> dict[str, str]:
+    """The user's labels, and those by which an undo or an audit learns the conversation, outer call and key."""
+    labels = {**request.labels, **spans.labels()}
+    if request.conversation is not None:
+        labels[CONVERSATION] = as_label(request.conversation)
+    if request.outer is not None:
+        labels[OUTER] = request.outer.lineage.call_id
+    if request.resources:
+        labels[CLAIMS] = str(len(request.resources))
+    if lineage is not None:
+        labels[LINEAGE] = as_label(str(lineage))
+    if identity.is_key:
+        labels[KEY] = identity.first_id
+        labels[KEY_RUN] = str(number)
+    if request.tool.finishes:
+        labels[FINISH] = (FinishLabel.NO_UNDO if request.tool.undo is None else FinishLabel.UNDO).value
+    return labels
