@@ -208,16 +208,22 @@ class Fence(WholeRuns):
         identity = CallIdentity(scope, str(step), tool_call_id)
         return places.in_step(self, identity, repeats=repeats == "same", undo_if_cancelled=on_cancel == "undo")
 
-    def transaction(self, name: str, *, timeout: float = 60) -> TransactionBlock:
+    def transaction(self, name: str, *, timeout: float = 60, covers_reader: bool | None = None) -> TransactionBlock:
         """A block for `with` or `async with`. An exception, the deadline or a crash undoes its calls, newest first.
 
         A block with the name of one that has ended well gets that one's answers. A block that misses its `timeout`, in
         seconds, raises NotDone.
+
+        `covers_reader` is for a generator that yields within the block. True: the code that drives the generator is
+        within the transaction, as for a dependency. False: it is outside, as for a stream. By default known injectors
+        get True, and other code gets False and a warning if it calls a fenced tool.
         """
+        if covers_reader is not None and not isinstance(covers_reader, bool):
+            raise UsageError(f"covers_reader is {covers_reader!r:.60}: it must be True or False")
         must_be(str, name=name)
         must_be(int, float, timeout=timeout)
         self._core.require_this_process()
-        return TransactionBlock(self, self._core, name, int(timeout * 1000))
+        return TransactionBlock(self, self._core, name, int(timeout * 1000), covers_reader)
 
     async def undo(self, call_id: str) -> TakenBack:
         """Undo a call in any state, once, with its inner calls. Returns what was undone, and what was not.

@@ -118,15 +118,26 @@ class Identity:
 class Key(Identity):
     """A call with a key. Every call with this key is the same call, whatever its arguments are.
 
-    `run_id` gives the call_id of each run, if it is not `again_id`.
+    `run_id` gives the call_id of each run, if it is not `again_id`. `earlier`: the key's call_ids under earlier
+    versions of its tool. `legacy`: its call_ids in the formats of earlier releases. Today such an id may belong to
+    another key, so it counts only if `is_legacy` says that such a release has opened it.
     """
 
     is_key = True
 
     def __init__(
-        self, call_id: str, *, run_id: Callable[[int], str] | None = None, earlier: Iterable[str] = (), step: str = ""
+        self,
+        call_id: str,
+        *,
+        run_id: Callable[[int], str] | None = None,
+        earlier: Iterable[str] = (),
+        step: str = "",
+        legacy: Iterable[str] = (),
+        is_legacy: Callable[[ToolCall], bool] = lambda _: False,
     ) -> None:
-        super().__init__(call_id, earlier=earlier)
+        self._legacy = list(legacy)
+        self._is_legacy = is_legacy
+        super().__init__(call_id, earlier=[*earlier, *self._legacy])
         self._run_id = run_id
         self.step = step
 
@@ -142,8 +153,16 @@ class Key(Identity):
             return
         runs = await asyncio.gather(*(standing_run(calls, partial(again_id, each)) for each in earlier_ids))
         standing = [call_id for call_id, run in zip(earlier_ids, runs, strict=True) if run is not None]
-        if standing:
-            self.first_id = standing[0]
+        for call_id in standing:
+            if call_id not in self._legacy or await self._has_legacy_opening(calls, call_id):
+                self.first_id = call_id
+                return
+
+    async def _has_legacy_opening(self, calls: CallLog, call_id: str) -> bool:
+        state = await calls.state(call_id)
+        if state is None or isinstance(state, Cancelled):
+            return False
+        return self._is_legacy(await calls.tool_call(call_id, state.incarnation))
 
     async def is_ours(self, calls: CallLog, state: Standing) -> bool:
         """A key is the same call, whatever its arguments are."""

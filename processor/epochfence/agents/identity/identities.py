@@ -13,11 +13,12 @@ from epochfence.agents.identity.same_call import Comparison
 from epochfence.agents.scope import places
 from epochfence.agents.scope.places import ModelCall, Place
 from epochfence.agents.values.arguments import Given, Values
-from epochfence.agents.values.stored_arguments import OBJECT
+from epochfence.agents.values.stored_arguments import OBJECT, StoredArguments
 from epochfence.calls import Identity, Key
 from epochfence.calls.identity import InStep
 from epochfence.clients import call_ids
 from epochfence.errors import UsageError
+from epochfence.protocol.events import ToolCall
 
 
 class NoKeyError(UsageError):
@@ -108,14 +109,18 @@ def _level_of_caller() -> int:
 
 def _by_key(fence: Door, given: Given, key_of: OfArguments, place: Place | None, call: ModelCall | None) -> Key:
     earlier_names = [fence.in_log(name) for name in given.tool.was]
-    call_id, *earlier = ids_of_key(given, key_of, earlier_names, call)
+    ids, legacy_ids = _ids_by_format(given, key_of, earlier_names, call)
     step = ""
     if place is not None and call is None:
         with suppress(UsageError):
             slots = place.step.slots(fence)
             slots.keyed_calls += 1
             step = slots.name
-    return Key(call_id, earlier=earlier, step=step)
+    return Key(ids[0], earlier=ids[1:], step=step, legacy=legacy_ids, is_legacy=_is_older_than_0_4_0)
+
+
+def _is_older_than_0_4_0(call: ToolCall) -> bool:
+    return not StoredArguments.of(call.arguments).has_its_defaults
 
 
 def ids_of_key(given: Given, key_of: OfArguments, earlier_names: list[str], call: ModelCall | None) -> list[str]:
@@ -123,21 +128,32 @@ def ids_of_key(given: Given, key_of: OfArguments, earlier_names: list[str], call
 
     `earlier_names`: the tool's earlier names in the log. Raises UsageError if the arguments give no key.
     """
+    ids, legacy_ids = _ids_by_format(given, key_of, earlier_names, call)
+    return ids + legacy_ids
+
+
+def _ids_by_format(
+    given: Given, key_of: OfArguments, earlier_names: list[str], call: ModelCall | None
+) -> tuple[list[str], list[str]]:
+    """The ids of a key in today's format, and those that only releases before 0.4.0 gave it."""
     tool = given.tool
     hidden = given.hidden_texts
     keys = _keys(given, key_of, call)
     if not keys:
         raise NoKeyError(f"{tool.name}: its key= cannot make a key from these arguments")
     ids = []
+    legacy_ids = []
     for name in (given.name, *earlier_names):
         text = key_text(keys[0], name, hidden)
         texts = [text, *earlier_key_texts(keys[0], name, hidden, _optional_names(given, keys[0]))]
-        if tool.parameters.keywords is not None:
-            texts += [key_text(key, name, hidden) for key in keys[1:]]
-        if not text.startswith(SECRET):  # version 0.2.0 took `str` of a key
-            texts += [plain for plain in map(str, keys) if plain and not any(secret in plain for secret in hidden)]
         ids += [call_ids.for_business_key(name, each) for each in texts]
-    return list(dict.fromkeys(ids))
+        legacy = []
+        if tool.parameters.keywords is not None:
+            legacy += [key_text(key, name, hidden) for key in keys[1:]]
+        if not text.startswith(SECRET):  # version 0.2.0 took `str` of a key
+            legacy += [plain for plain in map(str, keys) if plain and not any(secret in plain for secret in hidden)]
+        legacy_ids += [call_ids.for_business_key(name, each) for each in legacy if each not in texts]
+    return list(dict.fromkeys(ids)), list(dict.fromkeys(legacy_ids))
 
 
 def _keys(given: Given, key_of: OfArguments, call: ModelCall | None) -> list[Any]:

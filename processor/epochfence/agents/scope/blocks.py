@@ -8,6 +8,9 @@ A context variable names the innermost block. It goes on naming a block that the
 So a block remembers the frame of its generator, and how it has ended. The reader is outside, and so is each task or
 thread for which the reader waits. The reader of a step stays within that step until it ends, because programs for
 earlier versions may rely on it.
+
+The opposite holds for a generator that serves as a context manager or a dependency: it yields so that its reader can
+work within the block. A program states that with `covers_reader`. Otherwise only the known injectors count as such.
 """
 
 import asyncio
@@ -23,8 +26,9 @@ from epochfence.agents.scope.awaiters import is_awaited_by
 from epochfence.errors import MisplacedError
 
 _GENERATOR = inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR
-_LENDERS = ("contextlib", "_pytest", "pytest_asyncio")
-"""These run a generator as a context manager or a fixture. Such a generator yields to lend its block to other code."""
+_CONTEXT_MANAGERS = ("contextlib.",)
+_INJECTORS = ("_pytest.", "pytest_asyncio.", "dishka.container.", "dishka.async_container.", "litestar._kwargs.")
+"""Modules that run a generator as a fixture or a dependency. Other parts of the same packages also read streams."""
 
 
 def _runner() -> object:
@@ -42,32 +46,39 @@ def stack_from(frame: FrameType | None) -> Iterator[FrameType]:
         frame = frame.f_back
 
 
-def _package_of(frame: FrameType | None) -> str:
-    if frame is None:
-        return ""
-    return str(frame.f_globals.get("__name__", "")).partition(".")[0]
+def _is_in(frame: FrameType | None, modules: tuple[str, ...]) -> bool:
+    """Whether a frame is of one of these modules. Generated code, as of Dishka, counts as its caller's."""
+    names = (each.f_globals.get("__name__") for each in stack_from(frame))
+    module = next(filter(None, names), "")
+    return f"{module}.".startswith(modules)
 
 
-def frame_of_block(caller: FrameType, name: str) -> FrameType:
-    """The frame whose `with` has opened a block. That may be through the program's own context managers.
+def frame_of_block(caller: FrameType, name: str, *, covers_reader: bool | None = None) -> FrameType:
+    """The frame whose `with` has opened a block. That may be through context managers and dependencies.
 
-    Raises MisplacedError with the block's `name` if AnyIO has opened it in a worker thread, as for a plain dependency
-    of FastAPI. That thread has a copy of the request's context, and drops it.
+    Raises MisplacedError with the block's `name` if a web framework has opened it in a copy of the request's context,
+    which it drops before the handler runs.
     """
-    frame = _first_own_frame(caller)
-    if _package_of(frame) == "anyio":
+    lenders = _CONTEXT_MANAGERS if covers_reader is False else _CONTEXT_MANAGERS + _INJECTORS
+    frame = _first_own_frame(caller, lenders)
+    if _is_in(frame, ("anyio.",)):
         raise MisplacedError(
             f"{name} would not cover the request's calls, because a plain dependency runs in a thread with a context "
             "of its own. Make the dependency `async def`"
         )
+    if _is_in(frame, ("litestar._kwargs.",)) and not _is_in(frame.f_back, ("litestar.",)):
+        raise MisplacedError(
+            f"{name} would not cover the request's calls, because Litestar resolves independent dependencies in "
+            "separate tasks. Let this dependency take the handler's other dependencies as parameters"
+        )
     return frame
 
 
-def _first_own_frame(caller: FrameType) -> FrameType:
+def _first_own_frame(caller: FrameType, lenders: tuple[str, ...]) -> FrameType:
     for frame in stack_from(caller):
-        is_lent = frame.f_code.co_flags & _GENERATOR and _package_of(frame.f_back) in _LENDERS
+        is_lent = frame.f_code.co_flags & _GENERATOR and _is_in(frame.f_back, lenders)
         is_entering = frame.f_code.co_name in ("__enter__", "__aenter__")
-        if not is_lent and not is_entering and _package_of(frame) != "contextlib":
+        if not is_lent and not is_entering and frame.f_globals.get("__name__") != "contextlib":
             return frame
     return caller
 
@@ -76,11 +87,13 @@ class Block:
     """An open or ended block.
 
     `frame` is the frame that runs its `with`. `holds_reader`: its generator's reader is within it.
+    `is_declared`: the program has said so.
     """
 
-    def __init__(self, frame: FrameType, *, holds_reader: bool) -> None:
+    def __init__(self, frame: FrameType, *, holds_reader: bool, is_declared: bool = False) -> None:
         self.generator = frame if frame.f_code.co_flags & _GENERATOR else None
         self._holds_reader = holds_reader
+        self.is_declared = is_declared
         self.has_ended_well = False
         """Set for a transaction that has committed."""
         self._opener: object = _runner()
@@ -109,6 +122,10 @@ class Block:
         if self._alive_at_the_end is None:
             return False
         return runner not in self._alive_at_the_end or self._works_for_the_opener()
+
+    def has_outlived_its_task(self) -> bool:
+        """Whether the task that has opened the block is done. Its context is gone with it."""
+        return isinstance(self._opener, asyncio.Task) and self._opener.done()
 
     def _works_for_the_opener(self) -> bool:
         """Whether the task that has opened the block waits for the running task or thread."""

@@ -6,8 +6,10 @@ No host is imported here. A host that the program has not imported cannot be run
 import signal
 import sys
 import threading
+from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from contextvars import ContextVar
 
 from epochfence.agents.core_access import Core
 from epochfence.agents.declared import FencedTool
@@ -19,12 +21,34 @@ _THREADS_OF_PYTHON = ("ThreadPoolExecutor", "asyncio_", "Thread-")
 _CARRY = (
     "give a thread its function as epochfence.agents.carry(function), or open a fence.step around a call of its own"
 )
+STATE_THE_SCOPE = (
+    "write fence.transaction(…, covers_reader=True) if the generator is a dependency, or False if it is a stream"
+)
+
+
+class UndeclaredScope:
+    """An open transaction in a generator that may be a stream or a dependency. It is treated as a stream.
+
+    Make it in the context that opens the transaction, which is also the reader's.
+    """
+
+    def __init__(self, call_id: str) -> None:
+        self.call_id = call_id
+        self.is_open = True
+        self.calls_of_reader: Counter[str] = Counter()
+        still_open = [scope for scope in _UNDECLARED.get() if scope.is_open]
+        _UNDECLARED.set((*still_open, self))
+
+
+_UNDECLARED: ContextVar[tuple[UndeclaredScope, ...]] = ContextVar("epochfence_undeclared_scopes", default=())
 
 
 def warn_of_unknown_place(core: Core, tool: FencedTool, place: Place | None) -> None:
     """Warn once if a call may belong to another transaction or tool than the fence takes it for."""
+    _warn_of_undeclared_scopes(tool, place)
     if place is not None:
-        if place.blocks and place.blocks[-1].block.is_at_a_yield():
+        block = place.blocks[-1].block if place.blocks else None
+        if block is not None and not block.is_declared and block.is_at_a_yield():
             tool.warn_once(
                 "this tool is called while a generator waits within a step or a transaction. The call joins that block",
                 what_to_do="if the call is the reader's, open a fence.step in the reader, before it starts a task",
@@ -44,6 +68,17 @@ def warn_of_unknown_place(core: Core, tool: FencedTool, place: Place | None) -> 
             "a thread calls this tool while another tool runs. The call is not undone with that tool",
             what_to_do=_CARRY,
         )
+
+
+def _warn_of_undeclared_scopes(tool: FencedTool, place: Place | None) -> None:
+    for scope in _UNDECLARED.get():
+        outer_runs = () if place is None or place.outer is None else place.outer.chain
+        if scope.is_open and all(run.call_id != scope.call_id for run in outer_runs):
+            scope.calls_of_reader[tool.name] += 1
+            tool.warn_once(
+                "the reader of a generator calls this tool. The call is not undone with the generator's transaction",
+                what_to_do=STATE_THE_SCOPE,
+            )
 
 
 def _may_work_for_a_tool(core: Core, tool: FencedTool) -> bool:

@@ -11,10 +11,14 @@ from epochfence.agents.history.model_messages import FenceAwayError, given_up, n
 from epochfence.agents.scope import places
 from epochfence.agents.scope.awaiters import running_future
 from epochfence.agents.scope.blocks import Block, frame_of_block
+from epochfence.agents.scope.hosts import STATE_THE_SCOPE, UndeclaredScope
 from epochfence.calls import BusyError, Ended, NotUndone, OuterCallEndedError
 from epochfence.clients.outcomes import Committed, Compensated, Escalated, Failed
 from epochfence.errors import UsageError
+from epochfence.logger import Log
 from epochfence.system.event_loops import running_loop
+
+log = Log()
 
 _MOST_NAMED = 10
 
@@ -25,13 +29,15 @@ class TransactionBlock:
     `call_id` is the transaction's id, after its start.
     """
 
-    def __init__(self, fence: Door, core: Core, name: str, timeout_ms: int) -> None:
+    def __init__(self, fence: Door, core: Core, name: str, timeout_ms: int, covers_reader: bool | None = None) -> None:
         self._fence = fence
         self._core = core
         self._name = name
         self._label = f"the transaction {name}"
         self._transaction = core.calls.transaction(name, timeout_ms)
         self._opened: places.OpenBlock | None = None
+        self._covers_reader = covers_reader
+        self._undeclared: UndeclaredScope | None = None
         self._is_used = False
         self._calls_outside: Counter[str] = Counter()
         self.call_id = ""
@@ -54,7 +60,7 @@ class TransactionBlock:
         if self._is_used:
             raise UsageError("a transaction is used once: call fence.transaction again")
         self._is_used = True
-        return frame_of_block(caller, self._label)
+        return frame_of_block(caller, self._label, covers_reader=self._covers_reader)
 
     async def _begin(self, around: places.Place | None) -> None:
         try:
@@ -77,7 +83,11 @@ class TransactionBlock:
         self.call_id = self._transaction.outer.call_id
         self._transaction.future_of_block = running_future()
         place = places.of_transaction(self._fence, self._transaction, around)
-        self._opened = places.OpenBlock(place, around, Block(frame, holds_reader=False))
+        holds_reader = self._covers_reader is True
+        block = Block(frame, holds_reader=holds_reader, is_declared=holds_reader)
+        self._opened = places.OpenBlock(place, around, block)
+        if block.generator is not None and self._covers_reader is None:
+            self._undeclared = UndeclaredScope(self.call_id)
         self._core.calls_outside[self] = self._calls_outside
         return self
 
@@ -117,6 +127,9 @@ class TransactionBlock:
     def _leave(self, error: BaseException | None) -> None:
         assert self._opened is not None
         self._opened.close()
+        if self._undeclared is not None:
+            self._undeclared.is_open = False
+        self._warn_if_context_was_dropped(self._opened.block)
         self._transaction.future_of_block = None  # a task's error refers to this object, and a cycle is costly to free
         del self._core.calls_outside[self]
         if not self._transaction.is_repeated:
@@ -125,6 +138,15 @@ class TransactionBlock:
         if error is not None:
             error.add_note(f"An earlier run of {self._label} has ended well. Its calls stand, and were not undone.")
 
+    def _warn_if_context_was_dropped(self, block: Block) -> None:
+        if self._covers_reader is False or not block.has_outlived_its_task() or self._transaction.calls_with_effect:
+            return
+        log.warning(
+            "a transaction has covered no call, and the task that opened it ended first. Other tasks were outside",
+            transaction=self._name,
+            what_to_do="open the transaction in the task that handles the request",
+        )
+
     def _tell(self, ended: Ended, left: NotUndone | None, error: BaseException | None) -> None:
         if error is None:
             self._raise_unless_committed(ended)
@@ -132,8 +154,11 @@ class TransactionBlock:
             self._opened.block.has_ended_well = True
             return
         error.add_note(self._note(ended, left))
+        if self._undeclared is not None and self._undeclared.calls_of_reader:
+            tools = _counted(self._undeclared.calls_of_reader)
+            error.add_note(f"The calls of the generator's reader were not undone ({tools}): {STATE_THE_SCOPE}.")
         if self._calls_outside:
-            tools = ", ".join(f"{count} of {tool}" for tool, count in self._calls_outside.items())
+            tools = _counted(self._calls_outside)
             error.add_note(
                 f"Meanwhile this process made calls outside of any step or transaction, which were not undone: {tools}."
                 " Give a thread of the block its function as epochfence.agents.carry(function)."
@@ -168,3 +193,7 @@ class TransactionBlock:
             raise no_effect(self._label, ended.outcome, "it did not begin")
         if not isinstance(ended.outcome, Committed):
             raise given_up(self._label, ended.outcome, has_undo=True)
+
+
+def _counted(calls: Counter[str]) -> str:
+    return ", ".join(f"{count} of {tool}" for tool, count in calls.items())
