@@ -42,8 +42,6 @@ class KeeperFiles:
         self.start_lock = folder / "start.lock"
         """Held by a client that looks for the keeper or starts one, and by a keeper that ends."""
         self.log = folder / "keeper.log"
-        self.notes = folder / "calls.jsonl"
-        """Only version 0.2.0 writes it."""
         self.bodies = folder / "bodies"
         self.servers = folder / "servers"
         self.observed = folder / "observed.json"

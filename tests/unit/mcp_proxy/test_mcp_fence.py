@@ -554,18 +554,19 @@ async def test_an_undo_with_an_expired_token_waits_and_says_so(world):
         assert (world.store, world.open_calls, fence.is_idle) == ({}, [], True)
 
 
+@pytest.mark.parametrize(("head", "end"), [("account = []\n", ({}, [])), ("", ({"k": "v"}, [Status.ESCALATED]))])
 @scene
-async def test_a_call_of_a_lost_machine_is_undone_by_another_after_half_an_hour(world):
+async def test_a_call_of_a_lost_machine_is_undone_by_another_only_if_both_reach_one_backend(world, head, end):
     world.store["k"] = "v"
-    async with world.held(DELETE), world.cluster.connect() as connection, Planner(connection) as planner:
+    async with world.held(head + DELETE), world.cluster.connect() as connection, Planner(connection) as planner:
         body = b'{"arguments":{"key":"k"},"by":"lost"}'
         permit = await planner.open("store/put", body, timeout_ms=(5 + PERSON_S) * 1000)
         assert isinstance(permit, Permit)
         await planner.timeout(permit)
         await asyncio.sleep(PERSON_S)
         assert world.store == {"k": "v"}
-        await asyncio.sleep(60)
-        assert (world.store, world.open_calls) == ({}, [])
+        await asyncio.sleep(300)
+        assert (world.store, world.open_calls) == end
 
 
 @scene

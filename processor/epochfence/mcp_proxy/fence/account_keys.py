@@ -130,8 +130,9 @@ class AccountKey(Key):
 
     async def require_same_environment(self, calls: CallLog, state: Standing) -> None:
         """Raise PerhapsRepeatedError unless the call of this key was certainly made in this account."""
-        ours = self._session.account.environment
-        if self._entry["by"] is None and read(await _arguments_of(calls, state)).get("environment", ours) != ours:
+        account = self._session.account
+        theirs = read(await _arguments_of(calls, state)).get("environment", account.environment)
+        if self._entry["by"] is None and not account.owns(theirs):
             raise PerhapsRepeatedError("a client with another environment or directory has used the same key")
 
 

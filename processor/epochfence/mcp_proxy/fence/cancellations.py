@@ -16,8 +16,13 @@ from typing import NamedTuple
 
 from epochfence.mcp_proxy.transport.messages import Message, ServerAnswer, object_in
 
-_TIMEOUT = re.compile(r"time[d _-]*out|deadline", re.IGNORECASE)
-"""The SDKs' clients write "Request timed out", "timed out after 60s" and "context deadline exceeded"."""
+_TIMEOUT = re.compile(
+    r"(^|: )((the|mcp|request|tools?|call|client|context|operation|read|maximum|total|was aborted due to)[ /_])*"
+    r"(time[d _-]*out(error)?|deadline exceeded)( exceeded)?($|[.:]| after | while | waiting | \()",
+    re.IGNORECASE,
+)
+"""The SDKs' clients write "Request timed out", "timed out after 60s" and "context deadline exceeded". A person's words
+that only mention a deadline must not hold a cancellation back."""
 
 
 class CancellationStep(Enum):

@@ -73,7 +73,7 @@ async def earlier_task(
     lasting = session.account.lasting
     # These entries may be of this client with an earlier token. Those of its environment certainly are its own.
     of_account = [entry.fields for entry in entries if entry.fields["lasting"] == lasting or server.account == []]
-    of_environment = [entry for entry in of_account if entry["environment"] == session.account.environment]
+    of_environment = [entry for entry in of_account if session.account.owns(entry["environment"])]
     servers_state: Message = {}
     if of_account and not of_environment:  # only the server knows whether this client may see the task
         with suppress(SignInNeededError):

@@ -120,7 +120,7 @@ class ProxiedCall(ABC):
     @property
     def had_no_effect(self) -> bool:
         """Whether the server has answered that the call did nothing."""
-        return self.answer is not None and replies.had_no_effect(self.answer, self.tool)
+        return self.answer is not None and replies.had_no_effect(self.answer, self.tool, self.name)
 
     @property
     def has_succeeded(self) -> bool:

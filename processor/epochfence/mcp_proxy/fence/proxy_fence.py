@@ -14,6 +14,7 @@ from epochfence.clients.attention import with_all_clear
 from epochfence.clients.connections.interface import LooksBack
 from epochfence.clients.retries import retry
 from epochfence.clients.round_trip import end_tasks
+from epochfence.compat.mcp_state import ReleasedNotes
 from epochfence.errors import EpochfenceError
 from epochfence.logger import Log
 from epochfence.mcp_proxy.config import Config, ToolConfig
@@ -29,7 +30,7 @@ from epochfence.mcp_proxy.fence.finishing_call import FinishingCall
 from epochfence.mcp_proxy.fence.late_answers import close_answered_call
 from epochfence.mcp_proxy.fence.opening import CallOpener, why_key_is_unfit
 from epochfence.mcp_proxy.fence.other_tools import OtherTools
-from epochfence.mcp_proxy.fence.owed_calls import Owed, ReleasedNotes, write_owed
+from epochfence.mcp_proxy.fence.owed_calls import Owed, write_owed
 from epochfence.mcp_proxy.fence.undo_tool_calls import SessionFor, Undoer
 from epochfence.mcp_proxy.fence.undoable_call import UndoableCall
 from epochfence.mcp_proxy.fence.untold_calls import CallNews, Fate, UntoldCalls
@@ -111,7 +112,7 @@ class ProxyFence:
     async def _hold(self) -> None:
         """Connect to the log, take up what an earlier keeper has left, and serve calls until the fence is left."""
         server = self.config.server.name
-        notes = await in_thread(ReleasedNotes, self._files.notes)
+        notes = await in_thread(ReleasedNotes, self._files.folder)
         async with connect(self._settings) as connection:
             max_body_bytes = await _max_body_bytes(connection)
             self._bodies = await in_thread(Bodies, self._files.bodies, max_body_bytes, connection.decisions_topic_id)
@@ -158,7 +159,7 @@ class ProxyFence:
         """Give up the calls that a killed keeper has left open. Their answers are lost."""
         unfinished = self._calls.unfinished
         left_open = [call.call_id for call in unfinished if call.runner == self._name and call.given_up_ms is None]
-        for call_id in {*left_open, *(call.call_id for call in notes.not_over)} - unfinished.runs.keys():
+        for call_id in {*left_open, *notes.not_over} - unfinished.runs.keys():
             if isinstance(state := await retry(partial(self._calls.log.state, call_id)), Permit):
                 await self._note_untold(state)
                 await self._calls.log.planner.give_up(state)
@@ -295,9 +296,9 @@ class ProxyFence:
         return PausingTool(
             f"{config.server.name}/{name}",
             partial(undoer.undo, table) if table.has_undo else None,
-            lookup=partial(undoer.lookup, table) if table.lookup else None,
+            lookup=partial(undoer.lookup, config.server, table) if table.lookup else None,
             target=lambda arguments: core_terms.target_of(name, table, self._read_body(arguments)),
-            can_undo=lambda effect, call_id: undoer.can_undo(self._calls, effect, call_id),
+            can_undo=lambda effect, call_id: undoer.can_undo(self._calls, config.server, effect, call_id),
             target_scope=config.server.name,
             **core_terms.times_of(config.server, table),
         )

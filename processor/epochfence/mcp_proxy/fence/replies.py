@@ -15,10 +15,10 @@ EXCERPT_CHARACTERS = 1_000
 _NEVER_RAN = re.compile(
     # These are the errors of the SDKs' servers for wrong arguments and unknown tools. The error code alone proves
     # nothing: a server also sends it if a tool has run and its result is not valid.
-    r"(MCP error -\d+: )?(Input validation error: |Invalid arguments for tool |Unknown tool: "
-    r"|Error executing tool \S+: \d+ validation errors? for \w*Arguments\b)"
-    r"|MCP error -32602: Tool .+ (not found|disabled)$"
-    r"|MCP error -320(2[012]|42): "
+    r"(?:MCP error -\d+: )?(?:Input validation error: |Invalid arguments for tool ([^\s:]+)|Unknown tool: '?([^\s']+)"
+    r"|Error executing tool (\S+): \d+ validation errors? for \w*Arguments\b)"
+    r"|MCP error -32602: Tool (.+) (?:not found|disabled)$"
+    r"|MCP error -320(?:2[012]|42): "
 )
 _REFUSALS = (-32700, -32600, -32020, -32021, -32022, -32042)
 """The protocol's own refusals: no JSON, no request, a wrong header, a missing capability, another version of the
@@ -164,7 +164,7 @@ def error_of(answer: ServerAnswer) -> str | None:
     return text_of(answer.result)[:EXCERPT_CHARACTERS]
 
 
-def had_no_effect(answer: ServerAnswer, tool: ToolConfig) -> bool:
+def had_no_effect(answer: ServerAnswer, tool: ToolConfig, name: str | None = None) -> bool:
     """Whether an answer means that the call did nothing.
 
     An error is the server's own answer, and the call did nothing. There are two exceptions: the request may have been
@@ -175,7 +175,7 @@ def had_no_effect(answer: ServerAnswer, tool: ToolConfig) -> bool:
     error = error_of(answer)
     if error is None:
         return matches(tool.refused, text_of(answer.result))
-    if never_ran(answer):
+    if never_ran(answer, name):
         return True
     if answer.is_lost or matches(tool.doubtful, error, if_slow=True):
         return False
@@ -184,8 +184,11 @@ def had_no_effect(answer: ServerAnswer, tool: ToolConfig) -> bool:
     return matches(tool.harmless, error)
 
 
-def never_ran(answer: ServerAnswer) -> bool:
-    """Whether the transport, the protocol or the server's SDK has refused the request before the tool started."""
+def never_ran(answer: ServerAnswer, name: str | None = None) -> bool:
+    """Whether the transport, the protocol or the server's SDK has refused the request before the tool started.
+
+    With the tool's `name`, an SDK's words about another tool do not count: this one may have run, and passed them on.
+    """
     text = error_of(answer) or ""
     error = answer.message.get("error")
     if isinstance(error, dict):
@@ -193,7 +196,8 @@ def never_ran(answer: ServerAnswer) -> bool:
             return True
         if not text.startswith("MCP error "):  # some SDKs put the code into the text too
             text = f"MCP error {error.get('code')}: {text}"
-    return _NEVER_RAN.match(text) is not None
+    refused = _NEVER_RAN.match(text)
+    return refused is not None and (name is None or set(refused.groups()) <= {None, name})
 
 
 def is_lost(answer: ServerAnswer) -> bool:

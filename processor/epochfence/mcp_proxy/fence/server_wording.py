@@ -7,6 +7,20 @@ from typing import Any
 
 from epochfence.mcp_proxy.transport.tool_list import NAMES
 
+_NOTHING = re.compile(
+    r"not? (\w+ )?found|n[o']t (be found|find|exist|set)|no such|no (value|data|entry|result)|unknown (key|id|name)"
+    r'|"(found|exists)": *false|"value": *null'
+    r"|not_?found|enoent|missing|^\W*(null|nil|none|undefined|empty)?\W*$",
+    re.IGNORECASE,
+)
+NOTICE_CHARACTERS = 300
+"""A longer text is content, and not a notice that there is none."""
+
+
+def says_nothing_is_there(text: str) -> bool:
+    """Whether a text may be a notice such as "Key not found". It may also be data, so this only raises a doubt."""
+    return len(text) <= NOTICE_CHARACTERS and _NOTHING.search(text) is not None
+
 
 def with_another_name(arguments: dict[str, Any], names: list[str]) -> dict[str, Any] | None:
     """The arguments for a thing that does not exist. `names`: the arguments that identify the thing.
@@ -38,3 +52,20 @@ def pattern_for(text: str, arguments: dict[str, Any], *, any_number: bool = True
 def escaped(text: str) -> str:
     """A pattern that matches this very text. Unlike `re.escape`, it leaves blanks readable."""
     return re.sub(r"[\\.^$*+?{}\[\]|()]", r"\\\g<0>", text).replace("\n", r"\n")
+
+
+def control_arguments(arguments: dict[str, Any], names: list[str]) -> dict[str, Any] | None:
+    """The arguments of a lookup that must find nothing. None if none of `names` has a text or an integer.
+
+    A name keeps its form if it can, because a server may refuse a malformed UUID before it looks.
+    """
+    made_up: dict[str, Any] = {}
+    for name in names:
+        value = arguments.get(name)
+        if type(value) is int:
+            made_up[name] = 2**30 + secrets.randbelow(2**30)
+        elif isinstance(value, str) and re.search(r"[0-9a-f]{12}$", value):
+            made_up[name] = value[:-12] + f"{secrets.randbelow(10**12):012}"
+        elif isinstance(value, str):
+            made_up |= with_another_name({name: value}, [name]) or {}
+    return arguments | made_up if made_up else None

@@ -4,12 +4,13 @@ The keeper and `probe` both use this, so a probe tries the same undo that the ke
 """
 
 import json
-import re
 from contextlib import suppress
 from typing import Any, NamedTuple
 
 from epochfence.mcp_proxy.config import ToolConfig
-from epochfence.mcp_proxy.fence.replies import EXCERPT_CHARACTERS, error_of
+from epochfence.mcp_proxy.fence.replies import EXCERPT_CHARACTERS, error_of, never_ran
+from epochfence.mcp_proxy.fence.server_wording import NOTICE_CHARACTERS
+from epochfence.mcp_proxy.fence.server_wording import says_nothing_is_there as says_nothing_is_there
 from epochfence.mcp_proxy.paths import MISSING, fill, paths_in, steps_of, text_of, uses
 from epochfence.mcp_proxy.patterns import matches
 from epochfence.mcp_proxy.transport.messages import ServerAnswer
@@ -19,16 +20,8 @@ from epochfence.mcp_proxy.transport.tasks import call_to_the_end
 Values = dict[str, Any]
 """The roots of paths: `arguments`, `meta`, `before` and `result`. `before_error` stands for a `before` that failed."""
 
-_NOTHING = re.compile(
-    r"not? (\w+ )?found|n[o']t (be found|find|exist|set)|no such|no (value|data|entry|result)|unknown (key|id|name)"
-    r'|"(found|exists)": *false|"value": *null'
-    r"|not_?found|enoent|missing|^\W*(null|nil|none|undefined|empty)?\W*$",
-    re.IGNORECASE,
-)
 _FAILED = r"(?i)\A\s*(error|failed|cannot|could not)\b"
 """Many servers give their errors as normal answers."""
-_NOTICE_CHARACTERS = 300
-"""A longer text is content, and not a notice that there is none."""
 
 
 class ToolRequest(NamedTuple):
@@ -69,16 +62,11 @@ async def values_before(session: Session, tool: ToolConfig, arguments: dict[str,
 def read_values(answer: ServerAnswer) -> Values:
     """An answer of the tool `before` as values: `before`, or `before_error`. Empty if the tool has not answered."""
     error = error_of(answer)
-    if answer.never_ran or answer.is_lost or answer.result.get("resultType") == "input_required":
+    if never_ran(answer) or answer.is_lost or answer.result.get("resultType") == "input_required":
         return {}
     if error is None:
         return {"before": answer.result}
     return {"before_error": error}
-
-
-def says_nothing_is_there(text: str) -> bool:
-    """Whether a text reads like "Key not found". Many servers answer so, and do not mark it as an error."""
-    return len(text) <= _NOTICE_CHARACTERS and _NOTHING.search(text) is not None
 
 
 def was_absent(tool: ToolConfig, values: Values) -> bool:
@@ -128,7 +116,7 @@ def undo_for(tool: ToolConfig, values: Values) -> tuple[str, dict[str, Any]]:
         if tool.before_absent is None and "before" in values and says_nothing_is_there(text_of(values["before"])):
             raise NeedsPersonError(f"{tool.before} seems to have found nothing, and the config has no `before_absent`")
         old_text = text_of(values.get("before", {}))
-        if "\ufffd" in old_text or (len(old_text) <= _NOTICE_CHARACTERS and matches(_FAILED, old_text)):
+        if "\ufffd" in old_text or (len(old_text) <= NOTICE_CHARACTERS and matches(_FAILED, old_text)):
             raise NeedsPersonError(f"{tool.before} could not read the old content")
     return tool.undo, tool.undo_arguments
 
@@ -146,7 +134,7 @@ def _require_known_switches(tool: ToolConfig, arguments: dict[str, Any]) -> None
 def failure_of_undo(tool: ToolConfig, answer: ServerAnswer) -> str | None:
     """The error in the answer of an undo. None if the effect is gone."""
     error = error_of(answer)
-    if answer.never_ran or answer.is_lost:  # the transport's "404 Not Found" is not the tool's "not found"
+    if never_ran(answer) or answer.is_lost:  # "404 Not Found" or "Tool x not found" is not the tool's "not found"
         return error
     if answer.result.get("resultType") == "input_required":
         return "it asks for input, and no client is there to give it"
@@ -168,7 +156,7 @@ def reading_after_undo(tool: ToolConfig, values: Values) -> ToolRequest | None:
 def may_be_a_notice(tool: ToolConfig, values: Values) -> bool:
     """Whether the undo writes back a text that may only be the server's words for "there is nothing"."""
     is_unguarded = tool.before_absent is None and uses(tool.undo_arguments, "before") and "before" in values
-    return is_unguarded and len(text_of(values["before"])) <= _NOTICE_CHARACTERS
+    return is_unguarded and len(text_of(values["before"])) <= NOTICE_CHARACTERS
 
 
 def is_restored(tool: ToolConfig, values: Values, reading: ServerAnswer) -> bool | None:
@@ -182,13 +170,3 @@ def is_restored(tool: ToolConfig, values: Values, reading: ServerAnswer) -> bool
         return None
     of_the_call = {name: value for name, value in values.items() if name != "before"}
     return bool(fill(tool.undo_arguments, of_the_call | values_now) == fill(tool.undo_arguments, values))
-
-
-def lookup_found_nothing(tool: ToolConfig, answer: ServerAnswer) -> bool:
-    """Whether the answer of `lookup` says that the call has no effect so far."""
-    if answer.never_ran or answer.is_lost:
-        return False
-    text = error_of(answer) or text_of(answer.result)
-    if tool.lookup_absent is not None:
-        return matches(tool.lookup_absent, text, if_slow=True)
-    return says_nothing_is_there(text) and not (text == "" and answer.result.get("structuredContent"))

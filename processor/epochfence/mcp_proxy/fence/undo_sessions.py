@@ -55,7 +55,7 @@ class UndoSessions:
     def __init__(self, server: ServerConfig) -> None:
         self._server = server
         self._clients: dict[str, _GreetedClient] = {}
-        """The newest client of each account. The last one is the newest of all."""
+        """The newest client of each account, under each of its digests. The last one is the newest of all."""
         self._sessions: dict[str, _UndoSession] = {}
         self._locks: dict[str, asyncio.Lock] = {}
         self._endings: dict[Session, asyncio.TimerHandle] = {}
@@ -64,9 +64,11 @@ class UndoSessions:
     def meet(self, server: ServerConfig, environment: str, greeting: Greeting, session: Session) -> None:
         """Remember a new client, and use its config from now on."""
         self._server = server
-        self._clients.pop(environment, None)
-        self._clients[environment] = _GreetedClient(greeting._replace(errors=None), session)
-        if len(self._clients) > _ACCOUNTS:
+        for name in (session.account.released, session.account.process or None, environment):
+            if name is not None:
+                self._clients.pop(name, None)
+                self._clients[name] = _GreetedClient(greeting._replace(errors=None), session)
+        while len(self._clients) > _ACCOUNTS:
             oldest = next(iter(self._clients))
             del self._clients[oldest]
             self._locks.pop(oldest, None)
@@ -78,7 +80,8 @@ class UndoSessions:
         session. The next undo tries again.
         """
         if environment is None:
-            environment = next(reversed(self._clients), None)
+            accounts = {client.session.account.environment for client in self._clients.values()}
+            environment = accounts.pop() if len(accounts) == 1 else None
         elif self._server.account == []:  # users who have signed in stay apart
             newest_first = reversed(self._clients.items())
             usable = (name for name, client in newest_first if name == environment or _is_no_user(client))

@@ -9,30 +9,31 @@ from typing import NamedTuple
 from epochfence.calls import Calls, Effect, PersonNeeded
 from epochfence.calls.tools import CannotUndoNow
 from epochfence.clients import NotCompensated
+from epochfence.compat.mcp_state import ReleasedNotes
 from epochfence.errors import EpochfenceError
-from epochfence.mcp_proxy.config import ToolConfig
+from epochfence.mcp_proxy.config import ServerConfig, ToolConfig
 from epochfence.mcp_proxy.fence.bodies import Bodies
-from epochfence.mcp_proxy.fence.owed_calls import ReleasedNotes
+from epochfence.mcp_proxy.fence.lookups import Evidence, Lookup, compared_evidence, declared_evidence
 from epochfence.mcp_proxy.fence.replies import error_of
-from epochfence.mcp_proxy.fence.server_wording import pattern_for, with_another_name
+from epochfence.mcp_proxy.fence.server_wording import control_arguments, pattern_for, with_another_name
 from epochfence.mcp_proxy.fence.undo_plan import (
     NeedsPersonError,
     ToolRequest,
     Values,
     failure_of_undo,
     is_restored,
-    lookup_found_nothing,
     may_be_a_notice,
     reading_after_undo,
     undo_request,
 )
 from epochfence.mcp_proxy.fence.undo_sessions import NoClientError
-from epochfence.mcp_proxy.paths import MISSING, fill, text_of
+from epochfence.mcp_proxy.paths import MISSING, fill, paths_in, text_of
 from epochfence.mcp_proxy.patterns import matches
 from epochfence.mcp_proxy.transport.messages import ServerAnswer
 from epochfence.mcp_proxy.transport.session import ServerGoneError, Session, SignInNeededError
 from epochfence.mcp_proxy.transport.tasks import call_to_the_end
 from epochfence.system.asyncio_compat import timeout
+from epochfence.system.backoff import backoff
 
 SessionFor = Callable[[str | None], Awaitable[Session]]
 """Returns a session without a client, for the `environment` of an account."""
@@ -54,13 +55,13 @@ class NoReplyError(Exception):
 class WaitingUndo(NamedTuple):
     """An undo that waits for a client of its account, or for a sign-in.
 
-    `why` is the sentence for people. The undo is not tried before `until_s` on the event loop's clock. `pause_s` is the
-    last pause, from which the next one grows.
+    `why` is the sentence for people. The undo is not tried before `until_s` on the event loop's clock. `refusals`
+    counts the refused tokens, for the backoff.
     """
 
     why: str
     is_for_sign_in: bool
-    pause_s: float
+    refusals: int
     until_s: float
 
 
@@ -110,10 +111,11 @@ class Undoer:
 
     # ---- the account ------------------------------------------------------------------------------------------------
 
-    async def can_undo(self, calls: Calls, effect: Effect, call_id: str) -> bool:
+    async def can_undo(self, calls: Calls, server: ServerConfig, effect: Effect, call_id: str) -> bool:
         """Whether the undo can be sent with the rights of the call's account.
 
         Another machine's call is left to that machine for half an hour, because the server's data may be on it.
+        After that, only a URL or the config's `account` says that this machine reaches the same data.
         Raises NotCompensated if a person must be told of the wait.
         """
         values = self._values(effect)
@@ -123,6 +125,7 @@ class Undoer:
         own_machines_turn_until_ms = (call.opened_ms or call.given_up_ms or 0) + call.timeout_in_log_ms
         if values.get("by") != self._keeper and now_ms < own_machines_turn_until_ms:
             return False
+        self._require_same_data(server, values)
         if earlier is not None and asyncio.get_running_loop().time() < earlier.until_s:
             return False
         try:
@@ -140,21 +143,28 @@ class Undoer:
             pass  # the undo meets the same error, and reports it
         return True
 
+    def _require_same_data(self, server: ServerConfig, values: Values) -> None:
+        """Raise NotCompensated if the call's data may be on another host. A keeper's name begins with its host's."""
+        is_of_this_host = values.get("by", "").rpartition("-")[0] == self._keeper.rpartition("-")[0]
+        if not is_of_this_host and server.url is None and server.account is None:
+            raise NotCompensated("the call was made on another machine. If both reach the same data, set `account`")
+
     def _note_waiting(self, effect: Effect, error: EpochfenceError) -> None:
         """Note that an undo waits for a client or a sign-in. After a refused token, each pause is longer."""
         earlier = self.waiting.get(effect.call_id)
         is_for_sign_in = isinstance(error, SignInNeededError)
-        pause_s = 0.0
-        if is_for_sign_in:
-            pause_s = min(1 if earlier is None else earlier.pause_s * 1.5, _ASK_AGAIN_S)
-        until_s = asyncio.get_running_loop().time() + pause_s
-        self.waiting[effect.call_id] = WaitingUndo(str(error), is_for_sign_in, pause_s or 1, until_s)
+        refusals = 0 if earlier is None else earlier.refusals
+        delay_s = backoff(refusals, 1.0, _ASK_AGAIN_S) if is_for_sign_in else 0
+        until_s = asyncio.get_running_loop().time() + delay_s
+        self.waiting[effect.call_id] = WaitingUndo(str(error), is_for_sign_in, refusals + is_for_sign_in, until_s)
 
     async def _session(self, effect: Effect, values: Values) -> Session:
         """The call's own session if it can be used. After a refused token, a new session has the newest credentials."""
         sent = self._sent.get(values.get("request", ""))
         if sent is not None and sent.session.is_alive and effect.call_id not in self.waiting:
             return sent.session
+        if sent is not None and sent.session.account.process:
+            return await self._session_for(sent.session.account.process)
         return await self._session_for(values.get("environment"))
 
     async def _send(self, effect: Effect, values: Values, asked: ToolRequest) -> ServerAnswer:
@@ -220,20 +230,36 @@ class Undoer:
             if notice and error_of(answer) is None and matches(notice, text_of(values["before"]), whole=True):
                 raise PersonNeeded(f"{tool.before} has found nothing, and the config has no `before_absent`")
 
-    async def lookup(self, tool: ToolConfig, effect: Effect) -> bytes | None:
+    async def lookup(self, server: ServerConfig, tool: ToolConfig, effect: Effect) -> bytes | None:
         """Returns the answer of the lookup if it has found the effect. Raises an error if that is not known."""
         assert tool.lookup is not None
         values = self._values(effect)
         if self._needs_no_undo(effect, values):
             return None
+        self._require_same_data(server, values)
         arguments = fill(tool.lookup_arguments, values)
         if arguments is MISSING:
             raise PersonNeeded(f"{tool.lookup} needs a value that the call did not have")
         answer = await self._send(effect, values, ToolRequest(tool.lookup, arguments))
-        if lookup_found_nothing(tool, answer):
+        evidence = await self._weigh(tool, effect, values, Lookup(arguments, answer))
+        if evidence is Evidence.ABSENT:
             return None
         if (error := error_of(answer)) is not None:
             raise NotCompensated(f"{tool.lookup} said: {error}")
+        if evidence is Evidence.UNKNOWN:
+            raise PersonNeeded(f"it is not clear whether {tool.lookup} has found the effect: see `lookup_absent`")
         body = await self._bodies.for_log(answer.result)
         await self._bodies.note_call(effect.call_id, body)
         return body
+
+    async def _weigh(self, tool: ToolConfig, effect: Effect, values: Values, lookup: Lookup) -> Evidence:
+        """The evidence in a lookup's answer. If the config does not decide it, a made-up name is looked up too."""
+        assert tool.lookup is not None
+        if (declared := declared_evidence(tool.lookup_absent, lookup)) is not None:
+            return declared
+        from_call = [name for name, template in tool.lookup_arguments.items() if any(paths_in(template))]
+        made_up = control_arguments(lookup.arguments, from_call[-1:])
+        control = None
+        if made_up is not None:
+            control = Lookup(made_up, await self._send(effect, values, ToolRequest(tool.lookup, made_up)))
+        return compared_evidence(lookup, control, matches_config=tool.lookup_absent is not None)

@@ -72,7 +72,7 @@ class CallNews:
         own = self.session()
         if own is not None and own.has_client and not own.presence.is_away:
             return own is session
-        return own is session or self.environment == session.account.environment
+        return own is session or session.account.owns(self.environment)
 
     def is_for(self, session: Session) -> bool:
         """Whether the model of this session is the one to read the note."""

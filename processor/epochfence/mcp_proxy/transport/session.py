@@ -67,6 +67,14 @@ class Account(NamedTuple):
     name: str = ""
     environment: str = ""
     lasting: str = ""
+    process: str = ""
+    """A digest of all variables, if the account is judged by their names. It is never stored."""
+    released: str | None = None
+    """The `environment` that releases up to 0.4.0 stored for this client."""
+
+    def owns(self, environment: str) -> bool:
+        """Whether a call that is stored with this `environment` was made in this account."""
+        return environment in (self.environment, self.released)
 
 
 @dataclass(eq=False, kw_only=True)

@@ -131,7 +131,7 @@ def tool_of(listed: Mapping[str, Any], seen: ObservedCalls = NOTHING_SEEN) -> Li
     hints = listed.get("annotations")
     is_read_only = None
     if isinstance(hints, dict):
-        is_read_only = hints.get("readOnlyHint")
+        is_read_only = hints.get("readOnlyHint", False if hints.get("destructiveHint") is True else None)
     gives = listed.get("outputSchema")
     return ListedTool(
         str(listed.get("name")),

@@ -1,0 +1,46 @@
+"""What the MCP proxy of earlier releases has stored, in its state directory and in the log."""
+
+import json
+import re
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+_NAMES_A_TARGET = re.compile(r"(?!PIP_|UV_)\w+_(HOST|HOSTNAME|USER|USERNAME|PASSWORD|API_KEY|API_TOKEN)")
+
+
+def is_digest_of_0_4_ambiguous(ignored_variables: Iterable[str]) -> bool:
+    """Whether the `environment` digest of 0.3.0 and 0.4.0 leaves out a variable that may select another backend.
+
+    Such a client cannot claim the calls of these releases: one with another `SSH_HOST` had the same digest.
+    """
+    return any(map(_NAMES_A_TARGET.fullmatch, ignored_variables))
+
+
+class ReleasedNotes:
+    """`calls.jsonl` of 0.2.0: a line for each call that it has started, has undone after its end, or has ended."""
+
+    def __init__(self, folder: Path) -> None:
+        entries = list(_json_lines(folder / "calls.jsonl"))
+        started = {entry["call_id"]: entry for entry in entries if "call_id" in entry}
+        over = {entry.get("over") for entry in entries}
+        self.not_over: dict[str, tuple[str, int]] = {
+            call_id: (entry["tool"], int(entry["at_s"] * 1000))
+            for call_id, entry in started.items()
+            if call_id not in over
+        }
+        """call_id -> its tool, and its start in ms since 1970."""
+        self._to_undo = started.keys() - {entry.get("undone") for entry in entries}
+
+    def needs_undo(self, call_id: str) -> bool:
+        """False if the server never got the call, or if it was undone after its end."""
+        return call_id in self._to_undo
+
+
+def _json_lines(path: Path) -> Iterator[dict[str, Any]]:
+    """The JSON objects in the lines of a file. A missing file has none."""
+    with suppress(FileNotFoundError):
+        for line in path.read_bytes().splitlines():
+            with suppress(ValueError):  # the last line of a killed daemon
+                yield json.loads(line)

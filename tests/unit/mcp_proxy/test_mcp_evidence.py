@@ -1,0 +1,148 @@
+"""Ordinary user data that contains the words of the proxy's heuristics. A wrong guess may only lead to "unknown"."""
+
+import asyncio
+
+import pytest
+
+from epochfence.mcp_proxy.config import ServerConfig, ToolConfig
+from epochfence.mcp_proxy.fence.accounts import account_of
+from epochfence.mcp_proxy.fence.cancellations import is_timeout
+from epochfence.mcp_proxy.fence.replies import had_no_effect
+from epochfence.mcp_proxy.fence.undo_plan import failure_of_undo
+from epochfence.mcp_proxy.transport.messages import ServerAnswer
+from epochfence.mcp_proxy.transport.servers import Greeting
+from epochfence.mcp_proxy.transport.tool_list import tool_of
+from epochfence.protocol.vocabulary import Status
+from epochfence.testing import run
+from tests.support.mcp_peers.in_virtual_time import Client, text
+from tests.unit.mcp_proxy.test_mcp_fence import DELETE, LOOKUP, LOST, WRITE_BACK, World
+
+
+def verdict_of_lookup(folder, record, nothing, key="A1", config=""):
+    """A call's answer is lost. The lookup answers `record` for its key if there is one, and else `nothing`."""
+
+    async def put(server, params):
+        return LOST
+
+    async def get(server, params):
+        asked = params["arguments"]["key"]
+        words = record if record is not None and asked == key else nothing.replace("KEY", str(asked))
+        return text(words.removeprefix("!"), isError=words.startswith("!"))
+
+    async def play():
+        world = World(folder)
+        async with world.held(f"[tools.put]\ntimeout_s = 5\n{LOOKUP}{config}") as fence:
+            answer = await Client(fence, world.server(put=put, get=get)).ask(
+                "tools/call", name="put", arguments={"key": key}
+            )
+            await asyncio.sleep(120)
+            if not answer["result"].get("isError"):
+                return "present"
+            return "unknown" if world.open_calls else "absent"
+
+    return run(play())
+
+
+@pytest.mark.parametrize(
+    ("record", "nothing", "verdict"),
+    [
+        ('{"title": "Parcel is missing"}', "not found", "present"),
+        ('{"title": "Page not found"}', "!Ticket KEY not found", "present"),
+        ('{"items": [{"value": null}]}', '{"items": []}', "present"),
+        ("Parcel is late", "Nichts gefunden", "present"),
+        ("Parcel is missing", "not found", "unknown"),
+        ("Page not found", "KEY not found", "unknown"),
+        ('{"items": [], "page": 2}', "!not found", "unknown"),
+        ('{"error": "rate limit"}', "not found", "unknown"),
+        ("none", "not found", "unknown"),
+        ("", "not found", "unknown"),
+        (None, "not found", "absent"),
+        (None, "!Error: ticket 'KEY' does not exist", "absent"),
+        (None, "No matching tickets found.", "absent"),
+        (None, '{"items": [], "total": 0}', "absent"),
+        (None, "Nichts gefunden", "unknown"),
+        (None, "!missing API key", "unknown"),
+        (None, "The service is busy", "unknown"),
+        (None, "!MCP error -32602: Tool get not found", "unknown"),
+    ],
+)
+@pytest.mark.parametrize("key", ["A1", 7])
+def test_a_lookup_is_judged_by_the_servers_answer_for_a_made_up_name(tmp_path, record, nothing, verdict, key):
+    assert verdict_of_lookup(tmp_path, record, nothing, key) == verdict
+
+
+@pytest.mark.parametrize(("record", "verdict"), [(None, "absent"), ("Paket fehlt", "unknown"), ("none", "present")])
+def test_a_declared_notice_within_a_record_does_not_make_it_absent(tmp_path, record, verdict):
+    assert verdict_of_lookup(tmp_path, record, "KEY fehlt", config='lookup_absent = "fehlt"') == verdict
+
+
+@pytest.mark.parametrize("old", ["Parcel is missing", "Error handling: a guide", "Cannot wait!", "null"])
+def test_an_old_value_that_reads_like_a_notice_is_escalated_and_not_deleted(tmp_path, old):
+    async def play():
+        world = World(tmp_path)
+        world.store["k"] = old
+        async with world.held(WRITE_BACK.partition("undo_new")[0].replace('before_absent = "not found"', "")) as fence:
+            await Client(fence, world.server()).call("put", key="k", value="late", after_s=8)
+            await asyncio.sleep(60)
+            return world.store, world.open_calls
+
+    assert run(play()) == ({"k": "late"}, [Status.ESCALATED])
+
+
+@pytest.mark.parametrize("tool", ["put", "delete"])
+def test_an_answer_that_begins_like_an_error_is_escalated(tmp_path, tool):
+    async def echo(server, params):
+        await server.run(params)
+        return text("Failed payments.csv: ok")
+
+    async def play():
+        world = World(tmp_path)
+        async with world.held(DELETE) as fence:
+            await Client(fence, world.server(**{tool: echo})).call("put", key="k", value="late", after_s=8)
+            await asyncio.sleep(200)
+            return world.open_calls
+
+    assert run(play()) == [Status.ESCALATED]
+
+
+def account(**variables):
+    return account_of(ServerConfig(name="s", command=["s"]), Greeting(variables, "/"))
+
+
+@pytest.mark.parametrize(
+    "name", ["SSH_HOST", "PYTHONANYWHERE_SITE", "TERMINAL_ID", "LESSON", "SHOP_SESSION_ID", "HOSTNAME", "TMPDIR"]
+)
+def test_clients_that_differ_in_a_variable_do_not_own_each_others_calls(name):
+    assert not account(**{name: "production"}).owns(account(**{name: "staging"}).environment)
+    assert not account(**{name: "production"}).owns(account().environment)
+
+
+def test_another_terminal_is_the_same_account_but_an_undo_can_tell_them_apart():
+    first, second = account(SHLVL="1", PATH="/a"), account(SHLVL="2", PATH="/b")
+    assert (first.owns(second.environment), first.process == second.process) == (True, False)
+
+
+def test_a_call_of_0_4_is_not_claimed_by_a_client_whose_host_it_did_not_record():
+    stored = account().released
+    assert (account(PYTHONPATH="x").owns(stored), account(SSH_HOST="production").owns(stored)) == (True, False)
+
+
+@pytest.mark.parametrize("reason", ["Stop, the deadline has moved", "wrong timeout value", "I need a time out"])
+def test_a_person_who_mentions_a_deadline_still_stops_the_call(reason):
+    assert not is_timeout({"params": {"reason": reason}})
+
+
+def test_the_words_of_an_sdk_about_another_tool_prove_nothing():
+    def did_nothing(words):
+        return had_no_effect(ServerAnswer(text(words, isError=True), b""), ToolConfig(harmless="sold out"), "rent")
+
+    assert (did_nothing("Unknown tool: rent"), did_nothing("Unknown tool: hammer")) == (True, False)
+
+
+def test_an_undo_whose_tool_is_not_found_has_failed():
+    answer = ServerAnswer(text("MCP error -32602: Tool delete not found", isError=True), b"")
+    assert failure_of_undo(ToolConfig(undo="delete", absent="not found"), answer)
+
+
+def test_a_servers_hint_counts_for_more_than_a_name():
+    assert not tool_of({"name": "list_for_sale", "annotations": {"destructiveHint": True}}).is_safe_to_call
