@@ -24,7 +24,7 @@ from bench.calls.client_latency import quantiles
 from bench.harness import machine
 from bench.harness.earlier_release import RELEASE, compiled_package
 from bench.harness.report import Cell, count, figure, positive, table
-from epochfence.mcp_proxy.state_directory import KeeperFiles
+from epochfence.mcp_proxy.state_directory import DaemonFiles
 
 _WARM_UP = 50
 _TURN = 10
@@ -72,7 +72,7 @@ def times_s(command: Sequence[str], tool: str, environment: dict[str, str]) -> G
 def clients(package: Path, bootstrap: str | None) -> Iterator[dict[str, Iterator[float]]]:
     """The three clients by what they call, with the proxy of this package."""
     with tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
-        stack.callback(_end_keepers, Path(folder))
+        stack.callback(_end_daemons, Path(folder))
         config = Path(folder) / "fence.toml"
         bare = [sys.executable, "-m", "bench.calls.mcp_latency", "--server"]
         config.write_text(_CONFIG.format(command=json.dumps(["env", f"PYTHONPATH={_THIS}", *bare])))
@@ -98,12 +98,12 @@ def measure(packages: Sequence[Path], calls: int, bootstrap: str | None) -> list
     return [{name: quantiles(took_s[client]) for name, client in own.items()} for own in of_packages]
 
 
-def _end_keepers(state_home: Path) -> None:
-    """A keeper would wait a minute for the next client."""
+def _end_daemons(state_home: Path) -> None:
+    """A daemon would wait a minute for the next client."""
     for folder in state_home.glob("epochfence/*/*/"):
-        keeper = KeeperFiles(folder).running()
-        if keeper is not None and keeper.is_alive:
-            os.kill(keeper.pid, signal.SIGTERM)
+        daemon = DaemonFiles(folder).running()
+        if daemon is not None and daemon.is_alive:
+            os.kill(daemon.pid, signal.SIGTERM)
 
 
 def section(rounds: int, few: bool) -> str | None:

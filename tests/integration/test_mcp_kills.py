@@ -39,8 +39,8 @@ def server(fence: Fence, client: Client) -> None:
     os.kill(fence.server_pid(), signal.SIGKILL)
 
 
-def keeper(fence: Fence, client: Client) -> None:
-    fence.kill_keeper()
+def daemon(fence: Fence, client: Client) -> None:
+    fence.kill_daemon()
 
 
 def client(fence: Fence, client: Client) -> None:
@@ -50,7 +50,7 @@ def client(fence: Fence, client: Client) -> None:
 def machine(fence: Fence, client: Client) -> None:
     """All of them at once, as where the power is cut."""
     server = fence.server_pid()
-    fence.kill_keeper()
+    fence.kill_daemon()
     with suppress(ProcessLookupError):  # its input has ended
         os.kill(server, signal.SIGKILL)
     client.die()
@@ -64,7 +64,7 @@ def records(variables: dict[str, str]) -> list[CallRecord]:
     return asyncio.run(read())
 
 
-@pytest.mark.parametrize("kill", [server, keeper, client, machine])
+@pytest.mark.parametrize("kill", [server, daemon, client, machine])
 def test_the_effects_that_stand_after_a_kill_are_the_calls_that_count_as_done(
     tmp_path: Path, kill: Callable[[Fence, Client], None]
 ) -> None:
@@ -92,8 +92,8 @@ def test_the_effects_that_stand_after_a_kill_are_the_calls_that_count_as_done(
         assert len(fence.held()) == len(done) >= ROUNDS
 
 
-def test_a_late_answer_in_the_log_outlives_the_keeper(tmp_path: Path) -> None:
-    """Only the answer says what to undo, and the keeper that has heard it is killed before it could."""
+def test_a_late_answer_in_the_log_outlives_the_daemon(tmp_path: Path) -> None:
+    """Only the answer says what to undo, and the daemon that has heard it is killed before it could."""
     with Fence(tmp_path / "own", TOOLS, **log_in_file(tmp_path)) as fence:
         victim = fence.client().__enter__()
         fence.let("no-undo")
@@ -101,7 +101,7 @@ def test_a_late_answer_in_the_log_outlives_the_keeper(tmp_path: Path) -> None:
             pass
         fence.let("said")
         until(lambda: "cancel fails" in fence.done(), "an undo that fails")
-        fence.kill_keeper()
+        fence.kill_daemon()
         victim.leave()
         (fence.data / "no-undo").unlink()
         with fence.client():

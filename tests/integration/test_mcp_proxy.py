@@ -68,7 +68,7 @@ def log(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
 
 @pytest.fixture(scope="module")
 def seats(log: dict[str, str], tmp_path_factory: pytest.TempPathFactory) -> Iterator[Fence]:
-    """One config and one keeper for the tests that kill none: each takes seats of its own."""
+    """One config and one daemon for the tests that kill none: each takes seats of its own."""
     with Fence(tmp_path_factory.mktemp("seats"), TOOLS, **log) as fence:
         yield fence
 
@@ -81,7 +81,7 @@ def client(seats: Fence) -> Iterator[Client]:
 
 @pytest.fixture
 def own(log: dict[str, str], tmp_path: Path) -> Iterator[Fence]:
-    """A keeper that a test may kill."""
+    """A daemon that a test may kill."""
     with Fence(tmp_path / "own", TOOLS, **log) as fence:
         yield fence
 
@@ -263,13 +263,13 @@ def test_an_answer_counts_whose_id_became_a_text(tmp_path: Path) -> None:
 def test_on_a_full_disk_a_call_whose_arguments_cannot_be_stored_is_refused(own: Fence) -> None:
     with own.client() as client:
         assert "reference" in words(client.call("book", seat="1"))
-        keeper = own.keeper()
-        assert keeper is not None
-        soft, hard = resource.prlimit(keeper, resource.RLIMIT_FSIZE)
-        resource.prlimit(keeper, resource.RLIMIT_FSIZE, (0, hard))
+        daemon = own.daemon()
+        assert daemon is not None
+        soft, hard = resource.prlimit(daemon, resource.RLIMIT_FSIZE)
+        resource.prlimit(daemon, resource.RLIMIT_FSIZE, (0, hard))
         assert words(client.call("book", seat="2" * 1_000_000)).endswith("Nothing was done.")
         assert words(client.call("free_seat", seat="none")) == "free"
-        resource.prlimit(keeper, resource.RLIMIT_FSIZE, (soft, hard))
+        resource.prlimit(daemon, resource.RLIMIT_FSIZE, (soft, hard))
         until(lambda: "reference" in words(client.call("book", seat="3")), "the fence to be held again", 60)
         assert own.held() == ["1", "3"]
 
@@ -361,11 +361,11 @@ def test_the_open_call_of_a_killed_client_is_undone(own: Fence) -> None:
     until(lambda: own.held() == [], "the seat to be free")
 
 
-def test_the_next_start_pays_what_a_killed_keeper_owes(own: Fence) -> None:
+def test_the_next_start_pays_what_a_killed_daemon_owes(own: Fence) -> None:
     client = own.client().__enter__()
     client.begin("book-place", seat="2", say_when="said")
     until(lambda: own.held() == ["2"], "the seat to be taken")
-    own.kill_keeper()
+    own.kill_daemon()
     assert client.leave() == 1
     assert b"has ended: see" in client.errors
     assert own.held() == ["2"]
@@ -383,12 +383,12 @@ def test_a_client_sees_that_its_server_has_died_and_the_effect_is_undone(own: Fe
     client.leave()
 
 
-def test_a_server_does_not_outlive_a_killed_keeper_for_long(own: Fence) -> None:
+def test_a_server_does_not_outlive_a_killed_daemon_for_long(own: Fence) -> None:
     own.data.mkdir()
     own.let("stays")  # it does not leave when its input ends
     client = own.client().__enter__()
     server = own.server_pid()
-    own.kill_keeper()
+    own.kill_daemon()
     client.leave()
     os.kill(server, 0)
     with own.client():
@@ -435,4 +435,4 @@ def test_without_a_log_only_fenced_tools_are_refused(tmp_path: Path) -> None:
             assert fence.held() == []
             status = fence.verb("status")
             assert status.returncode == 3
-            assert "its keeper runs, open calls: 0" in status.stdout
+            assert "its daemon runs, open calls: 0" in status.stdout

@@ -56,7 +56,7 @@ def said(result: CallToolResult) -> str:
 
 
 async def call(client: Client, tool: str, arguments: dict[str, Any]) -> CallToolResult:
-    """Call a fenced tool. The fence of a new keeper may not be held yet."""
+    """Call a fenced tool. The fence of a new daemon may not be held yet."""
     while "was not started" in said(result := await client.call_tool(tool, arguments)):
         pass
     return result

@@ -34,7 +34,7 @@ def test_status_shows_an_owed_undo_until_it_is_done(tmp_path: Path) -> None:
     with Fence(tmp_path / "own", BOOK, linger_s=600, **log_in_file(tmp_path)) as fence, fence.client() as client:
         late(client, "book", seat="1", say_when="said")
         running = fence.verb("status")
-        assert "its keeper runs, open calls: 1" in running.stdout
+        assert "its daemon runs, open calls: 1" in running.stdout
         assert f"is being undone   by {socket.gethostname()[:40]}-" in running.stdout
         assert running.returncode == 0
         fence.let("said")
@@ -61,16 +61,16 @@ def test_status_shows_a_call_without_an_undo_until_a_person_has_looked(tmp_path:
         assert "open calls: 0" in fence.verb("status").stdout
 
 
-def test_status_does_not_say_that_a_call_runs_or_is_being_undone_without_a_keeper(tmp_path: Path) -> None:
+def test_status_does_not_say_that_a_call_runs_or_is_being_undone_without_a_daemon(tmp_path: Path) -> None:
     tools = BOOK + "[tools.mail]\n"
     with Fence(tmp_path / "own", tools, linger_s=600, **log_in_file(tmp_path)) as fence, fence.client() as client:
         client.begin("mail", to="somebody", say_when="never")
         until(lambda: fence.done() != [], "the mail to be sent")
         late(client, "book", seat="1", say_when="never")
-        fence.kill_keeper()
+        fence.kill_daemon()
         status = fence.verb("status", "--json")
         with fence.client():
-            pass  # its keeper ends the server of the killed one
+            pass  # its daemon ends the server of the killed one
     calls = json.loads(status.stdout)["calls"]
     states = sorted((one["tool"], one["state"]) for one in calls)
     assert (status.returncode, states) == (1, [("seats/book", "is not undone yet"), ("seats/mail", "was cut off")])

@@ -61,7 +61,7 @@ def test_an_undo_waits_for_a_client_of_its_account_and_no_secret_is_stored(shop:
     ada = shop.client(**ADA).__enter__()
     ada.begin("book", seat="1", say_when="never")
     until(lambda: seats_of(shop, ADA) == ["1"], "the seat to be taken")
-    shop.kill_keeper()
+    shop.kill_daemon()
     ada.leave()
     with shop.client(**BOB) as bob:
         assert "reference" in words(bob.call("book", seat="1"))

@@ -35,12 +35,12 @@ class User:
             command_line(*words), env=variables, capture_output=True, text=True, timeout=60, check=False
         )
 
-    def kill_keepers(self) -> None:
+    def kill_daemons(self) -> None:
         for note in self.folder.glob("state/epochfence/mcp/*/keeper.json"):
             pid = json.loads(note.read_text())["pid"]
             with suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
-            until(lambda pid=pid: not Path(f"/proc/{pid}/fd").exists(), "the keeper to be gone")
+            until(lambda pid=pid: not Path(f"/proc/{pid}/fd").exists(), "the daemon to be gone")
             note.unlink()
 
 
@@ -48,21 +48,21 @@ class User:
 def user(tmp_path: Path) -> Iterator[User]:
     user = User(tmp_path)
     yield user
-    user.kill_keepers()
+    user.kill_daemons()
 
 
-def test_the_next_client_gets_the_answer_of_a_dead_one_and_the_next_keeper_tells_of_a_lost_call(user: User) -> None:
+def test_the_next_client_gets_the_answer_of_a_dead_one_and_the_next_daemon_tells_of_a_lost_call(user: User) -> None:
     with user.client() as dying, user.client() as client:
         dying.begin("book", seat="1", take_when="go")
         until(lambda: "begin 1" in mcp_server.done(user.data), "the call")
         dying.die()
-        client.result(client.ask("ping"))  # the keeper has read the other client's end before this
+        client.result(client.ask("ping"))  # the daemon has read the other client's end before this
         again = client.begin("book", seat="1", take_when="go")
         (user.data / "go").touch()
         assert "The tool has run once" in client.result(again)["content"][-1]["text"]
         client.begin("book", seat="2", take_when="never")
         until(lambda: "begin 2" in mcp_server.done(user.data), "the call")
-        user.kill_keepers()
+        user.kill_daemons()
     with user.client() as client:
         assert "was not run again" in client.call("book", seat="2", take_when="never")["content"][0]["text"]
         until(lambda: "a person must look" in user.verb("mcp", "status").stdout, "the alarm")

@@ -1,4 +1,4 @@
-"""A keeper of 0.2.0 is killed, and one of this version takes over its log and its state directory."""
+"""A daemon of 0.2.0 is killed, and one of this version takes over its log and its state directory."""
 
 import asyncio
 from collections.abc import Iterator
@@ -76,7 +76,7 @@ def test_a_key_of_the_released_version_has_no_second_effect(fence: Fence, releas
     first = book_with_keys(fence, **released, SHOP_TOKEN="t")
     with fence.client(**released, SHOP_TOKEN="t") as client:
         client.call("big", size=1_000_000, order="large")
-    fence.kill_keeper()
+    fence.kill_daemon()
     assert ids_of_keys(fence) == RELEASED_IDS
     with fence.client(SHOP_TOKEN="t") as client:
         keys = ("undone", "o1", {"a": 1, "b": [2]})
@@ -95,7 +95,7 @@ def test_the_undos_that_the_released_version_owes_are_paid(fence: Fence, release
     victim.cancel(late)
     fence.let("said")
     until(lambda: fence.done().count("cancel fails") > 1, "an undo that fails")
-    fence.kill_keeper()
+    fence.kill_daemon()
     victim.leave()
     (fence.data / "no-undo").unlink()
     with fence.client():

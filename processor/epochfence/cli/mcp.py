@@ -57,7 +57,7 @@ Target = Annotated[str, typer.Argument(metavar="FILE_OR_URL", help="A config wit
 
 
 def register(app: typer.Typer) -> None:
-    """Add the verb to the command line."""
+    """Add the subcommand to the command line."""
     app.add_typer(mcp, name="mcp")
 
 
@@ -103,7 +103,7 @@ def serve(
     Exit codes:
 
     - 0: the client has left.
-    - 1: FILE is wrong, the server could not be started, or the process that holds the fence has ended.
+    - 1: FILE is wrong, the server could not be started, or the daemon has ended.
     """
     file = _config_for(file, context.meta.get(_SERVER, []), observe=observe)
     if listen is not None:
@@ -207,12 +207,12 @@ def status(
 ) -> None:
     """Show the calls of fenced tools that are not over, and the machine that made each.
 
-    `epochfence resolve` is for a call that a person must look at.
+    `epochfence resolve` closes an escalated call.
 
     Exit codes:
 
-    - 0: no person is needed.
-    - 1: a person must look at a call, start its client, or sign in.
+    - 0: no operator is needed.
+    - 1: an operator must resolve a call, start its client, or sign in.
     - 3: the log does not answer. The command shows what this machine remembers.
     """
     from epochfence.errors import ClusterError
@@ -335,10 +335,10 @@ def _print_statuses(statuses: "list[ConfigStatus]", *, as_json: bool) -> None:
             lines.json(json.dumps(values, ensure_ascii=False).encode() + b"\n")
             continue
         if one.keeper_runs:
-            keeper = "its keeper runs"
+            daemon = "its daemon runs"
         else:
-            keeper = "no keeper runs"
-        lines.text(f"{printable(one.config)}: {keeper}, open calls: {len(one.calls)}")
+            daemon = "no daemon runs"
+        lines.text(f"{printable(one.config)}: {daemon}, open calls: {len(one.calls)}")
         if one.why is not None:
             lines.text(f"  {printable(one.why)}")
         for call in one.calls:

@@ -1,6 +1,6 @@
 """Matches the config's regular expressions within a time limit.
 
-One keeper serves all clients of a config. A pattern such as `(\\w+\\s?)+$` backtracks for years on some texts, and
+One daemon serves all clients of a config. A pattern such as `(\\w+\\s?)+$` backtracks for years on some texts, and
 would stop all of them.
 """
 

@@ -1,10 +1,10 @@
-"""The process that a client starts in place of the real server. It is a pipe to the keeper, and starts the keeper if
+"""The process that a client starts in place of the real server. It is a pipe to the daemon, and starts the daemon if
 none runs.
 
-A client may kill its child processes without warning. So the keeper has its own session.
+A client may kill its child processes without warning. So the daemon has its own session.
 
 Besides lines of JSON, the two sides send a NUL, which never occurs in JSON. The pipe sends it when its input has ended,
-because the client may still read. The keeper sends it last, with the exit code. If the client asks for it (`says_why`),
+because the client may still read. The daemon sends it last, with the exit code. If the client asks for it (`says_why`),
 the reason follows the code.
 """
 
@@ -19,7 +19,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from epochfence.errors import EpochfenceError, UsageError
-from epochfence.mcp_proxy.state_directory import KeeperFiles, RunningKeeper, place_of
+from epochfence.mcp_proxy.state_directory import DaemonFiles, RunningDaemon, place_of
 from epochfence.system.detached import start_module
 from epochfence.system.locks import wait_for_lock
 from epochfence.text.input import CONFIG_VARIABLE
@@ -29,15 +29,15 @@ _CHUNK_BYTES = 1 << 16
 
 
 def attach(config: Path, *, observe: bool = False) -> int:
-    """Connect the client to the keeper until one of them ends. Returns the exit code.
+    """Connect the client to the daemon until one of them ends. Returns the exit code.
 
     `observe`: do not fence this client's calls, and observe them for a draft of the config.
     """
     files = place_of(config).make()
-    link = link_to_keeper(config, files, observe=observe)
+    link = link_to_daemon(config, files, observe=observe)
     threading.Thread(target=_send_input, args=[link], daemon=True).start()
     threading.Thread(target=_leave_with_the_reader, daemon=True).start()
-    ending = b""  # the keeper's END and its exit code, which may come in two chunks
+    ending = b""  # the daemon's END and its exit code, which may come in two chunks
     with suppress(ConnectionError):
         while chunk := link.recv(_CHUNK_BYTES):
             chunk, end_mark, after_mark = chunk.partition(END)
@@ -50,26 +50,26 @@ def attach(config: Path, *, observe: bool = False) -> int:
     return 1
 
 
-def link_to_keeper(
+def link_to_daemon(
     config: Path,
-    files: KeeperFiles,
+    files: DaemonFiles,
     *,
     observe: bool = False,
     says_why: bool = False,
     passed: Mapping[str, object] | None = None,
 ) -> socket.socket:
-    """Connect to the keeper for one client. After this, the connection carries the protocol, line by line.
+    """Connect to the daemon for one client. After this, the connection carries the protocol, line by line.
 
-    With `says_why` the keeper sends the reason for a failure after its exit code. `passed`: the user and the token of a
+    With `says_why` the daemon sends the reason for a failure after its exit code. `passed`: the user and the token of a
     client behind `--listen`.
     """
     if named := os.environ.get(CONFIG_VARIABLE):
-        os.environ[CONFIG_VARIABLE] = str(Path(named).absolute())  # the keeper has another working directory
+        os.environ[CONFIG_VARIABLE] = str(Path(named).absolute())  # the daemon has another working directory
     try:
         directory = str(Path.cwd())
     except FileNotFoundError:
         raise UsageError("the working directory was deleted: start the client in another one") from None
-    link = _keeper(config, files)
+    link = _daemon(config, files)
     # The client gets the real server's errors, as without epochfence.
     socket.send_fds(link, [b"\n"], [2])
     # Clients pass secrets to their servers in the environment.
@@ -94,7 +94,7 @@ def _write(chunk: bytes) -> None:
 
 
 def _send_input(link: socket.socket) -> None:
-    """Copy standard input to the keeper, and send END after its last byte."""
+    """Copy standard input to the daemon, and send END after its last byte."""
     with suppress(OSError):
         while chunk := os.read(0, _CHUNK_BYTES):
             link.sendall(chunk)
@@ -109,11 +109,11 @@ def _leave_with_the_reader() -> None:
         os._exit(0)
 
 
-# ---- the keeper -------------------------------------------------------------------------------------------------
+# ---- the daemon -------------------------------------------------------------------------------------------------
 
 
-def _keeper(config: Path, files: KeeperFiles) -> socket.socket:
-    """Connect to the keeper. If several clients start at once, one of them starts the keeper."""
+def _daemon(config: Path, files: DaemonFiles) -> socket.socket:
+    """Connect to the daemon. If several clients start at once, one of them starts the daemon."""
     with files.start_lock.open("w") as lock:
         wait_for_lock(lock)
         running = files.running()
@@ -124,8 +124,8 @@ def _keeper(config: Path, files: KeeperFiles) -> socket.socket:
     return link
 
 
-def _connection(running: RunningKeeper) -> socket.socket | None:
-    """A socket that is connected to this keeper. None if the keeper does not listen any more."""
+def _connection(running: RunningDaemon) -> socket.socket | None:
+    """A socket that is connected to this daemon. None if the daemon does not listen any more."""
     link = socket.socket(socket.AF_UNIX)
     try:
         link.connect(running.socket)
@@ -135,13 +135,13 @@ def _connection(running: RunningKeeper) -> socket.socket | None:
     return link
 
 
-def _start(config: Path, files: KeeperFiles) -> RunningKeeper:
-    """Start the keeper, and wait until it accepts clients. Raises its error."""
+def _start(config: Path, files: DaemonFiles) -> RunningDaemon:
+    """Start the daemon, and wait until it accepts clients. Raises its error."""
     read_end, write_end = os.pipe()
     arguments = [str(config.resolve()), str(write_end)]
     with files.log.open("ab") as log:
-        keeper = start_module("epochfence.mcp_proxy.keeper", arguments, inherited=[write_end], stdout=log, stderr=log)
-    threading.Thread(target=keeper.wait, daemon=True).start()  # `--listen` outlives keepers: leave no zombie
+        daemon = start_module("epochfence.mcp_proxy.daemon", arguments, inherited=[write_end], stdout=log, stderr=log)
+    threading.Thread(target=daemon.wait, daemon=True).start()  # `--listen` outlives daemons: leave no zombie
     os.close(write_end)
     with os.fdopen(read_end, "rb") as answer:
         report = answer.read()

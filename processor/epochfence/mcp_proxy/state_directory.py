@@ -1,4 +1,4 @@
-"""The directory of a config's keeper: its files, and its socket while it runs."""
+"""The directory of a config's daemon: its files, and its socket while it runs."""
 
 import hashlib
 import json
@@ -20,8 +20,8 @@ _TEMPORARY = "epochfence-"
 """If the path of the socket would be too long, it gets a temporary directory with this prefix."""
 
 
-class RunningKeeper(NamedTuple):
-    """The content of the file that a keeper writes when it accepts clients."""
+class RunningDaemon(NamedTuple):
+    """The content of the file that a daemon writes when it accepts clients."""
 
     config: str
     pid: int
@@ -29,18 +29,18 @@ class RunningKeeper(NamedTuple):
 
     @property
     def is_alive(self) -> bool:
-        """Whether the keeper accepts clients."""
+        """Whether the daemon accepts clients."""
         with socket.socket(socket.AF_UNIX) as link:
             return link.connect_ex(self.socket) == 0
 
 
-class KeeperFiles:
-    """The directory of one config's keeper: `$XDG_STATE_HOME/epochfence/mcp/<digest of the config's path>`."""
+class DaemonFiles:
+    """The directory of one config's daemon: `$XDG_STATE_HOME/epochfence/mcp/<digest of the config's path>`."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         self.start_lock = folder / "start.lock"
-        """Held by a client that looks for the keeper or starts one, and by a keeper that ends."""
+        """Held by a client that looks for the daemon or starts one, and by a daemon that ends."""
         self.log = folder / "keeper.log"
         self.bodies = folder / "bodies"
         self.servers = folder / "servers"
@@ -55,7 +55,7 @@ class KeeperFiles:
         self._state = folder / "keeper.json"
         self._name = folder / "name"
 
-    def make(self) -> "KeeperFiles":
+    def make(self) -> "DaemonFiles":
         """Create the directory for its owner only, because it may contain results of tools. Raises UsageError."""
         try:
             self.folder.mkdir(parents=True, exist_ok=True, mode=0o700)
@@ -67,15 +67,15 @@ class KeeperFiles:
             ) from None
         return self
 
-    def running(self) -> RunningKeeper | None:
-        """The keeper that was started last. It may be dead."""
+    def running(self) -> RunningDaemon | None:
+        """The daemon that was started last. It may be dead."""
         try:
-            return RunningKeeper(**json.loads(self._state.read_text("utf-8")))
+            return RunningDaemon(**json.loads(self._state.read_text("utf-8")))
         except (OSError, ValueError, TypeError):
             return None
 
     def open_socket(self, config: Path) -> socket.socket:
-        """Listen for clients, and store the address for them. This removes the socket of a keeper that was killed."""
+        """Listen for clients, and store the address for them. This removes the socket of a daemon that was killed."""
         if (earlier := self.running()) is not None and not earlier.is_alive:
             self.remove_socket(Path(earlier.socket))
         address = self.folder / "door"
@@ -86,7 +86,7 @@ class KeeperFiles:
         listener.bind(str(address))  # only its owner can open the directory
         listener.listen(128)
         listener.setblocking(False)
-        self.write_running(RunningKeeper(str(config), os.getpid(), str(address)))
+        self.write_running(RunningDaemon(str(config), os.getpid(), str(address)))
         return listener
 
     def remove_socket(self, address: Path) -> None:
@@ -97,12 +97,12 @@ class KeeperFiles:
             if address.parent.name.startswith(_TEMPORARY):
                 address.parent.rmdir()
 
-    def write_running(self, running: RunningKeeper) -> None:
-        """Store the data with which clients find this keeper."""
+    def write_running(self, running: RunningDaemon) -> None:
+        """Store the data with which clients find this daemon."""
         replace_file(self._state, json.dumps(running._asdict()))
 
-    def keeper_name(self) -> str:
-        """The keeper's name in the log: the host name and a random part. It is the same after a restart."""
+    def daemon_name(self) -> str:
+        """The daemon's name in the log: the host name and a random part. It is the same after a restart."""
         try:
             return self._name.read_text("utf-8")
         except FileNotFoundError:
@@ -111,17 +111,17 @@ class KeeperFiles:
             return name
 
 
-def place_of(config: Path) -> KeeperFiles:
-    """The directory of the keeper of a config. Different paths to the same file give the same directory."""
-    return KeeperFiles(_root() / hashlib.sha256(os.fsencode(config.resolve())).hexdigest()[:16])
+def place_of(config: Path) -> DaemonFiles:
+    """The directory of the daemon of a config. Different paths to the same file give the same directory."""
+    return DaemonFiles(_root() / hashlib.sha256(os.fsencode(config.resolve())).hexdigest()[:16])
 
 
-def all_places() -> Iterator[KeeperFiles]:
-    """The keepers' directories of all configs that this user has used on this machine."""
+def all_places() -> Iterator[DaemonFiles]:
+    """The daemons' directories of all configs that this user has used on this machine."""
     root = _root()
     for folder in sorted(root.iterdir()) if root.is_dir() else []:
         if folder.is_dir():
-            yield KeeperFiles(folder)
+            yield DaemonFiles(folder)
 
 
 def logins_folder() -> Path:
@@ -135,6 +135,6 @@ def written_configs_folder() -> Path:
 
 
 def _root() -> Path:
-    """The directory that holds the directories of all keepers."""
+    """The directory that holds the directories of all daemons."""
     state_home = os.environ.get("XDG_STATE_HOME") or "~/.local/state"
     return at_home(Path(state_home)) / "epochfence" / "mcp"

@@ -11,7 +11,7 @@ from epochfence.clients.connections.interface import ListsCalls
 from epochfence.errors import ClusterError, EpochfenceError, UsageError
 from epochfence.mcp_proxy.config import read_config
 from epochfence.mcp_proxy.fence.owed_calls import owed_in
-from epochfence.mcp_proxy.state_directory import KeeperFiles, all_places, place_of
+from epochfence.mcp_proxy.state_directory import DaemonFiles, all_places, place_of
 from epochfence.protocol.records import CallRecord
 from epochfence.protocol.vocabulary import Status
 from epochfence.system.asyncio_compat import timeout
@@ -20,8 +20,8 @@ _LOG_S = 15.0
 RUNS = "is running"
 UNDONE = "is being undone"
 LOOK = "a person must look"
-_WITHOUT_A_KEEPER = {RUNS: "was cut off", UNDONE: "is not undone yet"}
-_START_A_CLIENT = "its undo waits for the next keeper: start the client that made the call"
+_WITHOUT_A_DAEMON = {RUNS: "was cut off", UNDONE: "is not undone yet"}
+_START_A_CLIENT = "its undo waits for the next daemon: start the client that made the call"
 _STATES = {
     Status.INFLIGHT: RUNS,
     Status.COMPENSATING: UNDONE,
@@ -39,11 +39,11 @@ class OpenCall(NamedTuple):
     by: str
     state: str
     waits: str | None = None
-    """Its undo waits for this: a keeper, a client of its account, or a sign-in."""
+    """Its undo waits for this: a daemon, a client of its account, or a sign-in."""
 
 
 class ConfigStatus(NamedTuple):
-    """The state of one config: whether its keeper runs, and its open calls.
+    """The state of one config: whether its daemon runs, and its open calls.
 
     `why`: the reason if the log does not answer.
     """
@@ -59,8 +59,8 @@ async def statuses(config: Path | None) -> list[ConfigStatus]:
     return [await _status_of(path, files) for path, files in _configs(config)]
 
 
-def _configs(config: Path | None) -> Iterator[tuple[Path, KeeperFiles]]:
-    """The path of a config and its keeper's directory: of the given config, or of each that still exists."""
+def _configs(config: Path | None) -> Iterator[tuple[Path, DaemonFiles]]:
+    """The path of a config and its daemon's directory: of the given config, or of each that still exists."""
     if config is not None:
         read_config(config)  # a wrong file raises UsageError
         yield config.resolve(), place_of(config)
@@ -71,13 +71,13 @@ def _configs(config: Path | None) -> Iterator[tuple[Path, KeeperFiles]]:
             yield Path(running.config), files
 
 
-async def _status_of(path: Path, files: KeeperFiles) -> ConfigStatus:
-    """The status of one config, from the log. If the log does not answer, the keeper's own file names the calls."""
+async def _status_of(path: Path, files: DaemonFiles) -> ConfigStatus:
+    """The status of one config, from the log. If the log does not answer, the daemon's own file names the calls."""
     running = files.running()
     keeper_runs = running is not None and running.is_alive
     try:
         server_name = read_config(path).server.name
-        # The keeper reads the settings beside its config, so this must do the same.
+        # The daemon reads the settings beside its config, so this must do the same.
         with contextlib.chdir(path.parent):
             async with timeout(_LOG_S):
                 calls = await _in_log(server_name, {call.call_id: call.waits for call in owed_in(files)})
@@ -85,20 +85,20 @@ async def _status_of(path: Path, files: KeeperFiles) -> ConfigStatus:
         return ConfigStatus(str(path), keeper_runs, [], str(error))
     except (TimeoutError, ClusterError) as error:
         calls = [
-            OpenCall(call.call_id, call.tool, call.since_ms, files.keeper_name(), "is not known")
+            OpenCall(call.call_id, call.tool, call.since_ms, files.daemon_name(), "is not known")
             for call in owed_in(files)
         ]
         return ConfigStatus(str(path), keeper_runs, calls, str(error) or "the log does not answer")
     if running is not None and not keeper_runs:
-        calls = [_left_behind(call) if call.by in (files.keeper_name(), NOBODY) else call for call in calls]
+        calls = [_left_behind(call) if call.by in (files.daemon_name(), NOBODY) else call for call in calls]
     return ConfigStatus(str(path), keeper_runs, calls, None)
 
 
 def _left_behind(call: OpenCall) -> OpenCall:
-    """A call of a keeper that has ended, with words that say so. Nothing happens to it until the next keeper starts."""
-    if call.state not in _WITHOUT_A_KEEPER:
+    """A call of a daemon that has ended, with words that say so. Nothing happens to it until the next daemon starts."""
+    if call.state not in _WITHOUT_A_DAEMON:
         return call
-    return call._replace(state=_WITHOUT_A_KEEPER[call.state], waits=_START_A_CLIENT)
+    return call._replace(state=_WITHOUT_A_DAEMON[call.state], waits=_START_A_CLIENT)
 
 
 async def _in_log(server: str, waiting: dict[str, str | None]) -> list[OpenCall]:

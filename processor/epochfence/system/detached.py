@@ -1,4 +1,4 @@
-"""Starts a process that outlives the program, such as the processor of a file or the keeper of the MCP proxy.
+"""Starts a process that outlives the program, such as the processor of a file or the daemon of the MCP proxy.
 
 The new process reports whether it is ready through a pipe, and then closes the pipe.
 """

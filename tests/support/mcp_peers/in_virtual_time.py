@@ -12,7 +12,7 @@ import pytest
 from epochfence.mcp_proxy.config import config_of
 from epochfence.mcp_proxy.fence import proxy_fence as module
 from epochfence.mcp_proxy.fence.proxy_fence import ProxyFence
-from epochfence.mcp_proxy.state_directory import KeeperFiles
+from epochfence.mcp_proxy.state_directory import DaemonFiles
 from epochfence.mcp_proxy.transport.messages import Message, to_line
 from epochfence.mcp_proxy.transport.session import Account, Session
 from epochfence.testing import MemoryCluster
@@ -134,7 +134,7 @@ async def held(
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(module, "connect", lambda _: cluster.connect())
         fence = ProxyFence(
-            config_of(HEAD + tools, folder / "config.toml"), KeeperFiles(folder / "place").make(), session_for
+            config_of(HEAD + tools, folder / "config.toml"), DaemonFiles(folder / "place").make(), session_for
         )
         holding = asyncio.create_task(fence.run())
         await fence.wait_until_held()

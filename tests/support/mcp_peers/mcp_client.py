@@ -11,7 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from epochfence.mcp_proxy.state_directory import KeeperFiles, place_of
+from epochfence.mcp_proxy.state_directory import DaemonFiles, place_of
 from tests.support.mcp_peers import mcp_server
 from tests.support.processes.verbs import command_line, environment
 from tests.support.servers.corner import until
@@ -132,17 +132,17 @@ def words(result: dict[str, Any]) -> str:
 
 
 def variables_of(fenced: Fenced) -> dict[str, str]:
-    """With these a keeper finds the processor."""
+    """With these a daemon finds the processor."""
     return {"EPOCHFENCE_BOOTSTRAP_SERVERS": fenced.corner.bootstrap, "EPOCHFENCE_TOPIC_PREFIX": fenced.corner.prefix}
 
 
 def log_in_file(folder: Path) -> dict[str, str]:
-    """With these a keeper needs no broker: its log is a file, and a processor starts where it is needed."""
+    """With these a daemon needs no broker: its log is a file, and a processor starts where it is needed."""
     return {"EPOCHFENCE_LOG": f"file:{folder / 'agent.epochfence'}"}
 
 
 class Fence:
-    """A config, and what its clients need. Leaves no keeper behind. `server`: else that of `mcp_server.py`.
+    """A config, and what its clients need. Leaves no daemon behind. `server`: else that of `mcp_server.py`.
 
     A test that looks at a call which waits for its late answer needs a `linger_s` that no slow machine reaches.
     """
@@ -170,7 +170,7 @@ class Fence:
         return self
 
     def __exit__(self, *error: object) -> None:
-        self.kill_keeper()
+        self.kill_daemon()
 
     def client(self, **variables: str) -> Client:
         """A client that was told to start `epochfence mcp` and not the server."""
@@ -187,18 +187,18 @@ class Fence:
             check=False,
         )
 
-    def keeper(self) -> int | None:
+    def daemon(self) -> int | None:
         """The process that holds the fence, if any does."""
         places = Path(self.variables["XDG_STATE_HOME"], "epochfence", "mcp")
-        running = KeeperFiles(places / place_of(self.config).folder.name).running()
+        running = DaemonFiles(places / place_of(self.config).folder.name).running()
         return running.pid if running is not None and Path(f"/proc/{running.pid}/fd").exists() else None
 
-    def kill_keeper(self) -> None:
+    def kill_daemon(self) -> None:
         """`kill -9`."""
-        keeper = self.keeper()
-        if keeper is not None:
-            os.kill(keeper, signal.SIGKILL)
-            until(lambda: self.keeper() is None, "the keeper to be gone")
+        daemon = self.daemon()
+        if daemon is not None:
+            os.kill(daemon, signal.SIGKILL)
+            until(lambda: self.daemon() is None, "the daemon to be gone")
 
     def server_pid(self) -> int:
         """The real server."""

@@ -15,7 +15,7 @@ from epochfence.clients import FileJournal, Permit, Planner
 from epochfence.mcp_proxy.fence import proxy_fence as module
 from epochfence.mcp_proxy.fence.owed_calls import owed_in
 from epochfence.mcp_proxy.fence.proxy_fence import ProxyFence
-from epochfence.mcp_proxy.state_directory import KeeperFiles
+from epochfence.mcp_proxy.state_directory import DaemonFiles
 from epochfence.mcp_proxy.transport.messages import Message, TransportFault, fault_error, to_line
 from epochfence.mcp_proxy.transport.session import PERSON_S, Account
 from epochfence.protocol.admission import Parameters
@@ -442,7 +442,7 @@ async def test_a_cancelled_task_is_undone(world):
 @pytest.mark.parametrize("account", [OLD_TOKEN, NEW_TOKEN], ids=["same token", "new token"])
 @pytest.mark.parametrize(("takes_s", "told"), [(3, "done"), (8, "has been undone")])
 @scene
-async def test_the_next_keeper_tells_the_decided_end_of_a_task(world, account, takes_s, told):
+async def test_the_next_daemon_tells_the_decided_end_of_a_task(world, account, takes_s, told):
     tasks = []
     async with world.held(DELETE) as fence:
         client = Client(fence, with_tasks(world, tasks), OLD_TOKEN)
@@ -545,7 +545,7 @@ async def test_an_undo_with_an_expired_token_waits_and_says_so(world):
     async with held(world.folder, DELETE, world.cluster, lambda: world.server(**refusing)) as fence:
         await Client(fence, world.server(**refusing)).call("put", key="k", value="v", after_s=8)
         await asyncio.sleep(600)
-        assert [one.waits for one in owed_in(KeeperFiles(world.folder / "place"))] == ["Ada must sign in"]
+        assert [one.waits for one in owed_in(DaemonFiles(world.folder / "place"))] == ["Ada must sign in"]
         assert (world.open_calls, fence.is_idle) == ([Status.COMPENSATING], False)
         await asyncio.sleep(600)
         assert world.open_calls == [Status.ESCALATED], "a person is told of a long wait"

@@ -155,9 +155,9 @@ async def test_an_answer_after_a_person_was_asked_closes_the_call(world, tool, n
         assert fence.is_idle
 
 
-@pytest.mark.parametrize("is_same_keeper", [True, False])
+@pytest.mark.parametrize("is_same_daemon", [True, False])
 @scene
-async def test_the_next_client_of_the_account_gets_the_answer_of_a_dead_one(world, is_same_keeper):
+async def test_the_next_client_of_the_account_gets_the_answer_of_a_dead_one(world, is_same_daemon):
     async def come_back(fence):
         assert await world.client(fence, account=Account("bob", "bob")).read("entries") == ["a"]
         assert (await world.client(fence).read("add", **SLOW))[0] == "entry 1"
@@ -168,10 +168,10 @@ async def test_the_next_client_of_the_account_gets_the_answer_of_a_dead_one(worl
         await asyncio.sleep(1)
         client.die()
         await asyncio.sleep(10)
-        if is_same_keeper:
+        if is_same_daemon:
             await come_back(fence)
     async with world.held() as fence:
-        if not is_same_keeper:
+        if not is_same_daemon:
             await come_back(fence)
         assert (await world.client(fence).read("entries"), world.open_calls) == (["a"], [])
 

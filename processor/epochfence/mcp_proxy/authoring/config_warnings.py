@@ -1,4 +1,4 @@
-"""Tells a client of `serve` the mistakes in its config, on its standard error and in the keeper's log."""
+"""Tells a client of `serve` the mistakes in its config, on its standard error and in the daemon's log."""
 
 import hashlib
 from collections.abc import Callable, Iterable, Mapping
@@ -8,7 +8,7 @@ from pathlib import Path
 from epochfence.logger import Log
 from epochfence.mcp_proxy.authoring import config_mistakes, proofs
 from epochfence.mcp_proxy.config import Config, ToolConfig
-from epochfence.mcp_proxy.state_directory import KeeperFiles
+from epochfence.mcp_proxy.state_directory import DaemonFiles
 from epochfence.mcp_proxy.transport.tool_list import ListedTool
 from epochfence.text.printable import printable
 
@@ -18,7 +18,7 @@ log = Log()
 class ConfigWarnings:
     """The warnings for one client. `say` gets each line for the client's standard error."""
 
-    def __init__(self, path: Path, config: Config, files: KeeperFiles, say: Callable[[str], None]) -> None:
+    def __init__(self, path: Path, config: Config, files: DaemonFiles, say: Callable[[str], None]) -> None:
         self._path = path
         self._config = config
         self._files = files
@@ -51,7 +51,7 @@ class ConfigWarnings:
     def _tell_once_of_a_guess(self, name: str, table: ToolConfig) -> None:
         """Warn the first client that this undo may be a guess.
 
-        A file in the keeper's directory remembers the warning.
+        A file in the daemon's directory remembers the warning.
         """
         mark = self._files.warned / hashlib.sha256(repr((name, table.calls)).encode()).hexdigest()[:16]
         if mark.exists():

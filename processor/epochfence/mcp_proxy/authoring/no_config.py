@@ -1,6 +1,6 @@
 """`epochfence mcp -- COMMAND`: writes the config that a server without one gets. It finishes every tool with an effect.
 
-The keeper and `mcp status` know a server by the path of its config. So each command has one file, in the state
+The daemon and `mcp status` know a server by the path of its config. So each command has one file, in the state
 directory. Only its owner can read the file, because a command line may hold a secret.
 """
 

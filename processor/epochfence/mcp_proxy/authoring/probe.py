@@ -27,7 +27,7 @@ from epochfence.mcp_proxy.fence.proxy_fence import ProxyFence
 from epochfence.mcp_proxy.fence.replies import error_of
 from epochfence.mcp_proxy.fence.undo_plan import ToolRequest
 from epochfence.mcp_proxy.paths import text_of
-from epochfence.mcp_proxy.state_directory import KeeperFiles
+from epochfence.mcp_proxy.state_directory import DaemonFiles
 from epochfence.mcp_proxy.transport.messages import Message, RealServer, ServerAnswer, message_in, to_line
 from epochfence.mcp_proxy.transport.session import Session, SessionFence
 from epochfence.settings import load_settings
@@ -201,7 +201,7 @@ class Probe:
         config = self._config.model_copy(update={"tools": {self._tool: tool}})
         with tempfile.TemporaryDirectory(prefix="epochfence-probe-") as folder:
             settings = load_settings(log=f"file:{folder}/probe.epochfence", bootstrap_servers=None)
-            fence = ProxyFence(config, KeeperFiles(Path(folder) / "place").make(), self._refuse_new_session, settings)
+            fence = ProxyFence(config, DaemonFiles(Path(folder) / "place").make(), self._refuse_new_session, settings)
             holding = asyncio.create_task(fence.run())
             try:
                 async with timeout(_WAIT_S):

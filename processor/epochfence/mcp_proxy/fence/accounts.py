@@ -5,7 +5,7 @@ environment and working directory, and the proxy cannot know which parts matter.
 `account`, each variable is one of three kinds:
 
 1. It is known by its exact name to describe only the terminal or the process, such as `SHLVL`. It is ignored. Even
-   so, an undo gets the values of the call's own client for as long as the keeper has them.
+   so, an undo gets the values of the call's own client for as long as the daemon has them.
 2. Its name looks like a credential or a place, such as `GITHUB_TOKEN`. Another value is another account.
 3. Any other variable, and the working directory. With another value it is not known whether the account is the same.
    So the client does not get the other's answer, does not repeat its call, and does not run its undo.

@@ -34,7 +34,7 @@ class _BodyNote(NamedTuple):
 
 
 class Bodies:
-    """The bodies of one keeper. For a body in a file, the log gets its digest and its small parts."""
+    """The bodies of one daemon. For a body in a file, the log gets its digest and its small parts."""
 
     def __init__(self, folder: Path, max_bytes: int, log_id: str = "") -> None:
         folder.mkdir(exist_ok=True, mode=0o700)
@@ -71,7 +71,7 @@ class Bodies:
         """The notes in the folder, oldest first. This also deletes old files that no note names."""
         notes = []
         for note in self._folder.glob("*.*"):
-            with suppress(ValueError, TypeError):  # a killed keeper has left it empty
+            with suppress(ValueError, TypeError):  # a killed daemon has left it empty
                 log_id, call_id = json.loads(note.read_bytes())
                 notes.append(_BodyNote(note.stat().st_mtime, note, log_id, call_id))
         noted = {note.path.stem for note in notes}

@@ -5,7 +5,7 @@ The arguments of a call in the log are a JSON object:
 | field | meaning |
 |---|---|
 | `arguments`, `meta` | those of the request. `meta` has only the names that the config uses |
-| `by` | the keeper that has made the call |
+| `by` | the daemon that has made the call |
 | `request` | a name for the request, unique to it |
 | `account`, `environment` | digests of the client's account. Version 0.2.0 wrote neither |
 | `before`, `before_error` | the old state, if the log has no ledgers. Otherwise it is in the call's ledger |

@@ -1,4 +1,4 @@
-"""Answers for a task that this keeper does not follow: one of an earlier keeper, or of an earlier token.
+"""Answers for a task that this daemon does not follow: one of an earlier daemon, or of an earlier token.
 
 The server would report a success that the fence has undone. So the ledger `task/<server>/<taskId>` names the call of
 each task, and the state of that call gives the answer.
@@ -36,7 +36,7 @@ def _ledger_name(server: ServerConfig, task_id: str) -> str:
 async def enter_task(calls: CallLog, server: ServerConfig, run: Run, task: ServerTask) -> bool:
     """Enter the call of a task into the task's ledger. Returns False if the log does not take it in time.
 
-    The client must not get the task's handle then, because a later keeper could not answer for it.
+    The client must not get the task's handle then, because a later daemon could not answer for it.
     """
     account = task.session.account
     state = {name: task.state[name] for name in _KEPT if name in task.state}
@@ -51,7 +51,7 @@ async def enter_task(calls: CallLog, server: ServerConfig, run: Run, task: Serve
 
 @dataclass(frozen=True, slots=True)
 class EarlierTask:
-    """A task that this keeper has not followed itself. `state` is made from its call in the log."""
+    """A task that this daemon has not followed itself. `state` is made from its call in the log."""
 
     state: Message
     give_up: Callable[[], None]

@@ -29,7 +29,7 @@ CoreWork = asyncio.Future[Ended]
 
 
 class Finishing:
-    """The finishing calls of one keeper."""
+    """The finishing calls of one daemon."""
 
     def __init__(self, untold: UntoldCalls, read_body: ReadBody) -> None:
         self.untold = untold

@@ -46,7 +46,7 @@ def _key_of(call: ProxiedCall) -> object:
 class CallOpener:
     """Opens calls for as long as one connection to the log lasts.
 
-    `keeper`: this keeper's name in the log. `on_tool_end` gets each call whose tool has started, after the tool's end,
+    `daemon`: this daemon's name in the log. `on_tool_end` gets each call whose tool has started, after the tool's end,
     with its answer as the log gets it, or None if it has not succeeded.
     """
 
@@ -55,13 +55,13 @@ class CallOpener:
         calls: Calls,
         bodies: Bodies,
         undoer: Undoer,
-        keeper: str,
+        daemon: str,
         on_tool_end: Callable[[ProxiedCall, bytes | None], None],
     ) -> None:
         self._calls = calls
         self._bodies = bodies
         self._undoer = undoer
-        self._keeper = keeper
+        self._daemon = daemon
         self._on_tool_end = on_tool_end
         process_name = secrets.token_hex(4)
         self._request_names = (f"{process_name}-{number}" for number in itertools.count())
@@ -72,7 +72,7 @@ class CallOpener:
         """Run a call in the core, and return its outcome. Raises PerhapsRepeatedError, and the errors of the log."""
         account = call.session.account
         body = values_of_request(call.tool, call.arguments, call.meta)
-        body |= {"by": self._keeper, "request": next(self._request_names)}
+        body |= {"by": self._daemon, "request": next(self._request_names)}
         body |= {"account": account.name, "environment": account.environment}
         self._undoer.remember(body["request"], call.sent)
         values = {"arguments": call.arguments, "meta": call.meta}

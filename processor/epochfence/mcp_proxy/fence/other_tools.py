@@ -1,7 +1,7 @@
 """The tools without a table in a config with `other_tools = "finish"`: which of them are fenced, and their names.
 
 A tool passes through if it only reads, by its `readOnlyHint` or else by a name such as `get_issue`. Any other tool is
-finished. The next keeper needs the names of these tools, to find the calls that a killed keeper has left open.
+finished. The next daemon needs the names of these tools, to find the calls that a killed daemon has left open.
 """
 
 import asyncio
@@ -30,7 +30,7 @@ _LIST_S = 5.0
 
 
 class OtherTools:
-    """The tools that one keeper finishes without a table. `file` stores their names."""
+    """The tools that one daemon finishes without a table. `file` stores their names."""
 
     def __init__(self, file: Path) -> None:
         self._file = file

@@ -1,11 +1,11 @@
-"""The calls of a keeper that are not over, in a file for `status`. The log has the truth, but it may not answer."""
+"""The calls of a daemon that are not over, in a file for `status`. The log has the truth, but it may not answer."""
 
 import json
 from contextlib import suppress
 from typing import NamedTuple
 
 from epochfence.compat.mcp_state import ReleasedNotes
-from epochfence.mcp_proxy.state_directory import KeeperFiles
+from epochfence.mcp_proxy.state_directory import DaemonFiles
 from epochfence.system.files import replace_file
 
 
@@ -18,13 +18,13 @@ class Owed(NamedTuple):
     waits: str | None = None
 
 
-def write_owed(files: KeeperFiles, calls: list[Owed]) -> None:
-    """Store the calls that are not over in the keeper's file. Raises OSError."""
+def write_owed(files: DaemonFiles, calls: list[Owed]) -> None:
+    """Store the calls that are not over in the daemon's file. Raises OSError."""
     replace_file(files.owed, json.dumps(calls))
 
 
-def owed_in(files: KeeperFiles) -> list[Owed]:
-    """The calls that are not over by the keeper's file, or else by the notes of version 0.2.0. The keeper may run."""
+def owed_in(files: DaemonFiles) -> list[Owed]:
+    """The calls that are not over by the daemon's file, or else by the notes of version 0.2.0. The daemon may run."""
     with suppress(OSError, ValueError, TypeError):
         return [Owed(*fields) for fields in json.loads(files.owed.read_text("utf-8"))]
     return [Owed(call_id, *call) for call_id, call in ReleasedNotes(files.folder).not_over.items()]

@@ -34,7 +34,7 @@ from epochfence.mcp_proxy.fence.owed_calls import Owed, write_owed
 from epochfence.mcp_proxy.fence.undo_tool_calls import SessionFor, Undoer
 from epochfence.mcp_proxy.fence.undoable_call import UndoableCall
 from epochfence.mcp_proxy.fence.untold_calls import CallNews, Fate, UntoldCalls
-from epochfence.mcp_proxy.state_directory import KeeperFiles
+from epochfence.mcp_proxy.state_directory import DaemonFiles
 from epochfence.mcp_proxy.transport.messages import Message
 from epochfence.mcp_proxy.transport.session import Session
 from epochfence.mcp_proxy.transport.tasks import ServerTask
@@ -50,7 +50,7 @@ log = Log()
 _CONNECT_AGAIN_S = 2
 _DELETE_EVERY_S = 3_600
 _KEEP_TRYING_MS = 900_000
-"""For an undo that keeps failing, a keeper without clients stays this long."""
+"""For an undo that keeps failing, a daemon without clients stays this long."""
 _NOTE_EVERY_S = 0.5
 _EXPLAIN_S = 2.0
 """The longest time for asking the log which call is in the way of another."""
@@ -66,13 +66,13 @@ class ProxyFence:
     """
 
     def __init__(
-        self, config: Config, files: KeeperFiles, session_for: SessionFor, settings: Settings | None = None
+        self, config: Config, files: DaemonFiles, session_for: SessionFor, settings: Settings | None = None
     ) -> None:
         self.config = config
         self._files = files
         self._session_for = session_for
         self._settings = settings
-        self._name = files.keeper_name()
+        self._name = files.daemon_name()
         self._undoer: Undoer | None = None
         self._tools: dict[str, PausingTool] = {}
         """The tools as the core knows them, by their names in the log."""
@@ -110,7 +110,7 @@ class ProxyFence:
                 await self._leaving.wait()
 
     async def _hold(self) -> None:
-        """Connect to the log, take up what an earlier keeper has left, and serve calls until the fence is left."""
+        """Connect to the log, take up what an earlier daemon has left, and serve calls until the fence is left."""
         server = self.config.server.name
         notes = await in_thread(ReleasedNotes, self._files.folder)
         async with connect(self._settings) as connection:
@@ -156,7 +156,7 @@ class ProxyFence:
             await self._run_on_attention(story)
 
     async def _end_former_calls(self, notes: ReleasedNotes) -> None:
-        """Give up the calls that a killed keeper has left open. Their answers are lost."""
+        """Give up the calls that a killed daemon has left open. Their answers are lost."""
         unfinished = self._calls.unfinished
         left_open = [call.call_id for call in unfinished if call.runner == self._name and call.given_up_ms is None]
         for call_id in {*left_open, *notes.not_over} - unfinished.runs.keys():
@@ -165,7 +165,7 @@ class ProxyFence:
                 await self._calls.log.planner.give_up(state)
 
     async def _note_untold(self, permit: Permit) -> None:
-        """If a killed keeper was finishing this call, note that the model must be told that its end is not known."""
+        """If a killed daemon was finishing this call, note that the model must be told that its end is not known."""
         call = await self._calls.log.tool_call(permit.call_id, permit.incarnation)
         tool = self._tools.get(call.tool)
         if tool is None or not tool.is_finished or tool.undo is not None or call.call_id in self._finishing.untold:
@@ -246,9 +246,9 @@ class ProxyFence:
         return self._calls.is_idle and not any(map(self._is_being_undone, self._calls.unfinished))
 
     def _is_being_undone(self, call: UnfinishedCall) -> bool:
-        """Whether the undo of this call needs the keeper to stay.
+        """Whether the undo of this call needs the daemon to stay.
 
-        An undo that waits for a client does not, because that client starts the next keeper. An undo that keeps failing
+        An undo that waits for a client does not, because that client starts the next daemon. An undo that keeps failing
         needs it only for `_KEEP_TRYING_MS`.
         """
         assert self._undoer is not None
@@ -378,7 +378,7 @@ class ProxyFence:
         return self._finishing.add_notes(session, request_id, line)
 
     async def earlier_task(self, session: Session, task_id: str) -> EarlierTask | None:
-        """A task of an earlier keeper or token, as the log has decided it. None if the server's own answer is right."""
+        """A task of an earlier daemon or token, as the log has decided it. None if the server's own answer is right."""
         if all(table.in_doubt == "finish" for table in self.config.tools.values()):
             return None
         async with timeout(DECISION_S):
@@ -388,7 +388,7 @@ class ProxyFence:
     # ---- a call -----------------------------------------------------------------------------------------------------
 
     def _spawn(self, work: Coroutine[Any, Any, Result]) -> "asyncio.Task[Result]":
-        """Run work that the keeper's end waits for."""
+        """Run work that the daemon's end waits for."""
         task = asyncio.create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
@@ -429,7 +429,7 @@ class ProxyFence:
             if not finishes_others or not other_tools.may_have_effect(call.session, call.name):
                 await call.pass_through()
                 return
-        await self._ready.wait()  # a killed keeper's calls are untold only once the log is read
+        await self._ready.wait()  # a killed daemon's calls are untold only once the log is read
         await self._finishing.answer_if_repeat(call)
         if call.reply.done():
             return
@@ -532,11 +532,11 @@ class ProxyFence:
         return call_ids
 
     def _running_in_the_way(self, call: ProxiedCall) -> list[ProxiedCall]:
-        """The running calls of this keeper that have a resource or a target in common with a call."""
+        """The running calls of this daemon that have a resource or a target in common with a call."""
         return [other for other in self._at_servers if other.run is not None and other.conflicts_with(call)]
 
     def _is_blocking(self, call: ProxiedCall) -> bool:
-        """Whether a client of this keeper waits for a call that cannot start before this one has ended."""
+        """Whether a client of this daemon waits for a call that cannot start before this one has ended."""
         return any(other.run is None and other.conflicts_with(call) for other in self._unanswered.values())
 
 

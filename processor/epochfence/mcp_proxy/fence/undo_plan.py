@@ -1,6 +1,6 @@
 """Decides from the config and the values of a call which request undoes it, or that a person must look.
 
-The keeper and `probe` both use this, so a probe tries the same undo that the keeper would send.
+The daemon and `probe` both use this, so a probe tries the same undo that the daemon would send.
 """
 
 import json

@@ -1,6 +1,6 @@
 """Sessions without a client, to undo calls whose own server has ended. Each account has its own.
 
-A client's environment and credentials are kept in memory only. After a restart, the keeper knows an account again when
+A client's environment and credentials are kept in memory only. After a restart, the daemon knows an account again when
 a client of this account connects.
 """
 
@@ -26,7 +26,7 @@ _NO_CLIENT = (
 
 
 class NoClientError(EpochfenceError):
-    """No client of a call's account has connected to this keeper."""
+    """No client of a call's account has connected to this daemon."""
 
 
 class _GreetedClient(NamedTuple):

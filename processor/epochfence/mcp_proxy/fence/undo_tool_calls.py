@@ -67,7 +67,7 @@ class WaitingUndo(NamedTuple):
 
 @dataclass(slots=True)
 class Sent:
-    """The facts about a client's request that only this keeper has. `is_started`: the server has got the request."""
+    """The facts about a client's request that only this daemon has. `is_started`: the server has got the request."""
 
     session: Session
     is_started: bool = False
@@ -77,10 +77,10 @@ class Sent:
 
 
 class Undoer:
-    """The functions that the core gets for the tools of one server. `keeper`: the name of this keeper."""
+    """The functions that the core gets for the tools of one server. `daemon`: the name of this daemon."""
 
-    def __init__(self, keeper: str, bodies: Bodies, notes: ReleasedNotes, session_for: SessionFor) -> None:
-        self._keeper = keeper
+    def __init__(self, daemon: str, bodies: Bodies, notes: ReleasedNotes, session_for: SessionFor) -> None:
+        self._daemon = daemon
         self._bodies = bodies
         self._notes = notes
         self._session_for = session_for
@@ -102,11 +102,11 @@ class Undoer:
         return values | {"result": self._bodies.whole(effect.answer)}
 
     def _needs_no_undo(self, effect: Effect, values: Values) -> bool:
-        """Whether this keeper knows that the server never got the call, or that it is undone for good."""
+        """Whether this daemon knows that the server never got the call, or that it is undone for good."""
         sent = self._sent.get(values.get("request", ""))
         if sent is not None:
             return not sent.is_started or (sent.has_ended and sent.is_undone)
-        is_of_version_0_2 = "environment" not in values and values.get("by") == self._keeper
+        is_of_version_0_2 = "environment" not in values and values.get("by") == self._daemon
         return is_of_version_0_2 and effect.run.call_id == effect.call_id and not self._notes.needs_undo(effect.call_id)
 
     # ---- the account ------------------------------------------------------------------------------------------------
@@ -123,7 +123,7 @@ class Undoer:
         call = calls.unfinished.calls[call_id]
         now_ms = calls.log.now_ms()
         own_machines_turn_until_ms = (call.opened_ms or call.given_up_ms or 0) + call.timeout_in_log_ms
-        if values.get("by") != self._keeper and now_ms < own_machines_turn_until_ms:
+        if values.get("by") != self._daemon and now_ms < own_machines_turn_until_ms:
             return False
         self._require_same_data(server, values)
         if earlier is not None and asyncio.get_running_loop().time() < earlier.until_s:
@@ -144,8 +144,8 @@ class Undoer:
         return True
 
     def _require_same_data(self, server: ServerConfig, values: Values) -> None:
-        """Raise NotCompensated if the call's data may be on another host. A keeper's name begins with its host's."""
-        is_of_this_host = values.get("by", "").rpartition("-")[0] == self._keeper.rpartition("-")[0]
+        """Raise NotCompensated if the call's data may be on another host. A daemon's name begins with its host's."""
+        is_of_this_host = values.get("by", "").rpartition("-")[0] == self._daemon.rpartition("-")[0]
         if not is_of_this_host and server.url is None and server.account is None:
             raise NotCompensated("the call was made on another machine. If both reach the same data, set `account`")
 

@@ -4,7 +4,7 @@ The model reads such an end once: as the answer to an equal call, or as a note i
 belongs to its client's session. If that client has gone or is away, any client of the same account may repeat the call.
 The note only goes to a client that has connected since the call, because only that may be the same one again.
 
-A keeper ends soon after its last client, so each ended call is also stored in a file until it is told.
+A daemon ends soon after its last client, so each ended call is also stored in a file until it is told.
 """
 
 import asyncio
@@ -52,7 +52,7 @@ class CallNews:
 
     `environment` names the account of its client. `answer` is the server's message, if the call has succeeded or
     failed. `session` gives the client's session, or None if that is gone. `since_s` is in seconds since 1970.
-    `called_ns` is on the clock of `Session.began_ns`, and 0 for the call of an earlier keeper.
+    `called_ns` is on the clock of `Session.began_ns`, and 0 for the call of an earlier daemon.
     """
 
     call_id: str
@@ -102,7 +102,7 @@ class CallNews:
 
 
 class UntoldCalls:
-    """The untold calls of one keeper, oldest first. `folder` has their files."""
+    """The untold calls of one daemon, oldest first. `folder` has their files."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
@@ -122,13 +122,13 @@ class UntoldCalls:
         self._calls[news.call_id] = news
         self._drop_old_calls()
         if news.fate is Fate.RUNNING:
-            return  # if the keeper is killed now, the next one finds the open call in the log
+            return  # if the daemon is killed now, the next one finds the open call in the log
         try:
             self._folder.mkdir(exist_ok=True, mode=0o700)
             stored = {name: getattr(news, name) for name in _STORED}
             replace_file(self._file_of(news), json.dumps(stored), private=True)
         except OSError as error:
-            log.warning("only this keeper can tell the model of a call", call_id=news.call_id, why=error.strerror)
+            log.warning("only this daemon can tell the model of a call", call_id=news.call_id, why=error.strerror)
 
     def remove(self, news: CallNews) -> None:
         """The model needs no news of this call."""

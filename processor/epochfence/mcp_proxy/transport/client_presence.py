@@ -3,7 +3,7 @@
 Many clients give up without a cancellation: they drop a connection, or end their input. They may still get the answer,
 so the call goes on and its answer is sent. But the model does not count as told.
 
-Only `--listen` sees a client's connections. It tells the keeper of them in two notices, which no server gets.
+Only `--listen` sees a client's connections. It tells the daemon of them in two notices, which no server gets.
 """
 
 from typing import Final

@@ -1,4 +1,4 @@
-"""The parts that both kinds of clients on HTTP share: a connection to the keeper, and the HTTP status of an error.
+"""The parts that both kinds of clients on HTTP share: a connection to the daemon, and the HTTP status of an error.
 
 Needs `epochfence[mcp-http]`.
 """
@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from epochfence.errors import extra
-from epochfence.mcp_proxy.pipe import END, link_to_keeper
+from epochfence.mcp_proxy.pipe import END, link_to_daemon
 from epochfence.mcp_proxy.state_directory import place_of
 from epochfence.mcp_proxy.transport import messages
 from epochfence.mcp_proxy.transport.invalid_unicode import masked, unmasked
@@ -38,7 +38,7 @@ class User(NamedTuple):
 
 
 class Link:
-    """A connection to the keeper. It belongs to this event loop."""
+    """A connection to the daemon. It belongs to this event loop."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._reader = reader
@@ -81,9 +81,9 @@ Connect = Callable[[User | None], Awaitable[Link]]
 
 
 async def open_link(config: Path, user: User | None, *, observe: bool = False) -> Link:
-    """Connect to the keeper, which starts a server for this client. Raises EpochfenceError."""
+    """Connect to the daemon, which starts a server for this client. Raises EpochfenceError."""
     passed = None if user is None else user._asdict()
-    connect = partial(link_to_keeper, config, place_of(config).make(), observe=observe, says_why=True, passed=passed)
+    connect = partial(link_to_daemon, config, place_of(config).make(), observe=observe, says_why=True, passed=passed)
     link = await asyncio.get_running_loop().run_in_executor(None, connect)
     return Link(*await asyncio.open_unix_connection(sock=link, limit=messages.MESSAGE_MAX_BYTES))
 

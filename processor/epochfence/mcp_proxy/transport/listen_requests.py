@@ -1,4 +1,4 @@
-"""Requests on HTTP without a session (protocol 2026-07-28). Those with the same token share a connection to the keeper.
+"""Requests on HTTP without a session (protocol 2026-07-28). Those with the same token share a connection to the daemon.
 
 The SDK's transport for this protocol only serves the SDK's own server, so only its checks are used here. Needs
 `epochfence[mcp-http]`.
@@ -66,7 +66,7 @@ with extra("mcp-http"):
 log = Log()
 
 IDLE_S = 1800.0
-"""After this time without a request, a connection to the keeper is closed, and its server ends."""
+"""After this time without a request, a connection to the daemon is closed, and its server ends."""
 LINKS = 200
 """The largest number of tokens that are served at a time."""
 PING_S = 15.0
@@ -88,7 +88,7 @@ class _StreamedRequest(RenamedRequest):
 
 
 class _SharedLink:
-    """A connection to the keeper for many requests. Each request gets a new id for the server."""
+    """A connection to the daemon for many requests. Each request gets a new id for the server."""
 
     def __init__(self, connect: Connect, user: User | None) -> None:
         self._connect = connect
@@ -109,7 +109,7 @@ class _SharedLink:
         return time.monotonic() - self._active_s
 
     async def _open_link(self) -> Link:
-        """The connection to the keeper. The first request opens it, and so does the first one after it has ended."""
+        """The connection to the daemon. The first request opens it, and so does the first one after it has ended."""
         async with self._opening:
             if self._link is None:
                 self._link = await self._connect(self._user)
@@ -149,9 +149,9 @@ class _SharedLink:
     async def answers(self, request: Message) -> AsyncGenerator[Message | None, None]:
         """Yield the server's messages about a request, and None after each silence. The answer comes last.
 
-        If the caller stops earlier, the request is cancelled. Raises EpochfenceError if there is no keeper.
+        If the caller stops earlier, the request is cancelled. Raises EpochfenceError if there is no daemon.
         """
-        # A ping begins a stream, after which the client cannot get a 401. So wait longer while the keeper starts.
+        # A ping begins a stream, after which the client cannot get a 401. So wait longer while the daemon starts.
         silence_s = PING_S if self._has_answered else 3 * PING_S
         link = await self._open_link()
         server_id = f"http-{secrets.token_hex(8)}"

@@ -1,6 +1,6 @@
 """Clients on HTTP with a session (up to protocol 2025-11-25), served by the SDK's transport.
 
-Each session has its own connection to the keeper, and so its own server. Needs `epochfence[mcp-http]`.
+Each session has its own connection to the daemon, and so its own server. Needs `epochfence[mcp-http]`.
 """
 
 import asyncio
@@ -59,7 +59,7 @@ _RECONNECT_S = 5.0
 """A client that has only lost its stream is back within this time."""
 _SWEEP_S = 1.0
 _GREETING_S = 45.0
-"""The longest wait for the answer to `initialize`, which includes the start of the keeper."""
+"""The longest wait for the answer to `initialize`, which includes the start of the daemon."""
 _HEAD_S = 5.0
 """The longest time for which the head of a response waits for the server's 401."""
 _LAST_WORDS_S = 5.0
@@ -181,7 +181,7 @@ class _HttpSession:
         self._readers: Counter[str] = Counter()
         """The number of connections that read each stream, by the client's id of its request."""
         self._is_away = False
-        """Whether the keeper was last told that the client is away."""
+        """Whether the daemon was last told that the client is away."""
 
     @property
     def idle_s(self) -> float:
@@ -256,7 +256,7 @@ class _HttpSession:
             await self._tell_presence()
 
     async def _tell_presence(self) -> None:
-        """Tell the keeper if the client has dropped all its connections, or is back."""
+        """Tell the daemon if the client has dropped all its connections, or is back."""
         is_away = not self._open_connections and (self.has_left or bool(self._open))
         if is_away != self._is_away and self._link is not None:
             self._is_away = is_away
@@ -264,7 +264,7 @@ class _HttpSession:
 
     @asynccontextmanager
     async def _reading(self, stream: str) -> AsyncIterator[None]:
-        """Count a connection that reads a stream. If the last one ends before the answer, tell the keeper."""
+        """Count a connection that reads a stream. If the last one ends before the answer, tell the daemon."""
         self._readers[stream] += 1
         try:
             yield
@@ -274,7 +274,7 @@ class _HttpSession:
                 await self._tell_of_stream(stream, list(self._open), is_open=False)
 
     async def _tell_of_stream(self, stream: str, requests: list[RenamedRequest], *, is_open: bool) -> None:
-        """Tell the keeper whether the client reads a stream, if that belongs to one of these requests."""
+        """Tell the daemon whether the client reads a stream, if that belongs to one of these requests."""
         server_ids = [request.number for request in requests if str(request.client_number) == stream]
         if server_ids and self._link is not None:
             await self._link.send(stream_notice(server_ids[-1], is_open=is_open))
@@ -406,7 +406,7 @@ class _HttpSession:
                     await asyncio.sleep(_POLL_S)
 
     async def _read(self, link: Link, outgoing: Any) -> None:
-        """Pass on the messages of one connection to the keeper, each on the stream of its request."""
+        """Pass on the messages of one connection to the daemon, each on the stream of its request."""
         async for message in link.messages():
             request = self._request_of(message)
             remove_request_key(message)

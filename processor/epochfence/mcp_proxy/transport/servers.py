@@ -35,7 +35,7 @@ class Greeting(NamedTuple):
     errors: BinaryIO | None = None
     """The file for the real server's errors, while the client reads them."""
     notes: Path | None = None
-    """A directory with a file for each server, so that the next keeper can end the servers of a killed one."""
+    """A directory with a file for each server, so that the next daemon can end the servers of a killed one."""
     user: str = ""
     """The owner of the token that a server behind a URL gets, in words that are no secret. Empty without a token."""
     passed: Passed | None = None
@@ -210,7 +210,7 @@ class _LockFile:
 
 
 async def end_left_behind(lock_files: list[Path]) -> None:
-    """End the servers that a killed keeper has left. Many servers do not end with their input."""
+    """End the servers that a killed daemon has left. Many servers do not end with their input."""
     await asyncio.gather(*(_end_left_behind(lock_file) for lock_file in lock_files))
 
 
@@ -222,7 +222,7 @@ async def _end_left_behind(lock_file: Path) -> None:
     with lock_file.open() as file:
         for stop_signal in (None, signal.SIGTERM, signal.SIGKILL):
             if stop_signal is not None and (pid := file.read().strip()):
-                log.info("a server of an earlier keeper is ended", pid=int(pid))
+                log.info("a server of an earlier daemon is ended", pid=int(pid))
                 with suppress(ProcessLookupError):
                     os.killpg(int(pid), stop_signal)
             file.seek(0)

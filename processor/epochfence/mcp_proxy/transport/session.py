@@ -127,7 +127,7 @@ class FencedTask(Protocol):
 
 
 class FollowedTask(FencedTask, Protocol):
-    """A task that this keeper follows. `ended` is set when the server has nothing more to say."""
+    """A task that this daemon follows. `ended` is set when the server has nothing more to say."""
 
     ended: asyncio.Event
 

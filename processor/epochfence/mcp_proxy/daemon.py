@@ -1,7 +1,7 @@
-"""The keeper of one config: a process between the clients and their real servers. It holds the fence.
+"""The daemon of one config: a process between the clients and their real servers. It holds the fence.
 
 The first client's pipe starts it (`pipe`). It ends after a minute without work, and not with a client. If it is killed,
-the next keeper undoes the calls that it has left open.
+the next daemon undoes the calls that it has left open.
 """
 
 import asyncio
@@ -25,7 +25,7 @@ from epochfence.mcp_proxy.config import Config, read_config
 from epochfence.mcp_proxy.fence.accounts import account_of
 from epochfence.mcp_proxy.fence.undo_sessions import UndoSessions
 from epochfence.mcp_proxy.pipe import END
-from epochfence.mcp_proxy.state_directory import KeeperFiles, place_of
+from epochfence.mcp_proxy.state_directory import DaemonFiles, place_of
 from epochfence.mcp_proxy.transport.messages import MESSAGE_MAX_BYTES, LongLine, RealServer, lines_of
 from epochfence.mcp_proxy.transport.servers import Greeting, end_left_behind, server_of, with_user
 from epochfence.mcp_proxy.transport.session import FollowedTask, PassThrough, Session
@@ -43,10 +43,10 @@ _LAST_WORDS_S = 5.0
 _CHUNK_BYTES = 1 << 16
 
 
-class Keeper:
+class Daemon:
     """Starts a server for each client of one config, and holds the fence for all of them."""
 
-    def __init__(self, path: Path, config: Config, files: KeeperFiles) -> None:
+    def __init__(self, path: Path, config: Config, files: DaemonFiles) -> None:
         self._path = path
         self._config = config
         self._files = files
@@ -68,7 +68,7 @@ class Keeper:
         fence = await self._load()
         await ending  # their calls must end before they are undone
         holding = asyncio.create_task(fence.run())
-        with self._files.start_lock.open("w") as lock:  # no client can connect while the keeper has this lock
+        with self._files.start_lock.open("w") as lock:  # no client can connect while the daemon has this lock
             while not (await self._was_idle(fence) and try_lock(lock) and await self._is_alone(fence, listener)):
                 unlock(lock)
             accepting.cancel()
@@ -78,7 +78,7 @@ class Keeper:
         fence.leave()
         await holding
         await self._undo_sessions.close()
-        log.info("the keeper ends, because there is no work")
+        log.info("the daemon ends, because there is no work")
 
     async def _load(self) -> "ProxyFence":
         """Import the fence in a thread, because this takes longer than the start of a server."""
@@ -120,7 +120,7 @@ class Keeper:
         """Serve one client, from its first line to the end of its server."""
         try:
             errors = await asyncio.get_running_loop().run_in_executor(None, _receive_stderr, link)
-        except ConnectionError:  # it has only checked that the keeper answers
+        except ConnectionError:  # it has only checked that the daemon answers
             link.close()
             return
         reader, writer = await asyncio.open_unix_connection(sock=link, limit=MESSAGE_MAX_BYTES)
@@ -242,7 +242,7 @@ async def _end(server: RealServer, relaying: "asyncio.Task[None]") -> None:
 def _receive_stderr(link: socket.socket) -> int:
     """Wait for the descriptor of the client's standard error, which gets the server's errors and our warnings.
 
-    It comes with the client's first byte. Raises ConnectionError if the client only checks that the keeper answers.
+    It comes with the client's first byte. Raises ConnectionError if the client only checks that the daemon answers.
     """
     link.setblocking(True)
     _, descriptors, _, _ = socket.recv_fds(link, 1, 1)
@@ -252,7 +252,7 @@ def _receive_stderr(link: socket.socket) -> int:
 
 
 def main() -> None:
-    """`python -m epochfence.mcp_proxy.keeper CONFIG DESCRIPTOR` writes `ready` or an error to DESCRIPTOR."""
+    """`python -m epochfence.mcp_proxy.daemon CONFIG DESCRIPTOR` writes `ready` or an error to DESCRIPTOR."""
     path = Path(sys.argv[1])
     report_to = int(sys.argv[2])
     configure_logs()
@@ -267,16 +267,16 @@ def main() -> None:
         report = str(error)
     try:
         os.write(report_to, report.encode())
-    except BrokenPipeError:  # the client was killed and may already start another keeper
+    except BrokenPipeError:  # the client was killed and may already start another daemon
         return
     os.close(report_to)
     if report == "ready":
         asyncio.run(_run(path, config, files, listener))
 
 
-async def _run(path: Path, config: Config, files: KeeperFiles, listener: socket.socket) -> None:
-    """Make the keeper inside the event loop, which it needs, and run it."""
-    await Keeper(path, config, files).run(listener)
+async def _run(path: Path, config: Config, files: DaemonFiles, listener: socket.socket) -> None:
+    """Make the daemon inside the event loop, which it needs, and run it."""
+    await Daemon(path, config, files).run(listener)
 
 
 if __name__ == "__main__":

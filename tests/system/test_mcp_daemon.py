@@ -1,4 +1,4 @@
-"""When the keeper leaves, in virtual time: never with a client inside, or before its door."""
+"""When the daemon leaves, in virtual time: never with a client inside, or before its door."""
 
 import asyncio
 import json
@@ -10,12 +10,12 @@ from pathlib import Path
 import pytest
 
 from epochfence.errors import EpochfenceError
-from epochfence.mcp_proxy import keeper as module
+from epochfence.mcp_proxy import daemon as module
 from epochfence.mcp_proxy.config import Config, config_of
+from epochfence.mcp_proxy.daemon import IDLE_S, Daemon
 from epochfence.mcp_proxy.fence import undo_sessions
 from epochfence.mcp_proxy.fence.undo_sessions import UndoSessions
-from epochfence.mcp_proxy.keeper import IDLE_S, Keeper
-from epochfence.mcp_proxy.state_directory import KeeperFiles
+from epochfence.mcp_proxy.state_directory import DaemonFiles
 from epochfence.mcp_proxy.transport.servers import Greeting, server_of
 from epochfence.mcp_proxy.transport.session import PassThrough, ServerGoneError, Session
 from epochfence.testing import run
@@ -40,7 +40,7 @@ class NothingOwed:
         self._left.set()
 
 
-class Hosting(Keeper):
+class Hosting(Daemon):
     """Its clients stay for ten minutes."""
 
     served = 0
@@ -71,12 +71,12 @@ def come_in(folder: Path) -> socket.socket:
 def test_a_client_that_comes_in_the_last_second_of_the_idle_minute_is_served(tmp_path: Path) -> None:
     async def scene() -> None:
         loop = asyncio.get_running_loop()
-        keeper = Hosting(tmp_path / "config.toml", config_of(CONFIG, tmp_path), KeeperFiles(tmp_path / "place").make())
-        living = asyncio.create_task(keeper.run(door_of(tmp_path)))
+        daemon = Hosting(tmp_path / "config.toml", config_of(CONFIG, tmp_path), DaemonFiles(tmp_path / "place").make())
+        living = asyncio.create_task(daemon.run(door_of(tmp_path)))
         await asyncio.sleep(IDLE_S - 0.5)
         with come_in(tmp_path):
             await living
-        assert keeper.served == 1
+        assert daemon.served == 1
         assert loop.time() > 600 + IDLE_S
 
     run(scene())
@@ -96,9 +96,9 @@ def test_a_client_that_waits_before_the_door_when_no_other_can_come_is_served(
     monkeypatch.setattr(module, "try_lock", come_first)
 
     async def scene() -> None:
-        keeper = Hosting(tmp_path / "config.toml", config_of(CONFIG, tmp_path), KeeperFiles(tmp_path / "place").make())
-        await keeper.run(door_of(tmp_path))
-        assert keeper.served == 1
+        daemon = Hosting(tmp_path / "config.toml", config_of(CONFIG, tmp_path), DaemonFiles(tmp_path / "place").make())
+        await daemon.run(door_of(tmp_path))
+        assert daemon.served == 1
         assert asyncio.get_running_loop().time() > 600 + IDLE_S
 
     run(scene())
@@ -180,7 +180,7 @@ def test_an_owed_undo_runs_on_the_server_that_the_config_names_now(tmp_path: Pat
 
 
 def test_a_socket_outside_a_long_path_leaves_no_directory_behind(tmp_path: Path) -> None:
-    place, config = KeeperFiles(tmp_path / ("long" * 30)).make(), tmp_path / "config.toml"
+    place, config = DaemonFiles(tmp_path / ("long" * 30)).make(), tmp_path / "config.toml"
     with place.open_socket(config) as killed:
         first = Path(killed.getsockname()).parent
     door = place.open_socket(config)
