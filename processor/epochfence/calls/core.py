@@ -12,7 +12,7 @@ from epochfence.calls.call_log import ROLLBACK, TRANSACTION, CallLog, known
 from epochfence.calls.finishing.equal_calls import EqualCalls
 from epochfence.calls.giving_up import give_up
 from epochfence.calls.labels import MOST_OF_A_USER, require_fit
-from epochfence.calls.recovery import Caretaker
+from epochfence.calls.recovery import CallRecovery
 from epochfence.calls.request import Ended, Request, Services
 from epochfence.calls.resources import Resources
 from epochfence.calls.rollback import RollbackExecutor, Rollbacks, TakenBack
@@ -49,7 +49,6 @@ from epochfence.system.asyncio_compat import timeout
 log = Log()
 
 WAIT_TIMEOUT_MS = 120_000
-_READ_THE_LOG_S = 10.0
 _CANCEL_AGAIN_S = 1.0
 _RETENTION_S = 3.0
 _WEEK_MS = 7 * 24 * 3600 * 1000
@@ -121,17 +120,16 @@ class Calls:
         asyncio.run(main())
     """
 
-    def __init__(self, shared: Services, tools: dict[str, Tool], caretaker: Caretaker) -> None:
+    def __init__(self, shared: Services, tools: dict[str, Tool], caretaker: CallRecovery) -> None:
         self.log = shared.calls
         self.unfinished = shared.unfinished
         self._services = shared
         self._tools = tools
-        self._caretaker = caretaker
+        self._recovery = caretaker
         self._rollbacks = Rollbacks(self.log, shared.agent, self.unfinished, shared.rollback)
         self._compensations = CompensationRunner(shared, tools, caretaker, self._rollbacks)
         self._requests: dict[Call, asyncio.Task[Ended]] = {}
         self._is_ending = False
-        self._has_waited_for_log = False
         self._has_warned_of_keys = False
         self._has_seen_ledgers = False
         self._own_tools = {
@@ -167,13 +165,15 @@ class Calls:
         rollback = RollbackExecutor(calls, agent, unfinished, known_tools.__contains__)
         resources = Resources(calls)
         equal_calls = EqualCalls(calls, unfinished)
-        services = Services(calls, agent, unfinished, resources, rollback, running, wait_timeout_ms, equal_calls)
-        caretaker = Caretaker(calls, unfinished, journal or MemoryJournal(), on_attention, agent)
-        opened = cls(services, known_tools, caretaker)
+        recovery = CallRecovery(calls, unfinished, journal or MemoryJournal(), on_attention, agent)
+        services = Services(
+            calls, agent, unfinished, resources, rollback, running, wait_timeout_ms, equal_calls, recovery.until_current
+        )
+        opened = cls(services, known_tools, recovery)
         for tool in (*opened._own_tools.values(), *tools):
             opened.register(tool)
         try:
-            async with caretaker:
+            async with recovery.compensator:
                 try:
                     yield opened
                 finally:
@@ -184,7 +184,7 @@ class Calls:
     async def _end(self) -> None:
         """Cancel the requests that still wait for their start, and wait for the running tools.
 
-        This comes before the caretaker ends, because a late answer that is sent here must still be undone.
+        This comes before the compensator ends, because a late answer that is sent here must still be undone.
         """
         self._is_ending = True
         for call, task in self._requests.items():
@@ -195,11 +195,11 @@ class Calls:
     def register(self, tool: Tool) -> None:
         """Add a tool, or replace the one with its name. Calls of it that wait for an undo get it now."""
         self._tools[tool.name] = tool
-        self._caretaker.register(tool.name, self._compensations.undo)
+        self._recovery.compensator.register(tool.name, self._compensations.undo)
 
     async def until_log_is_read(self) -> None:
         """Wait until `unfinished` has the calls of earlier processes."""
-        await self._caretaker.has_read_the_log.wait()
+        await self._recovery.has_read_the_log.wait()
 
     @property
     def is_idle(self) -> bool:
@@ -296,8 +296,6 @@ class Calls:
         """Take one request to its end, after checking that the log has the rights and the rules that it needs."""
         try:
             await require_right_to_write(self.log.connection, Result)
-            if not self._has_waited_for_log:
-                await self._wait_for_earlier_calls()
             if call.request.tool.finishes and not self._has_seen_ledgers:
                 await self.log.ledger(tries(CallRef("", 0))).require_head('in_doubt="finish"')
                 self._has_seen_ledgers = True
@@ -310,21 +308,6 @@ class Calls:
             return ended
         finally:
             del self._requests[call]
-
-    async def _wait_for_earlier_calls(self) -> None:
-        """Wait a few seconds until the log is read, and warn if that takes longer.
-
-        A call must know the unfinished calls of earlier processes, because their undos could remove its effect.
-        """
-        with suppress(TimeoutError):
-            async with timeout(min(_READ_THE_LOG_S, self.log.answer_timeout_ms / 1000)):
-                await self._caretaker.has_read_the_log.wait()
-        if not self._caretaker.has_read_the_log.is_set() and not self._has_waited_for_log:
-            log.warning(
-                "the log is not read yet, so a call may not wait for the undo of an equal call of an earlier process",
-                what_to_do="give the fence a journal, and it reads only the new decisions",
-            )
-        self._has_waited_for_log = True
 
     async def say_how_long_keys_last(self) -> None:
         """Warn if the log forgets keys within a week. If it cannot tell yet, the first call with a key warns."""

@@ -1,20 +1,21 @@
-"""The compensator of the core. It looks after the calls of every process of its agent, also of those that have died.
+"""Recovers the calls of every process of an agent, also of those that have died. It is the policy of a compensator.
 
-Beyond a Compensator, it
+The compensator reads the decisions and runs the undos. This policy
 
 - closes a call whose tool has never started
 - fences a call that is still open shortly after its deadline, because a short program ends before the watchdog acts
-- goes on trying an undo after a person has been asked, with growing pauses
+- retries an undo after its call is escalated, with exponential backoff
 - lets an undo wait until its call has settled, and ends that wait if the process ends.
 """
 
 import asyncio
 import math
 from collections import Counter
-from collections.abc import Coroutine, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from contextlib import suppress
 from typing import Any, NoReturn
 
+from epochfence.calls.alerts import SharedAlerts
 from epochfence.calls.call_log import NOBODY, CallLog
 from epochfence.calls.finishing.ledger import TriesLedger, bar_older_replicas, first_try
 from epochfence.calls.finishing.rules import lease_end_ms, quiet_ms
@@ -22,24 +23,26 @@ from epochfence.calls.labels import is_of_agent
 from epochfence.calls.never_started import close_if_never_started
 from epochfence.calls.older_replicas import OlderReplicas
 from epochfence.calls.runs import HEARTBEATS_APART_MS
-from epochfence.calls.unfinished import Unfinished, UnfinishedCall
-from epochfence.clients.attention import Attention, AttentionFunction
+from epochfence.calls.skipped_calls import find_equal_calls
+from epochfence.calls.undoing.rules import retry_delay_ms
+from epochfence.calls.unfinished import Target, Unfinished, UnfinishedCall
+from epochfence.clients.attention import AttentionFunction
 from epochfence.clients.call_run import may_have_unused_right
 from epochfence.clients.compensator import OTHERS_FIRST_MS, CompensationRun, Compensator, NoAnswer
-from epochfence.clients.connections.interface import Batch
 from epochfence.clients.journal.interfaces import Journal
 from epochfence.clients.open_dispatches import OpenDispatch
+from epochfence.clients.recovery_policy import RecoveryPolicy
+from epochfence.clients.retries import retry
 from epochfence.clients.round_trip import ask, end_tasks, new_id
-from epochfence.errors import EpochfenceError
+from epochfence.errors import ClusterError, EpochfenceError
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.logger import Log
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import CallRef
 from epochfence.protocol.conventions.remarks import Why
 from epochfence.protocol.events import Timeout
-from epochfence.protocol.vocabulary import Cause, EventType, Verdict
+from epochfence.protocol.vocabulary import Cause, EventType, Status, Verdict
 from epochfence.system.asyncio_compat import timeout
-from epochfence.system.threads import in_thread
 
 log = Log()
 
@@ -50,14 +53,17 @@ CLOSING_MS = 60_000
 _CLOSING_FOR_OTHERS_MS = 12_000
 """At its end, a process waits only this long for the last undo of another process's call."""
 _LOOK_EVERY_S = 0.5
-_RETRY_FIRST_MS = 500
-_RETRY_MAX_MS = 300_000
+_TIMER_SLACK_MS = 100
 _UNDOS_AT_ONCE = 100_000
 """Most of them wait: for their call to settle, or for the undos of inner calls."""
 
 
-class Caretaker(Compensator):
-    """Reads the decisions of an agent, and starts its compensations. `register` gives it the function for each tool."""
+class CallRecovery(RecoveryPolicy):
+    """The recovery of an agent's calls. It works while the `async with` block of its `compensator` lasts."""
+
+    positions_suffix = " 4"
+    """Version 0.2.0 moved the positions under the plain name past the escalated undos."""
+    has_dependent_undos = True
 
     def __init__(
         self,
@@ -67,7 +73,7 @@ class Caretaker(Compensator):
         on_attention: AttentionFunction | None,
         agent: str = "",
     ) -> None:
-        super().__init__(
+        self.compensator = Compensator(
             calls.connection,
             {},
             journal=journal,
@@ -75,25 +81,32 @@ class Caretaker(Compensator):
             concurrency=_UNDOS_AT_ONCE,
             is_ours=self._is_made_here,
             on_attention=on_attention,
+            policy=self,
+            grace_ms=CLOSING_MS,
         )
         self._calls = calls
         self._unfinished = unfinished
         self._older_replicas = OlderReplicas(calls, unfinished)
-        self._attention = Attention(calls.connection, on_attention, self._raises_alarms_for, self._moved.set)
+        self._connection = calls.connection
+        self._alerts = SharedAlerts(calls)
         self._agent = agent
-        self._grace_ms = CLOSING_MS
+        self._began_ms = 0
+        """When the log was first read to its end. Earlier decisions may have been skipped."""
         self.has_read_the_log = asyncio.Event()
         self._looking_after: asyncio.Task[None] | None = None
         self._adopted: set[str] = set()
         """Calls of other processes that this process has fenced."""
         self._closing_ms: int | None = None
-        self._owed: set[str] = set()
-        """The calls that are undone before this process ends."""
         self._left: set[str] = set()
         self._has_told_of_waiting = False
 
-    def _raises_alarms_for(self, tool: str) -> bool:
-        return self._has_function(tool) or tool in self._unfinished.lacking_tools
+    def also_alerts_for(self, tool: str) -> bool:
+        """Whether this process has escalated a call because it lacks this tool."""
+        return tool in self._unfinished.lacking_tools
+
+    async def deliver_alert(self, cause: CommittedDecision, send: Callable[[], Awaitable[None]]) -> bool:
+        """Have one replica send the alert."""
+        return await self._alerts.deliver(cause, send)
 
     def _is_made_here(self, call_id: str) -> bool:
         return call_id in self._unfinished.runs or call_id in self._unfinished.followed or call_id in self._adopted
@@ -106,19 +119,44 @@ class Caretaker(Compensator):
 
     # ---- reading ----------------------------------------------------------------------------------------------------
 
-    def _take(self, batch: Batch) -> None:
-        super()._take(batch)
-        if batch.caught_up:
-            self.has_read_the_log.set()
-            if self._unfinished.calls and self._looking_after is None:
-                self._looking_after = self._spawned(self._look_after_calls())
+    def tool_prefix(self) -> str:
+        """The agent's name, if it begins the names of all its tools."""
+        return self._agent if all(name.startswith(self._agent) for name in self._unfinished.tools) else ""
 
-    def _read_back(self, found: CommittedDecision) -> None:
+    async def until_current(self) -> None:
+        """Wait until the unfinished calls reflect all that is committed now. Raises ClusterError after a timeout."""
+        try:
+            async with timeout(self._calls.answer_timeout_ms / 1000):
+                await retry(self.compensator.until_current)
+        except TimeoutError:
+            within = f"within {self._calls.answer_timeout_ms:,} ms"
+            raise ClusterError(
+                f"the log could not be read to its end {within}: it is away, or this replica lags"
+            ) from None
+
+    async def equal_calls_since(self, run: CompensationRun, target: Target, since_ms: int) -> list[str]:
+        """The calls that did not wait for the late answer of this call. Its undo could remove their effects."""
+        await self.until_current()
+        call = self.live(run)
+        was_closed = call.released is not None and call.released.decision.status is Status.COMMITTED
+        may_be_skipped = was_closed and self.compensator.has_skipped and since_ms < self._began_ms
+        if may_be_skipped and call.skipped_equal_calls is None:
+            found = await find_equal_calls(self._connection, self._unfinished.tools, target, since_ms)
+            call.skipped_equal_calls = [call_id for call_id in found if call_id != call.call_id]
+        return self._unfinished.equal_calls_since(call.call_id, target, since_ms) + (call.skipped_equal_calls or [])
+
+    def on_caught_up(self) -> None:
+        """Look for abandoned calls from now on, while any call is unfinished."""
+        self._began_ms = self._began_ms or self._calls.now_ms()
+        self.has_read_the_log.set()
+        if self._unfinished.calls and self._looking_after is None:
+            self._looking_after = self.compensator.spawn(self._look_after_calls(), delays_end=False)
+
+    def take(self, found: CommittedDecision) -> None:
         """Update the unfinished calls with the next decision.
 
         A call whose undo has used up its epochs stays open here, so that its undo is tried on, unless no try can help.
         """
-        super()._read_back(found)
         work = self._older_replicas.work_after(found)
         if work is not None:
             self.beside_the_undos(work)
@@ -128,25 +166,13 @@ class Caretaker(Compensator):
             if call.is_refused or (call.tool.undo is None and call.tool.lookup is None) or call.released is None:
                 self._unfinished.drop(call)
             elif self._closing_ms is None:
-                self._open.take(call.released)
+                self.compensator.reopen(call.released)
         if self._adopted and decision.call_id not in self._unfinished.calls:
             self._adopted.discard(decision.call_id)
 
-    async def _begin(self) -> Mapping[int, int]:
-        """Return the positions from which to read.
-
-        They are stored under a name of their own, because version 0.2.0 moved its positions past the undos that had
-        raised an alarm.
-        """
-        await super()._begin()
-        self._keys = await in_thread(self._journal.done_keys, self._connection.decisions_topic_id, f"{self.name} 4")
-        return await in_thread(self._keys.positions)
-
-    async def _settle_earlier_starts(self) -> None:
-        """Also name the undos that this agent owes, and that none of its tools can run."""
-        await super()._settle_earlier_starts()
-        ours = [opened for opened in self._open if is_of_agent(opened.tool, self._agent)]
-        debts = [opened for opened in ours if not self._has_function(opened.tool)]
+    def on_start(self, without_function: list[OpenDispatch]) -> None:
+        """Name the undos that this agent owes, and that none of its tools can run."""
+        debts = [opened for opened in without_function if is_of_agent(opened.tool, self._agent)]
         if debts:
             log.warning(
                 "calls of this agent wait for their undo, and it has no tool with their name",
@@ -155,12 +181,12 @@ class Caretaker(Compensator):
                 what_to_do="give the fence that tool, or add @fenced(was=…) to the tool that has replaced it",
             )
 
-    async def _save(self, positions: Mapping[int, int]) -> None:
+    def held(self, positions: Mapping[int, int]) -> Mapping[int, int]:
         """The next start must see every unfinished call from its first decision."""
         held = dict(positions)
         for partition, offset in (call.place for call in self._unfinished):
             held[partition] = min(offset, held.get(partition, offset))
-        await super()._save(held)
+        return held
 
     # ---- overdue calls ----------------------------------------------------------------------------------------------
 
@@ -174,7 +200,7 @@ class Caretaker(Compensator):
             self._looking_after = None
 
     async def _close_never_started_calls(self) -> None:
-        if not self._caught_up:
+        if not self.compensator.is_caught_up:
             return
         idle = [call for call in self._unfinished if self._may_never_have_started(call)]
         for call in idle:
@@ -183,7 +209,7 @@ class Caretaker(Compensator):
 
     def _may_never_have_started(self, call: UnfinishedCall) -> bool:
         """The first half of the timeout is left to a repetition, which takes the right and starts the tool."""
-        if call.opening is None or call.given_up_ms is not None or call.runner != self.name:
+        if call.opening is None or call.given_up_ms is not None or call.runner != self._calls.source:
             return False
         if self._is_made_here(call.call_id) or not may_have_unused_right(call.opening):
             return False
@@ -191,7 +217,7 @@ class Caretaker(Compensator):
         return self._calls.now_ms() >= (call.opened_ms or 0) + timeout_ms // 2
 
     async def _fence_overdue_calls(self) -> None:
-        if self._caught_up:
+        if self.compensator.is_caught_up:
             await _run_all([self._fence(call) for call in self._unfinished if self._is_due(call)])
 
     def _is_due(self, call: UnfinishedCall) -> bool:
@@ -199,7 +225,9 @@ class Caretaker(Compensator):
             return call.tool.undo is not None or call.finishes
         if call.given_up_ms is not None or call.call_id in self._unfinished.followed:
             return False
-        return call.runner in (self.name, NOBODY) and self._calls.now_ms() >= max(_overdue_ms(call), call.look_again_ms)
+        return call.runner in (self._calls.source, NOBODY) and self._calls.now_ms() >= max(
+            _overdue_ms(call), call.look_again_ms
+        )
 
     async def _fence(self, call: UnfinishedCall) -> None:
         """Ask for a new epoch: for a late answer that has found none left, or for a call whose process is silent."""
@@ -217,7 +245,9 @@ class Caretaker(Compensator):
         call.needs_epoch = False
         self._adopted.add(call.call_id)
         incarnation, epoch = call.token
-        event = Timeout(new_id(remark), call.call_id, epoch, incarnation, cause, self.name, self._connection.now_ms())
+        event = Timeout(
+            new_id(remark), call.call_id, epoch, incarnation, cause, self._calls.source, self._connection.now_ms()
+        )
         with self._connection.watch(call.call_id) as watch:
             await ask(self._connection, watch, event, self._calls.answer_timeout_ms)
 
@@ -247,36 +277,29 @@ class Caretaker(Compensator):
 
     # ---- tries ------------------------------------------------------------------------------------------------------
 
-    def _wait_s(self, opened: OpenDispatch) -> float:
+    def backoff_ms(self, opened: OpenDispatch, head_start_ms: int, usual_ms: int) -> int:
+        """The delay before a try. A refused undo uses up its epochs at once, so that it is escalated."""
         call = self._unfinished.calls.get(opened.call_id)
         if call is None or call.is_refused:
             return 0
-        return (self._maker_first_ms(opened) + self._pause_ms(call)) / 1000
+        return head_start_ms + self._backoff_left_ms(call)
 
-    def _pause_ms(self, call: UnfinishedCall) -> int:
-        """The rest of the pause after the newest failure. A call's first tries are at most its timeout apart."""
-        if not call.failures:
-            return 0
-        if call.is_escalated:
-            most_ms = _RETRY_MAX_MS
-        else:
-            most_ms = min(call.timeout_in_log_ms, _RETRY_MAX_MS)
-        whole_ms = min(_RETRY_FIRST_MS << min(call.failures - 1, 32), most_ms)
+    def _backoff_left_ms(self, call: UnfinishedCall) -> int:
+        whole_ms = retry_delay_ms(call, call.timeout_in_log_ms)
         return max(0, min(whole_ms, call.failed_ms + whole_ms - self._connection.now_ms()))
 
-    async def _act_on(self, opened: OpenDispatch) -> None:
-        """Run a compensation. If its call needs a person and its pause is not over, only queue it again."""
-        call = self._unfinished.calls.get(opened.call_id)
-        # After each failure of any replica, a turn is queued. Only the one after the newest failure is used.
-        if call is not None and call.is_escalated and self._closing_ms is None and self._pause_ms(call) > 100:
-            if all(turn.call_id != call.call_id for turn in self._queue):
-                self._enqueue(opened)
-            return
-        await super()._act_on(opened)
+    def require_due(self, run: CompensationRun) -> UnfinishedCall:
+        """As `live`. It also postpones the try and raises NoAnswer if a failure in any replica has begun a backoff."""
+        call = self.live(run)
+        is_retried = call.is_escalated and not call.is_refused and self._closing_ms is None
+        if is_retried and self._backoff_left_ms(call) > _TIMER_SLACK_MS:
+            self.compensator.postpone(run)
+            raise NoAnswer
+        return call
 
     def beside_the_undos(self, work: Coroutine[Any, Any, None]) -> "asyncio.Task[None]":
         """Run work that the end of this process waits for."""
-        return self._start_task(work)
+        return self.compensator.spawn(work)
 
     def live(self, run: CompensationRun) -> UnfinishedCall:
         """The call of a try. Raises NoAnswer if a newer epoch goes on, or if the call is over."""
@@ -288,8 +311,7 @@ class Caretaker(Compensator):
     def leave_to_a_person(self, run: CompensationRun) -> NoReturn:
         """End a try of an undo that was refused. A caller may rely on the effect, so a try needs a new request."""
         self._unfinished.drop(self.live(run))
-        self._open.leave(run.call_id, run.token)
-        self._changed.set()
+        self.compensator.abandon(run)
         raise NoAnswer
 
     async def pause(self, run: CompensationRun, until_ms: float, needed_until_ms: float = 0) -> None:
@@ -305,7 +327,6 @@ class Caretaker(Compensator):
                 patience_ms = _CLOSING_FOR_OTHERS_MS
             if max(until_ms, needed_until_ms) > self._closing_ms + patience_ms:
                 self._left.add(run.call_id)
-                self._changed.set()
                 raise NoAnswer
             left_s = round((max(until_ms, needed_until_ms) - self._calls.now_ms()) / 1000)
             if not self._has_told_of_waiting and left_s >= 2:
@@ -320,31 +341,24 @@ class Caretaker(Compensator):
 
     # ---- the end ----------------------------------------------------------------------------------------------------
 
-    async def _finish_work(self) -> None:
-        """Do the undos that are owed. A short program first fences the calls that earlier ones have left open."""
-        await self._wait_until(lambda: self._caught_up)
+    async def before_stopping(self) -> None:
+        """A short program fences the calls that earlier ones have left open."""
         await self._close_never_started_calls()
         await self._fence_overdue_calls()
-        await super()._finish_work()
 
-    def _start_only(self, call_ids: frozenset[str]) -> None:
-        """Owe only these undos from now on. They may need the undos of inner calls, so others are started too."""
-        super()._start_only(call_ids)
-        self._last_calls = None
-        self._owed = set(call_ids)
+    def on_stopping(self) -> None:
+        """Wake the waiting undos, so that each checks whether this process can wait for it."""
         self._closing_ms = self._calls.now_ms()
         for call in self._unfinished:
             call.changed.set()
 
-    def _calls_to_undo(self) -> int:
-        return sum(
-            opened.call_id in self._owed and opened.call_id not in self._left and self._has_function(opened.tool)
-            for opened in self._open
-        )
+    def leaves_to_others(self, call_id: str) -> bool:
+        """Whether the call's last undo is due too late for this process."""
+        return call_id in self._left
 
-    def _log_remaining_work(self) -> None:
-        """Warn at the end if the last undos of some calls are left to another replica or the next start."""
-        super()._log_remaining_work()
+    async def close(self) -> None:
+        """Stop looking for abandoned calls, and warn if last undos are left to another replica or the next start."""
+        await end_tasks([] if self._looking_after is None else [self._looking_after])
         left = [call.call_id for call in self._unfinished if call.call_id in self._left]
         if left:
             log.warning(
@@ -352,10 +366,6 @@ class Caretaker(Compensator):
                 calls=len(left),
                 first=left[0],
             )
-
-    async def _end(self) -> None:
-        await end_tasks([] if self._looking_after is None else [self._looking_after])
-        await super()._end()
 
 
 async def _run_all(steps: list[Coroutine[Any, Any, None]]) -> None:

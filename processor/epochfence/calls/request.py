@@ -79,6 +79,8 @@ class Services:
     running: RunningTools
     wait_timeout_ms: int
     equal_calls: EqualCalls
+    until_current: Callable[[], Awaitable[None]]
+    """Waits until `unfinished` reflects all that is committed now. Raises ClusterError."""
 
     def spawn(self, work: Coroutine[Any, Any, Any]) -> "asyncio.Task[Any]":
         """Run work that the end of the process waits for. Its error is for the tasks that await it."""

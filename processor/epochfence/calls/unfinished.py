@@ -7,17 +7,18 @@ from dataclasses import dataclass, field
 from functools import partial
 from hashlib import sha256
 
+from epochfence.call_view.progress import CallProgress, asks_for_new_undo, ends_call
+from epochfence.call_view.progress import cancels as cancels
 from epochfence.calls.runs import Run
 from epochfence.calls.tools import Tool
 from epochfence.clients.call_state import DecisionFacts, facts_of
 from epochfence.clients.token import FenceToken
 from epochfence.log.committed_decision import CommittedDecision
-from epochfence.protocol.conventions.finishing import finished_by, opens_finishing_call
+from epochfence.protocol.conventions.finishing import finished_by
 from epochfence.protocol.conventions.ledgers import UndoTurn
 from epochfence.protocol.conventions.relations import is_undo
-from epochfence.protocol.conventions.remarks import Why, remark_of
-from epochfence.protocol.decisions import Decision, Dispatch
-from epochfence.protocol.vocabulary import Action, Cause, EventType, Outcome, Reason, Status, Verdict
+from epochfence.protocol.decisions import Dispatch
+from epochfence.protocol.vocabulary import Action, Reason, Verdict
 
 _SILENT = 10_000
 """The number of targets whose late answers are looked out for."""
@@ -46,8 +47,8 @@ def as_target(tool: Tool, named: bytes) -> Target:
 
 
 @dataclass(slots=True, eq=False)
-class UnfinishedCall:
-    """A call that is open, or whose undo is not done. Times are the log's."""
+class UnfinishedCall(CallProgress):
+    """A call that is open, or whose undo is not done, with all that this process keeps for its recovery."""
 
     call_id: str
     tool: Tool
@@ -56,31 +57,23 @@ class UnfinishedCall:
     """Partition and offset of its first decision that this process has read."""
     timeout_in_log_ms: int
     runner: str | None
-    opened_ms: int | None
-    """None if the reading began after the call had opened."""
-    finishes: bool = False
-    """Whether it is known to be a finishing call."""
     opening: DecisionFacts | None = None
     """The decision that has opened it, until this process has checked whether its tool has started."""
-    given_up_ms: int | None = None
-    is_cancelled: bool = False
-    """Whether a caller or a person has said that its effect is not wanted."""
-    heard_ms: int | None = None
-    """When the newest answer of its tool came."""
-    had_no_effect: bool = False
     released: CommittedDecision | None = None
     """The decision with the live compensation."""
-    failures: int = 0
-    failed_ms: int = 0
-    is_escalated: bool = False
     is_refused: bool = False
     """This process has found that another try of the undo cannot help."""
-    needs_epoch: bool = False
-    """A late answer came when no epoch was left."""
+    skipped_equal_calls: list[str] | None = None
+    """The later equal calls that a search of the log has found. None before the search."""
     look_again_ms: int = 0
     turn: UndoTurn = field(default_factory=UndoTurn)
     """The newest entry of its ledger of undos, while the log has no ledgers."""
     changed: asyncio.Event = field(default_factory=asyncio.Event)
+
+    @property
+    def had_no_effect(self) -> bool:
+        """Whether its tool has said so for all tries. Another start of an idempotent tool may still have an effect."""
+        return self.has_failed_late and (self.finishes or not self.tool.idempotent)
 
     @property
     def timeouts_ms(self) -> tuple[int, int]:
@@ -92,7 +85,7 @@ class Unfinished:
     """The calls of an agent's tools that are open or being undone. `tools`: name in the log -> tool."""
 
     def __init__(self, tools: Mapping[str, Tool]) -> None:
-        self._tools = tools
+        self.tools = tools
         self.calls: dict[str, UnfinishedCall] = {}
         self.runs: dict[str, Run] = {}
         """The runs of this process, until their calls are over and their tools have answered."""
@@ -229,11 +222,13 @@ class Unfinished:
         if call is None:
             return None
         call.changed.set()
-        if decision.verdict in (Verdict.COMMIT, Verdict.SETTLE) and not decision.unsettled:
+        if ends_call(decision):
             self._note_silence(call)
             self.drop(call)
             return None
-        _note(call, decision, found.timestamp_ms)
+        call.take(decision, found.timestamp_ms)
+        if decision.verdict is Verdict.OPEN:
+            self._note_mode(call, found.timestamp_ms)
         return call
 
     def drop(self, call: UnfinishedCall) -> None:
@@ -249,12 +244,12 @@ class Unfinished:
     def _answered_after_its_alarm(self, found: CommittedDecision) -> UnfinishedCall | None:
         """Take up a finishing call that was left to a person, and whose answer has come after all."""
         decision = found.decision
-        tool = self._tools.get(decision.tool or "")
+        tool = self.tools.get(decision.tool or "")
         if tool is None or decision.incarnation is None:
             return None
         token = FenceToken(decision.incarnation, decision.live_epoch)
         place = found.partition, found.offset
-        call = UnfinishedCall(decision.call_id, tool, token, place, tool.timeout_in_log_ms, None, None, finishes=True)
+        call = UnfinishedCall(decision.call_id, tool, token, place, tool.timeout_in_log_ms, None, finishes=True)
         call.given_up_ms = found.timestamp_ms
         self.calls[decision.call_id] = call
         return call
@@ -265,55 +260,21 @@ class Unfinished:
         """Add or update the call of a dispatch, and return it. None if its tool is not one of this agent's."""
         call_id = found.decision.call_id
         token = FenceToken.from_dispatch(dispatch)
-        tool = self._tools.get(dispatch.tool)
+        tool = self.tools.get(dispatch.tool)
         if tool is None:
             return None
         is_call = dispatch.action is Action.CALL
         if call is None or call.token.incarnation != token.incarnation:
             place = found.partition, found.offset
-            call = UnfinishedCall(call_id, tool, token, place, dispatch.timeout_ms, dispatch.runner, None)
+            call = UnfinishedCall(call_id, tool, token, place, dispatch.timeout_ms, dispatch.runner)
             self.calls[call_id] = call
         call.token = token
-        call.is_escalated = False
-        call.needs_epoch = False
         if is_call:
-            call.opened_ms = found.timestamp_ms
             call.opening = facts_of(found)
-            call.finishes = opens_finishing_call(found.decision)
-            self._note_mode(call, found.timestamp_ms)
             self._note_equal_call(call, dispatch.arguments, found.timestamp_ms)
         else:
-            call.given_up_ms = call.given_up_ms or found.timestamp_ms
             call.released = found
-            if found.decision.event is not EventType.COMPENSATION and found.decision.cause is not Cause.WATCHDOG:
-                call.failures = 0
-                call.is_refused = False
+            call.is_refused &= not asks_for_new_undo(found.decision)
         if not is_call or call_id not in self.followed:
             self.note_target(call_id, target_of(tool, dispatch.arguments))
         return call
-
-
-def cancels(decision: Decision) -> bool:
-    """Whether the decision accepts a Timeout by which a caller or a person gives up the effect of the call."""
-    if decision.event is not EventType.TIMEOUT or decision.verdict is Verdict.REJECT:
-        return False
-    if decision.cause is Cause.OPERATOR:
-        return remark_of(decision.input.event_id).why not in (Why.LATE_ANSWER, Why.KEEPING)
-    return decision.cause is Cause.CANCELLED
-
-
-def _note(call: UnfinishedCall, decision: Decision, at_ms: int) -> None:
-    """Update a call with a decision: the tool's answer, a failed undo, a cancellation or an escalation."""
-    call.is_cancelled |= cancels(decision)
-    if decision.event is EventType.RESULT:
-        call.heard_ms = at_ms
-        # Another start of an idempotent tool may still have an effect. A finishing call fails only if none has.
-        speaks_for_all = call.finishes or not call.tool.idempotent
-        call.finishes |= finished_by(decision) is not None
-        call.had_no_effect = decision.outcome is Outcome.FAILURE and decision.epoch == 1 and speaks_for_all
-        call.had_no_effect &= decision.verdict is Verdict.REJECT and not decision.unsettled
-        call.needs_epoch |= decision.orphaned_effect and decision.unsettled and decision.dispatch is None
-    elif decision.event is EventType.COMPENSATION and decision.verdict in (Verdict.FENCE, Verdict.ESCALATE):
-        call.failures += 1
-        call.failed_ms = at_ms
-    call.is_escalated |= decision.verdict is Verdict.ESCALATE or decision.status is Status.ESCALATED

@@ -4,6 +4,8 @@
 - A call with `alone_on` waits for all unfinished calls with these targets.
 - Any other call waits for an equal call that is given up, because the undo of that call could remove its effect. It
   also waits for an equal call of its conversation whose process may have died.
+
+The last two look into this process's view of the log. So they first wait until that view is current.
 """
 
 import asyncio
@@ -25,6 +27,7 @@ class Waiting:
         self._calls = services.calls
         self._unfinished = services.unfinished
         self._request = request
+        self._until_current = services.until_current
         self._turn = Turn(services.resources, request.resources, request.outer)
         self.follows_an_undo = False
         """Whether an equal call was undone before this one."""
@@ -59,6 +62,7 @@ class Waiting:
         if not await self._turn.join((digest.hex(), scope), until_s):
             return False
         while True:
+            await self._until_current()
             unfinished = [other for target in targets for other in self._unfinished.with_target(target)]
             earlier = [other for other in unfinished if other != call_id]
             if not earlier:
@@ -70,9 +74,10 @@ class Waiting:
 
     async def _equal_call_in_the_way(self, call_id: str) -> str | None:
         """The call_id of another call with the same target that this call must wait for, or None."""
-        if not self._unfinished.has_targets:
-            return None
-        for other in self._unfinished.with_target(target_of(self._request.tool, self._request.arguments)):
+        target = target_of(self._request.tool, self._request.arguments)
+        if target is not None or self._request.tool.finishes:
+            await self._until_current()
+        for other in self._unfinished.with_target(target):
             if other != call_id and await self._is_in_the_way(other):
                 return other
         return None

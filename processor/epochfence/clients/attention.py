@@ -14,12 +14,14 @@ import asyncio
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from itertools import islice
 
 from epochfence.call_view import CallView, State, state_after
 from epochfence.clients.connections.interface import Connection
 from epochfence.clients.connections.log_reader import reader_of
 from epochfence.clients.handlers import call_function
+from epochfence.clients.recovery_policy import RecoveryPolicy
 from epochfence.clients.round_trip import end_tasks
 from epochfence.errors import EpochfenceError, must_be_function
 from epochfence.log.committed_decision import CommittedDecision
@@ -91,7 +93,9 @@ class Attention:
         function: AttentionFunction | None,
         is_ours: Callable[[str], bool],
         moved: Callable[[], None],
+        policy: RecoveryPolicy | None = None,
     ) -> None:
+        self._policy = policy or RecoveryPolicy()
         self._connection = connection
         self._function = function
         self._is_ours = is_ours
@@ -118,6 +122,11 @@ class Attention:
     def begin_at(self, positions: Mapping[int, int]) -> None:
         """Note the positions that an earlier start has stored. That start may have raised alarms."""
         self._is_resumed = bool(positions)
+
+    @property
+    def needs_finished_calls(self) -> bool:
+        """Whether an earlier start may have left alerts whose calls have ended since, and need their all-clear."""
+        return self._gives_all_clear and self._is_resumed
 
     def take(self, committed: CommittedDecision) -> None:
         """Take the next decision of its partition."""
@@ -238,9 +247,8 @@ class Attention:
     async def _tell_one(self, committed: CommittedDecision) -> bool:
         """Try to tell one call, and return whether that worked. After an error it goes to the end of the queue."""
         call_id = committed.decision.call_id
-        is_told = True
         try:
-            await self._call_function(committed)
+            is_told = await self._call_function(committed)
         except Exception as error:  # noqa: BLE001 - the function is the user's
             log.error("on_attention raised, and is called again later", call_id=call_id, error=type(error).__name__)
             is_told = False
@@ -253,22 +261,28 @@ class Attention:
                 self._untold[call_id] = committed  # behind the others
         return is_told
 
-    async def _call_function(self, committed: CommittedDecision) -> None:
-        """Read the call's story, and give it to the user's function as an alarm or as an all-clear."""
-        assert self._function is not None
+    async def _call_function(self, committed: CommittedDecision) -> bool:
+        """Have the call's story sent as an alert or as an all-clear. Returns False if that must be retried."""
         call_id = committed.decision.call_id
         if self._untold.get(call_id) is not committed:
-            return  # a newer decision has come since the batch was chosen
-        is_alarm = call_id in self._troubled
-        if is_alarm:
+            return True  # a newer decision has come since the batch was chosen
+        story = None
+        if call_id in self._troubled:
             self._note_alarm(call_id)
-        story = await story_up_to(self._connection, committed)
-        has_had_alarm = call_id in self._alarmed or story.has_needed_a_person
-        if is_alarm or (has_had_alarm and not story.state.is_open):
-            async with timeout(_FUNCTION_S):
-                await call_function(self._function, story)
-        if not is_alarm and call_id not in self._troubled:
+        else:
+            story = await story_up_to(self._connection, committed)
+            if story.state.is_open or not (call_id in self._alarmed or story.has_needed_a_person):
+                return True
+        is_told = await self._policy.deliver_alert(committed, partial(self._send, committed, story))
+        if is_told and story is not None and call_id not in self._troubled:
             self._alarmed.discard(call_id)
+        return is_told
+
+    async def _send(self, committed: CommittedDecision, story: Story | None) -> None:
+        assert self._function is not None
+        story = story or await story_up_to(self._connection, committed)
+        async with timeout(_FUNCTION_S):
+            await call_function(self._function, story)
 
 
 def _gives_up(decision: Decision) -> bool:

@@ -8,19 +8,22 @@ Its answer OK means that the effect of the call is absent. Through a crash at an
    earlier run may have undone a part of it.
 """
 
+import asyncio
 import os
 from collections import Counter
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from dataclasses import dataclass, replace
+from typing import Any
 
 from epochfence.clients.attention import Attention, AttentionFunction, log_options
 from epochfence.clients.bodies import Body, as_payload, must_be_functions
 from epochfence.clients.connections.interface import Batch, Connection, home_of
-from epochfence.clients.dispatch_loop import DispatchLoop
+from epochfence.clients.dispatch_loop import GRACE_MS, DispatchLoop
 from epochfence.clients.handlers import FunctionOutcome, end_of, records_messages, warn_of_outcome, with_message
 from epochfence.clients.journal.grouped import Grouped
 from epochfence.clients.journal.interfaces import Done, DoneJournal, ErasesAnswers, Journal
 from epochfence.clients.open_dispatches import OpenDispatch
+from epochfence.clients.recovery_policy import RecoveryPolicy
 from epochfence.clients.retries import retry
 from epochfence.clients.round_trip import new_id
 from epochfence.clients.token import FenceToken
@@ -33,6 +36,7 @@ from epochfence.protocol.decisions import Dispatch
 from epochfence.protocol.events import Compensation
 from epochfence.protocol.vocabulary import Action, EventType, Outcome, Reason, Verdict
 from epochfence.stories.sentences import command
+from epochfence.system.backoff import backoff
 from epochfence.system.threads import in_thread
 from epochfence.wire.call_uuid import HasUuid
 
@@ -111,6 +115,8 @@ class Compensator(DispatchLoop):
       call_id. The others leave the call to this process for 3 s, or half of the call's `timeout_ms`.
     - `on_attention`: gets the `epochfence.stories.Story` of each call of these tools that needs a person, at least
       once. If it raises, it is called again later.
+    - `policy`: a fence gives its own, which also recovers abandoned calls. `grace_ms`: the time for the last undos at
+      the end of an `async with` block.
 
     The calls of a tool without a function wait until `register` adds one.
 
@@ -155,6 +161,8 @@ class Compensator(DispatchLoop):
         retry_max_ms: int = 60_000,
         is_ours: Callable[[str], bool] | None = None,
         on_attention: AttentionFunction | None = None,
+        policy: RecoveryPolicy | None = None,
+        grace_ms: int = GRACE_MS,
     ) -> None:
         if isinstance(handlers, Mapping):
             must_be_functions(handlers)
@@ -171,7 +179,11 @@ class Compensator(DispatchLoop):
         self._retry_first_ms = retry_first_ms
         self._retry_max_ms = retry_max_ms
         self._is_ours = is_ours
-        self._attention = Attention(connection, on_attention, self._has_function, self._moved.set)
+        self._policy = policy or RecoveryPolicy()
+        self._grace_ms = grace_ms
+        self._attention = Attention(connection, on_attention, self._alerts_for, self._moved.set, self._policy)
+        self._owed: frozenset[str] | None = None
+        """The calls that are undone before the end. None until the end begins."""
         self._warned: set[str] = set()
         self._failing: dict[str, None] = {}
         """The keys of the undos that were logged as failing, oldest first."""
@@ -206,6 +218,26 @@ class Compensator(DispatchLoop):
         """Whether this compensator has a function for the tool and reads this topic of decisions."""
         return self._connection.decisions_topic_id == decisions_topic_id and self._handler(tool) is not None
 
+    # ---- for its policy -----------------------------------------------------------------------------------------
+
+    def reopen(self, released: CommittedDecision) -> None:
+        """Retry the dispatch of this decision, although the processor has escalated its call."""
+        self._open.take(released)
+
+    def postpone(self, run: CompensationRun) -> None:
+        """Queue the dispatch of a try again, behind its backoff. The try must end with NoAnswer."""
+        opened = self._open.under_token(run.call_id, run.token)
+        if opened is not None and all((turn.call_id, turn.token) != (run.call_id, run.token) for turn in self._queue):
+            self._enqueue(opened)
+
+    def abandon(self, run: CompensationRun) -> None:
+        """End the dispatch of a try without an answer."""
+        self._open.leave(run.call_id, run.token)
+
+    def spawn(self, work: Coroutine[Any, Any, None], *, delays_end: bool = True) -> "asyncio.Task[None]":
+        """Run work beside the undos. Its error ends the compensator."""
+        return self._start_task(work) if delays_end else self._spawned(work)
+
     # ---- start and journal --------------------------------------------------------------------------------------
 
     async def run(self) -> None:
@@ -224,12 +256,19 @@ class Compensator(DispatchLoop):
         """Open the journal. Returns for each partition the offset where the reading begins."""
         self._written_before = dict(self._connection.written)
         topic_id = self._connection.decisions_topic_id
-        self._keys: DoneJournal = await in_thread(self._journal.done_keys, topic_id, self.name)
+        owner = self.name + self._policy.positions_suffix
+        self._keys: DoneJournal = await in_thread(self._journal.done_keys, topic_id, owner)
         self._looking: Grouped[str, Done | None] = Grouped(self._keys.done)
         self._finishing: Grouped[tuple[Done, int], Done] = Grouped(self._record_done)
         positions = await in_thread(self._keys.positions)
         self._attention.begin_at(positions)
         return positions
+
+    def _needs_finished_calls(self) -> bool:
+        return self._attention.needs_finished_calls
+
+    def _tool_prefix(self) -> str:
+        return self._policy.tool_prefix()
 
     async def _settle_earlier_starts(self) -> None:
         """Log how many calls wait to be undone. Their dispatches are still open, so nothing else is to do."""
@@ -237,9 +276,11 @@ class Compensator(DispatchLoop):
         if owed:
             message = "the compensator undoes calls that were given up before it started"
             log.warning(message, name=self.name, calls=dict(owed))
+        self._policy.on_start([opened for opened in self._open if self._handler(opened.tool) is None])
 
     async def _end(self) -> None:
         """Stop telling calls that need a person, and wait for the journal's last reads and writes."""
+        await self._policy.close()
         await self._attention.close()
         await self._looking.close()
         await self._finishing.close()
@@ -250,7 +291,7 @@ class Compensator(DispatchLoop):
         The positions stay before each call of which a person is not told yet. Old keys are forgotten once an hour.
         """
         now_ms = self._connection.now_ms()
-        await in_thread(self._keys.move, self._attention.held(positions))
+        await in_thread(self._keys.move, self._attention.held(self._policy.held(positions)))
         keys = list(self._keys_to_erase)
         if keys and isinstance(self._keys, ErasesAnswers):
             await in_thread(self._keys.erase, keys)
@@ -269,6 +310,8 @@ class Compensator(DispatchLoop):
         2. Then try the open calls at once, and again until they are done. Do not start other calls, because a steady
            load would never let this end.
         """
+        await self._wait_until(lambda: self._caught_up)
+        await self._policy.before_stopping()
         self._awaited = {
             place: offset
             for place, offset in self._connection.written.items()
@@ -276,7 +319,9 @@ class Compensator(DispatchLoop):
             if offset > self._written_before.get(place, -1)
         }
         await self._wait_until(lambda: self._caught_up and self._has_read_awaited_decisions())
-        self._start_only(frozenset(opened.call_id for opened in self._open))
+        self._owed = frozenset(opened.call_id for opened in self._open)
+        self._start_only(None if self._policy.has_dependent_undos else self._owed)
+        self._policy.on_stopping()
         await self._wait_until(lambda: not self._calls_to_undo())
         await self._attention.finish()
 
@@ -286,9 +331,10 @@ class Compensator(DispatchLoop):
 
     def _calls_to_undo(self) -> int:
         """The number of calls that wait for this compensator."""
+        owed = (opened for opened in self._open if self._owed is None or opened.call_id in self._owed)
         return sum(
-            self._handler(opened.tool) is not None and (self._last_calls is None or opened.call_id in self._last_calls)
-            for opened in self._open
+            self._handler(opened.tool) is not None and not self._policy.leaves_to_others(opened.call_id)
+            for opened in owed
         )
 
     def _log_remaining_work(self) -> None:
@@ -306,12 +352,9 @@ class Compensator(DispatchLoop):
     # ---- a try ----------------------------------------------------------------------------------------------------
 
     def _wait_s(self, opened: OpenDispatch) -> float:
-        """The pause before this try: the head start of the call's own process, and a retry delay that doubles."""
-        wait_ms = self._maker_first_ms(opened)
-        if opened.attempt >= 2:
-            doublings = min(opened.attempt - 2, 32)
-            wait_ms += min(self._retry_first_ms << doublings, self._retry_max_ms)
-        return min(wait_ms, opened.timeout_ms) / 1000
+        """The delay before this try: the head start of the call's own process, and an exponential backoff."""
+        usual_ms = 0 if opened.attempt < 2 else backoff(opened.attempt - 2, self._retry_first_ms, self._retry_max_ms)
+        return self._policy.backoff_ms(opened, self._maker_first_ms(opened), usual_ms) / 1000
 
     def _maker_first_ms(self, opened: OpenDispatch) -> int:
         """The time for which this process still leaves a call to the process that has made it. 0 for its own calls."""
@@ -319,6 +362,9 @@ class Compensator(DispatchLoop):
             return 0
         passed_ms = max(self._connection.now_ms() - opened.decided_at_ms, 0)
         return max(min(OTHERS_FIRST_MS, opened.timeout_ms // 2) - passed_ms, 0)
+
+    def _alerts_for(self, tool: str) -> bool:
+        return self._has_function(tool) or self._policy.also_alerts_for(tool)
 
     def _has_function(self, tool: str) -> bool:
         return self._handler(tool) is not None
@@ -378,6 +424,7 @@ class Compensator(DispatchLoop):
         try:
             outcome, payload, why = await _run(function, run, records_messages(self._connection))
         except NoAnswer:
+            self._changed.set()  # the end may not have to wait for this call any more
             return
         if outcome is Outcome.OK:
             done = Done(dispatch.idempotency_key, execution_id, payload)
@@ -441,6 +488,7 @@ class Compensator(DispatchLoop):
         super()._take(batch)
         if batch.caught_up:
             self._attention.tell()
+            self._policy.on_caught_up()
 
     def _read_back(self, committed: CommittedDecision) -> None:
         """Note how far the inputs are decided, and what the log has made of an answer of this compensator.
@@ -449,8 +497,12 @@ class Compensator(DispatchLoop):
         payload.
         """
         self._attention.take(committed)
+        self._policy.take(committed)
         decision = committed.decision
         self._decided[decision.input.topic, decision.input.partition] = decision.input.offset
+        if decision.checkpoint is not None:  # it also covers the decisions that the reading has left out
+            for position in decision.checkpoint.inputs:
+                self._decided[position.topic, committed.partition] = position.next_offset - 1
         if decision.verdict in _ACCEPTED:
             key = self._keys_with_payload.pop(decision.execution_id or "", None)
             if key:

@@ -3,14 +3,15 @@
 The order of the steps keeps the promises of both:
 
 1. After a start and after each failed reading, the loop reads all committed decisions before it acts on a dispatch.
-2. When the turn of a dispatch comes, the loop checks that it is still open. So it does not start a fenced call.
+2. When the turn of a dispatch comes, the loop checks that it is still open. So it does not start a fenced call. If
+   the dispatch is not new, the reading may lag, so the loop first reads up to the end of the log.
 3. The loop first records that the decision about an answer was read. Then it moves the position where the next start
    begins to read.
 """
 
 import asyncio
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import AsyncIterator, Callable, Coroutine, Mapping
 from contextlib import suppress
 from heapq import heapify, heappop, heappush
 from typing import Any, ClassVar, NamedTuple, Self
@@ -18,6 +19,7 @@ from typing import Any, ClassVar, NamedTuple, Self
 from epochfence.clients.connections.interface import (
     Batch,
     Connection,
+    LogConnection,
     home_of,
     require_right_to_write,
 )
@@ -25,6 +27,7 @@ from epochfence.clients.connections.log_reader import reader_of
 from epochfence.clients.journal.file import JournalError
 from epochfence.clients.journal.grouped import Grouped as Grouped
 from epochfence.clients.open_dispatches import OpenDispatch, OpenDispatches
+from epochfence.clients.read_barrier import ReadBarrier
 from epochfence.clients.retries import pauses_s, retry
 from epochfence.clients.round_trip import end_tasks
 from epochfence.clients.token import FenceToken
@@ -40,6 +43,8 @@ log = Log()
 GRACE_MS = 30_000
 SAVE_EVERY_S = 1.0
 _STALE_MAX = 1_000
+_NEW_FOR_MS = 250
+"""A dispatch of this age shows by itself that the reading does not lag."""
 
 
 class _QueuedDispatch(NamedTuple):
@@ -96,6 +101,9 @@ class DispatchLoop(ABC):
         self._last_calls: frozenset[str] | None = None
         """If not None, only these calls are still started. Used before the end."""
         self._caught_up = False
+        self._barrier = ReadBarrier(reader_of(connection).committed_ends)
+        self.has_skipped = False
+        """Whether the reading has left out older decisions, because of a journal or a snapshot."""
         self._grace_ms = GRACE_MS
         self._failure: BaseException | None = None
         self._failed = asyncio.Event()
@@ -148,6 +156,14 @@ class DispatchLoop(ABC):
     def _wait_s(self, opened: OpenDispatch) -> float:
         """How long the dispatch must wait before its start, in seconds."""
         return 0.0
+
+    def _needs_finished_calls(self) -> bool:
+        """Whether this start must read every decision after its positions, in spite of `skips_finished_calls`."""
+        return False
+
+    def _tool_prefix(self) -> str:
+        """The beginning of the names of all tools whose decisions this loop needs."""
+        return ""
 
     # ---- start and end ------------------------------------------------------------------------------------------
 
@@ -214,6 +230,7 @@ class DispatchLoop(ABC):
             if self._failure is None:
                 await self._wait_for_running(until_s)
         finally:
+            self._barrier.close()
             if self._timer is not None:
                 self._timer.cancel()
             await end_tasks([reading, starting, saving, *self._running, *self._others])
@@ -277,12 +294,14 @@ class DispatchLoop(ABC):
         is_first = True
         while True:
             try:
-                if self.skips_finished_calls and is_first:
-                    batch = await reader_of(self._connection).skip_finished(positions)
+                if is_first and self.skips_finished_calls and not self._needs_finished_calls():
+                    batch = await reader_of(self._connection).open_work(positions, self._tool_prefix())
                     self._take(batch)
                     positions |= batch.next_offsets
+                self.has_skipped |= is_first and any(positions.values())
                 is_first = False
-                async for batch in self._connection.read(positions):
+                self._barrier.advance(Batch([], positions, caught_up=False))
+                async for batch in self._batches(positions):
                     self._take(batch)
                     positions |= batch.next_offsets
                     pauses = pauses_s()
@@ -293,6 +312,20 @@ class DispatchLoop(ABC):
                     raise
             self._caught_up = False
             await asyncio.sleep(next(pauses))
+
+    def _batches(self, positions: Mapping[int, int]) -> AsyncIterator[Batch]:
+        if isinstance(self._connection, LogConnection) and self._tool_prefix():
+            return self._connection.read_about(positions, self._tool_prefix())
+        return self._connection.read(positions)
+
+    @property
+    def is_caught_up(self) -> bool:
+        """Whether the present reading has passed the end that the log had when it began."""
+        return self._caught_up
+
+    async def until_current(self) -> None:
+        """Wait until all decisions that are committed now are read. Raises ClusterError if the log does not answer."""
+        await self._barrier.wait()
 
     async def _skip_archived(self, positions: dict[int, int]) -> bool:
         """Move the positions past archived decisions, which have no open dispatch. Returns whether one has moved."""
@@ -308,6 +341,7 @@ class DispatchLoop(ABC):
             self._open.take(committed)
             self._read_back(committed)
         self._open.read_up_to(batch.next_offsets)
+        self._barrier.advance(batch)
         if self._open.has_fresh or self._queue or batch.caught_up != self._caught_up:
             self._wake.set()
         self._caught_up = batch.caught_up
@@ -372,8 +406,8 @@ class DispatchLoop(ABC):
             return opened
         return None
 
-    def _start_only(self, call_ids: frozenset[str]) -> None:
-        """Start only these calls from now on, and start them without a pause."""
+    def _start_only(self, call_ids: frozenset[str] | None) -> None:
+        """Start only these calls from now on, or all if that is None. Start the waiting ones without a pause."""
         self._last_calls = call_ids
         self._enqueue_fresh()
         self._queue = [turn._replace(not_before_s=0.0) for turn in self._queue]
@@ -397,9 +431,16 @@ class DispatchLoop(ABC):
 
     def _start(self, opened: OpenDispatch) -> None:
         """Act on a dispatch in a task, which takes one of the `concurrency` slots."""
-        task = self._spawned(self._act_on(opened))
+        task = self._spawned(self._act_if_open(opened))
         self._running[task] = opened.call_id
         task.add_done_callback(self._free_slot)
+
+    async def _act_if_open(self, opened: OpenDispatch) -> None:
+        if abs(self._connection.now_ms() - opened.decided_at_ms) > _NEW_FOR_MS:
+            await retry(self.until_current)
+            if self._open.under_token(opened.call_id, opened.token) is not opened:
+                return
+        await self._act_on(opened)
 
     def _free_slot(self, task: "asyncio.Task[None]") -> None:
         """A function has ended. Queue the next turn of its call, if one has waited for it."""

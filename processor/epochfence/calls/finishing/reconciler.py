@@ -13,7 +13,7 @@ from epochfence.calls.finishing import rules
 from epochfence.calls.finishing.ledger import Reading
 from epochfence.calls.finishing.opened_call import Lookups, OpenedCall
 from epochfence.calls.finishing.rules import Doubt, NextAction
-from epochfence.calls.recovery import Caretaker
+from epochfence.calls.recovery import CallRecovery
 from epochfence.calls.tools import Effect, PersonNeeded, UndoFailedError
 from epochfence.calls.unfinished import Unfinished, UnfinishedCall
 from epochfence.clients.compensator import CompensationRun, NoAnswer
@@ -34,9 +34,9 @@ class Reconciler:
     """One try of the compensation `run`. `lineage` names the ledger of the call's inner calls."""
 
     def __init__(
-        self, caretaker: Caretaker, unfinished: Unfinished, call: OpenedCall, run: CompensationRun, lineage: str
+        self, recovery: CallRecovery, unfinished: Unfinished, call: OpenedCall, run: CompensationRun, lineage: str
     ) -> None:
-        self._caretaker = caretaker
+        self._recovery = recovery
         self._unfinished = unfinished
         self._call = call
         self._calls = call.calls
@@ -58,7 +58,7 @@ class Reconciler:
                 return reading.tries
             start = await self._call.read_start()
             inner = await self._inner_calls.head()
-            unfinished = self._caretaker.live(self._run)
+            unfinished = self._recovery.live(self._run)
             if was_running != self._unfinished.is_tool_running(self._run.call_id):
                 continue  # the reading may lack the end of that try
             has_inner_calls = inner is not None and inner.count > 0
@@ -85,13 +85,13 @@ class Reconciler:
         action, until_ms = rules.next_step(self._call.options, doubt)
         quiet_ms = rules.quiet_ms(doubt.tries, self._call.tool.settle_ms)
         if action is NextAction.WAIT:
-            await self._caretaker.pause(self._run, math.inf if until_ms is None else until_ms, quiet_ms)
+            await self._recovery.pause(self._run, math.inf if until_ms is None else until_ms, quiet_ms)
         elif action is NextAction.LOOK:
             await self._look(effect, reading, is_last=doubt.now_ms >= quiet_ms)
         elif action is NextAction.ASK_A_PERSON:
             raise PersonNeeded(Why.NO_UNDO.value)
         else:
-            released = self._caretaker.live(self._run).released
+            released = self._recovery.live(self._run).released
             assert released is not None, "a compensation has its decision"
             answer_seq = None
             if action is NextAction.KEEP:

@@ -20,7 +20,7 @@ from epochfence.calls.finishing.reconciler import Reconciler
 from epochfence.calls.finishing.rules import quiet_ms
 from epochfence.calls.identity import raise_newest_run
 from epochfence.calls.labels import of_user
-from epochfence.calls.recovery import Caretaker
+from epochfence.calls.recovery import CallRecovery
 from epochfence.calls.request import Services
 from epochfence.calls.rollback import Rollbacks, WhyNotUndone
 from epochfence.calls.runs import Phase, RunEvent
@@ -70,11 +70,13 @@ class UndoneCall:
 class CompensationRunner:
     """Runs the compensations of an agent's tools. `undo` is the compensator's function."""
 
-    def __init__(self, services: Services, tools: dict[str, Tool], caretaker: Caretaker, rollbacks: Rollbacks) -> None:
+    def __init__(
+        self, services: Services, tools: dict[str, Tool], recovery: CallRecovery, rollbacks: Rollbacks
+    ) -> None:
         self._services = services
         self._calls = services.calls
         self._tools = tools
-        self._caretaker = caretaker
+        self._recovery = recovery
         self._rollbacks = rollbacks
         self._functions = asyncio.Semaphore(_FUNCTIONS_AT_ONCE)
 
@@ -85,7 +87,7 @@ class CompensationRunner:
         except UndoFailedError as failed:
             raise failed.args[0] from None
         except PersonNeeded as error:
-            call = self._caretaker.live(run)
+            call = self._recovery.live(run)
             if error.reason != Why.NO_UNDO:
                 compensated = CallRef(run.call_id, run.token.incarnation)
                 await retry(partial(self._calls.record_refusal, compensated, run.token.epoch, error.reason))
@@ -94,17 +96,15 @@ class CompensationRunner:
 
     async def _compensate(self, run: CompensationRun) -> None:
         """One try of a compensation: find the call whose effect it removes, and take the steps of the module."""
-        is_escalated = self._caretaker.live(run).is_escalated
+        is_escalated = self._recovery.require_due(run).is_escalated
         if is_escalated and await self._calls.refusal(Escalated(run.call_id, *run.token)) is not None:
-            self._caretaker.leave_to_a_person(run)
+            self._recovery.leave_to_a_person(run)
         if is_undo(run.call_id):
             undone = await self._read_success(run)
         else:
             undone = await _read_given_up(self._calls, run)
         tool = self._tools[run.tool]
-        await CompensationTry(
-            self._services, self._caretaker, self._rollbacks, self._functions, run, tool, undone
-        ).run()
+        await CompensationTry(self._services, self._recovery, self._rollbacks, self._functions, run, tool, undone).run()
 
     async def _read_success(self, run: CompensationRun) -> UndoneCall:
         """The succeeded call that this undo call takes back. Raises PersonNeeded if the log has forgotten it."""
@@ -144,7 +144,7 @@ class CompensationTry:
     def __init__(
         self,
         services: Services,
-        caretaker: Caretaker,
+        recovery: CallRecovery,
         rollbacks: Rollbacks,
         functions: asyncio.Semaphore,
         run: CompensationRun,
@@ -153,7 +153,7 @@ class CompensationTry:
     ) -> None:
         self._services = services
         self._calls = services.calls
-        self._caretaker = caretaker
+        self._recovery = recovery
         self._rollbacks = rollbacks
         self._functions = functions
         self._run = run
@@ -202,7 +202,7 @@ class CompensationTry:
             claim_resources = partial(
                 claim_again, compensated, self._undone.ref, self._start.claims, self._tool.quiet_ms
             )
-        return Turns(self._calls, self._caretaker, self._functions, self._run, self._tool, claim_resources)
+        return Turns(self._calls, self._recovery, self._functions, self._run, self._tool, claim_resources)
 
     def _opened_ms(self, call: UnfinishedCall) -> int:
         """The log's time of the opening, or the latest that it can have been."""
@@ -214,12 +214,12 @@ class CompensationTry:
 
     async def _end_finishing(self) -> Tries:
         """End the finishing of the call by keeping its late answer or letting its undo begin. Returns its tries."""
-        call = self._caretaker.live(self._run)
+        call = self._recovery.live(self._run)
         ledger = TriesLedger(self._calls, self._undone.ref, first_try(self._opened_ms(call), call.timeouts_ms[0]))
         if is_undo(self._run.call_id):
             return (await ledger.read()).tries
         opened = OpenedCall(self._calls, self._tool, self._undone.ref, ledger, CLAIMS in self._undone.labels)
-        reconciler = Reconciler(self._caretaker, self._services.unfinished, opened, self._run, self._undone.lineage)
+        reconciler = Reconciler(self._recovery, self._services.unfinished, opened, self._run, self._undone.lineage)
         return await reconciler.keep_or_let_undo(self._effect)
 
     async def _close_start(self) -> bool:
@@ -277,20 +277,20 @@ class CompensationTry:
                 raise PersonNeeded(Why.NO_UNDO.value)
             await self._refuse_after_equal_call()
             if step.action is UndoAction.WAIT:
-                await self._caretaker.pause(self._run, step.until_ms, step.last_ms)
+                await self._recovery.pause(self._run, step.until_ms, step.last_ms)
             elif step.action is UndoAction.LOOK:
                 await self._look()
             elif await self._try_stage(turns, step.stage):
                 done = step.stage
             else:
-                await self._caretaker.pause(self._run, self._calls.now_ms() + _ASK_AGAIN_MS, math.inf)
+                await self._recovery.pause(self._run, self._calls.now_ms() + _ASK_AGAIN_MS, math.inf)
 
     def _removal(self, done: int) -> Removal:
         """The facts from which the rules choose the next step.
 
         `done` is the last stage of the undo that has succeeded.
         """
-        call = self._caretaker.live(self._run)
+        call = self._recovery.live(self._run)
         tool = self._tool
         given_up_ms = call.given_up_ms or 0
         timeout_ms, longest_ms = call.timeouts_ms
@@ -308,7 +308,7 @@ class CompensationTry:
             is_found=self._is_found,
             look_at_ms=self._look_at_ms,
             done=done,
-            head_start_ms=self._caretaker.head_start_ms(call),
+            head_start_ms=self._recovery.head_start_ms(call),
         )
         if self._tries is None:
             return removal
@@ -340,13 +340,13 @@ class CompensationTry:
         target = target_of(self._tool, run.arguments)
         if target is None:
             return
-        later_calls = self._services.unfinished.equal_calls_since(run.call_id, target, self._undone.occurred_ms)
+        later_calls = await self._recovery.equal_calls_since(run, target, self._undone.occurred_ms)
         equal_calls = self._calls.ledger(ledgers.equal(*target))
         async for equal in equal_calls.newest_first(await equal_calls.head()):
             if equal.at_ms < self._undone.occurred_ms or equal.entry.call_id == run.call_id:
                 break
             later_calls.append(equal.entry.call_id)
-        self._caretaker.live(run)
+        self._recovery.live(run)
         for later in later_calls:
             if await self._calls.has_effect(later) is not False:
                 raise PersonNeeded(f"an equal call was made since ({later}), and the undo could remove its effect")
@@ -424,9 +424,9 @@ class CompensationTry:
             await raise_newest_run(self._calls, labels[KEY], int(labels[KEY_RUN]) + 1)
         if not turns.has_run_last:
             await self._pause_until(self._calls.now_ms() + _OTHERS_OK_MS)
-        self._caretaker.live(self._run)
+        self._recovery.live(self._run)
 
     async def _pause_until(self, until_ms: int) -> None:
         """Wait until this time of the log's clock. Raises NoAnswer if a newer epoch takes over."""
         while self._calls.now_ms() < until_ms:
-            await self._caretaker.pause(self._run, until_ms)
+            await self._recovery.pause(self._run, until_ms)

@@ -13,10 +13,16 @@ from dataclasses import dataclass
 from enum import Enum, IntEnum, auto
 from typing import NamedTuple
 
+from epochfence.call_view.progress import CallProgress
 from epochfence.protocol.conventions.ledgers import UndoTurn
 from epochfence.protocol.conventions.tries import BARS_OLDER_REPLICAS
+from epochfence.system.backoff import backoff
 
 _WORTH_A_STAGE_MS = 5_000
+_RETRY_FIRST_MS = 500
+_RETRY_MAX_MS = 300_000
+_REPORT_WITHIN_MS = 10_000
+"""The time that a process has to report its failed try. After that it may have died, and another one tries."""
 
 
 class Stage(IntEnum):
@@ -145,3 +151,27 @@ def next_turn(newest: UndoTurn, key: str, stage: Stage, now_ms: int) -> tuple[Tu
         return TurnState.DONE, turn
     is_leased = now_ms < newest.runs_until_ms < BARS_OLDER_REPLICAS.runs_until_ms
     return (TurnState.TAKEN if is_leased else TurnState.FREE), turn
+
+
+# ---- retries --------------------------------------------------------------------------------------------------------
+
+
+def awaits_report(newest: UndoTurn, try_seq: int, now_ms: int) -> bool:
+    """Whether this try has failed in another process, whose report will begin the call's backoff.
+
+    Without this rule each replica would repeat each try, and each repetition would double the backoff.
+    """
+    return try_seq <= newest.failed_try and now_ms < newest.failed_ms + _REPORT_WITHIN_MS
+
+
+def retry_delay_ms(call: CallProgress, timeout_ms: int) -> int:
+    """The backoff after a call's newest failure. Before the call is escalated, it is at most its timeout.
+
+    It is never longer than the undo has been failing. So it does not grow faster if several replicas report one try, as
+    those of earlier releases do.
+    """
+    if not call.failures:
+        return 0
+    cap_ms = _RETRY_MAX_MS if call.is_escalated else min(timeout_ms, _RETRY_MAX_MS)
+    failing_ms = max(call.failed_ms - call.first_failed_ms, 0)
+    return backoff(call.failures - 1, _RETRY_FIRST_MS, min(cap_ms, failing_ms + _RETRY_FIRST_MS))

@@ -10,9 +10,9 @@ from dataclasses import replace
 from functools import partial
 
 from epochfence.calls.call_log import CallLog
-from epochfence.calls.recovery import Caretaker
+from epochfence.calls.recovery import CallRecovery
 from epochfence.calls.tools import PersonNeeded, Tool, UndoFailedError
-from epochfence.calls.undoing.rules import Stage, TurnState, next_turn
+from epochfence.calls.undoing.rules import Stage, TurnState, awaits_report, next_turn
 from epochfence.calls.unfinished import UnfinishedCall
 from epochfence.clients.compensator import CompensationRun, NoAnswer, NotCompensated
 from epochfence.clients.retries import retry
@@ -39,14 +39,14 @@ class Turns:
     def __init__(
         self,
         calls: CallLog,
-        caretaker: Caretaker,
+        recovery: CallRecovery,
         functions: asyncio.Semaphore,
         run: CompensationRun,
         tool: Tool,
         claim_resources: Work | None,
     ) -> None:
         self._calls = calls
-        self._caretaker = caretaker
+        self._recovery = recovery
         self._functions = functions
         self._run = run
         self._tool = tool
@@ -68,15 +68,17 @@ class Turns:
         """
         pauses = pauses_s()
         while not self.has_run_last:
-            call = self._caretaker.live(self._run)
-            newest, entries = await self._read(call)
+            newest, entries = await self._read(self._recovery.require_due(self._run))
+            if undo is not None:
+                await self._recovery.until_current()  # an operator may have kept the call
+            call = self._recovery.require_due(self._run)
             self.doubt_until_ms = newest.doubt_until_ms
             state, turn = next_turn(newest, self._run.idempotency_key, stage, self._calls.now_ms())
             if state is TurnState.DONE:
                 return
-            if state is TurnState.TAKEN:
+            if state is TurnState.TAKEN or awaits_report(newest, call.try_seq, self._calls.now_ms()):
                 look_again_ms = self._calls.now_ms() + next(pauses) * 1000
-                await self._caretaker.pause(self._run, look_again_ms, newest.runs_until_ms)
+                await self._recovery.pause(self._run, look_again_ms, newest.runs_until_ms)
             elif await self._take_turn(call, turn, entries, stage, undo):
                 self.has_run_last = stage is Stage.LAST
                 return
@@ -114,7 +116,7 @@ class Turns:
             await self._run_undo(call, turn, entries + 1, undo)
             ending = self._end_turn(call, replace(turn, done=stage), entries + 1)
             if stage is Stage.LAST:
-                self._ending_last = self._caretaker.beside_the_undos(ending)
+                self._ending_last = self._recovery.beside_the_undos(ending)
             else:
                 await ending
         return True
@@ -132,17 +134,18 @@ class Turns:
         If it fails, end the turn, and record whether its request may still land.
         """
         began_ms = self._calls.now_ms()
+        try_seq = call.try_seq
         # An undo that hangs is tried again. Each try gets twice the time, so that a slow undo ends too.
         most_ms = max(self._lease_ms, _SHORTEST_TRY_MS) << min(call.failures, 10)
         try:
             async with timeout(most_ms / 1000):
                 await undo()
         except Exception as error:
-            may_land = not isinstance(error, NotCompensated | NoAnswer)
-            if may_land:
-                failed = replace(turn, doubt_until_ms=began_ms + self._lease_ms)
-            else:
-                failed = turn
+            failed = turn
+            if not isinstance(error, NoAnswer):
+                failed = replace(failed, failed_try=try_seq, failed_ms=self._calls.now_ms())
+            if not isinstance(error, NotCompensated | NoAnswer):
+                failed = replace(failed, doubt_until_ms=began_ms + self._lease_ms)
             await retry(partial(self._write, call, failed, entries))
             if isinstance(error, PersonNeeded | NoAnswer):
                 raise

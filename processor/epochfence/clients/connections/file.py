@@ -162,6 +162,9 @@ class FileConnection(LogConnection):
         self._readers: set[_LiveDecisions] = set()
         self._unacknowledged: dict[int, _Unacknowledged] = {}
         self._number = 0
+        self._pings: dict[int, asyncio.Future[bool]] = {}
+        """The number of each ping -> whether the processor has answered it before its socket was lost."""
+        self._can_ping = False
         self._positions: dict[int, int] = {}
         """Partition -> next offset of `decisions`."""
         self._input_ends: dict[tuple[str, int], int] = {}
@@ -200,6 +203,7 @@ class FileConnection(LogConnection):
                 await asyncio.wait(places, timeout=_CLOSE_S)
         finally:  # also if this task is cancelled
             self._reconnecting.cancel()
+            self._end_pings()
             self._fail_appends(
                 ClusterError("the connection was closed before the event was acknowledged. It may be in the log")
             )
@@ -220,6 +224,7 @@ class FileConnection(LogConnection):
         while True:
             assert self._socket is not None
             await self._socket.ended
+            self._end_pings()
             try:
                 await self._connect()
                 pauses = pauses_s()
@@ -255,6 +260,7 @@ class FileConnection(LogConnection):
                     "does not understand: end the programs that use it, and this one starts its own"
                 )
             await self._catch_up(greeting["decisions"])
+            self._can_ping = greeting.get("ping", False)
         except BaseException:
             self._hang_up()
             raise
@@ -345,17 +351,32 @@ class FileConnection(LogConnection):
                 self._positions[message.partition] = message.offset + 1
                 self._deliver(message)
         elif isinstance(message, Taken):
-            waiting = self._unacknowledged.pop(message.number, None)
-            if waiting is not None:
-                self._written[waiting.sent.topic, message.partition] = message.offset
-                if not waiting.place.done():
-                    waiting.place.set_result(Appended(waiting.sent.topic, message.partition, message.offset))
+            self._acknowledge(message)
         elif isinstance(message, Refused):
             waiting = self._unacknowledged.pop(message.number, None)
             if waiting is not None and not waiting.place.done():
                 waiting.place.set_exception(message.error)
         elif isinstance(message, bytes) and not self._greeting.done():
             self._greeting.set_result(json.loads(message))
+
+    def _acknowledge(self, taken: Taken) -> None:
+        """Let the `append` or the ping with this number return."""
+        ping = self._pings.pop(taken.number, None)
+        if ping is not None and not ping.done():
+            ping.set_result(True)
+        waiting = self._unacknowledged.pop(taken.number, None)
+        if waiting is not None:
+            self._written[waiting.sent.topic, taken.partition] = taken.offset
+            if not waiting.place.done():
+                waiting.place.set_result(Appended(waiting.sent.topic, taken.partition, taken.offset))
+
+    def _end_pings(self) -> None:
+        """The socket is lost, so no ping is answered."""
+        self._can_ping = False
+        for ping in self._pings.values():
+            if not ping.done():
+                ping.set_result(False)
+        self._pings.clear()
 
     def _deliver(self, decided: DecisionRecord) -> None:
         """Give a committed decision to the recent records, to each reader, and to the watches of its call."""
@@ -433,6 +454,25 @@ class FileConnection(LogConnection):
         """A first batch that ends near the end of the log, with only the decisions about unfinished calls."""
         records, next_offsets = await self._read_file(partial(file_reading.read_unfinished_from, start))
         return Batch(list(map(self._decode, records)), next_offsets, caught_up=False)
+
+    async def committed_ends(self) -> Mapping[int, int]:
+        """The end of each partition. A ping tells it much sooner than the file, which must be opened first."""
+        self._refuse_closed()
+        if self._can_ping and self._transport is not None and not self._transport.is_closing():
+            self._number += 1
+            is_answered = self._pings[self._number] = self.home.loop.create_future()
+            self._transport.write(messages.said(EventToAppend(self._number, messages.PING, b"", b"")))
+            if await is_answered:
+                return dict(self._positions)
+        numbers = range(self.partition_count)
+        return await self._read_file(lambda log: {number: log.end("decisions", number) for number in numbers})
+
+    async def offsets_at(self, timestamp_ms: int) -> Mapping[int, int]:
+        """For each partition the offset of the first decision at this time or later."""
+        numbers = range(self.partition_count)
+        return await self._read_file(
+            lambda log: {number: log.since("decisions", number, timestamp_ms) for number in numbers}
+        )
 
     def _refuse_closed(self) -> None:
         """Raise ConnectionClosedError after a close, and AnotherLogError if the log was replaced."""

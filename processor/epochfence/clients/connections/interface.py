@@ -257,6 +257,17 @@ class LogConnection(LogReader, ABC):
         """Watch the decisions about a call that are committed from now on."""
         return self._watches.watch(call_id)
 
+    @abstractmethod
+    def read(self, start: Mapping[int, int]) -> AsyncIterator[Batch]:
+        """Read all committed decisions from these offsets on, without end."""
+
+    def read_about(self, start: Mapping[int, int], tool_prefix: str) -> AsyncIterator[Batch]:
+        """As `read`, but it may leave out decisions that are not about a tool with this prefix.
+
+        The last decision of each partition in a batch stays, because its checkpoint says which events are decided.
+        """
+        return self.read(start)
+
     async def decision(self, partition: int, seq: int) -> CommittedDecision:
         """The decision with this `seq`. Raises LogError if there is none."""
         cache_key = "decision", partition, seq

@@ -25,6 +25,22 @@ class Batch(NamedTuple):
     next_offsets: Mapping[int, int]
     caught_up: bool
 
+    @property
+    def read_to(self) -> Mapping[int, int]:
+        """For each partition in the batch, the offset before which all decisions that count were returned."""
+        return self.next_offsets
+
+
+class BatchPastVoid(Batch):
+    """A batch whose reading has passed void decisions. A later reading must begin before them, at `next_offsets`."""
+
+    passed: Mapping[int, int]
+
+    @property
+    def read_to(self) -> Mapping[int, int]:
+        """For each partition in the batch, the offset before which all decisions that count were returned."""
+        return {**self.next_offsets, **self.passed}
+
 
 class LogReader:
     """Searches a log. Each method here is the default, for a log that cannot do this search.
@@ -52,6 +68,21 @@ class LogReader:
         It has only the decisions about calls that are open or need a person. The default skips nothing.
         """
         return Batch([], {}, caught_up=False)
+
+    async def open_work(self, start: Mapping[int, int], tool_prefix: str) -> Batch:
+        """As `skip_finished`, for a reader that needs only the tools whose names begin with the prefix."""
+        return await self.skip_finished(start)
+
+    async def committed_ends(self) -> Mapping[int, int]:
+        """For each partition an offset of `decisions`. A reader that has come so far has all that is committed now.
+
+        The default is empty, so a reader only waits until it has caught up once.
+        """
+        return {}
+
+    async def offsets_at(self, timestamp_ms: int) -> Mapping[int, int]:
+        """A start for `read` that misses no decision from this time on. The default is the beginning."""
+        return {}
 
     async def archived_to(self) -> Mapping[int, int]:
         """For each partition the first offset of `decisions`, if the decisions before it are archived. Otherwise empty.

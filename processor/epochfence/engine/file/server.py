@@ -89,6 +89,7 @@ class Server:
             "program": __version__,
             "process": os.getpid(),
             "decisions": facts.decisions_topic_id,
+            "ping": True,
         }
         self._welcome = messages.welcome(json.dumps(about).encode())
 
@@ -152,6 +153,8 @@ class Server:
             for message in client.messages.of(piece):
                 if isinstance(message, EventToAppend) and message.input == ORDER:
                     self._orders.append((client, message))
+                elif isinstance(message, EventToAppend) and message.input == messages.PING:
+                    self._send(client, messages.taken(Taken(message.number, 0, 0)))
                 elif isinstance(message, EventToAppend):
                     self._said.append((client, message))
         except BlockingIOError:

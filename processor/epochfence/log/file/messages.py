@@ -14,6 +14,10 @@ from epochfence.errors import ClusterError, EpochfenceError, FencedError, LogErr
 VERSION = 1
 """The version of the messages, because a machine may have two versions of the program."""
 
+PING = 254
+"""In place of an input: the processor answers TAKEN at once, behind all decisions that it has sent. Its WELCOME says
+whether it knows this."""
+
 WELCOME, SAY, TAKEN, REFUSED, DECIDED = b"wstrd"
 LONGEST = 64 << 20
 _HEAD = struct.Struct(">IB")

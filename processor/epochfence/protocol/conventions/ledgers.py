@@ -379,6 +379,9 @@ class UndoTurn:
     """The reason if another try cannot help."""
     refused_epoch: int | None = None
     """The epoch of the compensation that was refused. Version 0.3.0 wrote none."""
+    failed_try: int = 0
+    """If the turn has ended with a failure: the `seq` of the dispatch or failure that its try has followed."""
+    failed_ms: int = 0
 
     def to_fields(self) -> dict[str, Any]:
         """The JSON object that is stored."""
@@ -389,6 +392,8 @@ class UndoTurn:
             runs_until_ms=self.runs_until_ms or None,
             refused=self.refused,
             refused_epoch=self.refused_epoch,
+            failed_try=self.failed_try or None,
+            failed_ms=self.failed_ms or None,
         )
 
     @classmethod
@@ -401,6 +406,8 @@ class UndoTurn:
             runs_until_ms=fields.get("runs_until_ms", 0),
             refused=fields.get("refused"),
             refused_epoch=fields.get("refused_epoch"),
+            failed_try=fields.get("failed_try", 0),
+            failed_ms=fields.get("failed_ms", 0),
         )
 
 
