@@ -8,7 +8,7 @@ PUBLIC_API = {
     "epochfence": "Fence connect fenced",
     "epochfence.agents": """
         CallIdentity Fence FenceAwayError FencedTool NotDone RepeatedCallWarning ToolChangedError Undo
-        carry fenced this_call
+        AnswerNotStoredError carry fenced is_refusal this_call
     """,
     "epochfence.agents.adapter": """
         CallIdentity ErrorAnswer ListedCall Missed MissedCall ModelCall current_conversation current_model_call
@@ -42,7 +42,7 @@ PUBLIC_API = {
         CallConflictError CallOutcome CallRefusedError Cancelled Committed Compensated Compensating CompensationRun
         Compensator Connection DecisionFilter Decisions Escalated Failed FenceGuard FenceToken FencedOffError
         FileJournal Kept KeptAnswer MemoryJournal NoBodyError NoEffect NoSuchCallError NotCompensated Permit Planner
-        SqlJournal Terms ToolGateway ToolRun UnderWay Unknown call_ids connect
+        SqlJournal Terms ToolGateway ToolRun UnderWay Unknown call_ids connect is_refusal
     """,
     "epochfence.clients.attention": "with_all_clear",
     "epochfence.clients.blocking": "BlockingConnection Compensator Decisions Planner ToolGateway connect",

@@ -13,18 +13,21 @@ if TYPE_CHECKING:
     from epochfence.agents.history.model_messages import FenceAwayError, NotDone, RepeatedCallWarning
     from epochfence.agents.identity.same_call import ToolChangedError
     from epochfence.agents.scope.places import carry
-    from epochfence.agents.tools import CallIdentity, FencedTool, Undo, fenced, this_call
+    from epochfence.agents.tools import CallIdentity, FencedTool, Undo, fenced, is_refusal, this_call
+    from epochfence.agents.values.answers import AnswerNotStoredError
 else:
     _NAMES = {
         "fence": "Fence",
         "identity.same_call": "ToolChangedError",
         "history.model_messages": "FenceAwayError NotDone RepeatedCallWarning",
         "scope.places": "carry",
-        "tools": "CallIdentity FencedTool Undo fenced this_call",
+        "tools": "CallIdentity FencedTool Undo fenced is_refusal this_call",
+        "values.answers": "AnswerNotStoredError",
     }
     __getattr__, __dir__ = import_when_used(__name__, _NAMES)
 
 __all__ = [
+    "AnswerNotStoredError",
     "CallIdentity",
     "Fence",
     "FenceAwayError",
@@ -35,5 +38,6 @@ __all__ = [
     "Undo",
     "carry",
     "fenced",
+    "is_refusal",
     "this_call",
 ]

@@ -5,7 +5,7 @@ import sys
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, NoReturn, TypeVar
 
 from epochfence.agents.core_access import Core
 from epochfence.agents.declared import NOT_SAID, Door, FencedTool
@@ -22,30 +22,30 @@ from epochfence.agents.identity.same_call import ToolChangedError
 from epochfence.agents.scope import places
 from epochfence.agents.scope.awaiters import Waits, future_of_this_thread, is_forsaken, running_future
 from epochfence.agents.scope.hosts import warn_of_unknown_place
+from epochfence.agents.values.answers import CONVERTED, NOT_STORED, TOO_LARGE, AnswerNotStoredError, stored_answer
 from epochfence.agents.values.arguments import Given
 from epochfence.agents.values.conversion import (
     StoredValue,
     ValueChangedError,
-    declared_error,
-    described,
     json_form,
     lacks_parts,
 )
+from epochfence.agents.values.stored_errors import rebuilt_error, stored_error, text_for_model
 from epochfence.calls import BusyError, Calls, Ended, OuterCallEndedError, Request, RunningCall, Tool
 from epochfence.calls.call_log import read
 from epochfence.calls.core import Started
-from epochfence.calls.runs import Phase
+from epochfence.calls.runs import Phase, Run
 from epochfence.calls.transactions import InnerCall
-from epochfence.clients.bodies import as_bytes
-from epochfence.clients.handlers import NoEffect, OfLoop, end_of, hide_in_message
+from epochfence.clients.handlers import NoEffect, OfLoop, end_of, records_messages
 from epochfence.clients.ledgers import EntryTooLargeError
 from epochfence.clients.outcomes import Committed, Compensating, Failed
 from epochfence.clients.round_trip import CallRefusedError
+from epochfence.clients.tool_errors.classification import is_refusal
+from epochfence.clients.tool_errors.messages import withhold_message
 from epochfence.errors import EpochfenceError, MisplacedError, UsageError
 from epochfence.log.interface import TooLargeError
 from epochfence.protocol.vocabulary import Reason
 from epochfence.system.event_loops import running_loop
-from epochfence.wire.jsonl import canonical_json
 
 Value = TypeVar("Value")
 
@@ -57,18 +57,6 @@ _ANOTHER_THREAD = (
 
 class _BeforeFailedError(Exception):
     """The function `before` has raised its cause."""
-
-
-def stored_answer(tool: FencedTool, returned: Any) -> dict[str, Any]:
-    """The payload for a function's answer."""
-    of_answer = tool.forms["return"]
-    form, shape, kind = of_answer.stored(returned, exact=of_answer.is_annotated)
-    payload = {"returned": form}
-    if shape is not None:
-        payload["shape"] = shape
-    if kind and of_answer.is_annotated:
-        payload["kind"] = kind
-    return payload
 
 
 class FencedCall:
@@ -117,6 +105,9 @@ class FencedCall:
         """The value or the error of the function, if this call has run it."""
         self._returned_payload: bytes | None = None
         """The payload of `returned`, if that is a success. A finishing call may end with another try's answer."""
+        self._declared_error: BaseException | None = None
+        """The error that the caller gets in place of NotDone, because `no_effect` covers it."""
+        self._run: Run | None = None
         self.not_done: NotDone | None = None
         self.is_abandoned = self.has_ended = False
         self._transaction = place.transaction if place is not None and place.outer_fence is fence else None
@@ -179,8 +170,22 @@ class FencedCall:
             if isinstance(error, (FenceAwayError, MisplacedError, *self._asks)):
                 raise
             self.has_ended = True
-            self.not_done = no_effect(self.tool.name, None, _failure_of(option, error, self.tool))
+            self.not_done = no_effect(self.tool.name, None, self._note_failure_of(option, error))
             raise self.not_done from error
+
+    def _note_failure_of(self, option: str, error: BaseException) -> str:
+        """The function of an option has raised. Returns the text for the model, with a `no_effect` error's message."""
+        self._guard_unlogged(error)
+        if not self.tool.declared_errors.covers(error):
+            return f"{option} failed ({type(error).__name__})"
+        self._declared_error = error
+        return self._given.masked(text_for_model(error))
+
+    def _guard_unlogged(self, error: BaseException) -> None:
+        """Keep the message out of the log if this call has an unlogged value, or a call within or around it has one."""
+        runs = [] if self._run is None else self._run.chain
+        if self._given.has_unlogged or any(run.has_unlogged for run in runs):
+            withhold_message(error)
 
     def _request(self, body: Callable[[RunningCall], Any], names: Any) -> Request:
         tool = self.tool
@@ -228,8 +233,8 @@ class FencedCall:
                 end = await end_of(function, argument, getattr(argument, "deadline_s", 0))
                 if end.error is not None:
                     raise end.error
-            except Exception as error:
-                hide_in_message(error, self._given.hidden_texts)
+            except BaseException as error:
+                self._guard_unlogged(error)
                 raise
             return end.payload or b""
 
@@ -338,7 +343,7 @@ class FencedCall:
             else:
                 cause = error
             if cause is not error:
-                why = _failure_of("its before=", cause, self.tool)
+                why = self._note_failure_of("its before=", cause)
             elif isinstance(error, CallRefusedError | TooLargeError):
                 why = (
                     f"{'the old state is' if isinstance(error, EntryTooLargeError) else 'its arguments are'} too large"
@@ -381,26 +386,40 @@ class FencedCall:
         """Around the tool's function. Fenced functions that it calls are its inner calls."""
         if self._waits is not None:
             self._waits.count()  # a thread may have made the call before the block began to wait for it
+        self._run = call.run
+        if self._given.has_unlogged:
+            for run in call.run.chain:
+                run.has_unlogged = True
         is_new_run = call.run.is_later_run
         return places.at(places.of_tool(self._fence, call, self.tool.name, self._place, is_new_run=is_new_run))
 
     def body_of(self, args: tuple[Any, ...], named: dict[str, Any]) -> Callable[[RunningCall], Any]:
         """The body that calls the tool's function."""
-        function = self.tool.function
 
         async def awaited(call: RunningCall) -> bytes:
+            bound = self._bound(args, named)
             with self._raising(), self.inside(call):
-                returned = await function(*args, **named)
+                returned = await bound()
             return self._payload(returned)
 
         def plain(call: RunningCall) -> bytes:
+            bound = self._bound(args, named)
             with self._raising(), self.inside(call):
-                returned = function(*args, **named)
+                returned = bound()
             return self._payload(returned)
 
-        if inspect.iscoroutinefunction(function):
+        if inspect.iscoroutinefunction(self.tool.function):
             return awaited
         return plain
+
+    def _bound(self, args: tuple[Any, ...], named: dict[str, Any]) -> Callable[[], Any]:
+        """The function with the arguments that the log has. An earlier try may have changed a list or a dict."""
+        is_first_try = self._run is None
+        if is_first_try or not (logged := self._given.changed_in_place()):
+            return partial(self.tool.function, *args, **named)
+        bound = self.tool.signature.bind(*args, **named)
+        bound.arguments.update(logged)
+        return partial(self.tool.function, *bound.args, **bound.kwargs)
 
     @contextmanager
     def _raising(self) -> Iterator[None]:
@@ -410,24 +429,39 @@ class FencedCall:
             self.error = error
             if isinstance(error, self._asks):
                 raise NoEffect({"asks": True}) from error
-            if isinstance(error, self.tool.no_effect):
-                raise NoEffect(described(error, self.tool.no_effect, self._given.hidden_texts)) from error
+            if self.tool.declared_errors.covers(error):
+                raise self.refusal_for(error) from error
+            self.tool.declared_errors.advise_on(error)
             raise
+
+    def refusal_for(self, error: BaseException) -> NoEffect:
+        """The answer for the log of a tool that has raised this error, and has had no effect."""
+        self._guard_unlogged(error)
+        has_messages = records_messages(self._core.calls.log.connection)
+        return NoEffect(stored_error(error, self.tool.no_effect, has_messages=has_messages))
 
     def _payload(self, returned: Any) -> bytes:
         self.returned = returned
         self._returned_payload = None
         if isinstance(returned, self._asks):
             raise NoEffect({"asks": True})
-        said = stored_answer(self.tool, returned)
         form = self.tool.forms["return"]
-        if form.is_annotated and not form.is_exact(returned, said["returned"], said.get("shape")):
+        said, payload = stored_answer(form, returned)
+        if NOT_STORED in said:
+            self.tool.warn_once(
+                "this tool's answer cannot be stored, so a repeated call and the undo do not get it",
+                why=said[NOT_STORED],
+                what_to_do="return JSON values, a dataclass or a Pydantic model",
+            )
+        elif CONVERTED in said:
+            self.tool.warn_once("this tool's answer is stored as JSON values, so a repeated call gets another type")
+        elif form.is_annotated and not form.is_exact(returned, said["returned"], said.get("shape")):
             self.tool.warn_once(
                 "the annotation cannot rebuild this tool's answer, so a repeated call gets another value"
             )
         if self.tool.refused is not None and self.tool.refused(returned):
             raise NoEffect(said | {"refused": True})
-        self._returned_payload = as_bytes(canonical_json(said))
+        self._returned_payload = payload
         return self._returned_payload
 
     # ---- the answer -------------------------------------------------------------------------------------------------
@@ -445,14 +479,34 @@ class FencedCall:
                 self._place.step.returned.add(what_of(self._given))
             is_returned = self.returned is not NOT_SAID
             if isinstance(outcome, Committed):
-                is_returned = outcome.payload == self._returned_payload
+                is_returned = self._returned_payload is not None and outcome.payload in (
+                    self._returned_payload,
+                    TOO_LARGE,
+                )
+            if NOT_STORED in said and not (is_own and is_returned):
+                self._raise_for_missing_answer(ended, said[NOT_STORED])
             return self._value(said, outcome.call_id, is_own=is_own and is_returned)
         if "asks" in said and is_own:
             if self.error is None:
                 return self.returned
             raise self.error
-        self.not_done = self.failure(ended, self.error if is_own else declared_error(said, self.tool.no_effect))
-        raise self.not_done from self.not_done.__cause__
+        cause = self.error if is_own else rebuilt_error(said, self.tool.no_effect)
+        if (
+            isinstance(outcome, Failed)
+            and cause is not None
+            and (not is_own or self.tool.declared_errors.covers(cause))
+        ):
+            self._declared_error = cause
+        self.not_done = self.failure(ended, cause)
+        raise self.not_done from cause
+
+    def _raise_for_missing_answer(self, ended: Ended, why: str) -> NoReturn:
+        """A model reads that the call was done. A program must not take the error for NotDone."""
+        if self.is_direct or isinstance(ended.outcome, Failed):
+            self.not_done = self.failure(ended, None)
+            raise self.not_done
+        facts = f"{self.tool.name} has succeeded ({ended.outcome.call_id}), and did not run again"
+        raise AnswerNotStoredError(f"{facts}. Its answer is not in the log, because {why}")
 
     def failure(self, ended: Ended, cause: BaseException | None) -> NotDone:
         """The error for a call that ended without an answer."""
@@ -461,15 +515,26 @@ class FencedCall:
         if isinstance(outcome, Committed):
             error = answer_lost(tool.name, outcome)
         elif isinstance(outcome, Failed):
-            error = no_effect(tool.name, outcome, read(outcome.payload).get("message", "it did not begin"))
+            error = no_effect(tool.name, outcome, self._why_no_effect(read(outcome.payload)))
         else:
             has_started = ended.run is None or ended.run.phase is not Phase.NOT_STARTED
             has_undo = tool.undo is not None or not has_started
-            error = given_up(tool.name, outcome, has_undo=has_undo, is_followed=self._conversation is not None)
+            refusal = self._given.masked(text_for_model(cause)) if cause is not None and is_refusal(cause) else ""
+            is_followed = self._conversation is not None
+            error = given_up(tool.name, outcome, has_undo=has_undo, is_followed=is_followed, refusal=refusal)
         error.__cause__ = cause
         return error
 
+    def _why_no_effect(self, said: dict[str, Any]) -> str:
+        """The stored message. If the log has only the error's class, the first caller still reads the reason."""
+        if said.get("message") != "":
+            return str(said.get("message", "it was refused" if "refused" in said else "it did not begin"))
+        reason = "" if self.error is None else self._given.masked(text_for_model(self.error))
+        return reason or str(said.get("error"))
+
     def _value(self, said: dict[str, Any], call_id: str, *, is_own: bool) -> Any:
+        if is_own and (CONVERTED in said or NOT_STORED in said):
+            return self.returned
         if is_own and (self.is_direct or self._asked is not None or self.tool.forms["return"].is_annotated):
             return self.returned
         rebuild = None
@@ -486,7 +551,7 @@ class FencedCall:
     def for_caller(self, error: NotDone, *, is_in_transaction: bool = False) -> BaseException:
         """The tool's own error, if the tool declares it. Otherwise NotDone."""
         cause = error.__cause__
-        if error.is_without_effect and isinstance(cause, self.tool.no_effect):
+        if error.is_without_effect and cause is not None and cause is self._declared_error:
             return cause
         if is_in_transaction and cause is not None and cause is self.error:
             error.__cause__ = MisplacedError(f"{self.tool.name} {_ANOTHER_THREAD}")
@@ -535,6 +600,8 @@ def value_of(
     tool: FencedTool, said: dict[str, Any], *, for_framework: bool, rebuild: Callable[[Any], Any] | None = None
 ) -> Any:
     """The value of a stored answer for a model. If today's code would change it, the model reads the stored JSON."""
+    if NOT_STORED in said:
+        return f"{tool.name} was done. Its answer was not stored."
     try:
         return _recovered_answer(tool, said, for_framework=for_framework, rebuild=rebuild)
     except ValueChangedError:
@@ -549,6 +616,8 @@ def _recovered_answer(
     returned = said.get("returned")
     shape = said.get("shape")
     kind = said.get("kind")
+    if CONVERTED in said:
+        return json_form(returned, shape)
     if for_framework and isinstance(shape, list) and lacks_parts(shape):
         shape = shape[0]  # a model reads a secret's mask, as in the first run
         kind = None
@@ -560,13 +629,6 @@ def _recovered_answer(
     if rebuild is None:
         return value
     return rebuild(value)
-
-
-def _failure_of(option: str, error: BaseException, tool: FencedTool) -> str:
-    """The text for the model if the function of an option has raised. Only a `no_effect` error shows its message."""
-    if isinstance(error, tool.no_effect):
-        return str(error)
-    return f"{option} failed ({type(error).__name__})"
 
 
 async def _awaited(value: Awaitable[Value]) -> Value:

@@ -6,14 +6,16 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from epochfence.agents.calls import stored_answer
 from epochfence.agents.declared import FencedTool, Undo
 from epochfence.agents.scope import places
+from epochfence.agents.values.answers import stored_finding
 from epochfence.agents.values.arguments import target_of
+from epochfence.agents.values.stored_arguments import UNLOGGED, StoredArguments
 from epochfence.agents.values.undo_arguments import UndoArguments
 from epochfence.calls import Effect, Tool
-from epochfence.clients.bodies import as_bytes
+from epochfence.clients.bodies import NoBodyError
 from epochfence.clients.handlers import NoEffect, call_function
+from epochfence.clients.tool_errors.messages import withhold_message
 from epochfence.errors import UsageError
 
 
@@ -23,19 +25,23 @@ def tool_in_core(tool: FencedTool, agent: str) -> Tool:
     async def undo(effect: Effect) -> None:
         assert tool.undo is not None
         places.IS_IN_UNDO.set(True)  # each try has a task of its own
-        answer = await _called(tool.undo, tool.undo_of(effect))
+        answer = await _called(tool.undo, tool, effect)
         if inspect.isgenerator(answer) or inspect.isasyncgen(answer):
             raise UsageError("the undo has returned a generator, so nothing has run")
 
     async def lookup(effect: Effect) -> bytes | None:
         assert tool.lookup is not None
-        found = await _called(tool.lookup, tool.undo_of(effect))
-        if found is not None and tool.refused is not None and tool.refused(found):
-            raise NoEffect(stored_answer(tool, found) | {"refused": True})
+        found = await _called(tool.lookup, tool, effect)
         if found is None:
             return None
         tool.require_answer(found)
-        return as_bytes(stored_answer(tool, found))
+        try:
+            stored, payload = stored_finding(tool.forms["return"], found)
+        except NoBodyError:
+            tool.reject_finding(f"a {type(found).__name__} without a JSON form")
+        if tool.refused is not None and tool.refused(found):
+            raise NoEffect(stored | {"refused": True})
+        return payload
 
     return Tool(
         agent + tool.name,
@@ -56,12 +62,15 @@ def with_earlier_names(tool: FencedTool, agent: str) -> list[Tool]:
     return [today, *(replace(today, name=agent + name, target_scope=today.name) for name in tool.was)]
 
 
-async def _called(function: Callable[[Undo], Any], undo: Undo) -> Any:
+async def _called(function: Callable[[Undo], Any], tool: FencedTool, effect: Effect) -> Any:
     """Call an undo or a lookup. If it has read a value that the fence cannot give, its own end does not count."""
+    undo = tool.undo_of(effect)
     assert isinstance(undo.args, UndoArguments)
     try:
         answer = await call_function(function, undo)
-    except Exception:
+    except Exception as error:
+        if tool.has_unlogged or UNLOGGED in StoredArguments.of(effect.arguments).digests:
+            withhold_message(error)  # the backend knows the value, and may repeat it
         if undo.args.refusal is None:
             raise
     if undo.args.refusal is not None:

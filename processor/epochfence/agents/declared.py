@@ -4,15 +4,17 @@ import inspect
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
-from typing import Any, Protocol
+from typing import Any, NoReturn, Protocol
 
-from epochfence.agents.values.conversion import Form, StoredValue, ValueChangedError, json_form
+from epochfence.agents.values.answers import may_mean_absent
+from epochfence.agents.values.conversion import Form, StoredValue, ValueChangedError, json_form, secrets_in
 from epochfence.agents.values.parameters import ToolParameters
 from epochfence.agents.values.stored_arguments import StoredArguments
 from epochfence.agents.values.undo_arguments import MisfitConsequence, undo_arguments
 from epochfence.calls.call_log import read
 from epochfence.calls.tools import SETTLE_MS, Effect, InDoubt, PersonNeeded
 from epochfence.clients.compensator import CompensationRun
+from epochfence.clients.tool_errors.declaration import ErrorTest, NoEffectDeclaration
 from epochfence.errors import UsageError
 from epochfence.logger import Log
 from epochfence.wire.call_uuid import HasUuid
@@ -32,7 +34,7 @@ class Undo(HasUuid):
 
     - `args`: the values that the tool got, with defaults, and without the `unlogged` ones. If the tool has changed so
       that a value is not known any more, reading it ends the undo, and a person is asked.
-    - `result`: the tool's answer as JSON values, or None if it never came.
+    - `result`: the tool's answer as JSON values, or None if it never came or could not be stored.
     - `uuid`, `key`: the `this_call().uuid` and `this_call().idempotency_key` of the call.
     - `before`: the value of the tool's `before`.
     - `labels`: the value of the tool's `labels`.
@@ -85,7 +87,7 @@ class FencedTool:
     undo: Callable[[Undo], Any] | None
     timeout_ms: int
     key: OfArguments | None
-    no_effect: tuple[type[Exception], ...]
+    no_effect: tuple[ErrorTest, ...]
     idempotent: bool
     fences: list[Door] = field(default_factory=list, repr=False)
     """The open fences that have this tool, the newest last."""
@@ -122,6 +124,16 @@ class FencedTool:
         if message not in self.warned:
             self.warned.add(message)
             log.warning(message, tool=self.name, **more)
+
+    @cached_property
+    def declared_errors(self) -> NoEffectDeclaration:
+        """Judges an error by `no_effect`."""
+        return NoEffectDeclaration(self.name, self.no_effect)
+
+    @cached_property
+    def has_unlogged(self) -> bool:
+        """Whether each call may have a value that must stay out of the log, also if its caller gives none."""
+        return bool(self.unlogged or list(secrets_in(self.defaults)))
 
     @cached_property
     def parameters(self) -> ToolParameters:
@@ -193,9 +205,15 @@ class FencedTool:
         return Undo(args, result, effect.idempotency_key, effect.run, self.old_state(effect.before), effect.labels)
 
     def require_answer(self, found: object) -> None:
-        """Raise UsageError for a value of `lookup` that most likely means "not found". It would finish the call."""
-        if self.in_doubt == "finish" and (found is False or (isinstance(found, list) and not found)):
-            raise UsageError(f"the lookup of {self.name} has returned {found}: return the tool's answer, or None")
+        """Raise UsageError for a value of `lookup` that may mean "not found". It would finish the call."""
+        if may_mean_absent(found):
+            self.reject_finding(f"an empty or unread {type(found).__name__}")
+
+    def reject_finding(self, what: str) -> NoReturn:
+        """Report the author's mistake in the program's log, and raise UsageError. The effect stays unknown."""
+        advice = "return the tool's answer, or None if the backend has no effect of the call"
+        self.warn_once(f"a lookup has returned {what}, so the effect is unknown", what_to_do=advice)
+        raise UsageError(f"the lookup of {self.name} has returned {what}: {advice}")
 
     def old_state(self, body: bytes | None) -> Any:
         """The stored value of `before`. Raises PersonNeeded if today's code would change it."""

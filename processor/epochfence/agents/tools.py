@@ -13,10 +13,15 @@ from epochfence.agents.history.recorded_answer import RECORDED, Recorded
 from epochfence.agents.scope.places import CallIdentity, ErrorAnswer, current, this_call
 from epochfence.agents.whole_runs import ON_ITS_WAY, AnsweredWithError, StartedTwiceError
 from epochfence.calls.tools import SETTLE_MS, InDoubt, require_in_doubt
+from epochfence.clients.tool_errors.classification import is_refusal
+from epochfence.clients.tool_errors.declaration import NoEffectOption, error_tests
 from epochfence.errors import UsageError, must_be, must_be_function
+from epochfence.logger import Log
 
 __all__ = ["AnsweredWithError", "CallIdentity", "ErrorAnswer", "FencedTool", "StartedTwiceError", "Undo", "fenced"]
-__all__ += ["this_call", "tool_of"]
+__all__ += ["is_refusal", "this_call", "tool_of"]
+
+log = Log()
 
 Function = TypeVar("Function")
 """A function, or a framework's tool object."""
@@ -32,7 +37,7 @@ def fenced(
     undo: Callable[[Undo], object] | None = ...,
     timeout: float = ...,
     key: OfArguments | None = ...,
-    no_effect: type[Exception] | tuple[type[Exception], ...] = ...,
+    no_effect: NoEffectOption = ...,
     idempotent: bool = ...,
     settle: float = ...,
     resource: OfArguments | None = ...,
@@ -55,9 +60,9 @@ def fenced(
     undo: Callable[[Undo], object] | None = NOT_SAID,
     timeout: float = 30,
     key: OfArguments | None = None,
-    no_effect: type[Exception] | tuple[type[Exception], ...] = (),
+    no_effect: NoEffectOption = (),
     idempotent: bool = False,
-    settle: float = SETTLE_MS / 1000,
+    settle: float = NOT_SAID,
     resource: OfArguments | None = None,
     before: OfArguments | None = None,
     lookup: Callable[[Undo], object] | None = None,
@@ -71,11 +76,13 @@ def fenced(
 ) -> Any:
     """Put a tool behind the fence. For a framework, the function keeps its name, parameters and docstring.
 
-    - `undo`: removes the effect of a call. It may be called more than once. None: a person is asked instead.
+    - `undo`: removes the effect of a call. It may be called more than once. None: the call is escalated instead.
     - `timeout`, `max_timeout`: seconds until the call is given up, without heartbeats and with them.
     - `settle`: seconds after the deadline in which a request can still land. The undo runs again after them.
+      Default: 10.
     - `key`: makes a key from the arguments. Calls with one key are one call, while the log remembers it.
-    - `no_effect`, `refused`: the exceptions, and a test of the answer, that say that the tool did nothing.
+    - `no_effect`: exception classes and predicates, such as `is_refusal`, that say that the tool did nothing.
+    - `refused`: a test of the answer that says the same.
     - `idempotent`: the function may start again for the same call, because it sends `this_call().uuid` as its key.
     - `resource`: gives the names of what the call changes. Calls on one resource run one after another.
     - `before`: reads the old state when the call has its resources. Its value is `undo.before`.
@@ -104,13 +111,10 @@ def fenced(
     _refuse_unfit(undo, lookup, functions, name)
     times = (
         _ms("timeout", timeout),
-        _ms("settle", settle),
+        SETTLE_MS if settle is NOT_SAID else _ms("settle", settle),
         None if max_timeout is None else _ms("max_timeout", max_timeout),
     )
-    if isinstance(no_effect, tuple):
-        declared = no_effect
-    else:
-        declared = (no_effect,)
+    declared = error_tests(no_effect)
     hidden = frozenset([unlogged] if isinstance(unlogged, str) else unlogged)
     options = (*times[1:], resource, before, lookup, refused, labels, hidden, name)
     earlier_names = _earlier_names(was)
@@ -121,11 +125,23 @@ def fenced(
 
     def fence(given: Any) -> Any:
         tool = FencedTool(given, undo, times[0], key, declared, idempotent, [], *options)
-        return _behind_the_fence(replace(tool, was=earlier_names, in_doubt=in_doubt))
+        fenced_tool = _behind_the_fence(replace(tool, was=earlier_names, in_doubt=in_doubt))
+        if in_doubt == "finish" and lookup is not None and not idempotent and settle is NOT_SAID:
+            _warn_of_default_settle(name or getattr(given, "name", None) or getattr(given, "__name__", ""))
+        return fenced_tool
 
     if function is None:
         return fence
     return fence(function)
+
+
+def _warn_of_default_settle(tool: object) -> None:
+    log.warning(
+        "this tool is sent again if its lookup finds nothing, so a search that lags longer than the default settle "
+        "doubles its effect",
+        tool=tool,
+        what_to_do="state settle=, in seconds: the longest time until lookup shows a request",
+    )
 
 
 def _refuse_options_that_double_effects(idempotent: object, no_effect: tuple[object, ...]) -> None:
@@ -136,7 +152,7 @@ def _refuse_options_that_double_effects(idempotent: object, no_effect: tuple[obj
         if isinstance(error, type) and any(issubclass(lost, error) for lost in (TimeoutError, ConnectionResetError)):
             raise UsageError(
                 f"no_effect={error.__name__} includes a timeout or a broken connection, after which the effect may be "
-                "there: name only the backend's refusals"
+                "there: name only the backend's refusals, or write no_effect=is_refusal"
             )
 
 

@@ -13,7 +13,7 @@ from contextvars import ContextVar
 from threading import Lock
 from typing import Any, cast
 
-from epochfence.agents.calls import FencedCall, stored_answer
+from epochfence.agents.calls import FencedCall
 from epochfence.agents.core_access import Core
 from epochfence.agents.declared import NOT_SAID, Door, FencedTool
 from epochfence.agents.history.model_messages import NotDone, no_effect
@@ -21,7 +21,9 @@ from epochfence.agents.identity.identities import NoKeyError
 from epochfence.agents.scope import places
 from epochfence.agents.scope.model_calls import plain_answer
 from epochfence.agents.scope.places import CallIdentity, ErrorAnswer, ModelCall
-from epochfence.agents.values.conversion import declared_error, described, json_form
+from epochfence.agents.values.answers import stored_answer
+from epochfence.agents.values.conversion import json_form
+from epochfence.agents.values.stored_errors import rebuilt_error, text_for_model
 from epochfence.calls import Ended, RunningCall
 from epochfence.calls.call_log import read
 from epochfence.clients.handlers import NoEffect
@@ -104,7 +106,7 @@ class Execution:
         except Exception as error:
             if isinstance(error, (EpochfenceError, *self._asks)):
                 raise
-            raise no_effect(self.tool.name, None, described(error, self.tool.no_effect)["message"]) from error
+            raise no_effect(self.tool.name, None, text_for_model(error)) from error
 
     @contextmanager
     def started(self) -> Iterator[None]:
@@ -118,7 +120,7 @@ class Execution:
                 yield
         except BaseException as error:
             self.error = error
-            self._in_doubt |= not isinstance(error, (*self.tool.no_effect, *self._asks))
+            self._in_doubt |= not (isinstance(error, self._asks) or self.tool.declared_errors.covers(error))
             raise
         finally:
             ON_ITS_WAY.reset(token)
@@ -180,7 +182,8 @@ class Execution:
                 what_to_do="give the agent the same function as Fence.open",
             )
         if self.returned is not NOT_SAID:
-            whole = stored_answer(self.tool, self.returned) | ({} if said is self.returned else {"answer": said})
+            stored, _ = stored_answer(self.tool.forms["return"], self.returned)
+            whole = stored | ({} if said is self.returned else {"answer": said})
             if self.tool.refused is not None and self.tool.refused(self.returned):
                 raise NoEffect(whole)
             return whole
@@ -194,9 +197,11 @@ class Execution:
             self.error = error
         if self._in_doubt or self.returned is not NOT_SAID:
             return self.error
-        return NoEffect(
-            {"asks": True} if isinstance(self.error, self._asks) else described(self.error, self.tool.no_effect)
-        )
+        if isinstance(self.error, self._asks):
+            return NoEffect({"asks": True})
+        assert self._call is not None
+        self._call.error = self.error
+        return self._call.refusal_for(self.error)
 
     def answer(self, ended: Ended) -> Any:
         """The framework's answer. Raises the tool's question, or NotDone."""
@@ -210,7 +215,7 @@ class Execution:
                 return said["answer"]
             return json_form(said["returned"], said.get("shape"))
         if ended.run is None:
-            cause = declared_error(said, self.tool.no_effect)
+            cause = rebuilt_error(said, self.tool.no_effect)
         else:
             cause = self.error
         if "asks" in said and cause is not None:
@@ -326,6 +331,6 @@ def _declared_errors(tool: FencedTool) -> Iterator[None]:
     try:
         yield
     except NotDone as error:
-        if error.is_without_effect and isinstance(error.__cause__, tool.no_effect):
+        if error.is_without_effect and error.__cause__ is not None and tool.declared_errors.covers(error.__cause__):
             raise error.__cause__ from None
         raise

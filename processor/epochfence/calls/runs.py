@@ -86,6 +86,8 @@ class Run:
         """Set for a finishing call whose caller is cancelled."""
         self.is_later_run = False
         """Whether an earlier run of the call had inner calls of its own, which were undone."""
+        self.has_unlogged = False
+        """Whether this call or an inner one has a value that must stay out of the log."""
         self.incarnation = -1
         self.lineage = Lineage(call_id, -1)
         self.resources: frozenset[str] = frozenset()

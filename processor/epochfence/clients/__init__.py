@@ -41,6 +41,7 @@ if TYPE_CHECKING:
     from epochfence.clients.reading.decision_reader import Decisions
     from epochfence.clients.round_trip import CallConflictError, CallRefusedError, NoSuchCallError
     from epochfence.clients.token import FenceToken
+    from epochfence.clients.tool_errors.classification import is_refusal
 
 __all__ = [
     "CallConflictError",
@@ -75,6 +76,7 @@ __all__ = [
     "Unknown",
     "call_ids",
     "connect",
+    "is_refusal",
 ]
 
 _NAMES = {
@@ -96,6 +98,7 @@ _NAMES = {
     "reading.decision_reader": "Decisions",
     "round_trip": "CallConflictError CallRefusedError NoSuchCallError",
     "token": "FenceToken",
+    "tool_errors.classification": "is_refusal",
 }
 
 if not TYPE_CHECKING:

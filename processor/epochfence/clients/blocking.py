@@ -36,6 +36,7 @@ from epochfence.clients.planner import Terms
 from epochfence.clients.reading import decision_reader
 from epochfence.clients.reading.decision_filter import EVERY_DECISION, DecisionFilter
 from epochfence.clients.round_trip import end_tasks
+from epochfence.clients.tool_errors.declaration import NoEffectOption
 from epochfence.errors import MisplacedError
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.system.event_loops import running_loop, wait_for_coroutine
@@ -255,6 +256,7 @@ class _GatewayOptions(_DispatchOptions, total=False):
     runner: str
     idempotent: Collection[str]
     unknown_tools: Literal["leave", "fail"]
+    no_effect: NoEffectOption | Mapping[str, NoEffectOption]
     compensated_elsewhere: bool
 
 

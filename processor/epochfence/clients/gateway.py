@@ -25,6 +25,7 @@ from epochfence.clients.open_dispatches import OpenDispatch
 from epochfence.clients.retries import retry
 from epochfence.clients.round_trip import new_id
 from epochfence.clients.token import FenceToken
+from epochfence.clients.tool_errors.declaration import NoEffectDeclaration, NoEffectOption, error_tests
 from epochfence.errors import FencedError, UsageError
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.log.interface import TooLargeError
@@ -55,6 +56,8 @@ class ToolGateway(DispatchLoop):
     - `unknown_tools`: "leave" leaves the calls of other tools to other gateways and the watchdog. "fail" answers them
       with FAILURE. Use "fail" only if no other gateway of the runner has other tools.
     - `compensated_elsewhere`: other processes undo the tools. Then there is no warning about a missing compensator.
+    - `no_effect`: exception classes and predicates, such as `is_refusal`, after which a tool has done nothing. Such an
+      error is answered with FAILURE. A dict gives each tool its own.
 
     Use it as an async context manager, or `run` it until `stop` is called. Raises UsageError if a value does not fit.
 
@@ -90,11 +93,14 @@ class ToolGateway(DispatchLoop):
         concurrency: int = 64,
         unknown_tools: Literal["leave", "fail"] = "leave",
         compensated_elsewhere: bool = False,
+        no_effect: NoEffectOption | Mapping[str, NoEffectOption] = (),
     ) -> None:
         must_be_functions(tools)
-        missing = sorted(set(idempotent) - set(tools))
-        if missing:
-            raise UsageError(f"`idempotent` names tools that this gateway does not have: {', '.join(missing)}")
+        declared = no_effect if isinstance(no_effect, Mapping) else dict.fromkeys(tools, no_effect)
+        for option, named in {"idempotent": idempotent, "no_effect": declared}.items():
+            if missing := sorted(set(named) - set(tools)):
+                raise UsageError(f"`{option}` names tools that this gateway does not have: {', '.join(missing)}")
+        self._no_effect = {tool: NoEffectDeclaration(tool, error_tests(declared.get(tool))) for tool in tools}
         super().__init__(connection, name or runner, self._is_ours, concurrency)
         self.runner = runner
         self._tools = dict(tools)
@@ -210,7 +216,8 @@ class ToolGateway(DispatchLoop):
         if function is not None:
             self._missing_compensators.look_for(opened.tool)
         messages = records_messages(self._connection)
-        outcome, payload, why = await run_tool(function or _no_such_tool, run, messages=messages)
+        no_effect = self._no_effect.get(opened.tool)
+        outcome, payload, why = await run_tool(function or _no_such_tool, run, messages=messages, no_effect=no_effect)
         await self._answer(start, outcome, payload, why)
 
     def _warn_of(self, tool: str) -> None:

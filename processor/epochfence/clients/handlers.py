@@ -9,23 +9,24 @@ import asyncio
 import contextvars
 import inspect
 import traceback
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from epochfence.clients.bodies import Body, NoBodyError, as_bytes, as_payload
 from epochfence.clients.token import FenceToken
+from epochfence.clients.tool_errors.declaration import NoEffectDeclaration
+from epochfence.clients.tool_errors.messages import is_withheld, logged_detail, reason_of
 from epochfence.errors import MisplacedError, PortableError
 from epochfence.logger import Log
-from epochfence.protocol.conventions.remarks import ERROR, without_credentials
+from epochfence.protocol.conventions.remarks import ERROR
 from epochfence.protocol.vocabulary import Outcome
 from epochfence.system.threads import Threads, in_thread
 from epochfence.wire.call_uuid import HasUuid
 
 log = Log()
 
-_HIDDEN = "__hidden_from_the_log__"
 _threads = Threads("epochfence-tool")
 
 
@@ -83,7 +84,9 @@ class FunctionOutcome(NamedTuple):
     why: str = ""
 
 
-async def run_tool(function: ToolFunction, run: ToolRun, *, messages: bool = False) -> FunctionOutcome:
+async def run_tool(
+    function: ToolFunction, run: ToolRun, *, messages: bool = False, no_effect: NoEffectDeclaration | None = None
+) -> FunctionOutcome:
     """Run a tool's function to its end and return its outcome.
 
     With `messages` the reason also has the message of an error. Raises CancelledError if this is cancelled, and no
@@ -94,15 +97,18 @@ async def run_tool(function: ToolFunction, run: ToolRun, *, messages: bool = Fal
         return FunctionOutcome(Outcome.FAILURE, end.error.payload)
     if end.error is None:
         return FunctionOutcome(Outcome.SUCCESS, end.payload or b"")
+    if no_effect is not None:
+        if no_effect.covers(end.error):
+            reason = reason_of(end.error) if messages and not is_withheld(end.error) else ""
+            return FunctionOutcome(Outcome.FAILURE, as_bytes({"error": type(end.error).__name__, "message": reason}))
+        no_effect.advise_on(end.error)
     if isinstance(end.error, AbortedError):
         error = end.error.reason
         why = f"{ERROR}{type(error).__name__}"
     else:
         error = end.error
         why = warn_of_outcome("a tool", run.tool, run.call_id, error)
-    if messages:
-        why = with_message(why, error)
-    return FunctionOutcome(Outcome.UNKNOWN, None, why)
+    return FunctionOutcome(Outcome.UNKNOWN, None, with_message(why, error, messages=messages))
 
 
 def records_messages(connection: object) -> bool:
@@ -110,21 +116,10 @@ def records_messages(connection: object) -> bool:
     return bool(getattr(connection, "error_messages", True))
 
 
-def with_message(why: str, error: BaseException) -> str:
-    """The reason, with the message of the error as its second line."""
-    try:
-        message = str(error)
-    except Exception:  # noqa: BLE001 - __str__ is the user's
-        return why
-    for text in vars(error).get(_HIDDEN, ()):
-        message = message.replace(text, "***")
-    return f"{why}\n{without_credentials(message)}"
-
-
-def hide_in_message(error: BaseException, texts: Collection[str]) -> None:
-    """Keep these texts out of the log if the error's message has them. The caller still gets the error as it is."""
-    if texts:
-        vars(error)[_HIDDEN] = sorted({*vars(error).get(_HIDDEN, ()), *texts}, key=len, reverse=True)
+def with_message(why: str, error: BaseException, *, messages: bool = True) -> str:
+    """The reason, with what the log may store about the error as its second line."""
+    detail = logged_detail(error, has_messages=messages)
+    return f"{why}\n{detail}" if detail else why
 
 
 def warn_of_outcome(subject: str, tool: str, call_id: str, error: BaseException) -> str:

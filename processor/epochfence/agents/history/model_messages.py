@@ -72,17 +72,25 @@ class NotDone(PortableError):  # noqa: N818 - the end of a call, not a fault of 
 
 
 def given_up(
-    tool: str, outcome: Compensated | Compensating | Escalated | Cancelled, *, has_undo: bool, is_followed: bool = True
+    tool: str,
+    outcome: Compensated | Compensating | Escalated | Cancelled,
+    *,
+    has_undo: bool,
+    is_followed: bool = True,
+    refusal: str = "",
 ) -> NotDone:
     """The error for a call that ended without an answer of its tool.
 
-    `is_followed`: the call has a conversation, so a later turn tells its end.
+    `is_followed`: the call has a conversation, so a later turn tells its end. `refusal`: the reason for which the
+    backend has refused a request of the tool. Only the process that has run the tool knows it.
     """
     if isinstance(outcome, Cancelled):
         return NotDone(tool, outcome, f"{tool} was cancelled before it began, and did nothing. {_MAY_CALL_AGAIN}")
     if outcome.reason == TAKEN_BACK:
         return NotDone(tool, outcome, f"{taken_back(tool, outcome)} {_ASK_THE_USER}")
     facts = _facts_of(tool, outcome, has_undo=has_undo)
+    if refusal:
+        facts += f" One of its requests was refused ({refusal})."
     if is_absent(outcome):
         advice = _MAY_CALL_AGAIN
     elif isinstance(outcome, Kept) or not is_followed:

@@ -1,7 +1,9 @@
 """The arguments of one call: the values that its options see, and their form in the log."""
 
 import json
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from copy import deepcopy
 from hashlib import sha256
 from typing import Any
 
@@ -10,7 +12,7 @@ from epochfence.agents.identity.keys import slow_digest
 from epochfence.agents.identity.method_objects import mark_of
 from epochfence.agents.values.classes import is_secret
 from epochfence.agents.values.context_parameters import is_context
-from epochfence.agents.values.conversion import secrets_in
+from epochfence.agents.values.conversion import StoredValue, packed, parts_of, secrets_in
 from epochfence.agents.values.stored_arguments import ASKED, OBJECT, SHAPES, UNLOGGED, StoredArguments
 from epochfence.agents.values.undo_arguments import KeywordValues
 from epochfence.clients.bodies import NoBodyError, as_bytes
@@ -71,6 +73,20 @@ def target_of(tool: FencedTool, arguments: bytes) -> bytes:
         if default is not None and default != tool.parameters.stored_defaults.get(name, default):
             stored.given[name] = default.form
     return comparable(tool, stored).encode()
+
+
+def _texts_in(value: Any) -> Iterator[str]:
+    """The texts and numbers within a value."""
+    parts = value if isinstance(value, Mapping) else parts_of(value)
+    if parts is not None:
+        value = list(parts.values())
+    if isinstance(value, list | tuple | set | frozenset):
+        for item in value:
+            yield from _texts_in(item)
+    elif isinstance(value, bytes):
+        yield value.decode(errors="replace")
+    elif isinstance(value, str | int | float) and not isinstance(value, bool):
+        yield str(value)
 
 
 class Given:
@@ -196,6 +212,35 @@ class Given:
     def sent_digest(self) -> str:
         """A digest of `sent_forms`. No change of the tool changes it."""
         return self._digest_of(_SORTED.encode(self.sent_forms))[:16]
+
+    @property
+    def has_unlogged(self) -> bool:
+        """Whether the call has a value that must stay out of the log."""
+        return self.tool.has_unlogged or bool(self._hidden)
+
+    def masked(self, text: str) -> str:
+        """A text for a model, without the unlogged values that it contains as they are. This is not for the log."""
+        values = {**self.values, **self.values.nested}
+        hidden = [*(values.get(name) for name in self.tool.unlogged), *secrets_in(dict(self.values))]
+        for part in sorted(_texts_in(hidden), key=len, reverse=True):
+            if len(part) >= _SHORTEST_SECRET:
+                text = text.replace(part, "***")
+        return text
+
+    def changed_in_place(self) -> dict[str, Any]:
+        """The logged values of the arguments that have changed since the call began. Raises ValueChangedError."""
+        parameters = self.tool.parameters
+        logged = {}
+        for name, form in self.stored.given.items():
+            value = self.arguments[name]
+            is_keywords = name == parameters.keywords
+            with suppress(NoBodyError):
+                if packed({key: value[key] for key in form} if is_keywords else value)[0] == form:
+                    continue
+            stored = StoredValue(deepcopy(form), self.stored.shapes.get(name))
+            rebuilt = parameters.forms.get(name, parameters.untyped).recovered(stored)
+            logged[name] = value | rebuilt if is_keywords else rebuilt
+        return logged
 
     @property
     def hidden_texts(self) -> tuple[str, ...]:

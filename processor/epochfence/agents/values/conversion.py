@@ -1,4 +1,4 @@
-"""Converts Python values to their JSON in the log, and back: answers, arguments, old states and errors.
+"""Converts Python values to their JSON in the log, and back: answers, arguments and old states.
 
 A value is stored as JSON, and rebuilt from its annotation. If the annotation alone would give another value, a *shape*
 is stored beside the JSON. It names the parts that are not JSON themselves, such as bytes or a Decimal in a dict.
@@ -80,7 +80,7 @@ def secrets_in(value: Any) -> Iterator[Any]:
             yield from secrets_in(item)
 
 
-def _packed(value: Any, *, exact: bool = False) -> tuple[Any, Shape]:
+def packed(value: Any, *, exact: bool = False) -> tuple[Any, Shape]:
     """The JSON form of a value, and its shape. Raises NoBodyError."""
     kind = type(value)
     if kind in _PLAIN or (kind is float and math.isfinite(value)):
@@ -94,7 +94,7 @@ def _packed(value: Any, *, exact: bool = False) -> tuple[Any, Shape]:
         return form, {_INT_KEYS: shapes} if keys == {int} else {"dict": shapes} if shapes else None
     if _LISTS.get(kind.__name__) is kind:
         if kind in (set, frozenset):
-            items = sorted(value, key=lambda item: as_bytes([_packed(item)[0]]))
+            items = sorted(value, key=lambda item: as_bytes([packed(item)[0]]))
         else:
             items = value
         form, shapes = _packed_parts({str(number): item for number, item in enumerate(items)}, exact=exact)
@@ -187,14 +187,14 @@ def classes_by_place(shape: Shape, place: str = "") -> dict[str, str]:
 
 
 def _packed_parts(parts: dict[str, Any], *, exact: bool = False) -> tuple[dict[str, Any], dict[str, Shape]]:
-    packed = {name: _packed(item, exact=exact) for name, item in parts.items()}
-    return {name: one[0] for name, one in packed.items()}, {name: one[1] for name, one in packed.items() if one[1]}
+    pairs = {name: packed(item, exact=exact) for name, item in parts.items()}
+    return {name: one[0] for name, one in pairs.items()}, {name: one[1] for name, one in pairs.items() if one[1]}
 
 
-def _unpacked(form: Any, shape: Shape, near: Mapping[str, Any] = _NO_CLASSES) -> Any:
+def unpacked(form: Any, shape: Shape, near: Mapping[str, Any] = _NO_CLASSES) -> Any:
     """The value of a JSON form, as far as its shape says. Without an exact shape, models stay dicts."""
     if isinstance(shape, list):
-        return _unpacked(shape[1], shape[2], near)
+        return unpacked(shape[1], shape[2], near)
     if shape == _LOST:
         return _NotStored()
     if shape == BYTES:
@@ -205,16 +205,21 @@ def _unpacked(form: Any, shape: Shape, near: Mapping[str, Any] = _NO_CLASSES) ->
         return form
     ((kind, shapes),) = shape.items()
     if kind in _LISTS:
-        items = [_unpacked(item, shapes.get(str(at)), near) for at, item in enumerate(form)]
+        items = [unpacked(item, shapes.get(str(at)), near) for at, item in enumerate(form)]
         with suppress(TypeError):  # a set of models, which are dicts here
             return _LISTS[kind](items)
         return items
-    parts = {name: _unpacked(item, shapes.get(name), near) for name, item in form.items()}
+    parts = {name: unpacked(item, shapes.get(name), near) for name, item in form.items()}
     if kind == _INT_KEYS:
         return {int(name): part for name, part in parts.items()}
     if kind.startswith(_CLASS):
         return _of_class(kind.removeprefix(_CLASS), parts, near)
     return parts
+
+
+def needs_annotation(shape: Shape) -> bool:
+    """Whether a stored value had a part that only an annotation can rebuild, such as a model."""
+    return _has(shape, _TYPED)
 
 
 def lacks_parts(shape: Shape) -> bool:
@@ -304,7 +309,7 @@ class Form:
         if type(value) is self.annotation and type(value) in _PLAIN:
             return StoredValue(value, None, "")
         try:
-            form, shape = _packed(value)
+            form, shape = packed(value)
         except RecursionError:
             raise NoBodyError(value, "it is nested too deep") from None
         if not _has(shape, BYTES):
@@ -316,7 +321,7 @@ class Form:
         rebuilt = self.rebuilt(form, shape)
         if not _is_same(rebuilt, value):
             with suppress(NoBodyError, RecursionError):  # a model's own serializer may be its only way to JSON
-                whole = _packed(value, exact=True)
+                whole = packed(value, exact=True)
                 if whole != (form, shape):
                     return StoredValue(form, [shape, *whole], _kind_of_exact(*whole))
         return StoredValue(form, shape, kind_of(rebuilt))
@@ -330,8 +335,8 @@ class Form:
     def rebuilt(self, form: Any, shape: Shape) -> Any:
         """The value of a JSON form. Parts that the annotation does not accept stay JSON."""
         if isinstance(shape, list):
-            return _unpacked(form, shape, self.near)
-        value = _unpacked(form, shape)
+            return unpacked(form, shape, self.near)
+        value = unpacked(form, shape)
         if shape is not None and not _has(shape, _TYPED):
             return value
         validated = self._validated(value, _NOT_ACCEPTED if _has(shape, BYTES) else form)
@@ -355,13 +360,13 @@ class Form:
         if shape is None:
             value = self._validated(form, form)
         elif not isinstance(shape, list) and _has(shape, _TYPED) and _has(shape, BYTES):
-            value = self._validated(_unpacked(form, shape), _NOT_ACCEPTED)
+            value = self._validated(unpacked(form, shape), _NOT_ACCEPTED)
         else:
             return self.rebuilt(form, shape)  # the shape says what the value is
         if value is _NOT_ACCEPTED:
             raise ValueChangedError("today's annotation does not accept it")
         try:
-            form_today, _ = _packed(value)
+            form_today, _ = packed(value)
         except NoBodyError:
             raise ValueChangedError(f"today's code {Difference.OTHER_FORM.value}") from None
         found = set(differences(form, form_today, value)) - {Difference.ADDED_NONE}
@@ -376,7 +381,7 @@ class Form:
         if value is _NOT_ACCEPTED:
             return form
         try:
-            return _packed(value)[0]
+            return packed(value)[0]
         except NoBodyError:
             return form
 
@@ -397,7 +402,7 @@ class Form:
 def _kind_of_exact(form: Any, shape: Shape) -> str:
     """The kind that an exact form has when it is rebuilt. Empty if no process can rebuild it."""
     try:
-        return kind_of(_unpacked(form, shape))
+        return kind_of(unpacked(form, shape))
     except ValueChangedError:
         return ""
 
@@ -414,74 +419,3 @@ def json_form(form: Any, shape: Shape) -> Any:
     if kind in _LISTS:
         return [json_form(item, shapes.get(str(at))) for at, item in enumerate(form)]
     return {name: json_form(item, shapes.get(name)) for name, item in form.items()}
-
-
-# ---- errors ---------------------------------------------------------------------------------------------------------
-
-
-def described(
-    error: BaseException, declared: tuple[type[BaseException], ...], hidden: tuple[str, ...] = ()
-) -> dict[str, Any]:
-    """Convert an exception to JSON, without the `hidden` texts. `declared_error` converts it back."""
-    kind = next((kind for kind in declared if isinstance(error, kind)), type(error))
-    said: dict[str, Any] = {
-        "error": kind.__name__,
-        "class": type(error).__qualname__,
-        "message": _encodable(str(error)),
-    }
-    said["args"], said["shape"] = _storable(list(error.args)) or ([said["message"]], None)
-    attributes = vars(error) | {name: getattr(error, name) for name in _OF_OS_ERROR if isinstance(error, OSError)}
-    stored = {name: _storable(value) for name, value in attributes.items() if not name.startswith("__")}
-    said["fields"] = {name: one for name, one in stored.items() if one is not None and not _has(one[1], _TYPED)}
-    return said | {part: _masked(said[part], hidden) for part in ("message", "args", "fields")}
-
-
-def _masked(form: Any, hidden: tuple[str, ...]) -> Any:
-    if isinstance(form, dict):
-        return {name: _masked(item, hidden) for name, item in form.items()}
-    if isinstance(form, list | tuple):
-        return [_masked(item, hidden) for item in form]
-    for text in hidden:
-        if text in str(form):
-            form = str(form).replace(text, "***")
-    return form
-
-
-_OF_OS_ERROR = ("errno", "strerror", "filename")
-
-
-def _storable(value: Any) -> tuple[Any, Shape] | None:
-    with suppress(NoBodyError, RecursionError):
-        packed = _packed(value)
-        as_bytes(list(packed))
-        return packed
-    return None
-
-
-def _encodable(text: str) -> str:
-    return text.encode(errors="replace").decode()
-
-
-def declared_error(said: dict[str, Any], declared: tuple[type[BaseException], ...]) -> BaseException | None:
-    """The exception that a function has raised in an earlier process, if its class is a declared one or below one."""
-    base = next((kind for kind in declared if kind.__name__ == said.get("error")), None)
-    if base is None:
-        return None
-    kind = next((kind for kind in _subclasses(base) if kind.__qualname__ == said.get("class")), base)
-    args = _unpacked(said["args"], said.get("shape"))
-    try:
-        error = kind.__new__(kind, *args)
-    except TypeError:
-        error = base.__new__(base, *args)
-    error.args = tuple(args)
-    for name, (form, shape) in said.get("fields", {}).items():
-        if form is not None or name not in _OF_OS_ERROR:
-            with suppress(AttributeError):
-                setattr(error, name, _unpacked(form, shape))
-    return error
-
-
-def _subclasses(kind: type[BaseException]) -> Iterator[type[BaseException]]:
-    yield kind
-    for below in kind.__subclasses__():
-        yield from _subclasses(below)

@@ -1,0 +1,10 @@
+"""What an exception of a tool says about its effect. No SDK is imported here.
+
+| file | its job |
+|---|---|
+| `table.py` | the kind of each known class and status code, with its source |
+| `responses.py` | finds the backend's response in each library's exception |
+| `classification.py` | the one function that classifies an exception, and `is_refusal` |
+| `declaration.py` | the option `no_effect` |
+| `messages.py` | the text of an error for the log and for a model |
+"""

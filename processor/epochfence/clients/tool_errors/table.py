@@ -1,0 +1,123 @@
+"""The kind of each known error. A class is named by its top package and its own name, as in `httpx.ConnectError`.
+
+A status code counts before a class, and a class before its bases. The base class of a library's transport errors is
+LOST, so a class that a later version adds is never taken for a refusal.
+"""
+
+from enum import Enum
+
+
+class ErrorKind(Enum):
+    """What an error says about the request that has caused it."""
+
+    LOST = "the backend may have carried the request out, or may still do so"
+    TRANSIENT = "the request was not carried out, and a later one may succeed"
+    REFUSED = "the request was not carried out, and an equal one would fail too"
+    BUG = "the tool's own code has failed, before or after its request"
+    UNKNOWN = "the error says nothing"
+
+
+LOST, TRANSIENT, REFUSED, BUG, UNKNOWN = ErrorKind
+
+
+def _rows(kind: ErrorKind, packages: str, classes: str) -> dict[str, ErrorKind]:
+    return {f"{package}.{name}": kind for package in packages.split() for name in classes.split()}
+
+
+BY_CLASS = {
+    # Python's library reference: "Built-in Exceptions", socket, ssl and http.client.
+    **_rows(LOST, "builtins", "TimeoutError ConnectionError"),
+    **_rows(TRANSIENT, "builtins", "ConnectionRefusedError"),
+    **_rows(BUG, "builtins", "KeyError TypeError AttributeError NameError"),
+    **_rows(TRANSIENT, "socket", "gaierror"),
+    **_rows(LOST, "ssl", "SSLError"),
+    **_rows(TRANSIENT, "ssl", "SSLCertVerificationError"),
+    **_rows(LOST, "http", "HTTPException"),
+    # urllib/request.py: `do_open` wraps the errors of connecting and of sending.
+    **_rows(LOST, "urllib", "URLError"),
+    # httpx/_exceptions.py. Its transport retries only failures to connect.
+    **_rows(LOST, "httpx httpx2", "HTTPError"),
+    **_rows(TRANSIENT, "httpx httpx2", "ConnectError ConnectTimeout PoolTimeout"),
+    **_rows(REFUSED, "httpx httpx2", "InvalidURL UnsupportedProtocol"),
+    # requests/adapters.py: `send` raises ConnectionError both before and after the request.
+    **_rows(LOST, "requests", "RequestException"),
+    **_rows(TRANSIENT, "requests", "ConnectTimeout"),
+    **_rows(REFUSED, "requests", "InvalidURL InvalidSchema MissingSchema"),
+    # urllib3/exceptions.py: a refused connection and a DNS failure are subclasses of ConnectTimeoutError.
+    **_rows(LOST, "urllib3", "HTTPError"),
+    **_rows(TRANSIENT, "urllib3", "ConnectTimeoutError"),
+    # aiohttp/client_exceptions.py
+    **_rows(LOST, "aiohttp", "ClientError"),
+    **_rows(TRANSIENT, "aiohttp", "ClientConnectorError ConnectionTimeoutError"),
+    # botocore/endpoint.py: `_send_request` retries, and counts its retries only in a response.
+    **_rows(LOST, "botocore", "ConnectionError HTTPClientError IncompleteReadError"),
+    **_rows(REFUSED, "botocore", "ParamValidationError NoCredentialsError"),
+    # stripe/_http_client.py: it retries twice by default, and its errors do not show that.
+    **_rows(LOST, "stripe", "APIConnectionError APIError"),
+    # openai/_base_client.py and tenacity/__init__.py: the cause is only the last of several requests.
+    **_rows(LOST, "openai anthropic", "APIConnectionError"),
+    **_rows(LOST, "tenacity", "RetryError"),
+    # smtplib.py: `getreply` turns a timeout and a reset into SMTPServerDisconnected.
+    **_rows(LOST, "smtplib", "SMTPServerDisconnected SMTPResponseException"),
+    **_rows(REFUSED, "smtplib", "SMTPNotSupportedError"),
+    # PEP 249, "Exceptions". A driver raises the same class for a failed connect and for a lost COMMIT.
+    **_rows(REFUSED, "sqlite3 psycopg psycopg2 pg8000 pymysql MySQLdb sqlalchemy", "IntegrityError DataError"),
+    **_rows(LOST, "psycopg psycopg2 pg8000 pymysql MySQLdb asyncpg", "OperationalError InterfaceError"),
+    # psycopg/errors.py, and sqlalchemy/exc.py for a pool without a free connection.
+    **_rows(TRANSIENT, "psycopg", "ConnectionTimeout"),
+    **_rows(TRANSIENT, "sqlalchemy", "TimeoutError"),
+}
+
+WRAPPERS = frozenset(
+    ("urllib.URLError", "requests.ConnectionError", "urllib3.MaxRetryError", "pg8000.InterfaceError"),
+)
+"""These are LOST, unless the error that they wrap is a failure to connect."""
+
+BY_HTTP_STATUS = {
+    # RFC 9110, section 15.5, and RFC 6585. Any other status is LOST: proxies also send 408 and 503 after forwarding.
+    **dict.fromkeys((*range(400, 408), *range(409, 418), 422, 426, 428, 431, 451), REFUSED),
+    **dict.fromkeys((421, 423, 425, 429), TRANSIENT),
+}
+
+BY_SERVICE_CODE = {
+    # botocore/retries/standard.py: AWS sends these with status 400 or 503.
+    **_rows(
+        TRANSIENT,
+        "botocore",
+        """Throttling ThrottlingException ThrottledException RequestThrottledException TooManyRequestsException
+        ProvisionedThroughputExceededException RequestLimitExceeded BandwidthLimitExceeded RequestThrottled SlowDown
+        EC2ThrottledException""",
+    ),
+    **_rows(LOST, "botocore", "RequestTimeout RequestTimeoutException"),
+    # An earlier request with this key is still being carried out.
+    **_rows(LOST, "botocore", "TransactionInProgressException PriorRequestNotComplete"),
+    **_rows(LOST, "stripe", "idempotency_key_in_use"),
+    # stripe/_api_requestor.py: a rate limit may have status 400.
+    **_rows(TRANSIENT, "stripe", "rate_limit"),
+}
+
+BY_SQLSTATE = {
+    # PostgreSQL's manual, "PostgreSQL Error Codes". A whole code counts before its first two characters.
+    **dict.fromkeys(("22", "23", "28", "42", "44", "P0", "25006"), REFUSED),
+    **dict.fromkeys(("40001", "40P01", "53300", "55P03", "57014", "57P03"), TRANSIENT),
+    **dict.fromkeys(("08", "57", "58", "40003"), LOST),
+}
+
+BY_SQLITE_CODE = {5: TRANSIENT, 6: TRANSIENT, 8: REFUSED}
+"""SQLITE_BUSY, SQLITE_LOCKED and SQLITE_READONLY of sqlite3.h."""
+
+BY_SMTP_DIGIT = {4: TRANSIENT, 5: REFUSED}
+"""By the first digit of the reply: RFC 5321, section 4.2.1."""
+
+LIBRARIES = frozenset(name.partition(".")[0] for name in BY_CLASS) | {"fastmcp", "langchain_core", "pydantic_ai"}
+"""A class of these packages is not the user's own. The frameworks wrap the errors of a ready-made tool."""
+
+
+def package_of(kind: type) -> str:
+    """The top package of a class."""
+    return str(kind.__module__).partition(".")[0]
+
+
+def class_names(error: BaseException) -> list[str]:
+    """The names of the error's class and of its bases, as the table writes them."""
+    return [f"{package_of(kind)}.{kind.__name__}" for kind in type(error).__mro__]
