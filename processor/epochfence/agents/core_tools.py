@@ -8,7 +8,7 @@ from typing import Any
 
 from epochfence.agents.declared import FencedTool, Undo
 from epochfence.agents.scope import places
-from epochfence.agents.values.answers import stored_finding
+from epochfence.agents.values.answers import TOO_LARGE, stored_finding
 from epochfence.agents.values.arguments import target_of
 from epochfence.agents.values.stored_arguments import UNLOGGED, StoredArguments
 from epochfence.agents.values.undo_arguments import UndoArguments
@@ -53,6 +53,7 @@ def tool_in_core(tool: FencedTool, agent: str) -> Tool:
         tool.idempotent,
         target=partial(target_of, tool),
         in_doubt=tool.in_doubt,
+        answer_if_too_large=TOO_LARGE,
     )
 
 

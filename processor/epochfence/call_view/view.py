@@ -111,6 +111,8 @@ class CallView:
     """Whether a fence waits for the answer of the call in doubt, and has not begun to undo it."""
     answer_source: FinishedBy | None = None
     """The source of a success that came after a doubt."""
+    is_resent: bool = False
+    """Whether the try of that success began because a lookup had found nothing."""
     is_finished: bool = False
     """Whether a fence has made that success the answer of the call."""
     kept_answer_seq: int | None = None
@@ -352,6 +354,7 @@ class CallView:
             self.did_not_start = no_effect_reason(payload).kind is NoEffectKind.NOT_STARTED
         else:
             self.answer_source = finishing.finished_by(decision)
+            self.is_resent = finishing.is_resent(decision)
             self.is_finished |= self.answer_source is not None and decision.verdict is Verdict.COMMIT
 
     def _is_news(self, result: Decision) -> bool:

@@ -127,6 +127,7 @@ class CallLog:
         """The partition, the offset and the event of the ToolCall that was read last."""
         self.retention_ms: int | None = None
         """The processor's setting. None until a ledger has answered."""
+        self.max_body_bytes: int | None = None
 
     @property
     def surely_remembered_ms(self) -> int:
@@ -311,10 +312,11 @@ class CallLog:
             return None
 
     def _noted(self, head: LedgerHead) -> LedgerHead:
-        """Learn the log's clock and its `retention_ms` from the head of a ledger, and return the head."""
+        """Learn the log's clock and its limits from the head of a ledger, and return the head."""
         self._no_ledgers_until_s = -math.inf
         self._ahead_ms = head.now_ms - self.connection.now_ms()
         self.retention_ms = head.retention_ms
+        self.max_body_bytes = head.max_body_bytes
         return head
 
     async def newest_first(self, head: LedgerHead | None) -> AsyncIterator[JsonEntry]:

@@ -15,6 +15,7 @@ from epochfence.calls.finishing import rules
 from epochfence.calls.finishing.lease import Lease
 from epochfence.calls.finishing.ledger import TriesLedger
 from epochfence.calls.inner_calls import take_back_inner_calls
+from epochfence.calls.large_answers import fitted_answer
 from epochfence.calls.request import Outcome, Request, Services
 from epochfence.calls.resources import Free
 from epochfence.calls.runs import Run, RunEvent, RunningCall, effect_of
@@ -26,6 +27,7 @@ from epochfence.clients.handlers import NoEffect, ToolRun
 from epochfence.clients.outcomes import Committed, Failed, Permit
 from epochfence.clients.retries import retry
 from epochfence.clients.round_trip import end_tasks, pauses_s, question
+from epochfence.clients.tool_errors.classification import is_refusal
 from epochfence.errors import ClusterError, EpochfenceError
 from epochfence.logger import Log
 from epochfence.protocol.conventions import ledgers
@@ -194,7 +196,7 @@ class SingleTry:
             self.run.apply(RunEvent.RAISED)
             raise
         self.run.apply(RunEvent.RETURNED)
-        return answer
+        return await fitted_answer(self._calls, self.run.tool, answer)
 
 
 async def _end_after_first_try(ledger: TriesLedger | None) -> bool:
@@ -206,12 +208,12 @@ async def _end_after_first_try(ledger: TriesLedger | None) -> bool:
 
 
 async def _answer_of_tool_or_lookup(request: Request, call: RunningCall, before: bytes | None) -> bytes:
-    """The tool's answer. If the tool raises, `lookup` may still find the answer before the deadline."""
+    """The tool's answer. After an error that is no refusal, `lookup` may still find it before the deadline."""
     run = call.run
     try:
         return await request.execute(call)
     except Exception as error:
-        if request.tool.lookup is None or isinstance(error, NoEffect):
+        if request.tool.lookup is None or isinstance(error, NoEffect) or (call.attempt == 1 and is_refusal(error)):
             raise
         run.apply(RunEvent.LOST)
         effect = effect_of(call, before, request.labels)
@@ -267,4 +269,4 @@ async def _answer_by_lookup(services: Services, request: Request, permit: Permit
                 await calls.planner.fail(permit, refusal.payload)
             return
         if answer is not None:
-            await calls.planner.complete(permit, answer)
+            await calls.planner.complete(permit, await fitted_answer(calls, request.tool, answer))

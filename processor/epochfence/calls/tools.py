@@ -73,6 +73,7 @@ class Tool:
       undo to others, and asks again each second. The wait is no failure, unless it raises NotCompensated.
     - `in_doubt`: with "finish", a late answer is taken, and a lost one is looked up or asked for again. The caller then
       waits for up to `max_timeout_ms`, by default twice `timeout_ms + settle_ms`.
+    - `answer_if_too_large`: is stored in place of an answer that the log would refuse. Without it, the call is undone.
     """
 
     name: str
@@ -87,6 +88,7 @@ class Tool:
     can_undo: Callable[[Effect, str], Awaitable[bool]] | None = None
     target_scope: str = ""
     in_doubt: InDoubt = "undo"
+    answer_if_too_large: bytes | None = None
 
     def __post_init__(self) -> None:
         if not self.name:

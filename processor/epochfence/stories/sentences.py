@@ -133,7 +133,13 @@ def _how_finished(story: CallView) -> str:
         verb = "finished"
     else:
         verb = "kept"
-    return f"{verb} by the fence, with {_FINISHED[story.finished_by]}"
+    return f"{verb} by the fence, with {_source_of_answer(story)}"
+
+
+def _source_of_answer(story: CallView) -> str:
+    assert story.finished_by is not None
+    source = _FINISHED[story.finished_by]
+    return f"{source}, resent after its lookup found nothing" if story.is_resent else source
 
 
 def _why_given_up(story: CallView) -> str:
@@ -303,8 +309,8 @@ def _kept_or_finished_by_fence(story: CallView) -> str:
     if story.finished_by is None or not story.is_success:
         return ""
     if story.state is State.DONE:
-        return f"It was in doubt, and the fence finished it with {_FINISHED[story.finished_by]}."
-    return f"The fence kept it{_after(story, story.changed_at_ms)}, with {_FINISHED[story.finished_by]}."
+        return f"It was in doubt, and the fence finished it with {_source_of_answer(story)}."
+    return f"The fence kept it{_after(story, story.changed_at_ms)}, with {_source_of_answer(story)}."
 
 
 def _closed_by_person(story: CallView) -> str:

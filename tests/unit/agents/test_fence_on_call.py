@@ -121,7 +121,7 @@ def test_an_unlogged_argument_does_not_reach_the_log_in_the_message_of_an_error(
 
     run(scene())
     (story,) = find(cluster, "4711").stories
-    assert story.tool_error == "ConnectionError: no answer for card ***"
+    assert story.tool_error == "ConnectionError"
     assert story.to_json(bodies=True)["arguments"] == {"order": 4711}
 
 

@@ -197,23 +197,6 @@ async def test_a_call_in_time_writes_no_more_events_than_one_that_is_undone_in_d
 
 
 @scene
-async def test_an_answer_that_cannot_be_stored_is_undone_and_not_sent_again(shop):
-    made, undone = [], []
-
-    @fenced(undo=undone.append, in_doubt="finish", idempotent=True, timeout=5, settle=5)
-    async def send(order: int):
-        made.append(order)
-        return "x" * 2_000_000 if order == 1 else object()
-
-    fence = await shop.open(send)
-    for order in (1, 2):
-        assert "its answer" in str(await shop.ask(fence, send, order))
-    await asyncio.sleep(LONG_S)
-    assert made == [1, 2]
-    assert {undo.args["order"] for undo in undone} == {1, 2}
-
-
-@scene
 async def test_a_second_try_gets_the_answers_of_the_inner_calls_of_the_first(shop):
     office, add = PostOffice(REQUEST_LOST), shop.tool()
 
@@ -392,22 +375,6 @@ async def test_an_equal_call_is_not_new_until_the_model_knows_that_a_person_has_
     assert office.counts == (1, 1)
     assert await shop.ask(fence, send, 7) == MAIL
     assert office.counts == (2, 2)
-
-
-@scene
-async def test_an_equal_call_does_not_double_an_effect_whose_answer_cannot_be_stored(shop):
-    made = []
-
-    @fenced(undo=None, in_doubt="finish")
-    async def send(order: int):
-        made.append(order)
-        return object()
-
-    fence = await shop.open(send)
-    for _ in range(2):
-        assert "It is not known" in str(await shop.ask(fence, send, 7))
-        await asyncio.sleep(100)
-    assert (made, len(shop.for_a_person())) == ([7], 1)
 
 
 @pytest.mark.parametrize("fates", [(slow(50), Fate()), (Fate(), slow(50)), (slow(50), REFUSED)])

@@ -45,7 +45,7 @@ def stored_finding(form: Form, found: Any) -> tuple[dict[str, Any], bytes]:
 
 
 def may_mean_absent(found: object) -> bool:
-    """Whether a lookup's value is empty or unread. It then shows neither that the effect is there nor that it is not."""
+    """Whether a lookup's value is empty or unread. The effect is then unknown."""
     if isinstance(found, Iterator | AsyncIterator):
         return True
     if isinstance(found, Sized):

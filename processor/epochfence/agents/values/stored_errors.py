@@ -17,7 +17,7 @@ _LARGEST_PART_BYTES = 16_384
 
 
 def stored_error(error: BaseException, declared: tuple[ErrorTest, ...], *, has_messages: bool = True) -> dict[str, Any]:
-    """Convert an exception to JSON. `has_messages` is the setting `error_messages`, which holds for a library's text."""
+    """Convert an exception to JSON. `has_messages` is the setting `error_messages`, for a library's text."""
     kind = type(error)
     base = next((test for test in declared if isinstance(test, type) and isinstance(error, test)), kind)
     names = {"error": base.__name__, "class": kind.__qualname__, "module": kind.__module__}

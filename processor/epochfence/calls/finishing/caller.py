@@ -12,10 +12,11 @@ from typing import Any
 from epochfence.calls.before_start import Prerequisites
 from epochfence.calls.call_log import Standing, is_over, known
 from epochfence.calls.finishing import rules
+from epochfence.calls.finishing.after_error import Reaction
 from epochfence.calls.finishing.lease import Lease
 from epochfence.calls.finishing.ledger import Reading, TriesLedger, first_try
 from epochfence.calls.finishing.one_try import OneTry, report_refusal
-from epochfence.calls.finishing.opened_call import Lookups, OpenedCall, pause_ms
+from epochfence.calls.finishing.opened_call import Lookups, OpenedCall
 from epochfence.calls.finishing.rules import Doubt, NextAction
 from epochfence.calls.request import Outcome, Request, Services
 from epochfence.calls.resources import Free
@@ -91,6 +92,7 @@ class Caller:
 
         If the call only stands for an equal one, this closes it, because its opener may have died before it could.
         """
+        self._may_try &= self._has_logged_arguments
         refusal = await self._prerequisites.refusal_of_opener(self.run.call_id)
         if refusal is not None:
             await report_refusal(self._services, self._call, self._running_call(1), refusal)
@@ -107,6 +109,15 @@ class Caller:
         """End the wait now, as `max_timeout` does."""
         self._until_s = self._loop.time()
         self._wake()
+
+    def can_wait_ms(self, delay_ms: int) -> bool:
+        """Whether this caller would still begin a try after this delay."""
+        return self._may_try and (delay_ms <= 0 or self._loop.time() + delay_ms / 1000 < self._until_s)
+
+    async def may_try_now(self) -> bool:
+        """Whether this caller's running try may repeat its tool."""
+        is_wanted = self._may_try and not self._is_cancelled and self.run.cancelling is None and not self.run.is_over
+        return is_wanted and self._loop.time() < self._until_s and await self._prerequisites.may_try_again(self.run)
 
     async def wait(self, state: Standing) -> Outcome:
         """Follow the call from `state` on. Returns its end, or its state when this caller can do no more."""
@@ -135,6 +146,12 @@ class Caller:
                 state = await self._after_pause(state, self._on_loop_clock_s(until_ms))
 
     # ---- what is known ----------------------------------------------------------------------------------------------
+
+    @property
+    def _has_logged_arguments(self) -> bool:
+        """A key also joins a caller with other arguments. Its try would have an effect that the undo does not know."""
+        target = self.run.tool.target
+        return target(self._request.arguments) == target(self._opening.arguments or b"")
 
     @property
     def _has_own_try(self) -> bool:
@@ -191,7 +208,9 @@ class Caller:
             self._call.calls.now_ms(),
             has_answer=self._has_answer or self.run.phase is Phase.ANSWERED,
             runs_here=unfinished.is_tool_running(call_id),
-            may_try=self._may_try and not is_outer_over and not has_lost_resources,
+            may_try=self.can_wait_ms(self._reading.tries.retry_after_ms - self._call.calls.now_ms())
+            and not is_outer_over
+            and not has_lost_resources,
             opened_ms=self._opening.occurred_at_ms,
             has_tried=self._newest_try is not None,
             try_at_ms=self._try_at_ms,
@@ -306,11 +325,17 @@ class Caller:
     async def _try(self, number: int, *, is_retry: bool) -> None:
         """Run the tool once as the try `number`. Then set the times for the next lookup and the next try."""
         running = self._running_call(number)
-        self._newest_try = OneTry(self._services, self._request, self._call, running, is_retry=is_retry)
-        await self._newest_try.run()
-        now_ms = self._call.calls.now_ms()
-        self._lookups.begin_at(now_ms)
-        self._try_at_ms = now_ms + pause_ms(self._call.tool, number)
+        one_try = OneTry(
+            self._services, self._request, self._call, running, is_retry=is_retry, previous=self._newest_try
+        )
+        self._newest_try = one_try
+        reaction = await one_try.run(self)
+        self._lookups.begin_at(self._call.calls.now_ms())
+        self._try_at_ms = one_try.try_at_ms
+        if reaction is not Reaction.GO_ON:
+            self._may_try = False
+        if reaction is Reaction.LEAVE:
+            self.stop_waiting()
 
     def _running_call(self, number: int) -> RunningCall:
         """The argument of the tool for the try with this number.

@@ -34,6 +34,13 @@ class Lease:
         tries = await self._renew(self._length_ms)
         return tries.begun == 1 and tries.ending is None
 
+    async def extend_for_request(self, number: int) -> bool:
+        """Restart the timeout of the try `number`. Returns False if another process has gone on with the call."""
+        until_ms = self._calls.now_ms() + self._length_ms
+        self._run.restart(self._run.tool.longest_ms / 1000)
+        tries = await self._renew(self._length_ms)
+        return tries.begun == number and tries.ending is None and self._calls.now_ms() < until_ms
+
     async def take_next(self, reading: Reading) -> Reading | None:
         """Begin the try after those of `reading`, and restart the run's timeout. None if the tool must not start."""
         tool = self._run.tool

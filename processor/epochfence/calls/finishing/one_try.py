@@ -5,11 +5,14 @@ goes only into the ledger, because a Result would fence the call while another t
 """
 
 import asyncio
+import traceback
 from functools import partial
+from typing import Protocol
 
 from epochfence.calls.finishing import rules
+from epochfence.calls.finishing.after_error import FailedTry, Reaction, reaction_to
 from epochfence.calls.finishing.lease import Lease
-from epochfence.calls.finishing.opened_call import OpenedCall, pause_ms
+from epochfence.calls.finishing.opened_call import OpenedCall, retry_delay_ms
 from epochfence.calls.inner_calls import InnerCallsStandError, take_back_inner_calls
 from epochfence.calls.request import Request, Services
 from epochfence.calls.runs import RunEvent, RunningCall
@@ -17,6 +20,8 @@ from epochfence.clients import spans
 from epochfence.clients.bodies import NoBodyError
 from epochfence.clients.handlers import NoEffect, end_of, records_messages, warn_of_outcome, with_message
 from epochfence.clients.retries import retry
+from epochfence.clients.tool_errors.classification import classify
+from epochfence.errors import ClusterError
 from epochfence.protocol.conventions.finishing import FinishedBy
 from epochfence.protocol.conventions.remarks import ERROR
 from epochfence.protocol.conventions.tries import Ending, Tries
@@ -24,11 +29,31 @@ from epochfence.protocol.conventions.tries import Ending, Tries
 _STOPPED = "stopped: its planner was closed"
 
 
+class WaitingCaller(Protocol):
+    """The caller that has begun a try."""
+
+    def can_wait_ms(self, delay_ms: int) -> bool:
+        """Whether it would still begin a try after this delay."""
+
+    async def may_try_now(self) -> bool:
+        """Whether the tool may run again. Raises ClusterError."""
+
+
 class OneTry:
-    """The try with the number `running.attempt`. `is_retry`: an earlier try may have an effect."""
+    """The try with the number `running.attempt`.
+
+    `is_retry`: an earlier try may have an effect. `previous`: the caller's try before this one.
+    """
 
     def __init__(
-        self, services: Services, request: Request, call: OpenedCall, running: RunningCall, *, is_retry: bool
+        self,
+        services: Services,
+        request: Request,
+        call: OpenedCall,
+        running: RunningCall,
+        *,
+        is_retry: bool,
+        previous: "OneTry | None",
     ) -> None:
         self._services = services
         self._request = request
@@ -36,38 +61,81 @@ class OneTry:
         self._running = running
         self._is_retry = is_retry
         self._lease = Lease(call.calls, call.ledger, running.run)
+        self._error_origin: object = None if previous is None else previous._error_origin
+        self._equal_errors: int = 0 if previous is None else previous._equal_errors
+        self._requests = running.attempt
+        self._retry_after_ms = 0
+        self.try_at_ms = 0
+        """The time for the caller's next try. 0 if the caller does not wait that long."""
         self.error_remark = ""
         """The error of the tool as the remark of a Result, if the try has raised or a retry was refused."""
 
-    async def run(self) -> None:
-        """Return when the end of the try is in the log."""
+    async def run(self, caller: WaitingCaller) -> Reaction:
+        """Run the tool. Returns what the caller does next, once the end of the try is in the log."""
         async with self._lease:
-            await self._run_tool()
+            try:
+                answer, error, reaction = await self._run_tool(caller)
+            except asyncio.CancelledError:  # the fence is closed
+                await self._report_error(_STOPPED)
+                raise
+            if self._running.run.cancelling is not None:
+                await asyncio.shield(self._running.run.cancelling)  # the first of the two in the log counts
+            if error is None:
+                await self._report_answer(answer or b"")
+            elif isinstance(error, NoEffect):
+                await self._report_no_effect(error)
+            else:
+                await self._report_error(self._remark_of(error), drops=reaction is Reaction.DROP)
+        return reaction
 
-    async def _run_tool(self) -> None:
-        """Run the tool, and report its answer, its refusal or its error."""
-        run = self._running.run
-        try:
+    async def _run_tool(self, caller: WaitingCaller) -> tuple[bytes | None, BaseException | None, Reaction]:
+        """The tool's answer or error. A rate limit that the tool has declared is waited out under this try's lease."""
+        while True:
             answer, error = await end_of(self._request.execute, self._running)
-        except asyncio.CancelledError:  # the fence is closed
-            await self._report_error(_STOPPED)
-            raise
-        if run.cancelling is not None:
-            await asyncio.shield(run.cancelling)  # the first of the two in the log counts
-        if error is None:
-            await self._report_answer(answer or b"")
-        elif isinstance(error, NoEffect):
-            await self._report_no_effect(error)
-        elif isinstance(error, NoBodyError):  # the tool has succeeded, and another try would give the same answer
-            await self._call.drop(self._remark_of(error))
-        else:
-            await self._report_error(self._remark_of(error))
+            if error is None:
+                return answer, None, Reaction.GO_ON
+            if isinstance(error, NoBodyError):  # another try would meet the same value
+                return None, error, Reaction.DROP
+            reaction = reaction_to(self._note_failure(error, caller), has_lookup=self._call.options.has_lookup)
+            if reaction is not Reaction.REPEAT:
+                return None, error, reaction
+            if not await self._wait_to_repeat(caller):
+                return None, error, Reaction.FAIL
+
+    def _note_failure(self, error: BaseException, caller: WaitingCaller) -> FailedTry:
+        """Count the error, set the time of the next try, and return the facts for the rules."""
+        origin = _origin_of(error)
+        self._equal_errors = self._equal_errors + 1 if origin == self._error_origin else 1
+        self._error_origin = origin
+
+        now_ms = self._call.calls.now_ms()
+        classified = classify(error)
+        asked_ms = classified.retry_after_ms(now_ms)
+        delay_ms = retry_delay_ms(self._call, self._requests, asked_ms)
+        can_wait = asked_ms is not None and caller.can_wait_ms(delay_ms)
+        self._retry_after_ms = 0 if asked_ms is None else now_ms + asked_ms
+        self.try_at_ms = now_ms + delay_ms if asked_ms is None or can_wait else 0
+        return FailedTry(
+            classified.kind,
+            is_declared=isinstance(error, NoEffect),
+            is_retry=self._is_retry,
+            is_conflict=classified.is_conflict,
+            can_wait_for_retry_after=can_wait,
+            equal_in_a_row=self._equal_errors,
+        )
+
+    async def _wait_to_repeat(self, caller: WaitingCaller) -> bool:
+        """Wait for `Retry-After`. Returns False if the tool must not run again."""
+        await asyncio.sleep((self.try_at_ms - self._call.calls.now_ms()) / 1000)
+        self._requests += 1
+        try:
+            return await caller.may_try_now() and await self._lease.extend_for_request(self._running.attempt)
+        except ClusterError:
+            return False
 
     def _remark_of(self, error: BaseException) -> str:
         why = warn_of_outcome("a tool", self._running.tool, self._running.call_id, error)
-        if records_messages(self._call.calls.connection):
-            return with_message(why, error)
-        return why
+        return with_message(why, error, messages=records_messages(self._call.calls.connection))
 
     # ---- the end of the try -----------------------------------------------------------------------------------------
 
@@ -76,7 +144,7 @@ class OneTry:
         run = self._running.run
         run.apply(RunEvent.RETURNED)
         if self._running.attempt > 1:
-            await self._call.send_answer(answer, FinishedBy.ANOTHER_TRY)
+            await self._call.send_answer(answer, FinishedBy.ANOTHER_TRY, is_resent=not self._is_retry)
         elif run.is_late:
             with spans.span("late answer", run.tool.name, call_id=run.call_id):
                 await self._call.send_answer(answer, FinishedBy.LATE_ANSWER)
@@ -87,24 +155,35 @@ class OneTry:
         await self._lease.stop_renewing()
         if self._is_retry:
             self.error_remark = f"{ERROR}{type(refusal.__cause__ or refusal).__name__}"
-            try_at_ms = self._call.calls.now_ms() + pause_ms(self._call.tool, self._running.attempt)
-            await self._record_end(rules.held_after_refusal_ms(self._call.options, try_at_ms))
+            await self._record_end(lands_until_ms=0)
         else:
             await report_refusal(self._services, self._call, self._running, refusal)
 
-    async def _report_error(self, remark: str) -> None:
-        """Record that this try has raised, and until when its request can still land."""
+    async def _report_error(self, remark: str, *, drops: bool = False) -> None:
+        """Record the error, and until when the request can still land. `drops` ends the finishing."""
         self.error_remark = remark
         await self._lease.stop_renewing()
         until_deadline_s = max(self._running.run.deadline_s - asyncio.get_running_loop().time(), 0)
         deadline_ms = self._call.calls.now_ms() + round(until_deadline_s * 1000)
-        tries = await self._record_end(lands_until_ms=deadline_ms + self._call.tool.settle_ms)
+        tries = await self._record_end(lands_until_ms=deadline_ms + self._call.tool.settle_ms, drops=drops)
         if tries.ending not in (None, Ending.KEPT):
             await self._call.send_unknown(remark)  # the undo must run again after this try
 
-    async def _record_end(self, lands_until_ms: int) -> Tries:
-        transition = partial(rules.end_try, number=self._running.attempt, lands_until_ms=lands_until_ms)
+    async def _record_end(self, lands_until_ms: int, *, drops: bool = False) -> Tries:
+        number = self._running.attempt
+        until_ms = max(lands_until_ms, rules.held_for_retry_ms(self._call.options, self.try_at_ms))
+
+        def transition(tries: Tries) -> Tries:
+            ended = rules.end_try(tries, number, until_ms, self._retry_after_ms)
+            return rules.drop(ended, number) if drops else ended
+
         return await retry(partial(self._call.ledger.change, transition))
+
+
+def _origin_of(error: BaseException) -> object:
+    """Equal for errors of one class that one line has raised."""
+    places = [(frame.f_code, line) for frame, line in traceback.walk_tb(error.__traceback__)]
+    return type(error), places[-1:]
 
 
 async def report_refusal(services: Services, call: OpenedCall, running: RunningCall, refusal: NoEffect) -> None:

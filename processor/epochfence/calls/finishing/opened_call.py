@@ -1,11 +1,13 @@
 """A finishing call as its caller and its compensation both use it: its ledger, its lookups and its Results."""
 
+import zlib
 from dataclasses import dataclass, replace
 from functools import partial
 
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.finishing.ledger import TriesLedger
 from epochfence.calls.finishing.rules import Doubt, FinishOptions
+from epochfence.calls.large_answers import fitted_answer
 from epochfence.calls.tools import Effect, Tool
 from epochfence.clients.handlers import NoEffect
 from epochfence.clients.retries import retry
@@ -21,6 +23,7 @@ from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Result
 from epochfence.protocol.vocabulary import Outcome, Reason
 from epochfence.system.asyncio_compat import timeout
+from epochfence.system.backoff import backoff
 
 log = Log()
 
@@ -54,12 +57,13 @@ class OpenedCall:
             return StartEntry({})
         return await self.calls.ledger(ledgers.start(self.ref)).read_newest()
 
-    async def send_answer(self, answer: bytes, by: FinishedBy | None) -> None:
+    async def send_answer(self, answer: bytes, by: FinishedBy | None, *, is_resent: bool = False) -> None:
         """Put an answer into the log. `by` is None if the answer came in time.
 
-        An answer that is too large can reach no caller, so the call is dropped.
+        If the answer is too large and the tool has no stand-in for it, the call is dropped.
         """
-        why = "" if by is None else finished_why(by)
+        why = "" if by is None else finished_why(by, is_resent=is_resent)
+        answer = await fitted_answer(self.calls, self.tool, answer)
         try:
             decision = await self._send(Outcome.SUCCESS, answer, why, _ANSWERS)
         except TooLargeError as error:
@@ -109,7 +113,17 @@ def finish_options(tool: Tool) -> FinishOptions:
 def pause_ms(tool: Tool, earlier_pauses: int) -> int:
     """The pause before a lookup or a try. Each pause is twice the one before it, up to a limit."""
     longest_ms = min((tool.timeout_ms + tool.settle_ms) // _LOOKS_IN_A_DOUBT, _LONGEST_PAUSE_MS)
-    return max(min(_FIRST_PAUSE_MS << min(earlier_pauses, 16), longest_ms), _FIRST_PAUSE_MS)
+    return backoff(earlier_pauses, _FIRST_PAUSE_MS, max(longest_ms, _FIRST_PAUSE_MS))
+
+
+def retry_delay_ms(call: OpenedCall, requests: int, retry_after_ms: int | None) -> int:
+    """The delay after this many requests: the backoff or `Retry-After`, whichever is longer, with jitter.
+
+    The jitter comes from the call's id. So calls that fail together retry apart, and a seeded run repeats exactly.
+    """
+    backoff_ms = pause_ms(call.tool, requests)
+    jitter_ms = zlib.crc32(f"{call.ref} {requests}".encode()) % (backoff_ms // 2)
+    return max(backoff_ms - jitter_ms, (retry_after_ms or 0) + jitter_ms)
 
 
 class Lookups:

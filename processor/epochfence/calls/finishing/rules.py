@@ -5,7 +5,7 @@ answer is known.
 2. An answer ends the doubt: the answer of any try, or one that `lookup` finds.
 3. Only a waiting caller begins a try, and only if the try cannot double the effect. Either the backend honours the
    idempotency key and still knows it, or `lookup` has found nothing after the last moment at which a request could
-   land.
+   land. No try begins before the time that the backend has named in `Retry-After`.
 4. If nothing can end the doubt, the call is undone or needs a person. The fence never guesses.
 5. The first ending in the ledger is final, except that a call which is not kept can still be taken back.
 6. An `idempotent` tool that is undone in doubt has tries too. A repetition begins one only while the call is open, and
@@ -114,6 +114,8 @@ def next_step(options: FinishOptions, doubt: Doubt) -> FinishingStep:
             return FinishingStep(NextAction.WAIT, lease_end_ms(doubt.tries))
         return FinishingStep(NextAction.CLOSE)
     if not is_running and options.has_lookup and doubt.found_nothing_ms >= quiet_ms(doubt.tries, options.settle_ms):
+        if doubt.may_try and doubt.now_ms < doubt.tries.retry_after_ms:
+            return FinishingStep(NextAction.WAIT, doubt.tries.retry_after_ms)
         return FinishingStep(NextAction.RERUN if doubt.may_try else NextAction.CLOSE)
 
     due = _due_actions(options, doubt, is_running=is_running)
@@ -139,7 +141,7 @@ def _due_actions(options: FinishOptions, doubt: Doubt, *, is_running: bool) -> d
     is_its_turn = not is_running or not (doubt.has_tried or doubt.runs_here)
     is_key_known = options.is_idempotent and doubt.now_ms < doubt.opened_ms + KEY_LIFETIME_MS
     if is_key_known and doubt.may_try and is_its_turn:
-        due[NextAction.RETRY] = doubt.try_at_ms
+        due[NextAction.RETRY] = max(doubt.try_at_ms, doubt.tries.retry_after_ms)
     if is_running and not doubt.runs_here:
         due[NextAction.WAIT] = lease_end_ms(doubt.tries)
     elif options.is_idempotent and not is_running and doubt.now_ms < lands_until_ms:
@@ -174,12 +176,12 @@ def quiet_ms(tries: Tries, settle_ms: int) -> int:
     return max(tries.lands_until_ms, of_running_try)
 
 
-def held_after_refusal_ms(options: FinishOptions, try_at_ms: int) -> int:
-    """The `lands_until_ms` of a refused retry, whose caller sends the next request at `try_at_ms`.
+def held_for_retry_ms(options: FinishOptions, try_at_ms: int) -> int:
+    """The least `lands_until_ms` of a failed try, whose caller sends the next request at `try_at_ms`.
 
     It keeps other processes from ending the call in that pause. With `lookup` they end only a call that is absent.
     """
-    if options.has_lookup:
+    if options.has_lookup or not options.is_idempotent:
         return 0
     return try_at_ms + LEASE_MARGIN_MS
 
@@ -223,11 +225,15 @@ def expect_request(tries: Tries, lands_until_ms: int) -> Tries:
     return replace(tries, lands_until_ms=max(tries.lands_until_ms, lands_until_ms))
 
 
-def end_try(tries: Tries, number: int, lands_until_ms: int) -> Tries:
+def end_try(tries: Tries, number: int, lands_until_ms: int, retry_after_ms: int = 0) -> Tries:
     """The state after the try `number` has ended without an answer."""
     if tries.ending is not None:
         return tries
-    ended = replace(tries, lands_until_ms=max(tries.lands_until_ms, lands_until_ms))
+    ended = replace(
+        tries,
+        lands_until_ms=max(tries.lands_until_ms, lands_until_ms),
+        retry_after_ms=max(tries.retry_after_ms, retry_after_ms),
+    )
     if number == tries.begun:
         return replace(ended, runs_until_ms=0)
     return ended
@@ -237,6 +243,13 @@ def refuse(tries: Tries, number: int) -> Tries:
     """The state after the try `number` was refused, and no earlier try has had an effect."""
     if number == tries.begun:
         return end(tries, Ending.ABSENT)
+    return tries
+
+
+def drop(tries: Tries, number: int) -> Tries:
+    """The state after the try `number` has shown that the call cannot be finished. A newer try may still finish it."""
+    if number == tries.begun:
+        return end(tries, Ending.DROPPED)
     return tries
 
 

@@ -20,6 +20,7 @@ from epochfence.protocol.vocabulary import Outcome, Verdict
 
 FINISH_DETAIL = "finish"
 """The DETAIL in the id of a finishing call's ToolCall."""
+_RESENT = ", resent after its lookup found nothing"
 _OPENING_END = f" {FINISH_DETAIL}"
 _FINISHED = f"{Why.FINISHED}/"
 
@@ -57,17 +58,22 @@ def opens_finishing_call(opening: Decision) -> bool:
     return opening.input.event_id.endswith(_OPENING_END)
 
 
-def finished_why(by: FinishedBy) -> str:
+def finished_why(by: FinishedBy, *, is_resent: bool = False) -> str:
     """The remark of a SUCCESS that ends a doubt, in the form that `new_id` takes."""
-    return f"{Why.FINISHED}\n{by}"
+    return f"{Why.FINISHED}\n{by}{_RESENT if is_resent else ''}"
 
 
 def finished_by(success: Decision) -> FinishedBy | None:
     """How the doubt was ended, by the decision about a SUCCESS. None for an answer that came in time."""
     if not success.input.event_id.startswith(_FINISHED):
         return None
-    detail = remark_of(success.input.event_id).detail
+    detail = remark_of(success.input.event_id).detail.removesuffix(_RESENT)
     return next((by for by in FinishedBy if by == detail), None)
+
+
+def is_resent(success: Decision) -> bool:
+    """Whether the try of this SUCCESS began only because a lookup had found nothing. A lagging search doubles it."""
+    return success.input.event_id.endswith(_RESENT)
 
 
 def kept_why(answer_seq: int) -> str:

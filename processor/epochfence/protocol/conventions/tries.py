@@ -49,6 +49,8 @@ class Tries:
     ending: Ending | None = None
     answer_seq: int | None = None
     """For KEPT: the `seq` of the decision whose dispatch has the answer."""
+    retry_after_ms: int = 0
+    """The backend wants no request before this time."""
 
     def to_fields(self) -> dict[str, Any]:
         """The JSON object that is stored."""
@@ -58,13 +60,21 @@ class Tries:
             "lands_until_ms": self.lands_until_ms,
             "ending": self.ending,
             "answer_seq": self.answer_seq,
+            **({"retry_after_ms": self.retry_after_ms} if self.retry_after_ms else {}),
         }
 
     @classmethod
     def from_fields(cls, fields: Fields) -> Self:
         """Read a stored entry."""
         ending = None if fields["ending"] is None else Ending(fields["ending"])
-        return cls(fields["begun"], fields["runs_until_ms"], fields["lands_until_ms"], ending, fields["answer_seq"])
+        return cls(
+            fields["begun"],
+            fields["runs_until_ms"],
+            fields["lands_until_ms"],
+            ending,
+            fields["answer_seq"],
+            fields.get("retry_after_ms", 0),
+        )
 
 
 def tries(call: CallRef) -> Ledger[Tries]:
