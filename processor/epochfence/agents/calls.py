@@ -483,20 +483,20 @@ class FencedCall:
                     self._returned_payload,
                     TOO_LARGE,
                 )
-            if NOT_STORED in said and not (is_own and is_returned):
+            if is_returned and (CONVERTED in said or NOT_STORED in said):
+                return self.returned
+            if NOT_STORED in said:
                 self._raise_for_missing_answer(ended, said[NOT_STORED])
             return self._value(said, outcome.call_id, is_own=is_own and is_returned)
         if "asks" in said and is_own:
             if self.error is None:
                 return self.returned
             raise self.error
-        cause = self.error if is_own else rebuilt_error(said, self.tool.no_effect)
-        if (
-            isinstance(outcome, Failed)
-            and cause is not None
-            and (not is_own or self.tool.declared_errors.covers(cause))
-        ):
-            self._declared_error = cause
+        if is_own or self.error is not None:
+            cause = self.error
+            self._declared_error = cause if cause is not None and self.tool.declared_errors.covers(cause) else None
+        else:
+            cause = self._declared_error = rebuilt_error(said, self.tool.no_effect)
         self.not_done = self.failure(ended, cause)
         raise self.not_done from cause
 
@@ -533,8 +533,6 @@ class FencedCall:
         return reason or str(said.get("error"))
 
     def _value(self, said: dict[str, Any], call_id: str, *, is_own: bool) -> Any:
-        if is_own and (CONVERTED in said or NOT_STORED in said):
-            return self.returned
         if is_own and (self.is_direct or self._asked is not None or self.tool.forms["return"].is_annotated):
             return self.returned
         rebuild = None

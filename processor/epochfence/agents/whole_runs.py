@@ -90,8 +90,8 @@ class Execution:
         try:
             yield
         except Exception as error:
-            meant = self._failure(error)
-            if running is None or meant is error:
+            meant = error if running is None else self._failure(error)
+            if meant is error:
                 raise
             raise meant from error
         finally:

@@ -28,6 +28,7 @@ from epochfence.calls.tools import Tool
 from epochfence.clients import call_ids
 from epochfence.clients.handlers import AbortedError
 from epochfence.clients.outcomes import Committed, Compensated, Compensating, Escalated, Failed
+from epochfence.clients.tool_errors.messages import withhold_message
 from epochfence.errors import ClusterError
 from epochfence.logger import Log
 from epochfence.protocol.conventions import ledgers
@@ -140,6 +141,8 @@ class Transaction:
         self._begun.set_result(call.run)
         error = await self._block
         if error is not None:
+            if call.run.has_unlogged:
+                withhold_message(error)
             raise AbortedError(error)
         return b"{}"
 

@@ -10,7 +10,7 @@
 import inspect
 from collections.abc import AsyncIterator, Iterator, Mapping, Sized
 from contextlib import suppress
-from typing import Any
+from typing import Any, get_args
 
 from epochfence.agents.values.conversion import Form, packed
 from epochfence.clients.bodies import NoBodyError, as_bytes
@@ -42,6 +42,12 @@ def stored_answer(form: Form, returned: Any) -> tuple[dict[str, Any], bytes]:
 def stored_finding(form: Form, found: Any) -> tuple[dict[str, Any], bytes]:
     """The same for the value of a lookup. Raises NoBodyError, because a query or a response may hold nothing."""
     return _stored(form, found, _OF_RECORDS)
+
+
+def is_convertible(annotation: Any) -> bool:
+    """Whether a return annotation names a class whose objects are stored by one of their methods."""
+    kinds = (annotation, *get_args(annotation))
+    return any(hasattr(kind, method) for kind in kinds for method in (*_OF_RECORDS, *_OF_RESPONSES))
 
 
 def may_mean_absent(found: object) -> bool:

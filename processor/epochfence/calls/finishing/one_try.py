@@ -172,6 +172,8 @@ class OneTry:
     async def _record_end(self, lands_until_ms: int, *, drops: bool = False) -> Tries:
         number = self._running.attempt
         until_ms = max(lands_until_ms, rules.held_for_retry_ms(self._call.options, self.try_at_ms))
+        if self.try_at_ms:
+            until_ms = max(until_ms, self._retry_after_ms)  # no replica closes the call while its caller waits
 
         def transition(tries: Tries) -> Tries:
             ended = rules.end_try(tries, number, until_ms, self._retry_after_ms)

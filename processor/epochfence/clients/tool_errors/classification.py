@@ -13,11 +13,19 @@ from http import HTTPStatus
 from typing import NamedTuple
 
 from epochfence.clients.tool_errors import table
-from epochfence.clients.tool_errors.responses import HttpResponse, http_response_of, smtp_reply_of, sqlstate_of
+from epochfence.clients.tool_errors.responses import (
+    HttpResponse,
+    http_response_of,
+    smtp_reply_of,
+    sqlstate_of,
+    was_resent_by_urllib3,
+)
 from epochfence.clients.tool_errors.table import ErrorKind, class_names, package_of
 
 _NOT_CARRIED_OUT = (ErrorKind.REFUSED, ErrorKind.TRANSIENT)
 _LONGEST_CHAIN = 64
+_UNIX_TIME_FROM_MS = 10**12
+"""Some APIs send a Unix time in `Retry-After`. As a delay, this number would be 31 years."""
 
 
 class Classification(NamedTuple):
@@ -39,7 +47,8 @@ class Classification(NamedTuple):
         if header is None:
             return None
         with suppress(ValueError, OverflowError):
-            return max(round(float(header) * 1000), 0)
+            number_ms = round(float(header) * 1000)
+            return max(number_ms - now_ms if number_ms >= _UNIX_TIME_FROM_MS else number_ms, 0)
         with suppress(ValueError, OverflowError):
             date = parsedate_to_datetime(header)
             at_ms = round(date.replace(tzinfo=date.tzinfo or UTC).timestamp() * 1000)
@@ -127,7 +136,7 @@ def _kind_of_response(response: HttpResponse) -> ErrorKind:
 
 def _kind_by_class(error: BaseException) -> ErrorKind:
     names = class_names(error)
-    if not table.WRAPPERS.isdisjoint(names):
+    if not table.WRAPPERS.isdisjoint(names) and not was_resent_by_urllib3(error):
         parts = (getattr(error, "reason", None), *error.args, error.__cause__)
         wrapped = next((part for part in parts if isinstance(part, BaseException)), None)
         if wrapped is not None and _kind_of(wrapped) is ErrorKind.TRANSIENT:

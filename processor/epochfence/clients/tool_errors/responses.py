@@ -1,5 +1,6 @@
 """Finds the backend's response in an exception. Each library keeps it in other attributes."""
 
+import traceback
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
@@ -22,7 +23,7 @@ class HttpResponse:
     follows_doubt: bool = False
     """Whether the library has sent an earlier request that may have been carried out."""
     hides_retries: bool = False
-    """Whether the library may have sent such a request without a trace, under the same idempotency key."""
+    """Whether the library may have sent such a request without a trace."""
     read_body: Callable[[], str] = str
     """Gives the body if the error's message lacks it. The body stays readable for the caller. This may raise."""
 
@@ -70,10 +71,16 @@ def _of_requests(error: Any) -> HttpResponse:
 
 
 def _of_aiohttp(error: Any) -> HttpResponse:
-    """client_reqrep.py gives a response that cannot be parsed the status 400, with the parser's error as the cause."""
+    """Two facts of aiohttp can hide an effect.
+
+    client_reqrep.py gives a response that cannot be parsed the status 400, with the parser's error as the cause.
+    client.py sends a PUT or a DELETE again after a disconnect, without a trace. It may meet its own effect then.
+    """
     is_unparsed = error.__cause__ is not None and "aiohttp.HttpProcessingError" in class_names(error.__cause__)
-    follows_doubt = is_unparsed or _may_have_written(earlier.status for earlier in error.history)
-    return HttpResponse(int(error.status), error.headers, follows_doubt=follows_doubt)
+    may_be_resent = getattr(error.request_info, "method", None) in ("PUT", "DELETE")
+    may_meet_itself = may_be_resent and error.status in (404, 409, 410, 412)
+    follows_doubt = is_unparsed or may_meet_itself or _may_have_written(earlier.status for earlier in error.history)
+    return HttpResponse(int(error.status), error.headers, follows_doubt=follows_doubt, hides_retries=may_be_resent)
 
 
 def _of_urllib(error: Any) -> HttpResponse:
@@ -96,7 +103,7 @@ def _of_stripe(error: Any) -> HttpResponse:
     return HttpResponse(
         int(error.http_status),
         error.headers,
-        service_code=f"stripe.{error.code}",
+        service_code=f"stripe.{error.code or getattr(error.error, 'code', None)}",
         follows_doubt="stripe.IdempotencyError" in class_names(error) or error.http_status == 409,
         hides_retries=True,
     )
@@ -111,6 +118,14 @@ _READERS: dict[str, Callable[[Any], HttpResponse]] = {
     "botocore.ClientError": _of_botocore,
     "stripe.StripeError": _of_stripe,
 }
+
+
+def was_resent_by_urllib3(error: BaseException) -> bool:
+    """connectionpool.py retries by recursion. Its MaxRetryError has only the last reason, and no other trace."""
+    if "urllib3.MaxRetryError" not in class_names(error):
+        return False
+    names = [frame.f_code.co_qualname for frame, _ in traceback.walk_tb(error.__traceback__)]
+    return names.count("HTTPConnectionPool.urlopen") != 1
 
 
 def sqlstate_of(error: BaseException) -> str:

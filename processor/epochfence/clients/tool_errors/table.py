@@ -46,6 +46,7 @@ BY_CLASS = {
     # urllib3/exceptions.py: a refused connection and a DNS failure are subclasses of ConnectTimeoutError.
     **_rows(LOST, "urllib3", "HTTPError"),
     **_rows(TRANSIENT, "urllib3", "ConnectTimeoutError"),
+    **_rows(REFUSED, "urllib3", "LocationValueError"),
     # aiohttp/client_exceptions.py
     **_rows(LOST, "aiohttp", "ClientError"),
     **_rows(TRANSIENT, "aiohttp", "ClientConnectorError ConnectionTimeoutError"),
