@@ -4,7 +4,7 @@ from unittest import mock
 
 import pytest
 
-from epochfence.calls.finishing import rules
+from epochfence.calls.finishing import one_try, rules
 from tests.support.replicas.finishing import Scene, explore, scenes
 
 
@@ -33,3 +33,14 @@ def test_every_stop_of_a_scene(scene):
 def test_the_judge_notices_a_try_that_begins_while_a_request_can_land():
     with mock.patch.object(rules, "quiet_ms", return_value=0):
         assert wrong(explore([Scene("finish", "search", False, "answer lost", "obeys")], every=1_001))
+
+
+def test_the_judge_notices_a_refusal_that_is_taken_for_the_whole_call():
+    """The first request of the tool, or the first try of the call, has written."""
+    second_request = Scene("finish", "keys", True, "second request invalid", "obeys")
+    key_in_use = Scene("finish", "keys", True, "lost, then in use", "obeys")
+    assert wrong(explore([second_request, key_in_use], every=11)) == []
+    with mock.patch.object(rules, "drop", rules.refuse):
+        assert wrong(explore([second_request], every=1_001))
+    with mock.patch.object(one_try, "reaction_to", return_value=one_try.Reaction.LEAVE):
+        assert wrong(explore([key_in_use], every=1_001))

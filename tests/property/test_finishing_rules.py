@@ -13,7 +13,7 @@ CLOCKS = ("now_ms", "opened_ms", "try_at_ms", "look_at_ms", "asked_ms", "found_n
 
 def random_case(chance):
     options = rules.FinishOptions(*chance.choices([False, True], k=3), chance.choice([0, 5_000]))
-    tries = Tries(chance.randint(1, 3), *chance.choices(TIMES_MS, k=2))
+    tries = Tries(chance.randint(1, 3), *chance.choices(TIMES_MS, k=2), retry_after_ms=chance.choice(TIMES_MS))
     flags = {name: chance.random() < 0.5 for name in FLAGS}
     clocks = {name: chance.choice(TIMES_MS) for name in CLOCKS}
     return options, rules.Doubt(tries, **flags, **clocks)
@@ -29,6 +29,7 @@ def checked_action(options, doubt):
     action, until_ms = rules.next_step(options, doubt)
     may_still_land = doubt.found_nothing_ms < rules.quiet_ms(doubt.tries, options.settle_ms)
     is_proven_absent = options.has_lookup and not may_still_land and not doubt.runs_here
+    assert action.name not in ("RETRY", "RERUN") or doubt.now_ms >= doubt.tries.retry_after_ms
     match action.name:
         case "RETRY":
             assert doubt.may_try

@@ -14,11 +14,13 @@ from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
+from email.message import Message
 from itertools import count
 from typing import Any, ClassVar
 from unittest import SkipTest
+from urllib.error import HTTPError
 
-from epochfence.agents import Fence, Undo, fenced, this_call
+from epochfence.agents import Fence, Undo, fenced, is_refusal, this_call
 from epochfence.agents.recall import recall_tool
 from epochfence.agents.take_back import take_back_tool
 from epochfence.testing.memory import MemoryCluster
@@ -110,12 +112,14 @@ class _SceneSetup:
         async def free(undo: Undo) -> None:
             self.held.pop(undo.key, None)
 
-        @fenced(undo=free, timeout=5, no_effect=SoldOutError)
+        @fenced(undo=free, timeout=5, no_effect=(SoldOutError, is_refusal))
         async def book(seat: int) -> str:
             """Book a seat."""
             self.starts.append(seat)
             if seat == _SOLD_OUT:
                 raise SoldOutError(f"seat {seat} is sold out")
+            if seat == _INVALID:
+                raise HTTPError("/seats", 422, "no such seat", Message(), None)
             await asyncio.sleep(8 if seat == _SLOW else 0)
             self.held[this_call().idempotency_key] = seat
             if seat == _BROKEN:
@@ -152,6 +156,7 @@ _SLOW = 91
 _BROKEN = 92
 _SOLD_OUT = 93
 _STOPS_THE_LOG = 94
+_INVALID = 99
 _DO_NOT_REPEAT = "Do not call it again"
 _TAKEN_BACK = "taken back"
 
@@ -218,7 +223,8 @@ async def _a_failure_after_the_effect_is_undone(stage: _SceneSetup) -> None:
 @_scene
 async def _a_failure_without_an_effect_is_explained(stage: _SceneSetup) -> None:
     async with stage.process() as fence:
-        script = await stage.turn(fence, stage.ask(seat=_SOLD_OUT), stage.ask(seat=1))
+        script = await stage.turn(fence, stage.ask(seat=_SOLD_OUT), stage.ask(seat=_INVALID), stage.ask(seat=1))
+    _expect_read(script, "had no effect: HTTP Error 422: no such seat")
     _expect_read(script, "had no effect: seat 93 is sold out")
     _expect(stage.seats, [1], "seats")
 

@@ -19,12 +19,14 @@ from itertools import product
 from typing import NamedTuple
 from unittest import mock
 
+import httpx
 import structlog
 
-from epochfence.agents import Fence, FenceAwayError, NotDone, fenced, this_call
+from epochfence.agents import Fence, FenceAwayError, NotDone, fenced, is_refusal, this_call
 from epochfence.calls import UnknownConversationError
 from epochfence.clients import call_run
 from epochfence.testing import MemoryCluster
+from tests.support.logs.http_errors import raise_status
 from tests.support.replicas.machines import Machine, MachinesLoop, RightsOfEachMachine, outside
 
 TIMEOUT_S, SETTLE_S, LAG_S = 3, 8, 3
@@ -43,7 +45,14 @@ FATES = {
     "lost, then refused": ("answer lost", "refused"),
     "lost, then refused for long": ("answer lost", *["refused"] * 16),
     "lost twice": ("request lost", "answer lost"),
+    "invalid": ("422",),
+    "invalid, and late": ("late 422",),
+    "rate limit": ("429", "429"),
+    "lost, then in use": ("answer lost", "409", "409"),
+    "lost, then invalid": ("answer lost", "422"),
+    "second request invalid": ("write, then 422",),
 }
+_RETRY_AFTER_S = 4
 PLOTS = ("obeys", "insists", "rolls back at 1", "rolls back at 13", "rolls back at 25")
 """A model that calls again only when it is allowed to, one that calls again at once, and a user who cancels."""
 
@@ -85,12 +94,21 @@ class Backend:
         self.sent_s.append(_now())
         if fate == "refused":
             raise RefusedError
+        if fate[-3:].isdigit():
+            await self._refuse(key, fate)
         if fate != "request lost":
             outside(self._land(key, 0 if fate == "quick" else _LANDS_S))
         if fate.endswith("lost"):
             raise ConnectionError
         await asyncio.sleep({"quick": 0.01, "slow": _LANDS_S + 1, "very slow": 30}[fate])
         return "done"
+
+    async def _refuse(self, key, fate):
+        if fate.startswith("late"):
+            await asyncio.sleep(TIMEOUT_S + 1)
+        if fate.startswith("write"):
+            await self._land(key, 0)
+        raise_status(int(fate[-3:]), retry_after=_RETRY_AFTER_S if fate == "429" else None)
 
     async def _land(self, key, after_s):
         await asyncio.sleep(after_s)
@@ -123,7 +141,7 @@ def _tool(scene, machine, backend):
         in_doubt=scene.mode,
         timeout=TIMEOUT_S,
         settle=SETTLE_S,
-        no_effect=RefusedError,
+        no_effect=RefusedError if scene.fate == "second request invalid" else (RefusedError, is_refusal),
     )
     async def send(order: int) -> str:
         key = this_call().idempotency_key
@@ -257,6 +275,9 @@ class _Run:
         # A key helps only a caller that waits. This model does not ask again after its caller has left.
         if (scene.means, scene.fate, scene.plot, self._stop) == ("keys", "very slow", "obeys", "crash"):
             can_finish = False
+        # A refusal ends the tries. After a write, only a search could still finish the call.
+        if scene.fate == "second request invalid" or (scene.means, scene.fate) == ("keys", "lost, then invalid"):
+            can_finish = False
         is_rolled_back = self._rolled_back_s is not None
         checks = {
             "the effect stands twice": stand <= 1,
@@ -287,7 +308,7 @@ async def _ask(fence, send, turn):
             return await send(7)
         except NotDone as error:
             return "refused" if error.is_without_effect else str(error)
-        except RefusedError:
+        except (RefusedError, httpx.HTTPStatusError):
             return "refused"
 
 

@@ -2,7 +2,8 @@
 
 A connection carries one request, a line of JSON: `read` a row, `add` an item to it, or `put` a whole row. Adding twice
 adds two items. Writes are slow, fail, and get lost. Two requests are for tools that finish their calls: an `add` with
-`once` gives the ticket that its row has already, and `search` shows a row only after a delay.
+`once` gives the ticket that its row has already, and `search` shows a row only after a delay. `confirm` is a
+second request of a tool, and writes nothing. It and `add` may be refused, which the client raises as a 422 of httpx.
 
 The fence's promise is about requests that land in time. A request names that time as `by_s`, and the shop drops a
 later one, so that a busy machine does not break the promise.
@@ -15,10 +16,24 @@ import time
 from collections import Counter, defaultdict
 from contextlib import suppress
 
+from tests.support.logs.http_errors import raise_status
+
+_REFUSED = "refused"
+
 # The shares of the fates, in percent.
 FATES = {
-    "add": {"quick": 66, "slow": 10, "fails": 4, "request lost": 3, "answer lost": 7, "lands after an error": 10},
+    "add": {
+        "quick": 59,
+        "refused": 4,
+        "refused late": 3,
+        "slow": 10,
+        "fails": 4,
+        "request lost": 3,
+        "answer lost": 7,
+        "lands after an error": 10,
+    },
     "put": {"quick": 66, "slow": 25, "fails": 3, "request lost": 2, "answer lost": 2, "lands after an error": 2},
+    "confirm": {"quick": 85, "refused": 15},
 }
 
 
@@ -53,6 +68,13 @@ class Shop:
             return self.rows[request["row"]] if is_shown else []
         shares = FATES[request["do"]]
         (fate,) = self._chance.choices(list(shares), list(shares.values()))
+        if fate.startswith("refused") or request["do"] == "confirm":
+            self.fates[f"{request['do']} {fate}"] += 1
+            await asyncio.sleep(request["by_s"] - time.monotonic() if fate == "refused late" else 0)
+            return True if fate == "quick" else _REFUSED
+        return await self._write(request, fate, writer)
+
+    async def _write(self, request: dict, fate: str, writer: asyncio.StreamWriter) -> object:
         if fate == "lands after an error":
             writer.close()
         if fate in ("slow", "request lost", "lands after an error"):
@@ -85,4 +107,6 @@ async def ask(port: int, **request: object) -> object:
         writer.close()
     if not answer:
         raise ConnectionError("the shop has not answered")
+    if json.loads(answer) == _REFUSED:
+        raise_status(422, "the shop does not take this")
     return json.loads(answer)

@@ -4,7 +4,9 @@ import time
 from collections.abc import Callable
 from uuid import uuid4
 
-from epochfence.agents import Fence, NotDone, Undo, fenced, this_call
+import httpx
+
+from epochfence.agents import Fence, NotDone, Undo, fenced, is_refusal, this_call
 from epochfence.calls.rollback import RollbackExecutor
 from epochfence.calls.undoing import rules
 from epochfence.calls.undoing.turns import Turns
@@ -45,7 +47,15 @@ def tools_of(
     def row_of(args: dict) -> str:
         return uuid4().hex if without == "resource" else args["row"]
 
-    @fenced(undo=put_back, timeout=timeout_s, settle=settle_s, resource=row_of, before=read_row, labels=_item_of)
+    @fenced(
+        undo=put_back,
+        timeout=timeout_s,
+        settle=settle_s,
+        resource=row_of,
+        before=read_row,
+        labels=_item_of,
+        no_effect=is_refusal,
+    )
     async def add(row: str, item: str, remark: str) -> str:
         """Add an item to a row."""
         by_s = this_call().deadline_s + settle_s - _MARGIN_S
@@ -71,7 +81,7 @@ def tools_of(
                 said = f"{await add(row, f'{item}-a', '')} {await add(row, f'{item}-b', '')}"
                 if "old card" in remark:
                     raise DeclinedError
-        except (NotDone, DeclinedError) as error:
+        except (NotDone, DeclinedError, httpx.HTTPStatusError) as error:
             return f"{item} was not bought: {type(error).__name__}"
         return said
 
@@ -107,7 +117,7 @@ def mail_tools(port: int, timeout_s: float, in_doubt: str) -> list[Callable]:
 
     options = {"undo": call_back, "in_doubt": in_doubt, "timeout": timeout_s, "settle": settle_s, "labels": _item_of}
 
-    @fenced(idempotent=True, **options)
+    @fenced(idempotent=True, no_effect=is_refusal, **options)
     async def mail_with_key(row: str, item: str, remark: str) -> str:
         """Mail an item."""
         return await send(item, once=True)
@@ -119,8 +129,10 @@ def mail_tools(port: int, timeout_s: float, in_doubt: str) -> list[Callable]:
 
     @fenced(max_timeout=timeout_s, **options)
     async def mail(row: str, item: str, remark: str) -> str:
-        """Mail an item. Its caller leaves early, so a slow call is kept."""
-        return await send(item)
+        """Mail an item. Its caller leaves early, so a slow call is kept. Its second request may be refused."""
+        said = await send(item)
+        await shop.ask(port, do="confirm")
+        return said
 
     return [mail_with_key, mail_with_search, mail]
 
