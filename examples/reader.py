@@ -1,5 +1,7 @@
 """A read-only view of all calls in PostgreSQL: each committed decision is applied exactly once.
 
+It shows the state in the protocol. An undone call is COMMITTED too, so count effects from `epochfence publish`.
+
     DATABASE_URL=postgresql+psycopg://user@host/database python examples/reader.py
 
 The position lives in the same database and moves in the same transaction, so it may be killed at any line, and several

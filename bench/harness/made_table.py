@@ -9,7 +9,7 @@ from bench.harness.stage import Stage
 from bench.harness.workload import random_bodies
 from epochfence.log.interface import TopicFacts
 from epochfence.log.kafka.options import OUTPUT_MESSAGE_MAX_BYTES, sender_config
-from epochfence.log.kafka.topic_facts import topic_facts
+from epochfence.log.kafka.topic_facts import read_topic_facts
 from epochfence.log.running_hash import START
 from epochfence.log.topics import topic_name
 from epochfence.protocol.admission import Parameters
@@ -18,6 +18,7 @@ from epochfence.protocol.events import Input, Result, ToolCall
 from epochfence.protocol.fold import fold
 from epochfence.protocol.records import CallRecord
 from epochfence.protocol.vocabulary import Orphans, Outcome, Policy, Reason
+from epochfence.settings import load_settings
 from epochfence.wire.codec import CHECKPOINT_KEY, DecisionEncoder, encode_checkpoint, encode_record
 from epochfence.wire.routing import partition_of
 
@@ -46,7 +47,7 @@ def write(stage: Stage, calls: int, *, closed: bool, body_bytes: int) -> None:
         producer.produce(table, encode_record(record), key, partition_of(key, stage.partitions))
         if number % _FLUSH_EVERY == 0:
             producer.flush()
-    facts = topic_facts(stage.admin, stage.prefix)
+    facts = read_topic_facts(load_settings(topic_prefix=stage.prefix), stage.bootstrap)
     encoder = DecisionEncoder(_RULES_VERSION)
     for partition in range(stage.partitions):
         checkpoint = _checkpoint(facts, now_ms)

@@ -8,6 +8,7 @@ import pytest
 from tests.support.processes.processor_process import RunningProcessor
 from tests.support.servers.cluster import Cluster
 from tests.support.servers.corner import Corner
+from tests.support.servers.topic_changes import create_topic
 
 pytestmark = pytest.mark.integration
 
@@ -47,11 +48,12 @@ def test_missing_topics(corner: Corner) -> None:
 def test_topics_that_are_not_as_they_must_be(corner: Corner) -> None:
     corner.apply()
     corner.alter("results", "cleanup.policy", "compact")
-    corner.add_partitions("timeouts", 5)
+    corner.delete("timeouts")
+    create_topic(corner.admin, corner.prefix + "timeouts", 3)
     code, line = refusal(corner.processor(parent=True))
     assert code == USAGE
     assert f"{corner.prefix}results: cleanup.policy is compact, should be delete" in line
-    assert f"{corner.prefix}timeouts: partitions is 5, should be 4" in line
+    assert f"{corner.prefix}timeouts: partitions is 3, should be 4" in line
 
 
 # ---- a log that is not the log that was decided -------------------------------------------------------------------
@@ -84,15 +86,9 @@ def decisions_and_table_gone(corner: Corner) -> str:
     return "decisions"
 
 
-def more_partitions(corner: Corner) -> str:
-    for name in ("tool-calls", "timeouts", "results", "compensations", "decisions", "epoch-table"):
-        corner.add_partitions(name, 5)
-    return "decisions"
-
-
 @pytest.mark.parametrize(
     "damage",
-    [decisions_made_anew, an_input_made_anew, undecided_records_deleted, decisions_and_table_gone, more_partitions],
+    [decisions_made_anew, an_input_made_anew, undecided_records_deleted, decisions_and_table_gone],
 )
 def test_a_log_that_is_not_what_was_decided(corner: Corner, damage: Callable[[Corner], str]) -> None:
     load, processor = corner.apply().load(seed=21), corner.processor(parent=True)

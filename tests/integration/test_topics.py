@@ -27,6 +27,7 @@ from epochfence.log.kafka.topic_setup import (
 )
 from epochfence.settings import Settings, load_settings
 from epochfence.wire.data_files import schema_text
+from epochfence.wire.fingerprint import is_under_its_key
 from tests.support.servers.cluster import Cluster
 from tests.support.servers.topic_changes import create_topic, delete_topic
 
@@ -108,13 +109,14 @@ def test_doing_it_again_does_nothing_and_writes_no_schema_twice(topics: Topics) 
     topics.apply()
     ends = high_watermark(topics, SCHEMAS)
     assert topics.apply() == []
-    assert high_watermark(topics, SCHEMAS) == ends == len(own_schemas())
+    assert high_watermark(topics, SCHEMAS) == ends == len(own_schemas()) + 1, "and the pin"
 
 
 def test_the_schemas_are_there_whole_under_their_fingerprints(topics: Topics) -> None:
     topics.apply()
     there = read_schemas(topics.admin, topics.reader, topics.prefix + SCHEMAS)
-    assert there == {key: schema_text(name) for key, name in own_schemas().items()}
+    assert there.items() > {key: schema_text(name) for key, name in own_schemas().items()}.items()
+    assert all(is_under_its_key(key, text) for key, text in there.items()), "the pin is a schema too"
 
 
 def test_a_topic_that_was_lost_is_made_again_with_the_count_of_the_others(topics: Topics) -> None:
@@ -136,19 +138,18 @@ def test_a_partition_count_never_changes(topics: Topics) -> None:
     assert {(d.expected, d.actual) for d in named} == {("8", "2")}
 
 
-def test_topics_of_unequal_counts_are_named_and_nothing_is_added_to_them(topics: Topics) -> None:
-    topics.make("results", 4)
+def test_a_new_log_has_the_count_of_its_smallest_topic(topics: Topics) -> None:
+    topics.make("results", 3)
     topics.make("timeouts", 5)
-    with pytest.raises(UsageError, match=r"timeouts has 5, .*results has 4"):
-        topics.apply()
-    assert topics.counts() == {"results": 4, "timeouts": 5}
-    assert any(d.what == "partitions" for d in topics.check())
+    topics.apply()
+    assert topics.counts()["decisions"] == 3
+    assert not any(d.what == "partitions" for d in topics.check(partitions=3))
 
 
-def test_a_schemas_topic_of_many_partitions_is_named(topics: Topics) -> None:
+def test_the_schemas_are_found_in_a_topic_of_many_partitions(topics: Topics) -> None:
     topics.make(SCHEMAS, 3, **{"cleanup.policy": "compact"})
     topics.apply()
-    assert (topics.prefix + SCHEMAS, "partitions") in whats(topics.check())
+    assert not any(d.is_schema or d.what == "partitions" for d in topics.check())
 
 
 def test_settings_that_differ_are_named_and_only_fixed_when_asked(topics: Topics) -> None:

@@ -24,12 +24,12 @@ def corner(cluster: Cluster, prefix: str, tmp_path: Path) -> Iterator[Corner]:
 def test_topics_that_are_not_known_yet_are_asked_for_again(corner: Corner) -> None:
     later = threading.Timer(0.5, corner.apply)
     later.start()
-    assert topic_facts(corner.admin, corner.prefix, 30.0).partition_count == 3
+    assert topic_facts(corner.admin, corner.reader_config, corner.prefix, 30.0).partition_count == 3
     later.join()
 
 
 def test_topics_that_stay_unknown_are_named(corner: Corner) -> None:
     with pytest.raises(UsageError, match=r"topics are missing: .*tool-calls, .*`epochfence topics apply` creates them"):
-        topic_facts(corner.admin, corner.prefix, 0.1)
+        topic_facts(corner.admin, corner.reader_config, corner.prefix, 0.1)
     with pytest.raises(Stopped):
-        topic_facts(corner.admin, corner.prefix, 30.0, lambda: True)
+        topic_facts(corner.admin, corner.reader_config, corner.prefix, 30.0, lambda: True)

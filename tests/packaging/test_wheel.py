@@ -22,6 +22,7 @@ pytestmark = [pytest.mark.packaging, pytest.mark.timeout(600)]
 REPOSITORY = Path(__file__).parents[2]
 SCHEMAS = {path.stem: path.read_text("utf-8") for path in (REPOSITORY / "schemas").glob("*.avsc")}
 ALL_SCHEMAS = {f"epochfence/{path.relative_to(REPOSITORY)}" for path in (REPOSITORY / "schemas").rglob("*.avsc")}
+ALL_SCHEMAS |= {str(path.relative_to(REPOSITORY / "processor")) for path in (REPOSITORY / "processor").rglob("*.avsc")}
 COMPILED = REPOSITORY / "build" / "compiled"
 TOPICS = {path.stem: path.read_text("utf-8") for path in (REPOSITORY / "topics").glob("*.yaml")}
 ALL_TOPICS = {f"epochfence/{path.relative_to(REPOSITORY)}" for path in (REPOSITORY / "topics").rglob("*.yaml")}

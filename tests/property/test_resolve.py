@@ -122,7 +122,9 @@ def test_with_our_own_schema_it_gives_what_the_compiled_decoder_gives(name: str,
         assert resolved(raw, 0) == expected
 
 
-@pytest.mark.parametrize("path", sorted((FOLDER / "earlier").rglob("*.avsc")), ids=lambda path: path.stem)
+@pytest.mark.parametrize(
+    "path", sorted((FOLDER.parent / "processor/epochfence/compat/schemas").rglob("*.avsc")), ids=lambda path: path.stem
+)
 @settings(max_examples=100, deadline=None)
 @given(draw=st.data(), cut=st.integers(0, 400))
 def test_values_of_a_released_version_are_read_directly_and_equal_those_of_the_resolver(

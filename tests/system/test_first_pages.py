@@ -29,13 +29,13 @@ def test_the_example_of_the_readme_frees_the_seat_and_does_not_book_it_a_second_
     assert second == "agent: the call was given up\nbooked seats: []\n"
 
 
-def test_the_readme_finishes_a_call_of_a_tool_without_an_undo(tmp_path):
-    command = [sys.executable, "-c", tutorial.README_FINISHING]
+def test_the_manual_finishes_a_call_of_a_tool_without_an_undo(tmp_path):
+    command = [sys.executable, "-c", tutorial.FINISHING_EXAMPLE]
     try:
         printed = subprocess.check_output(command, cwd=tmp_path, env=environment(), text=True, timeout=120)
     finally:
         end_processors(tmp_path / "mails.epochfence")
-    assert printed == tutorial.README_FINISHING_OUTPUT
+    assert printed == tutorial.FINISHING_OUTPUT
 
 
 def test_the_tutorial_runs_on_a_file(tmp_path):

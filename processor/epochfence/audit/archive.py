@@ -83,7 +83,7 @@ class ClusterArchive:
         self._reader = reader_config(settings, bootstrap)
         self._stop = stop
         self.prefix = settings.topic_prefix
-        self.facts = topic_facts(self._admin, settings.topic_prefix)
+        self.facts = topic_facts(self._admin, self._reader, settings.topic_prefix)
         self.partitions: Mapping[int, Extent] = all_partitions(self.facts)
         self.lookup: SchemaLookup = TopicSchemaLookup(settings, bootstrap, self._admin)
 

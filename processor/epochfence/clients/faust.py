@@ -29,7 +29,7 @@ Example:
 import asyncio
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 from confluent_kafka import KafkaError, TopicCollection
 from confluent_kafka.admin import AdminClient
@@ -39,6 +39,7 @@ from epochfence.log.committed_decision import CommittedDecision, decision_of
 from epochfence.log.interface import CommittedRecord
 from epochfence.log.kafka.admin_requests import ANSWER_TIMEOUT_S, failed_with, to_describe, wait
 from epochfence.log.kafka.first_connection import open_admin
+from epochfence.log.kafka.input_topics import sender_partition_count
 from epochfence.log.kafka.schemas import TopicSchemaLookup
 from epochfence.log.sealed_records import lost_decisions
 from epochfence.log.topics import DECISIONS, topic_name
@@ -49,7 +50,7 @@ from epochfence.settings import Settings, load_settings
 from epochfence.system.threads import in_thread
 from epochfence.wire.codec import FRAME_BYTES, Glance, NoLookup, OutputDecoder, encode_event, frame
 from epochfence.wire.errors import DecodeError
-from epochfence.wire.routing import key_of
+from epochfence.wire.routing import key_of, partition_of
 from epochfence.wire.schemas import TOPIC_OF_EVENT
 
 with extra("faust"):
@@ -110,6 +111,7 @@ class _FencedTopic(faust.Topic):
         self._name = name
         self._acts = acts
         self._is_there = False
+        self._partition_count: int | None = None
         # Faust calls `declare` for internal topics before it subscribes. Here `declare` only checks that the topic
         # exists.
         kwargs |= {"topics": [topic_name(settings.topic_prefix, name)], "internal": True, "pattern": None}
@@ -149,13 +151,15 @@ class _FencedTopic(faust.Topic):
         self._is_there = True
 
     def _require_topic(self) -> None:
-        """Ask the cluster whether the topic exists. This blocks. Raises UsageError if it does not."""
+        """Ask the cluster for the topic and the pinned count. This blocks. Raises UsageError if it is missing."""
         topic = self.get_topic_name()
         admin = self._admin()  # held until it has answered, because an admin client without a reference closes
         futures = admin.describe_topics(TopicCollection([topic]), request_timeout=ANSWER_TIMEOUT_S)
         if failed_with(futures[topic], KafkaError.UNKNOWN_TOPIC_OR_PART):
             raise UsageError(f"topics are missing: {topic}. `epochfence topics apply` makes them")
-        wait(f"describe {topic}", futures[topic], to_describe(topic))
+        described = wait(f"describe {topic}", futures[topic], to_describe(topic))
+        counts = [len(described.partitions)]
+        self._partition_count = sender_partition_count(self.settings, self._bootstrap(), admin, counts)
 
     def _bootstrap(self) -> str:
         """The app's brokers, as `host:port` with commas between them."""
@@ -198,8 +202,11 @@ class EventTopic(_FencedTopic):
         return super().as_future_message(call_key, encode_event(value), None, *args, **kwargs)
 
     async def publish_message(self, fut: FutureMessage, wait: bool = False) -> Any:
-        """Send as Faust does. Raises UsageError if the topic is missing."""
+        """Send to the partition that the pinned count gives. Raises UsageError if the topic is missing."""
         await self.declare()
+        if self._partition_count is not None:
+            partition = partition_of(cast(bytes, fut.message.key), self._partition_count)
+            fut.message = fut.message._replace(partition=partition)
         return await super().publish_message(fut, wait)
 
 

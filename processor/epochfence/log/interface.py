@@ -126,7 +126,7 @@ class Sink(Protocol):
 
 
 class TopicFacts(NamedTuple):
-    """Names and ids of the topics, and the number of partitions that each of the six topics has."""
+    """Names and ids of the topics, and the pinned partition count. A topic may have more partitions."""
 
     input_topics: tuple[str, ...]
     """Full names, in the order of INPUT_TOPICS."""

@@ -29,7 +29,7 @@ EPOCH_TABLE = "epoch-table"
 SCHEMAS = "schemas"
 OUTCOMES = "outcomes"
 CALL_TOPICS = (*INPUT_TOPICS, DECISIONS, EPOCH_TABLE)
-"""The six topics keyed by call. Their partition counts are equal and never change."""
+"""The six topics keyed by call. Each has at least the pinned number of partitions."""
 
 Role = Literal[
     "admin",

@@ -16,12 +16,15 @@ from typing import Any
 from confluent_kafka.admin import AdminClient
 
 from epochfence.engine.hot_path import hot_path
+from epochfence.engine.kafka.ownership import owned_partitions
 from epochfence.engine.process.status_server import address
 from epochfence.errors import UsageError
 from epochfence.log.file.database import TOPICS, LogFile
 from epochfence.log.file.file_system_checks import refuse_unfit
 from epochfence.log.file.paths import address_of, is_file, path_of
 from epochfence.log.file.starting import processor_at
+from epochfence.log.interface import TopicFacts
+from epochfence.log.kafka.extra_partitions import extra_partitions
 from epochfence.log.kafka.first_connection import open_admin
 from epochfence.log.kafka.options import reader_config
 from epochfence.log.kafka.reader import KafkaHistory
@@ -84,24 +87,25 @@ def examine(settings: Settings, bootstrap: str, *, whole_file: bool = False) -> 
     if not has_coordinators:
         return examination
     try:
-        count = topic_facts(admin, settings.topic_prefix).partition_count
-    except UsageError:  # missing or unequal topics are already a finding, and prevent the rest
+        facts = topic_facts(admin, reader_config(settings, bootstrap), settings.topic_prefix)
+    except UsageError:  # missing topics or partitions are already a finding, and prevent the rest
         if is_fit:
             sentence = "its brokers show no obstacle for a processor. The other checks need the topics"
             examination.add([Diagnosis(Severity.NOTE, DiagnosisKind.NOT_EXAMINED, "cluster", sentence)])
         return examination
-    _examine_twice(admin, settings, bootstrap, count, examination)
+    examination.facts["partition_count"] = facts.partition_count
+    _examine_twice(admin, settings, bootstrap, facts, examination)
     return examination
 
 
 def _examine_twice(
-    admin: AdminClient, settings: Settings, bootstrap: str, partition_count: int, examination: Examination
+    admin: AdminClient, settings: Settings, bootstrap: str, facts: TopicFacts, examination: Examination
 ) -> None:
     """Look at offsets and transactions twice, and examine the processors' group, the lag and the waiting calls."""
     group = f"{settings.topic_prefix}processor"
     prefix = settings.topic_prefix
-    inputs = input_places(partition_count, prefix)
-    places = call_places(partition_count, prefix)
+    inputs = input_places(facts.partition_count, prefix)
+    places = call_places(facts.partition_count, prefix)
     apart_s = APART_S + settings.commit_interval_ms / 1000
     before = offsets_of(admin, group, inputs)
     open_before, why_not = open_transactions(settings, bootstrap, places)
@@ -115,12 +119,13 @@ def _examine_twice(
         "name": group,
         "state": described.state.name,
         "members": {
-            slot_of(member): sorted({place.partition for place in member.assignment.topic_partitions})
-            for member in described.members
+            slot_of(member): owned_partitions(facts, member.assignment.topic_partitions) for member in described.members
         },
     }
     examination.facts["lag"] = [_lag_json(place, offsets) for place, offsets in sorted(after.items())]
     examination.facts["transactions"] = [transaction._asdict() for transaction in open_after]
+    if extra_partitions(admin, facts):  # then the assignor splits the inputs, and only `tool-calls` counts
+        inputs = [place for place in inputs if place.topic == facts.input_topics[0]]
     examination.add(examine_members(group, described, inputs))
     examination.add(examine_deleted(after))
     if described.members:

@@ -41,8 +41,8 @@ class ClusterImport:
         self._bootstrap = bootstrap
         self._prefix = settings.topic_prefix
         self._admin = open_admin(settings, bootstrap)
-        self._facts = topic_facts(self._admin, self._prefix)
         reader = reader_config(settings, bootstrap)
+        self._facts = topic_facts(self._admin, reader, self._prefix)
         self._histories = [
             KafkaHistory(n, self._admin, reader, lambda: False) for n in range(self._facts.partition_count)
         ]

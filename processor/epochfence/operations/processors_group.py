@@ -113,10 +113,13 @@ def examine_members(
                 "or give it another group.id"
             )
             yield Diagnosis(Severity.CRITICAL, DiagnosisKind.STRANGER, group, sentence)
+    topics = {place.topic for place in places}
     owners: dict[int, set[str]] = {}
     owned: set[InputPlace] = set()
     for member in members:
         for place in member.assignment.topic_partitions:
+            if place.topic not in topics:
+                continue
             owners.setdefault(place.partition, set()).add(slot_of(member))
             owned.add((place.topic, place.partition))
     if description.state.name != "STABLE":

@@ -21,6 +21,7 @@ from typing import Any, NamedTuple
 
 from confluent_kafka import Consumer, ConsumerGroupTopicPartitions, Producer, TopicPartition
 
+from epochfence.engine.kafka.ownership import owned_partitions
 from epochfence.engine.kafka.transactions import ProducerSink, TransactionAbortedError, Transactions
 from epochfence.engine.process.assignment import GroupPlace, group_place, table_transactions
 from epochfence.engine.recovery_at_start import GapError, Recovered, Recovery, TableRewrite
@@ -245,7 +246,7 @@ class Repairer:
         self._settings = settings
         self._bootstrap = bootstrap
         self._admin = open_admin(settings, bootstrap)
-        self._facts: TopicFacts = topic_facts(self._admin, settings.topic_prefix)
+        self._facts: TopicFacts = topic_facts(self._admin, reader_config(settings, bootstrap), settings.topic_prefix)
         self._group = f"{settings.topic_prefix}processor"
         lookup = TopicSchemaLookup(settings, bootstrap, self._admin)
         # A repair does not change a partition's rules. Only a processor does.
@@ -317,7 +318,7 @@ class Repairer:
         seats: list[tuple[int, Any]] = []
 
         def on_assign(consumer: Consumer, partitions: list[TopicPartition]) -> None:
-            seats.append((len(partitions), consumer.consumer_group_metadata()))
+            seats.append((len(owned_partitions(self._facts, partitions)), consumer.consumer_group_metadata()))
             consumer.assign([])
 
         consumer.subscribe(list(self._facts.input_topics), on_assign=on_assign)
@@ -327,7 +328,7 @@ class Repairer:
                 raise ClusterError(f"the group {self._group} gave no partitions within {_JOIN_TIMEOUT_S:.0f} s")
             consumer.poll(0.1)
         given, membership = seats[0]
-        if given != len(self._facts.input_topics) * self._facts.partition_count:
+        if given != self._facts.partition_count:
             raise FencedError("a processor has joined the group: stop every processor first")
         return membership
 

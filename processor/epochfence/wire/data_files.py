@@ -9,6 +9,8 @@ from pathlib import Path
 
 _SCHEMA_SUFFIX = ".avsc"
 _EARLIER = "earlier"
+_EARLIER_FOLDER = "compat/schemas"
+"""Outside of schemas/, because a code generator takes every file below that folder."""
 _TOPIC_SUFFIX = ".yaml"
 
 
@@ -19,7 +21,8 @@ def schema_text(name: str) -> str:
     """
     if name not in schema_names() and name not in earlier_schema_names():
         raise KeyError(f"no schema {name!r}; there are {', '.join(schema_names())}")
-    return _folder("schemas").joinpath(name + _SCHEMA_SUFFIX).read_text("utf-8")
+    folder = "schemas" if name in schema_names() else _EARLIER_FOLDER
+    return _folder(folder).joinpath(name.removeprefix(f"{_EARLIER}/") + _SCHEMA_SUFFIX).read_text("utf-8")
 
 
 @cache
@@ -34,11 +37,11 @@ def earlier_schema_names() -> tuple[str, ...]:
 
     `schema_text` takes these names too: `earlier/1/tool_call`.
     """
-    folders = sorted(_folder("schemas").joinpath(_EARLIER).iterdir(), key=lambda folder: int(folder.name))
+    folders = sorted(_folder(_EARLIER_FOLDER).iterdir(), key=lambda folder: int(folder.name))
     return tuple(
         f"{_EARLIER}/{folder.name}/{name}"
         for folder in folders
-        for name in _names(f"schemas/{_EARLIER}/{folder.name}", _SCHEMA_SUFFIX)
+        for name in _names(f"{_EARLIER_FOLDER}/{folder.name}", _SCHEMA_SUFFIX)
     )
 
 

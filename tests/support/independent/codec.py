@@ -14,6 +14,7 @@ import avro.schema
 from tests.support.independent.jsonform import UndecodableError
 
 SCHEMA_FOLDER = Path(__file__).parents[3] / "schemas"
+EARLIER_FOLDER = SCHEMA_FOLDER.parent / "processor/epochfence/compat/schemas"
 NAMES = ("tool_call", "timeout", "result", "compensation", "decision", "call_record", "checkpoint")
 MARKER = b"\xc3\x01"
 HEADER_BYTES = 10
@@ -30,7 +31,7 @@ class Codec:
     def __init__(self) -> None:
         self.schemas = load_schemas()
         self._own = {name: schema.fingerprint() for name, schema in self.schemas.items()}
-        earlier = [avro.schema.parse(path.read_text("utf-8")) for path in (SCHEMA_FOLDER / "earlier").rglob("*.avsc")]
+        earlier = [avro.schema.parse(path.read_text("utf-8")) for path in EARLIER_FOLDER.rglob("*.avsc")]
         self.by_fingerprint: dict[bytes, avro.schema.Schema] = {
             **{schema.fingerprint(): schema for schema in earlier},
             **{self._own[name]: schema for name, schema in self.schemas.items()},

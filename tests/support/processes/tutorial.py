@@ -16,8 +16,21 @@ def blocks(text, language):
     return re.findall(rf"^```{language}\n(.*?)^```$", text, re.MULTILINE | re.DOTALL)
 
 
-README_EXAMPLE, README_FINISHING = blocks(README, "python")
-README_OUTPUT, README_FINISHING_OUTPUT = blocks(README, "text")
+def section(page, heading):
+    return page.split(f"\n## {heading}\n")[1].partition("\n## ")[0]
+
+
+def with_prefix(program, prefix):
+    """The program of a page, for the topics of a test."""
+    return re.sub(r'"epochfence\.(?!testing)', f'"{prefix}', program)
+
+
+README_ON_KAFKA = section(README, "On Kafka")
+README_EXAMPLE = blocks(section(README, "In an agent"), "python")[0]
+README_OUTPUT = blocks(section(README, "In an agent"), "text")[0]
+_FINISHING = section((ROOT / "docs" / "late-effects.md").read_text("utf-8"), "Finishing")
+FINISHING_EXAMPLE = blocks(_FINISHING, "python")[0]
+FINISHING_OUTPUT = blocks(_FINISHING, "text")[0]
 
 
 def assert_output_of_the_readme(printed):

@@ -58,6 +58,7 @@ class Corner:
         self.bootstrap = cluster.bootstrap_servers
         self._settings = load_settings(bootstrap_servers=self.bootstrap, topic_prefix=prefix)
         self.admin = AdminClient(admin_config(self._settings, self.bootstrap))
+        self.reader_config = reader_config(self._settings, self.bootstrap)
         self._reader: Consumer | None = None
         sends = {"bootstrap.servers": self.bootstrap, "partitioner": "murmur2_random", "acks": "all"}
         self._sender = Producer({**sends, "logger": LIBRDKAFKA_LOGGER})

@@ -133,17 +133,22 @@ def test_an_operator_has_calls_compensated_again(
 def test_decisions_are_applied_once(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     database = f"sqlite:///{tmp_path}/orders.db"
     with create_engine(database).begin() as connection:
-        connection.execute(text("CREATE TABLE orders (call_id VARCHAR(40))"))
+        connection.execute(text("CREATE TABLE late_answers (call_id VARCHAR(40))"))
+
+    async def slow(tool_run: ToolRun) -> str:
+        await asyncio.sleep(2)
+        return "done"
 
     async def scene(page: dict[str, Any], cluster: MemoryCluster) -> None:
         async with cluster.connect() as connection, Planner(connection, "agent") as planner:
-            await planner.run(lambda tool_run: b"done", tool="order", call_id="order-7")
+            await planner.run(lambda tool_run: b"done", tool="order", call_id="order-6")
+            await planner.run(slow, call_id="order-7", timeout_ms=1_000)
         await page["main"](database)
         await page["main"](database)
 
     act("decisions.md#Decisions", scene, monkeypatch, tmp_path)
     with create_engine(database).connect() as connection:
-        assert connection.execute(text("SELECT call_id FROM orders")).scalars().all() == ["order-7"]
+        assert connection.execute(text("SELECT call_id FROM late_answers")).scalars().all() == ["order-7"]
 
 
 def run_of(epoch: int) -> ToolRun:

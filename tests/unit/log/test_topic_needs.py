@@ -30,7 +30,7 @@ def answer(value):
 
 def compared(shown, **settings):
     """Compare a cluster of three brokers that has all topics but `schemas`. `shown` gives the settings of a topic."""
-    there = SimpleNamespace(partitions=[SimpleNamespace(replicas=[1, 2, 3])] * 4)
+    there = SimpleNamespace(partitions=[SimpleNamespace(replicas=[1, 2, 3], leader=None)] * 4)
     missing = KafkaException(KafkaError(KafkaError.UNKNOWN_TOPIC_OR_PART))
 
     def entries(name):

@@ -82,8 +82,9 @@ class KafkaConnection(LogConnection):
         self._bootstrap = bootstrap
         self._admin = open_admin(settings, bootstrap)
         try:
-            self._inputs = InputTopics(settings, bootstrap, self._admin)
-            self._facts = topic_facts(self._admin, settings.topic_prefix)
+            reader = reader_config(settings, bootstrap)
+            self._facts = topic_facts(self._admin, reader, settings.topic_prefix, refuse_copy=True)
+            self._inputs = InputTopics(settings, bootstrap, self._admin, self._facts.partition_count)
             decisions = self._facts.decisions_topic
             missing = missing_rights(self._admin, "reader", settings.topic_prefix, (TOPIC,))  # every client reads
             if Right(TOPIC, decisions, "READ") in missing:

@@ -10,6 +10,7 @@ from confluent_kafka import Consumer, KafkaException, TopicPartition
 from confluent_kafka.admin import AdminClient
 
 from epochfence.engine.closed_calls_on_disk import StoredTable
+from epochfence.engine.kafka.ownership import owned_partitions
 from epochfence.engine.kafka.transactions import TransactionAbortedError, Transactions
 from epochfence.engine.process.metrics import Metrics
 from epochfence.engine.recovery_at_start import Recovery, TableRewrite
@@ -18,6 +19,7 @@ from epochfence.engine.task import PartitionTask
 from epochfence.errors import ClusterError, UsageError
 from epochfence.log.interface import LogRecord, Sink, TopicFacts, further_back
 from epochfence.log.kafka.errors import PASSING, RecordTooLargeError
+from epochfence.log.kafka.extra_partitions import extra_partitions
 from epochfence.log.kafka.reader import KafkaHistory, Stopped
 from epochfence.logger import Log
 from epochfence.protocol.admission import Parameters
@@ -34,6 +36,7 @@ log = Log()
 
 _PROGRESS_EVERY_S = 2.0
 _COMMITTED_TIMEOUT_S = 10.0
+_METADATA_SPREADS_S = 2.0
 _FINISH_S = 5.0
 """After an abort a restore continues for this time even if the worker must stop. Otherwise a table would stay
 behind."""
@@ -101,13 +104,14 @@ class Restorer:
         self._stored_table = stored_table
         self._reported_at = 0.0
 
-    def restore(self, assigned: Iterable[TopicPartition]) -> dict[int, PartitionTask]:
+    def restore(self, assigned: list[TopicPartition]) -> dict[int, PartitionTask]:
         """A task for each partition. Raises LogError, ClusterError, FencedError, UsageError or Stopped.
 
         It first reads the group's offsets. There a read_committed consumer waits for the open transaction of a dead
         process. Then it reads the log. In the other order that transaction could commit unnoticed.
         """
-        numbers = self._numbers(assigned)
+        self._refuse_other_members(assigned)
+        numbers = owned_partitions(self._facts, assigned)
         self._metrics.assigned(numbers)
         group = self._wait_for_group_offsets(numbers)
         tasks = {}
@@ -153,17 +157,24 @@ class Restorer:
             return row is None and table_seq == 0
         return row.value is not None and self._outputs.checkpoint(row.value).seq == table_seq
 
-    def _numbers(self, assigned: Iterable[TopicPartition]) -> list[int]:
+    def _refuse_other_members(self, assigned: Iterable[TopicPartition]) -> None:
+        """Without added partitions, a split of the four inputs shows that a member is no processor."""
         topics_of: dict[int, set[str]] = {}
         for partition in assigned:
             topics_of.setdefault(partition.partition, set()).add(partition.topic)
         for number, topics in topics_of.items():
-            if len(topics) != len(self._facts.input_topics):
+            if len(topics) != len(self._facts.input_topics) and not self._has_extra_partitions():
                 raise UsageError(
                     f"partition {number} was assigned for {len(topics)} of the {len(self._facts.input_topics)} inputs "
                     "only: another member of the group subscribes to other topics or assigns in another way"
                 )
-        return sorted(topics_of)
+
+    def _has_extra_partitions(self) -> bool:
+        """The group's leader may have heard of new partitions before the broker that answers here."""
+        if extra_partitions(self._admin, self._facts):
+            return True
+        time.sleep(_METADATA_SPREADS_S)
+        return bool(extra_partitions(self._admin, self._facts))
 
     def _wait_for_group_offsets(self, numbers: list[int]) -> dict[int, GroupPlace]:
         asked = [TopicPartition(topic, number) for number in numbers for topic in self._facts.input_topics]

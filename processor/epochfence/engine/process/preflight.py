@@ -10,7 +10,7 @@ from epochfence.log.kafka.broker_needs import broker_faults, broker_settings
 from epochfence.log.kafka.first_connection import open_admin
 from epochfence.log.kafka.options import reader_config, sender_config
 from epochfence.log.kafka.rights_by_role import GROUP, TOPIC, Right, may, missing_rights, refuse_without
-from epochfence.log.kafka.schema_writing import missing_schemas, write_schemas
+from epochfence.log.kafka.schema_writing import missing_schemas, pin_partition_count, write_schemas
 from epochfence.log.kafka.topic_facts import describe_topics
 from epochfence.log.kafka.topic_needs import TopicNeeds
 from epochfence.log.kafka.topic_setup import TopicDifference, compare_topics, in_one_line
@@ -39,6 +39,7 @@ def refuse_unfit_topics(settings: Settings, bootstrap: str) -> None:
     if others != differences and may(admin, "WRITE", schemas):
         write_schemas(sender_config(settings, bootstrap), schemas, missing_schemas(admin, reader, schemas))
         differences = others
+    pin_partition_count(admin, sender_config(settings, bootstrap), reader, prefix)
     for difference in differences:
         _warn(difference)
     for note in compared.notes():

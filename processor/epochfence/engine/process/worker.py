@@ -204,8 +204,9 @@ class Worker:
         self._give_up_s = settings.transaction_timeout_ms / 1000
         """The time to finish while partitions are given up. After it the cluster ends the transaction itself."""
         admin = open_admin(settings, bootstrap)
+        reader = reader_config(settings, bootstrap)
         # The parent process has seen the topics. A broker that has just started may not know them yet.
-        self._facts = topic_facts(admin, settings.topic_prefix, _TOPICS_WITHIN_S, self._stopping)
+        self._facts = topic_facts(admin, reader, settings.topic_prefix, _TOPICS_WITHIN_S, self._stopping)
         self._tasks: dict[int, PartitionTask] = {}
         self._doubtful: set[int] = set()
         """Partitions with writes in an aborted transaction that were not compared with the log yet."""
@@ -218,7 +219,6 @@ class Worker:
         consumer["throttle_cb"] = partial(_consumer_throttled, metrics)
         self._consumer = open_client(Consumer, consumer)
         self._membership = Membership(settings, bootstrap, slot, self._consumer.memberid)
-        reader = reader_config(settings, bootstrap)
         self._fetcher = Fetcher(self._consumer, self._facts.input_topics, reader, consumer["group.id"])
         limit = smallest_message_limit(admin, [self._facts.decisions_topic, self._facts.table_topic])
         producer = processor_producer_config(settings, bootstrap, slot, limit)

@@ -9,13 +9,14 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from types import TracebackType
 
 from confluent_kafka import IsolationLevel, KafkaError, TopicCollection, TopicPartition
-from confluent_kafka.admin import OffsetSpec
+from confluent_kafka.admin import OffsetSpec, TopicDescription
 
 from epochfence.errors import UsageError
 from epochfence.log.interface import CommittedRecord, Span
 from epochfence.log.kafka.admin_requests import ANSWER_TIMEOUT_S, failed_with, list_offsets, wait
 from epochfence.log.kafka.first_connection import open_admin
 from epochfence.log.kafka.options import reader_config
+from epochfence.log.kafka.partition_count import PinnedCount
 from epochfence.log.kafka.reader import CommittedReader, committed_record
 from epochfence.log.kafka.reconnect import close_admin
 from epochfence.log.kafka.schemas import TopicSchemaLookup
@@ -59,7 +60,10 @@ class CommittedLog:
     ) -> None:
         self.topic = topic_name(settings.topic_prefix, name)
         self.admin = open_admin(settings, bootstrap)
-        self.partition_count = self._describe()
+        present_count = len(self._describe(self.topic).partitions)
+        decisions = self._describe(topic_name(settings.topic_prefix, DECISIONS))
+        pinned = PinnedCount(self.admin, reader_config(settings, bootstrap), decisions)
+        self.partition_count = pinned.count([present_count])
         self._stop = stop
         self._notify = notify
         self._reader = CommittedReader(reader_config(settings, bootstrap), self.topic)
@@ -76,11 +80,12 @@ class CommittedLog:
         self._consumer.close()
         close_admin(self.admin)
 
-    def _describe(self) -> int:
-        (future,) = self.admin.describe_topics(TopicCollection([self.topic]), request_timeout=ANSWER_TIMEOUT_S).values()
+    def _describe(self, topic: str) -> TopicDescription:
+        (future,) = self.admin.describe_topics(TopicCollection([topic]), request_timeout=ANSWER_TIMEOUT_S).values()
         if failed_with(future, KafkaError.UNKNOWN_TOPIC_OR_PART):
-            raise UsageError(f"there is no topic {self.topic}. `epochfence topics apply` creates it; check --prefix")
-        return len(wait(f"describe {self.topic}", future, f"READ on the topic {self.topic}").partitions)
+            raise UsageError(f"there is no topic {topic}. `epochfence topics apply` creates it; check --prefix")
+        described: TopicDescription = wait(f"describe {topic}", future, f"READ on the topic {topic}")
+        return described
 
     def all_of(self, partitions: Sequence[int]) -> dict[int, Span]:
         """Everything that these partitions hold now: from the first record to the high watermark.

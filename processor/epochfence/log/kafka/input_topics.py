@@ -3,6 +3,7 @@ errors."""
 
 import math
 import time
+from collections.abc import Iterable
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -22,9 +23,11 @@ from epochfence.log.kafka.admin_requests import (
 )
 from epochfence.log.kafka.errors import NO_TOPIC
 from epochfence.log.kafka.first_connection import open_admin
+from epochfence.log.kafka.options import reader_config
+from epochfence.log.kafka.partition_count import PinnedCount
 from epochfence.log.kafka.rights_by_role import may
-from epochfence.log.kafka.topic_facts import describe_topics, message_limits
-from epochfence.log.topics import topic_name
+from epochfence.log.kafka.topic_facts import describe_topics, descriptions_of, message_limits
+from epochfence.log.topics import DECISIONS, topic_name
 from epochfence.protocol.events import Event
 from epochfence.settings import Settings
 from epochfence.wire.codec import encode_event
@@ -46,13 +49,26 @@ class Outgoing(NamedTuple):
         return len(self.key) + len(self.value)
 
 
+def sender_partition_count(
+    settings: Settings, bootstrap: str, admin: AdminClient, input_counts: Iterable[int]
+) -> int | None:
+    """The pinned partition count. None if this sender may only write events, and so cannot see `decisions`."""
+    try:
+        (decisions,) = descriptions_of(admin, [topic_name(settings.topic_prefix, DECISIONS)])
+    except UsageError:
+        return None
+    return PinnedCount(admin, reader_config(settings, bootstrap), decisions).count(input_counts)
+
+
 class InputTopics:
-    """The input topics under the prefix of the settings.
+    """The input topics under the prefix of the settings. Without `partition_count` it looks up the pinned count.
 
     Raises UsageError if one of the four is missing, ClusterError if no broker answers within 10 s.
     """
 
-    def __init__(self, settings: Settings, bootstrap: str, admin: AdminClient | None = None) -> None:
+    def __init__(
+        self, settings: Settings, bootstrap: str, admin: AdminClient | None = None, partition_count: int | None = None
+    ) -> None:
         if admin is None:
             admin = open_admin(settings, bootstrap)
         self._topics = {name: topic_name(settings.topic_prefix, name) for name in INPUT_TOPICS}
@@ -63,6 +79,9 @@ class InputTopics:
         for topic in wanted:
             with suppress(UsageError):  # a missing right matters only if an event goes to that topic
                 self._count(topic)
+        if partition_count is None:
+            partition_count = sender_partition_count(settings, bootstrap, admin, self._counts.values())
+        self._pinned_count = partition_count
         self._writable_s: dict[str, float] = {}
         """When the cluster last allowed writes to each topic, in monotonic seconds."""
         shown = message_limits(admin, wanted)  # few senders may read the settings of topics
@@ -106,7 +125,8 @@ class InputTopics:
             raise UsageError(f"the event cannot be written: {error}") from None
         if len(key) + len(value) > INPUT_MESSAGE_MAX_BYTES:
             raise self._too_large(topic, len(key) + len(value))
-        return Outgoing(topic, partition_of(key, self._count(topic)), key, value)
+        present_count = self._count(topic)
+        return Outgoing(topic, partition_of(key, self._pinned_count or present_count), key, value)
 
     def _count(self, topic: str) -> int:
         if topic not in self._counts:

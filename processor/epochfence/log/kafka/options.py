@@ -108,6 +108,20 @@ def sharing_reader_config(settings: Settings, bootstrap: str, group: str) -> dic
     return _merge(settings, bootstrap, tuned={**_QUICK_TO_FAIL, **_BOUNDED_FETCH}, fixed=fixed)
 
 
+def plain_consumer_config(settings: Settings, bootstrap: str, group_id: str) -> dict[str, Any]:
+    """A user's own consumer, which commits its offsets to its group. Raises the errors of `reader_config`."""
+    fixed = {
+        "group.id": group_id,
+        "isolation.level": "read_committed",
+        # An automatic commit could pass decisions that still wait for their seal.
+        "enable.auto.commit": False,
+        "auto.offset.reset": "earliest",
+        "check.crcs": True,
+        "allow.auto.create.topics": False,
+    }
+    return _merge(settings, bootstrap, tuned=_BOUNDED_FETCH, fixed=fixed)
+
+
 def processor_consumer_config(settings: Settings, bootstrap: str, slot: str) -> dict[str, Any]:
     """The consumer of one worker slot, a static member of the processors' group.
 
@@ -122,7 +136,7 @@ def processor_consumer_config(settings: Settings, bootstrap: str, slot: str) -> 
         # The newer protocol (KIP-848) noticed a dead member late. Of two members with one instance id it fences the new
         # one.
         "group.protocol": "classic",
-        # One task needs partition p of all four inputs. With equal partition counts `range` gives it that.
+        # One task needs partition p of all four inputs. `range` keeps them together (engine/kafka/ownership.py).
         "partition.assignment.strategy": "range",
         "session.timeout.ms": settings.session_timeout_ms,
         # A third of the session timeout, so that two lost heartbeats do not end the session.

@@ -13,7 +13,11 @@ from confluent_kafka.admin import AdminClient
 
 from epochfence.log.kafka.admin_requests import ANSWER_TIMEOUT_S, as_person_reads, no_answer
 from epochfence.log.kafka.options import open_client
+from epochfence.log.kafka.partition_count import PinnedCount, pin_record
+from epochfence.log.kafka.rights_by_role import may
 from epochfence.log.kafka.schemas import read_schemas
+from epochfence.log.kafka.topic_facts import descriptions_of
+from epochfence.log.topics import CALL_TOPICS, DECISIONS, SCHEMAS, topic_name
 from epochfence.wire.data_files import earlier_schema_names, schema_names, schema_text
 from epochfence.wire.fingerprint import is_under_its_key, schema_key
 
@@ -38,6 +42,28 @@ def write_schemas(producer_config: Mapping[str, Any], topic: str, schemas: Mappi
 
     Raises ClusterError if it has not done so within ANSWER_TIMEOUT_S.
     """
+    _write(producer_config, topic, {key: schema_text(name) for key, name in schemas.items()})
+
+
+def pin_partition_count(
+    admin: AdminClient, producer_config: Mapping[str, Any], reader_config: Mapping[str, Any], prefix: str
+) -> None:
+    """Write the log's pin (partition_count.py), if it is missing and this user knows the count and may write it."""
+    topic = topic_name(prefix, SCHEMAS)
+    described = descriptions_of(admin, [topic_name(prefix, name) for name in CALL_TOPICS])
+    decisions = described[CALL_TOPICS.index(DECISIONS)]
+    pinned = PinnedCount(admin, reader_config, decisions)
+    if pinned.checkpoint is not None:
+        count = pinned.checkpoint.partition_count
+    elif pinned.is_new_log:
+        count = min(len(each.partitions) for each in described)
+    else:
+        return
+    if pinned.read_pin() is None and may(admin, "WRITE", topic):
+        _write(producer_config, topic, dict([pin_record(decisions, count)]))
+
+
+def _write(producer_config: Mapping[str, Any], topic: str, schemas: Mapping[str, str]) -> None:
     producer = open_client(Producer, dict(producer_config))
     failed: list[KafkaError] = []
 
@@ -45,8 +71,9 @@ def write_schemas(producer_config: Mapping[str, Any], topic: str, schemas: Mappi
         if error is not None:
             failed.append(error)
 
-    for key, name in schemas.items():
-        producer.produce(topic, key=key, value=schema_text(name), on_delivery=delivered)
+    for key, text in schemas.items():
+        # Readers look only at partition 0, also if the topic has got more.
+        producer.produce(topic, key=key, value=text, partition=0, on_delivery=delivered)
     unanswered = producer.flush(ANSWER_TIMEOUT_S)
     if failed:
         raise as_person_reads(f"write the schemas to {topic}", failed[0], f"WRITE on the topic {topic}")

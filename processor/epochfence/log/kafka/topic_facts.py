@@ -1,18 +1,25 @@
-"""Reads the ids and the partition counts of the topics, which the processor needs before it decides."""
+"""Reads the ids of the topics and the partition count of the log, which the processor needs before it decides."""
 
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
+from typing import Any
 
 from confluent_kafka import KafkaError, TopicCollection
 from confluent_kafka.admin import AdminClient, ConfigResource, ResourceType, TopicDescription
 
-from epochfence.errors import EpochfenceError, UsageError
+from epochfence.errors import EpochfenceError, LogError, UsageError
 from epochfence.log.interface import TopicFacts
 from epochfence.log.kafka.admin_requests import ANSWER_TIMEOUT_S, failed_with, to_describe, wait
+from epochfence.log.kafka.first_connection import open_admin
+from epochfence.log.kafka.options import reader_config
+from epochfence.log.kafka.partition_count import PinnedCount
 from epochfence.log.kafka.reader import Stopped
+from epochfence.log.kafka.reconnect import close_admin
 from epochfence.log.topics import CALL_TOPICS, topic_name
+from epochfence.protocol.decisions import Checkpoint
+from epochfence.settings import Settings
 
 _KNOWN_WITHIN_S = 1.0
 """How long a broker that has just started may not know the topics. A person waits for the error."""
@@ -58,27 +65,64 @@ def smallest_message_limit(admin: AdminClient, topics: Sequence[str]) -> int | N
     return min(message_limits(admin, topics).values(), default=None)
 
 
+def descriptions_of(
+    admin: AdminClient,
+    names: Sequence[str],
+    known_within_s: float = _KNOWN_WITHIN_S,
+    stopping: Callable[[], bool] = lambda: False,
+) -> list[TopicDescription]:
+    """The descriptions of topics, in order. Raises the errors of `describe_topics`, and ClusterError."""
+    futures = describe_topics(admin, names, known_within_s, stopping)
+    return [wait(f"describe {name}", futures[name], to_describe(name)) for name in names]
+
+
 def topic_facts(
     admin: AdminClient,
+    reader: Mapping[str, Any],
     prefix: str,
     known_within_s: float = _KNOWN_WITHIN_S,
     stopping: Callable[[], bool] = lambda: False,
+    *,
+    refuse_copy: bool = False,
 ) -> TopicFacts:
-    """The facts of the six topics. Raises the errors of `describe_topics`, and UsageError if their partition counts
-    differ."""
+    """The facts of the six topics, with the pinned partition count. `reader` is the config of a consumer.
+
+    Raises the errors of `descriptions_of`, and UsageError if a topic has too few partitions. A program that acts on
+    decisions sets `refuse_copy`, and gets a LogError if they were copied from another topic.
+    """
     names = [topic_name(prefix, name) for name in CALL_TOPICS]
-    futures = describe_topics(admin, names, known_within_s, stopping)
-    described = [wait(f"describe {name}", futures[name], to_describe(name)) for name in names]
-    counts = {name: len(topic.partitions) for name, topic in zip(names, described, strict=True)}
-    if len(set(counts.values())) != 1:
-        listed = ", ".join(f"{name} has {count}" for name, count in counts.items())
-        raise UsageError(f"the six topics must have the same number of partitions: {listed}")
+    described = descriptions_of(admin, names, known_within_s, stopping)
     ids = [str(topic.topic_id) for topic in described]
+    pinned = PinnedCount(admin, reader, described[4])
+    if refuse_copy and pinned.checkpoint is not None:
+        _refuse_copied_decisions(pinned.checkpoint, names[4], ids[4])
+    count = pinned.count(len(topic.partitions) for topic in described)
+    too_small = [f"{topic.name} has {len(topic.partitions)}" for topic in described if len(topic.partitions) < count]
+    if too_small:
+        raise UsageError(f"the log has {count} partitions, but {', '.join(too_small)}: add the missing partitions")
     return TopicFacts(
         input_topics=tuple(names[:4]),
         input_topic_ids=tuple(ids[:4]),
         decisions_topic=names[4],
         decisions_topic_id=ids[4],
         table_topic=names[5],
-        partition_count=counts[names[0]],
+        partition_count=count,
     )
+
+
+def read_topic_facts(settings: Settings, bootstrap: str) -> TopicFacts:
+    """The `topic_facts` of a program that has no admin client."""
+    admin = open_admin(settings, bootstrap)
+    try:
+        return topic_facts(admin, reader_config(settings, bootstrap), settings.topic_prefix)
+    finally:
+        close_admin(admin)
+
+
+def _refuse_copied_decisions(checkpoint: Checkpoint, topic: str, topic_id: str) -> None:
+    written_to = checkpoint.topic_ids(topic)[topic]
+    if written_to != topic_id:
+        raise LogError(
+            f"{topic} has the id {topic_id}, but its decisions were written to the topic {written_to}: it is a copy, "
+            "such as MirrorMaker makes. Restore a log with `epochfence audit export` and `epochfence import`"
+        )

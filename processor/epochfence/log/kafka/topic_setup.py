@@ -4,7 +4,6 @@ It never changes the partitions or the replication of an existing topic, and its
 """
 
 import time
-from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
@@ -29,9 +28,10 @@ from epochfence.log.kafka.admin_requests import (
     to_describe,
     wait,
 )
+from epochfence.log.kafka.partition_count import PinnedCount
 from epochfence.log.kafka.propagation import wait_for_every_broker
 from epochfence.log.kafka.rights_by_role import may
-from epochfence.log.kafka.schema_writing import missing_schemas, write_schemas
+from epochfence.log.kafka.schema_writing import missing_schemas, pin_partition_count, write_schemas
 from epochfence.log.kafka.topic_needs import MESSAGE_LIMIT, TopicNeeds, stops_processor
 from epochfence.log.topics import (
     CALL_TOPICS,
@@ -110,13 +110,23 @@ class TopicComparison:
     """For each setting that the cluster does not show, the topics."""
     good: dict[str, dict[str, str]] = field(default_factory=dict)
     """For each topic, the settings that need no change, as one broker has shown them."""
+    pinned_count: int | None = None
+    grown: dict[str, int] = field(default_factory=dict)
+    """The topics with more partitions than the pinned count. This is no difference, because it cannot be corrected."""
 
     def notes(self) -> list[str]:
-        """A sentence for each setting that is not known."""
-        return [
+        """A sentence for each setting that is not known, and one about added partitions."""
+        notes = [
             f"{setting} is not known: the cluster does not show it for {', '.join(topics)}"
             for setting, topics in self.not_known.items()
         ]
+        if self.grown:
+            listed = ", ".join(f"{topic} has {count}" for topic, count in self.grown.items())
+            notes.append(
+                f"the log is pinned to {self.pinned_count} partitions, and {listed}. The extra partitions are not "
+                f"used. A producer that is not epochfence's must send to murmur2(key) % {self.pinned_count}"
+            )
+        return notes
 
 
 @dataclass(frozen=True)
@@ -151,7 +161,7 @@ def apply_topics(
 ) -> list[str]:
     """Create missing topics, write missing schemas, and return a line for each action.
 
-    `partitions` is for the six topics of a call. None means the number of the existing ones, otherwise the number in
+    `partitions` is for the six topics of a call. None means the pinned count, and for a new log the number in
     the files. `replication` None means the files' number for a cluster of this size. `fix_config` also corrects the
     settings that `check_topics` reports.
 
@@ -161,7 +171,7 @@ def apply_topics(
     refuse_two_copies(replication)
     where = str(reader_config["bootstrap.servers"])
     cluster = _describe(admin, prefix, where)
-    count = _count_for_new(cluster, prefix, partitions)
+    count = _count_for_new(_pinned_count(admin, reader_config, cluster), partitions)
     done = []
     for name, spec in load_topic_specs().items():
         if name not in cluster.topics:
@@ -183,6 +193,7 @@ def apply_topics(
         if not may(admin, "WRITE", schemas):
             raise missing_right(f"write to {schemas}", f"WRITE on the topic {schemas}")
         write_schemas(producer_config, schemas, missing)
+    pin_partition_count(admin, producer_config, reader_config, prefix)
     return done + [f"wrote schema {name} to {schemas} as {key}" for key, name in missing.items()]
 
 
@@ -242,7 +253,8 @@ def compare_topics(
         for name in load_topic_specs()
         if name not in cluster.topics
     ]
-    differences += _partition_differences(cluster, prefix, partitions)
+    pinned = _pinned_count(admin, reader_config, cluster)
+    differences += _partition_differences(cluster, prefix, pinned, partitions)
     differences += _replication_differences(cluster, prefix, replication)
     settings = _compare_settings(admin, prefix, cluster, needs)
     differences += settings.differences
@@ -257,7 +269,9 @@ def compare_topics(
             )
             for key, name in missing_schemas(admin, reader_config, topic_name(prefix, SCHEMAS)).items()
         ]
-    return replace(settings, differences=differences)
+    counts = {topic_name(prefix, name): cluster.partitions(name) for name in CALL_TOPICS if name in cluster.topics}
+    grown = {topic: count for topic, count in counts.items() if pinned is not None and count > pinned}
+    return replace(settings, differences=differences, pinned_count=pinned, grown=grown)
 
 
 def refuse_two_copies(replication: int | None) -> None:
@@ -281,19 +295,23 @@ def _describe(admin: AdminClient, prefix: str, where: str) -> _ClusterTopics:
     )
 
 
-def _count_for_new(cluster: _ClusterTopics, prefix: str, wanted: int | None) -> int:
-    """The number of partitions for a new topic. The six topics of a call must have the same number."""
-    there = {name: cluster.partitions(name) for name in CALL_TOPICS if name in cluster.topics}
-    named = ", ".join(f"{topic_name(prefix, name)} has {count}" for name, count in there.items())
-    if wanted is not None and any(count != wanted for count in there.values()):
+def _pinned_count(admin: AdminClient, reader_config: Mapping[str, Any], cluster: _ClusterTopics) -> int | None:
+    """The partition count of the log, or None if it has no topics yet."""
+    counts = [cluster.partitions(name) for name in CALL_TOPICS if name in cluster.topics]
+    decisions = cluster.topics.get(DECISIONS)
+    if decisions is None or any(partition.leader is None for partition in decisions.partitions):
+        return min(counts, default=None)  # a check must work during an outage, and it routes no event
+    return PinnedCount(admin, reader_config, decisions).count(counts)
+
+
+def _count_for_new(pinned: int | None, wanted: int | None) -> int:
+    """The number of partitions for a new topic."""
+    if None not in (pinned, wanted) and wanted != pinned:
         raise UsageError(
-            f"the partition count cannot become {wanted}, because it must never change: {named}. "
+            f"the partition count cannot become {wanted}, because it must never change: the log has {pinned}. "
             "Leave the number out, or use another prefix"
         )
-    counts = set(there.values())
-    if len(counts) > 1 and len(there) < len(CALL_TOPICS):
-        raise UsageError(f"partition counts must be equal, so no topic can be added: {named}. Use another prefix")
-    return wanted or (counts.pop() if counts else load_topic_specs()[DECISIONS].partitions)
+    return wanted or pinned or load_topic_specs()[DECISIONS].partitions
 
 
 def create_topic(
@@ -350,24 +368,22 @@ def _wait_for_leaders(admin: AdminClient, prefix: str, where: str) -> None:
         time.sleep(0.05)
 
 
-def _partition_differences(cluster: _ClusterTopics, prefix: str, wanted: int | None) -> list[TopicDifference]:
-    """The topics with a wrong number of partitions. Without `wanted`, the most common number counts as right."""
-    counts = {name: cluster.partitions(name) for name in CALL_TOPICS if name in cluster.topics}
-    most_common = Counter(counts.values()).most_common(1)
-    expected = dict.fromkeys(counts, wanted or (most_common[0][0] if most_common else 0))
-    if SCHEMAS in cluster.topics:
-        counts[SCHEMAS] = cluster.partitions(SCHEMAS)
-        expected[SCHEMAS] = load_topic_specs()[SCHEMAS].partitions
+def _partition_differences(
+    cluster: _ClusterTopics, prefix: str, pinned: int | None, wanted: int | None
+) -> list[TopicDifference]:
+    """The topics that give the log another number of partitions than `wanted`, or else than the pinned count."""
+    if pinned is None:
+        return []
+    expected = wanted or pinned
+    if expected == pinned:
+        remedy = "add the missing partitions"
+    else:
+        remedy = "a partition count never changes; use another prefix"
+    usable = {name: min(cluster.partitions(name), pinned) for name in CALL_TOPICS if name in cluster.topics}
     return [
-        TopicDifference(
-            topic_name(prefix, name),
-            "partitions",
-            str(expected[name]),
-            str(count),
-            "a partition count never changes; use another prefix",
-        )
-        for name, count in counts.items()
-        if count != expected[name]
+        TopicDifference(topic_name(prefix, name), "partitions", str(expected), str(count), remedy)
+        for name, count in usable.items()
+        if count != expected
     ]
 
 

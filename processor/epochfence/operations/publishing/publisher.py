@@ -132,7 +132,7 @@ class _InputArchive:
         self._stop = stop
         self._readers: dict[str, CommittedReader] = {}
         self.prefix = settings.topic_prefix
-        self.facts = topic_facts(admin, settings.topic_prefix)
+        self.facts = topic_facts(admin, self._config, settings.topic_prefix)
         self.partitions = all_partitions(self.facts)
         self.lookup = TopicSchemaLookup(settings, bootstrap, admin)
 
@@ -168,7 +168,6 @@ class _Publisher:
         self._topic = provide_outcomes(admin, settings.topic_prefix, bootstrap, TopicNeeds.of(settings))
         asked = describe_topics(admin, [self._topic], ANSWER_TIMEOUT_S)[self._topic]
         described = wait(f"describe {self._topic}", asked, to_describe(self._topic))
-        self._partition_count = len(described.partitions)
         limit = min(smallest_message_limit(admin, [self._topic]) or _USUAL_LIMIT_BYTES, INPUT_MESSAGE_MAX_BYTES)
         schema_id = self._registered() if options.is_avro else None
         self._records = OutcomeRecords(limit - _FRAMING_BYTES, schema_id)
@@ -179,6 +178,7 @@ class _Publisher:
             path, f"{source} {described.topic_id}", keeps_answers=options.with_answers, schema_id=schema_id
         )
         self._store = stack.enter_context(store)
+        self._partition_count = store.pin_partition_count(str(described.topic_id), len(described.partitions))
         log.info("publishing", topic=self._topic, state=str(path))
 
     def _registered(self) -> int:

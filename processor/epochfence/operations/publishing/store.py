@@ -106,6 +106,14 @@ class OutcomeStore:
             run.execute("DELETE FROM purpose")
             run.execute("INSERT INTO purpose VALUES (?)", (" ".join(purpose),))
 
+    def pin_partition_count(self, topic_id: str, present_count: int) -> int:
+        """The count that `outcomes` had at its first use. With another, a call's records would lose their order."""
+        with self._transaction() as run:
+            run.execute("CREATE TABLE IF NOT EXISTS partition_counts (topic_id TEXT PRIMARY KEY, count INTEGER)")
+            run.execute("INSERT OR IGNORE INTO partition_counts VALUES (?, ?)", (topic_id, present_count))
+            (count,) = run.execute("SELECT count FROM partition_counts WHERE topic_id = ?", (topic_id,)).fetchone()
+        return int(count)
+
     @contextmanager
     def _transaction(self) -> Iterator[sqlite3.Connection]:
         try:

@@ -35,12 +35,13 @@ final class Schemas {
     private final Map<String, Schema> byName = new HashMap<>();
     private final Map<ByteBuffer, Schema> byHeader = new HashMap<>();
 
-    /** Those of the folder, and under `earlier` the forms that a writer may also use. */
+    /** Those of the folder, and the earlier forms that a writer may also use. */
     Schemas(Path folder) throws IOException {
         for (String name : NAMES) {
             byName.put(name, new Schema.Parser().parse(folder.resolve(name + ".avsc").toFile()));
         }
-        try (Stream<Path> files = Files.walk(folder)) {
+        Path earlier = folder.resolveSibling("processor/epochfence/compat/schemas");
+        try (Stream<Path> files = Stream.concat(Files.walk(folder), Files.walk(earlier))) {
             for (Path file : files.filter(path -> path.toString().endsWith(".avsc")).toList()) {
                 Schema schema = new Schema.Parser().parse(file.toFile());
                 byHeader.put(ByteBuffer.wrap(header(schema)), schema);

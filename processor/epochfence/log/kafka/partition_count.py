@@ -1,0 +1,116 @@
+"""The pinned partition count of a log. Keys are hashed with it, whatever the topics have today.
+
+The first source that has a count decides:
+
+1. A checkpoint in `decisions`. Every release has written the count there.
+2. The pin in `schemas`. It covers a log without decisions, and a user who may not read them.
+3. The topic with the fewest partitions. Kafka never removes a partition.
+
+The pin is an Avro schema under its fingerprint, because programs parse every record of `schemas` as one. Its name has
+the id of `decisions`, so a copy of the record says nothing about another log.
+"""
+
+import json
+import time
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from typing import Any
+
+from confluent_kafka import IsolationLevel, KafkaError, TopicCollection, TopicPartition
+from confluent_kafka.admin import AdminClient, OffsetSpec, TopicDescription
+
+from epochfence.errors import AccessError, LogError
+from epochfence.log.interface import Bounds, further_back
+from epochfence.log.kafka.admin_requests import ANSWER_TIMEOUT_S, failed_with, list_offsets, no_answer
+from epochfence.log.kafka.reader import KafkaHistory, Stopped
+from epochfence.log.kafka.schemas import read_schemas
+from epochfence.log.topics import DECISIONS, SCHEMAS
+from epochfence.protocol.decisions import Checkpoint
+from epochfence.wire.codec import NoLookup, OutputDecoder
+from epochfence.wire.errors import DecodeError
+from epochfence.wire.fingerprint import schema_key
+
+_LATEST: OffsetSpec = OffsetSpec.latest()  # type: ignore[no-untyped-call]
+_LAST_OFFSETS = 2
+"""A partition of `decisions` normally ends with a checkpoint and a commit marker."""
+_READ_TIMEOUT_S = 30.0
+
+
+def pin_record(decisions: TopicDescription, count: int) -> tuple[str, str]:
+    """The key and the value of the pin. The key does not depend on the count."""
+    name = f"PartitionCount_{str(decisions.topic_id).encode().hex()}"
+    text = json.dumps({"type": "record", "name": name, "namespace": "epochfence", "fields": [], "partitions": count})
+    return schema_key(text), text
+
+
+class PinnedCount:
+    """Finds the count of the log with this topic `decisions`. Raises ClusterError if the cluster does not answer."""
+
+    def __init__(self, admin: AdminClient, reader_config: Mapping[str, Any], decisions: TopicDescription) -> None:
+        self._admin = admin
+        self._reader_config = reader_config
+        self._decisions = decisions
+        asked = {TopicPartition(decisions.name, number): _LATEST for number in range(len(decisions.partitions))}
+        ends = list_offsets(f"ask for the offsets of {decisions.name}", admin, asked, IsolationLevel.READ_COMMITTED)
+        self._stable_ends = {place.partition: end for place, end in ends.items() if end > 0}
+        self.checkpoint = self._find_checkpoint()
+        """A recent checkpoint of the lowest partition that has one. None also if this user may not read it."""
+
+    @property
+    def is_new_log(self) -> bool:
+        """Whether `decisions` has never had a committed record."""
+        return not self._stable_ends
+
+    def count(self, other_topics: Iterable[int] = ()) -> int:
+        """The pinned count. `other_topics` has the present counts of the log's other topics, as far as known."""
+        if self.checkpoint is not None:
+            return self.checkpoint.partition_count
+        return self.read_pin() or min([len(self._decisions.partitions), *other_topics])
+
+    def read_pin(self) -> int | None:
+        """The count in `schemas`. None if there is none, or if this user may not read it."""
+        topic = self._decisions.name.removesuffix(DECISIONS) + SCHEMAS
+        described = self._admin.describe_topics(TopicCollection([topic]), request_timeout=ANSWER_TIMEOUT_S)[topic]
+        if failed_with(described, KafkaError.UNKNOWN_TOPIC_OR_PART):
+            return None
+        key, _ = pin_record(self._decisions, 0)
+        try:
+            text = read_schemas(self._admin, self._reader_config, topic).get(key)
+        except AccessError:
+            return None
+        if text is None:
+            return None
+        with suppress(ValueError, KeyError, TypeError):
+            count = json.loads(text)["partitions"]
+            if type(count) is int and count > 0:
+                return count
+        raise LogError(f"{topic}: the record {key} must have the log's partition count, and is damaged: delete it")
+
+    def _find_checkpoint(self) -> Checkpoint | None:
+        deadline_s = time.monotonic() + _READ_TIMEOUT_S
+        try:
+            for number, end in sorted(self._stable_ends.items()):
+                history = KafkaHistory(number, self._admin, self._reader_config, lambda: time.monotonic() > deadline_s)
+                checkpoint = self._checkpoint_before(history, end)
+                if checkpoint is not None:
+                    return checkpoint
+        except AccessError:
+            return None
+        except Stopped:
+            raise no_answer(f"read {self._decisions.name}", "no checkpoint came in time") from None
+        return None
+
+    def _checkpoint_before(self, history: KafkaHistory, end: int) -> Checkpoint | None:
+        """Void checkpoints have the right count too, so this needs no seal."""
+        topic = self._decisions.name
+        decoder = OutputDecoder(NoLookup())
+        earliest = history.bounds(topic).earliest
+        for start in (max(earliest, end - _LAST_OFFSETS), *further_back(Bounds(earliest, end))):
+            for record in history.read(topic, start, end):
+                try:
+                    checkpoint = decoder.glance(record.value).checkpoint
+                except DecodeError:
+                    return None  # damage, or a newer release, which has also written the pin
+                if checkpoint is not None and checkpoint.partition_count > 0:
+                    return checkpoint
+        return None
