@@ -47,6 +47,9 @@ PUBLIC_API = {
     "epochfence.clients.attention": "with_all_clear",
     "epochfence.clients.blocking": "BlockingConnection Compensator Decisions Planner ToolGateway connect",
     "epochfence.clients.call_ids": "for_business_key for_step key_of mint",
+    "epochfence.clients.confluent": """
+        EventSerializer Partitioner RecordDeserializer SealedConsumer consumer_config producer_config
+    """,
     "epochfence.clients.faust": "acting_on_dispatches decisions_topic event_topic",
     "epochfence.clients.journal.interfaces": "Journal",
     "epochfence.clients.operator": "NothingToResolveError Operator Resolved",
