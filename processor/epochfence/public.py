@@ -70,10 +70,11 @@ PUBLIC_API = {
     "epochfence.settings": "Settings load_settings",
     "epochfence.stories": "State Story state_after state_of_record",
     "epochfence.testing": """
-        Checked MemoryCluster MemoryConnection NothingWillComeError RealCluster Trace VirtualTimeLoop run
+        Checked MemoryCluster MemoryConnection MemoryFence NothingWillComeError ProbeCheck ProbeFinding ProbeReport
+        RealCluster Trace UndoKeepsFailingError VirtualClockWarning VirtualTimeLoop probe probe_blocking run unfenced
     """,
     "epochfence.testing.adapter_scenes": "Ask Driver SCENES Script play",
-    "epochfence.testing.plugin": "epochfence_cluster memory_cluster",
+    "epochfence.testing.plugin": "epochfence_cluster memory_cluster memory_fence unfenced_tools",
 }
 """Module -> its public names, separated by white space. Members of a class are public unless they begin with `_`."""
 

@@ -78,6 +78,7 @@ def test_a_guess_becomes_active_by_the_commands_that_its_comment_names(tmp_path:
         probed = fence.verb("probe", *shlex.split(comment)[5:])
         assert probed.returncode == 0, probed.stderr
         assert "nothing was left" in probed.stdout
+        assert "0 failed, 4 passed" in probed.stdout
         assert fence.verb("check", "--apply").returncode == 0
         assert "added to" not in fence.verb("check").stdout
         with fence.client() as client:

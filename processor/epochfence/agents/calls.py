@@ -59,6 +59,15 @@ class _BeforeFailedError(Exception):
     """The function `before` has raised its cause."""
 
 
+def stored_before(tool: FencedTool, value: Any) -> dict[str, Any]:
+    """The payload for the value of `before`. Raises UsageError if the log would not store all of it."""
+    kept, shape, kind = tool.form_of_before.stored(value)
+    if lacks_parts(shape):
+        tool.warn_once("before= gave a secret or an excluded field, which is not stored: no undo could restore it")
+        raise UsageError("the value of before= has a secret or an excluded field, which the log does not store")
+    return {"value": kept, "shape": shape, "kind": kind}
+
+
 class FencedCall:
     """One call of a fenced function. Make it in the caller's context. Raises UsageError if the call has no identity.
 
@@ -242,17 +251,8 @@ class FencedCall:
 
     async def _read_before(self) -> bytes:
         before = self.tool.before
-        form = self.tool.form_of_before
         assert before is not None
-
-        def stored(value: Any) -> dict[str, Any]:
-            kept, shape, kind = form.stored(value)
-            if lacks_parts(shape):
-                self.tool.warn_once(
-                    "before= gave a secret or an excluded field, which is not stored: no undo could restore it",
-                )
-                raise UsageError("the value of before= has a secret or an excluded field, which the log does not store")
-            return {"value": kept, "shape": shape, "kind": kind}
+        stored = partial(stored_before, self.tool)
 
         async def awaited(value: Awaitable[Any]) -> dict[str, Any]:
             return stored(await value)

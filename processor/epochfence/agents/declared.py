@@ -78,6 +78,9 @@ class Door(Protocol):
 
 OPEN_FENCES: list[Door] = []
 
+STAND_INS: list[Door] = []
+"""What a test has put in front of the open fences: see `epochfence.testing.unfenced`."""
+
 
 @dataclass(eq=False)
 class FencedTool:

@@ -8,7 +8,7 @@ from functools import partial, wraps
 from typing import Any, TypeVar, overload
 
 from epochfence.agents import ready_made
-from epochfence.agents.declared import NOT_SAID, OPEN_FENCES, Door, FencedTool, OfArguments, Undo, tool_of
+from epochfence.agents.declared import NOT_SAID, OPEN_FENCES, STAND_INS, Door, FencedTool, OfArguments, Undo, tool_of
 from epochfence.agents.history.recorded_answer import RECORDED, Recorded
 from epochfence.agents.scope.places import CallIdentity, ErrorAnswer, current, this_call
 from epochfence.agents.whole_runs import ON_ITS_WAY, AnsweredWithError, StartedTwiceError
@@ -254,10 +254,12 @@ def _fence_of(tool: FencedTool) -> Door | Recorded:
     if (recorded := RECORDED.get()) is not None and recorded.has(tool):
         return recorded
     place = current()
-    for fence in (*(() if place is None else [place.fence]), *reversed(tool.fences), *reversed(OPEN_FENCES)):
+    of_place = () if place is None else (place.fence,)
+    for fence in (*of_place, *reversed(STAND_INS), *reversed(tool.fences), *reversed(OPEN_FENCES)):
         if fence.has(tool):
             return fence
     raise UsageError(
         f"{tool.name} is fenced, and no Fence is open with it: Fence.open([{tool.function.__name__}], …). If a fence "
-        "has a function of the same name, this one was defined again within another function"
+        "has a function of the same name, this one was defined again within another function. In a unit test, "
+        "`with epochfence.testing.unfenced():` calls the tool directly"
     )

@@ -258,6 +258,7 @@ def probe(
     """
     from epochfence.logger import configure_logs
     from epochfence.mcp_proxy.authoring.probe import Probe
+    from epochfence.mcp_proxy.authoring.trial import WrongUndoError
     from epochfence.mcp_proxy.fence.undo_plan import ToolRequest
 
     configure_logs()
@@ -268,16 +269,21 @@ def probe(
         typer.echo(f"with --apply, {tool} is called up to eight times on the server of {file}, and undone by {undo}")
         return
     typer.echo("Without the fence")
-    asyncio.run(acted.without())
-    typer.echo("  the effect was LEFT STANDING, until the probe cleaned up\n\nWith the fence")
-    if asyncio.run(acted.fenced()):
-        typer.echo("  the effect was LEFT STANDING: a person must look")
+    try:
+        asyncio.run(acted.without())
+        typer.echo("  the effect was LEFT STANDING, until the probe cleaned up\n\nWith the fence")
+        is_escalated = asyncio.run(acted.fenced())
+    except WrongUndoError:
+        typer.echo(f"\n{acted.report()}")
+        raise
+    if is_escalated:
+        typer.echo(f"  the effect was LEFT STANDING: a person must look\n\n{acted.report()}")
         raise typer.Exit(1)
     if not acted.is_proven:
         typer.echo("  the undo has run, but no tool has read the effect, so the probe has proved nothing")
-        typer.echo("  name a call that reads it with --read")
+        typer.echo(f"  name a call that reads it with --read\n\n{acted.report()}")
         raise typer.Exit(int(acted.undo is None))
-    typer.echo("  nothing was left: the state reads as before the call")
+    typer.echo(f"  nothing was left: the state reads as before the call\n\n{acted.report()}")
     acted.remember()
     if acted.undo is None:
         typer.echo(f"\nThe guess is right. This makes it active: epochfence mcp check {shlex.quote(str(file))} --apply")

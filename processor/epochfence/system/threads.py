@@ -42,3 +42,8 @@ async def in_thread(work: Callable[Parameters, Value], *args: Parameters.args, *
     with starting_a_thread():
         running = asyncio.get_running_loop().run_in_executor(_client_threads.pool, call)
     return await running
+
+
+def is_client_pool(executor: object) -> bool:
+    """Whether this is the executor of `in_thread`."""
+    return executor is _client_threads.pool

@@ -1,4 +1,4 @@
-"""For tests of your own planners, gateways and compensators.
+"""For tests of your own tools and agents (docs/test-your-tools.md), and of planners, gateways and compensators.
 
     from epochfence.testing import MemoryCluster, run
 
@@ -15,18 +15,32 @@
 (docs/clients/testing.md).
 """
 
+from epochfence.stories.probe_report import ProbeCheck, ProbeFinding, ProbeReport
+from epochfence.testing.direct_calls import unfenced
+from epochfence.testing.endless_undos import UndoKeepsFailingError
 from epochfence.testing.memory import MemoryCluster, MemoryConnection
+from epochfence.testing.memory_fence import MemoryFence
+from epochfence.testing.probing.entry import probe, probe_blocking
 from epochfence.testing.real_cluster import RealCluster
 from epochfence.testing.traces import Checked, Trace
-from epochfence.testing.virtual_time import NothingWillComeError, VirtualTimeLoop, run
+from epochfence.testing.virtual_time import NothingWillComeError, VirtualClockWarning, VirtualTimeLoop, run
 
 __all__ = [
     "Checked",
     "MemoryCluster",
     "MemoryConnection",
+    "MemoryFence",
     "NothingWillComeError",
+    "ProbeCheck",
+    "ProbeFinding",
+    "ProbeReport",
     "RealCluster",
     "Trace",
+    "UndoKeepsFailingError",
+    "VirtualClockWarning",
     "VirtualTimeLoop",
+    "probe",
+    "probe_blocking",
     "run",
+    "unfenced",
 ]

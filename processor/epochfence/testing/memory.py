@@ -20,9 +20,10 @@ from epochfence.log.committed_decision import CommittedDecision
 from epochfence.log.interface import INPUT_MESSAGE_MAX_BYTES, PartitionHistory, TooLargeError
 from epochfence.log.memory import memory_facts
 from epochfence.protocol.admission import Parameters
-from epochfence.protocol.events import Event, ToolCall
+from epochfence.protocol.events import Compensation, Event, ToolCall
 from epochfence.protocol.ledgers import is_about_ledger
 from epochfence.protocol.records import CallRecord
+from epochfence.testing.endless_undos import EndlessUndos
 from epochfence.testing.memory_partition import MemoryPartition
 from epochfence.wire.codec import EventDecoder, NoLookup, SchemaLookup, encode_event
 from epochfence.wire.routing import partition_of
@@ -72,6 +73,7 @@ class MemoryCluster:
         self._connections: dict[MemoryConnection, None] = {}  # not a set: every run tells them in one order
         self._reachable = True
         self._deciding = True
+        self._endless_undos = EndlessUndos()
         self._watching: asyncio.TimerHandle | None = None
 
     # ---- for tests ------------------------------------------------------------------------------------------------
@@ -124,7 +126,7 @@ class MemoryCluster:
         return [record for partition in self._partitions for record in partition.records]
 
     def prove(self) -> Proof:
-        """The result of `epochfence audit verify`. A test can assert `proof.holds`."""
+        """The result of `epochfence audit verify`. It verifies the log, and says nothing about your backend."""
         return prove(self)
 
     def partition(self, number: int) -> PartitionHistory:
@@ -155,6 +157,8 @@ class MemoryCluster:
             raise TooLargeError(f"the event has {size:,} bytes, more than {topic} takes ({INPUT_MESSAGE_MAX_BYTES:,})")
         partition = self._partitions[partition_of(event.call_id.encode(), self.facts.partition_count)]
         offset = partition.append(topic, event, self.now_ms())
+        if isinstance(event, Compensation):
+            self._endless_undos.count(event)
         asyncio.get_running_loop().call_soon(self._decide, partition)
         return Appended(topic, partition.number, offset)
 

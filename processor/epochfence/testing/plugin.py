@@ -1,17 +1,21 @@
 """Fixtures for pytest: `pytest_plugins = ["epochfence.testing.plugin"]` in your conftest.py.
 
-`memory_cluster` needs no other program. `epochfence_cluster` needs `epochfence[testing]` and a container engine. With
+Only `epochfence_cluster` needs another program: a container engine, and `epochfence[testing]`. With
 `EPOCHFENCE_TEST_CLUSTER=local` it needs Java 17 and Maven instead, and with `given` a cluster at
 `EPOCHFENCE_BOOTSTRAP_SERVERS`.
 """
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack
+from typing import Any
 
 import pytest
 
 from epochfence.settings import load_settings
 from epochfence.testing.brokers import provide, unique_prefix
+from epochfence.testing.direct_calls import unfenced
 from epochfence.testing.memory import MemoryCluster
+from epochfence.testing.memory_fence import MemoryFence
 from epochfence.testing.real_cluster import RealCluster, real_cluster
 
 
@@ -19,6 +23,24 @@ from epochfence.testing.real_cluster import RealCluster, real_cluster
 def memory_cluster() -> MemoryCluster:
     """A cluster in memory with a processor, new for each test. Use it with `epochfence.testing.run`."""
     return MemoryCluster()
+
+
+@pytest.fixture
+def memory_fence() -> Iterator[Callable[..., MemoryFence]]:
+    """`MemoryFence.start`. A fence that the test leaves open is closed after it."""
+    with ExitStack() as stack:
+
+        def start(tools: Iterable[Callable[..., Any]], **options: Any) -> MemoryFence:
+            return stack.enter_context(MemoryFence.start(tools, **options))
+
+        yield start
+
+
+@pytest.fixture
+def unfenced_tools() -> Iterator[None]:
+    """The test runs within `unfenced()`, so it can call fenced tools like ordinary functions."""
+    with unfenced():
+        yield
 
 
 @pytest.fixture(scope="session")

@@ -48,7 +48,7 @@ def identity_of(fence: Door, given: Given, place: Place | None, model_call: Mode
     except UsageError as error:
         raise UsageError(
             f"{tool.name} is fenced, and the call has no identity: {error}. A tool with a key needs nothing "
-            "else: @fenced(key=…)"
+            "else: @fenced(key=…). In a unit test, `with epochfence.testing.unfenced():` calls the tool directly"
         ) from error
 
 

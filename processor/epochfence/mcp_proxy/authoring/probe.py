@@ -18,6 +18,7 @@ from epochfence.clients import connect
 from epochfence.clients.connections.interface import ListsCalls
 from epochfence.errors import EpochfenceError, UsageError
 from epochfence.mcp_proxy.authoring.check import described, greeted
+from epochfence.mcp_proxy.authoring.findings import ProbeRecorder
 from epochfence.mcp_proxy.authoring.proofs import remember_proof
 from epochfence.mcp_proxy.authoring.readings import answer_to, difference, read_state, steady
 from epochfence.mcp_proxy.authoring.trial import Trial, WrongUndoError, not_restored
@@ -31,6 +32,7 @@ from epochfence.mcp_proxy.state_directory import DaemonFiles
 from epochfence.mcp_proxy.transport.messages import Message, RealServer, ServerAnswer, message_in, to_line
 from epochfence.mcp_proxy.transport.session import Session, SessionFence
 from epochfence.settings import load_settings
+from epochfence.stories.probe_report import ProbeCheck, ProbeReport
 from epochfence.system.asyncio_compat import timeout
 
 DEADLINE_S = 1.0
@@ -62,6 +64,8 @@ class Held:
         self.holds_next = False
         """Whether the next call of the tool is held back."""
         self.quiet: set[str] = set()
+        self.passed: list[str] = []
+        """The tool of each call that has reached the server, without the quiet ones."""
         self._called: dict[str, str] = {}
 
     async def start(self) -> None:
@@ -83,6 +87,7 @@ class Held:
         """Send a call to the server, and report that. Its id is noted, so that `lines` can report its answer too."""
         name = message["params"]["name"]
         self._called[str(message["id"])] = name
+        self.passed.append(name)
         self._tell("server", f"gets {name} {json.dumps(message['params'].get('arguments'), ensure_ascii=False)}")
         await self._server.send(line)
 
@@ -140,6 +145,8 @@ class Probe:
         self._table = table
         self._asked = asked or []
         self._ignored = ignored
+        self._recorder = ProbeRecorder(tool, WrongUndoError)
+        self._servers: list[Held] = []
         self._since_s = time.monotonic()
         self.undo = table.undo or table.undo_new
         """The tool that undoes the probed tool. None if the probe tries a guess."""
@@ -147,6 +154,16 @@ class Probe:
     def _tell(self, who: str, what: str) -> None:
         """Show a step of the probe with its time. `who` is the actor, such as "client", and `what` is its act."""
         self._show(ProbeStep(time.monotonic() - self._since_s, who, what))
+        self._recorder.steps.append(f"{who}: {what:.200}")
+
+    def report(self) -> ProbeReport:
+        """The results by check. Ask this after both halves, or after a WrongUndoError."""
+        results = self._recorder.results
+        table = self._trial.fenced
+        writers = (self._tool, table.undo, table.undo_new)  # a write-back is a call of the tool itself
+        writes = sum(name in writers for server in self._servers for name in server.passed)
+        results.undos = writes - results.calls
+        return self._recorder.report(is_effect_seen=self._trial.is_seen)
 
     @property
     def is_proven(self) -> bool:
@@ -176,9 +193,12 @@ class Probe:
             if not self.undo and (guess is None or guess.arguments is None or self._table.before):
                 raise UsageError(f"nothing undoes {self._tool!r}, so the probe could not undo its call")
             tell = partial(self._tell, "probe")
-            self._trial = Trial(session, self._tool, tools, self._table, guess, self._asked, self._ignored, tell)
+            self._trial = Trial(
+                session, self._tool, tools, self._table, guess, self._asked, self._ignored, tell, self._recorder
+            )
             held.quiet = {request.tool for request in self._trial.readings_for(self._arguments)}
-            await self._trial.run(self._arguments, partial(self._given_up, session, held))
+            with self._recorder.checking(ProbeCheck.UNDO_WITH_ANSWER):
+                await self._trial.run(self._arguments, partial(self._given_up, session, held))
 
     async def _given_up(self, session: Session, held: Held, arguments: dict[str, Any]) -> ServerAnswer:
         """Make a call that is held back beyond the client's deadline. Returns the server's late answer."""
@@ -186,6 +206,7 @@ class Probe:
         calling = asyncio.create_task(answer_to(session, ToolRequest(self._tool, arguments)))
         await asyncio.sleep(DEADLINE_S)
         self._tell("client", "gives up: the deadline is over")
+        self._recorder.results.calls += 1
         await held.let_go()
         answer = await calling
         self._tell("client", "does not read the late answer")
@@ -214,8 +235,11 @@ class Probe:
                 needs_a_person = bool(await connection.calls(lambda record: not record.closed))
             fence.leave()
             await holding
-        if difference_left is not None and not needs_a_person:
-            raise WrongUndoError(not_restored(difference_left))
+        with self._recorder.checking(ProbeCheck.UNDO_LATE_EFFECT):
+            if needs_a_person:
+                self._recorder.fail(ProbeCheck.UNDO_LATE_EFFECT, "the late call was escalated, and not undone")
+            elif difference_left is not None:
+                raise WrongUndoError(not_restored(difference_left))
         return needs_a_person
 
     async def _late_call(self, fence: ProxyFence) -> str | None:
@@ -245,6 +269,7 @@ class Probe:
                     pass
                 self._tell("client", f"is told: {text_of(answer['result'])}")
                 await asyncio.sleep(_POLL_S)
+            self._recorder.results.calls += 1
             await held.let_go()
             while not fence.is_idle:
                 await asyncio.sleep(_POLL_S)
@@ -270,4 +295,6 @@ class Probe:
 
         async with greeted(self._config, wrap_server, fence, to_client) as session:
             self._since_s = time.monotonic()
+            self._recorder.steps.clear()
+            self._servers += held
             yield session, held[0]

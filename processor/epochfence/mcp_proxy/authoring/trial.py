@@ -15,6 +15,7 @@ from epochfence.errors import EpochfenceError, UsageError
 from epochfence.mcp_proxy.authoring import readings
 from epochfence.mcp_proxy.authoring.config_mistakes import dropped_options, is_write_back, lost_by_write_back
 from epochfence.mcp_proxy.authoring.drafts import Table
+from epochfence.mcp_proxy.authoring.findings import ProbeRecorder
 from epochfence.mcp_proxy.authoring.readings import ServerState, answer_to, difference, read_state, words_in
 from epochfence.mcp_proxy.authoring.toml_text import key_lines
 from epochfence.mcp_proxy.authoring.undo_guessing import UndoGuess
@@ -37,6 +38,7 @@ from epochfence.mcp_proxy.paths import MISSING, fill, is_optional, paths_in, ste
 from epochfence.mcp_proxy.transport.messages import ServerAnswer
 from epochfence.mcp_proxy.transport.session import Session
 from epochfence.mcp_proxy.transport.tool_list import BODIES, ListedTool
+from epochfence.stories.probe_report import ProbeCheck
 
 _MODES = ("action", "method", "mode", "op", "operation")
 """Parameters that are switches, even if their schema does not list their values."""
@@ -87,7 +89,9 @@ class Trial:
         asked: list[ToolRequest],
         ignored: Collection[str],
         tell: Callable[[str], None],
+        recorder: ProbeRecorder | None = None,
     ) -> None:
+        self._recorder = recorder or ProbeRecorder(name, WrongUndoError)
         self._session = session
         self._name = name
         self._tools = tools
@@ -317,6 +321,7 @@ class Trial:
 
     async def _call(self, arguments: Arguments) -> ServerAnswer:
         """Call the tool under trial at once, without a delay."""
+        self._recorder.results.calls += 1
         return await answer_to(self._session, ToolRequest(self._name, arguments))
 
     async def _try_another_name(self, arguments: Arguments) -> None:
@@ -360,7 +365,8 @@ class Trial:
         try:
             await self._find_old_value(arguments, values)
             if state_after != state_before:
-                await self._try_beside(arguments, values, state_readings, state_after)
+                with self._recorder.checking(ProbeCheck.UNDO_SPARES_EQUAL_CALL):
+                    await self._try_beside(arguments, values, state_readings, state_after)
         finally:
             if state_after == state_before or await read_state(self._session, state_readings) != state_before:
                 await self._clean_up(values, state_readings, state_before)

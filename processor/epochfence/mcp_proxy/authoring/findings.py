@@ -1,0 +1,61 @@
+"""Collects the results of `mcp probe` under the names of checks that the probe of Python tools has too."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from epochfence.stories.probe_report import ProbeCheck, ProbeFinding, ProbeReport, ProbeResults
+
+_FIXES = {
+    ProbeCheck.UNDO_WITH_ANSWER: (
+        "Correct undo and undo_arguments, so that they remove exactly what the call has made, or write back what "
+        "`before` has read."
+    ),
+    ProbeCheck.UNDO_SPARES_EQUAL_CALL: (
+        'Read the old state with `before`, and delete only a new thing with undo_new. Or use in_doubt = "finish".'
+    ),
+    ProbeCheck.UNDO_LATE_EFFECT: "The undo also runs before the effect: name the server's 'not found' in `absent`.",
+}
+
+
+class ProbeRecorder:
+    """The steps and results of one `mcp probe`. An error of the class `failure` fails a check."""
+
+    def __init__(self, tool: str, failure: type[Exception]) -> None:
+        self.results = ProbeResults(tool)
+        self.steps: list[str] = []
+        self._failure = failure
+        self._recorded: Exception | None = None
+
+    @contextmanager
+    def checking(self, check: ProbeCheck) -> Iterator[None]:
+        """Record the result of a block. Its error is raised again, and counts for the innermost check."""
+        try:
+            yield
+        except self._failure as error:
+            if error is not self._recorded:
+                self._recorded = error
+                self.fail(check, str(error))
+            raise
+        self.results.add_pass(check)
+
+    def fail(self, check: ProbeCheck, problem: str) -> None:
+        """Record a finding with the steps so far."""
+        self.results.add_finding(ProbeFinding(check, problem, tuple(self.steps), fix=_FIXES[check]))
+
+    def report(self, *, is_effect_seen: bool) -> ProbeReport:
+        """The report at the end. No check has passed unless a reading has shown the effect."""
+        results = self.results
+        if is_effect_seen:
+            results.add_pass(ProbeCheck.EFFECT)
+        else:
+            results.passed.clear()
+        reason = "correct the failed checks first" if results.findings else "no reading shows the effect: use --read"
+        for check in (ProbeCheck.EFFECT, *_FIXES):
+            results.add_skip(check, reason)
+        for check in ProbeCheck:
+            results.add_skip(check, "only the probe of Python tools has this check")
+        if not results.calls:
+            results.left_behind = "nothing"
+        elif is_effect_seen and not results.findings:
+            results.left_behind = "nothing that the readings show"
+        return ProbeReport(results)

@@ -1,0 +1,146 @@
+"""The checks and the report of a probe. `epochfence.testing.probe` and `epochfence mcp probe` share them."""
+
+import textwrap
+from dataclasses import dataclass, field
+from enum import StrEnum
+
+from epochfence.text.printable import printable
+
+_WIDTH = 110
+
+
+class ProbeCheck(StrEnum):
+    """The name of a check."""
+
+    EFFECT = "effect-is-visible"
+    UNDO_WITHOUT_EFFECT = "undo-without-effect"
+    UNDO_WITH_ANSWER = "undo-with-answer"
+    UNDO_TWICE = "undo-twice"
+    UNDO_WITHOUT_ANSWER = "undo-without-answer"
+    UNDO_LATE_EFFECT = "undo-late-effect"
+    UNDO_SPARES_EQUAL_CALL = "undo-spares-equal-call"
+    ONE_EFFECT_PER_KEY = "one-effect-per-key"
+    LOOKUP_BEFORE_CALL = "lookup-before-call"
+    LOOKUP_AFTER_CALL = "lookup-after-call"
+    LOOKUP_IGNORES_EQUAL_CALL = "lookup-ignores-equal-call"
+    REFUSAL = "refusal"
+
+
+@dataclass(frozen=True)
+class ProbeFinding:
+    """A failed check: the `steps` that were played, the `expected` and `observed` state, and the usual `fix`."""
+
+    check: ProbeCheck
+    problem: str
+    steps: tuple[str, ...] = ()
+    expected: str = ""
+    observed: str = ""
+    fix: str = ""
+
+    def __str__(self) -> str:
+        lines = [_wrapped("FAILED ", f"{self.check}: {self.problem}")]
+        lines += [_wrapped(f"  {number:2}. ", step) for number, step in enumerate(self.steps, start=1)]
+        details = {"expected:": self.expected, "observed:": self.observed, "usual fix:": self.fix}
+        lines += [_wrapped(f"  {label:11}", text) for label, text in details.items() if text]
+        return "\n".join(lines)
+
+
+@dataclass
+class ProbeResults:
+    """The results of a probe that is still running. `ProbeReport` explains the fields."""
+
+    tool: str
+    settle_s: float = 0
+    passed: list[ProbeCheck] = field(default_factory=list)
+    findings: list[ProbeFinding] = field(default_factory=list)
+    skipped: dict[ProbeCheck, str] = field(default_factory=dict)
+    notes: list[str] = field(default_factory=list)
+    lags_s: dict[str, float] = field(default_factory=dict)
+    calls: int = 0
+    undos: int = 0
+    left_behind: str = "unknown. Check the backend"
+
+    @property
+    def failed(self) -> list[ProbeCheck]:
+        """The names of the failed checks."""
+        return [finding.check for finding in self.findings]
+
+    def add_pass(self, check: ProbeCheck) -> None:
+        """Record that a check has passed, unless it has failed in another sequence."""
+        if check not in (*self.passed, *self.failed):
+            self.passed.append(check)
+
+    def add_finding(self, finding: ProbeFinding) -> None:
+        """Record the first failure of a check."""
+        if finding.check in self.passed:
+            self.passed.remove(finding.check)
+        if finding.check not in self.failed:
+            self.findings.append(finding)
+
+    def add_skip(self, check: ProbeCheck, reason: str) -> None:
+        """Record why a check has no result, unless it has one."""
+        if check not in (*self.passed, *self.failed):
+            self.skipped.setdefault(check, reason)
+
+    def add_note(self, note: str) -> None:
+        """Record an observation once."""
+        if note not in self.notes:
+            self.notes.append(note)
+
+    def __str__(self) -> str:
+        counts = f"{len(self.findings)} failed, {len(self.passed)} passed, {len(self.skipped)} not run"
+        headline = f"probe of {printable(self.tool)}: {counts}"
+        return "\n\n".join([headline, *map(str, self.findings), "\n".join(self._summary())])
+
+    def _summary(self) -> list[str]:
+        rows = []
+        if self.passed:
+            rows.append(("passed:", ", ".join(check for check in ProbeCheck if check in self.passed)))
+        for reason in dict.fromkeys(self.skipped.values()):
+            checks = ", ".join(check for check, why in self.skipped.items() if why == reason)
+            rows.append(("not run:", f"{checks} ({reason})"))
+        if self.lags_s:
+            lags = ", ".join(f"{reader} {lag_s:.2f} s" for reader, lag_s in self.lags_s.items())
+            rows.append(("lag:", f"{lags}; settle is {self.settle_s:g} s"))
+        rows += [("note:", note) for note in self.notes]
+        rows.append(("real writes:", f"{self.calls} by the tool, {self.undos} by its undo"))
+        rows.append(("left behind:", self.left_behind))
+        return [_wrapped(f"{label:13}", text) for label, text in rows]
+
+
+class ProbeReport(str):
+    """The result of a probe. Write `assert report.ok, report`: it is a `str`, because pytest cuts other messages short.
+
+    - `ok`: the effect was seen, and no check has failed.
+    - `passed`, `failed`: names of checks. `findings` explains each failed one, and `skipped` each that was not run.
+    - `notes`: observations that fail no check.
+    - `lags_s`: for `observe`, `lookup` and `undo`, the seconds after a write until that function found it.
+    - `calls`, `undos`: how often the tool and its undo have really run. `left_behind`: what remains of that.
+    """
+
+    def __init__(self, results: ProbeResults) -> None:
+        self.tool = results.tool
+        self.ok = ProbeCheck.EFFECT in results.passed and not results.findings
+        self.passed = results.passed
+        self.failed = results.failed
+        self.findings = results.findings
+        self.skipped = results.skipped
+        self.notes = results.notes
+        self.lags_s = results.lags_s
+        self.calls = results.calls
+        self.undos = results.undos
+        self.left_behind = results.left_behind
+
+    def __bool__(self) -> bool:
+        return self.ok
+
+    def __repr__(self) -> str:
+        return f"<{self.splitlines()[0]}>"
+
+
+def _wrapped(label: str, text: str) -> str:
+    line = printable(" ".join(text.splitlines()))
+    indent = " " * len(label)
+    return textwrap.fill(
+        line, _WIDTH, initial_indent=label, subsequent_indent=indent, break_long_words=False, break_on_hyphens=False
+    )

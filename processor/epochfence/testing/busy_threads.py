@@ -1,0 +1,46 @@
+"""Finds threads that work for a test without its event loop's knowledge, such as those of anyio or aiosqlite.
+
+A thread counts as busy unless it waits on an empty queue. A wrong "busy" only costs real time.
+"""
+
+import sys
+import threading
+from types import FrameType
+
+_QUEUE_VARIABLES = {("queue", "get"): "self", ("concurrent.futures.thread", "_worker"): "work_queue"}
+"""(module, function) in which a worker waits for a job -> the variable that holds its queue."""
+
+
+class BusyThreads:
+    """Watches the threads that start from now on, and the workers of existing thread pools."""
+
+    def __init__(self) -> None:
+        self.ignored = {thread for thread in threading.enumerate() if not thread.name.startswith("ThreadPoolExecutor")}
+
+    def find(self) -> list[threading.Thread]:
+        """The watched threads that are at work now."""
+        watched = [thread for thread in threading.enumerate() if self._is_watched(thread)]
+        if not watched:
+            return []
+        frames = sys._current_frames()
+        return [thread for thread in watched if not _is_idle(frames.get(thread.ident or 0))]
+
+    def _is_watched(self, thread: threading.Thread) -> bool:
+        return thread not in self.ignored and not _is_own(thread)
+
+
+def _is_own(thread: threading.Thread) -> bool:
+    """Whether this is the running thread, or a worker of epochfence, whose jobs the event loop counts."""
+    return thread.name.startswith("epochfence") or thread is threading.current_thread()
+
+
+def _is_idle(frame: FrameType | None) -> bool:
+    while frame is not None and frame.f_globals is vars(threading):
+        frame = frame.f_back
+    if frame is None:
+        return False
+    variable = _QUEUE_VARIABLES.get((frame.f_globals.get("__name__", ""), frame.f_code.co_name))
+    if variable is None:
+        return False
+    jobs = frame.f_locals.get(variable)
+    return jobs is not None and bool(jobs.empty())

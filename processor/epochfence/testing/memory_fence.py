@@ -1,0 +1,237 @@
+"""A real fence on a log in memory, which injects faults into the calls of its tools."""
+
+import asyncio
+import inspect
+from collections import Counter, defaultdict, deque
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator
+from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
+from enum import StrEnum
+from functools import wraps
+from typing import Any, cast
+from unittest.mock import patch
+
+from epochfence.agents.declared import STAND_INS, FencedTool, Undo
+from epochfence.agents.fence import Fence, declared_tools
+from epochfence.agents.scope.places import this_call
+from epochfence.calls.tools import PersonNeeded
+from epochfence.clients.handlers import call_function
+from epochfence.errors import UsageError, must_be
+from epochfence.protocol.records import CallRecord
+from epochfence.protocol.vocabulary import Status
+from epochfence.stories import Story
+from epochfence.system.backoff import backoffs
+from epochfence.testing.endless_undos import UndoKeepsFailingError
+from epochfence.testing.memory import MemoryCluster
+
+_MAX_UNDO_FAILURES = 3
+_PAST_DEADLINE_S = 0.25
+
+
+class _Fault(StrEnum):
+    LATE = "delay_next"
+    LOST_REQUEST = "lose_next_request"
+    LOST_ANSWER = "lose_next_answer"
+
+
+class MemoryFence(Fence):
+    """A `Fence` for tests. It needs no broker and no file, and works with the real clock and with `run`.
+
+    When its block ends, each call has settled and each undo has run, so a test can then look at its backend. `alerts`
+    has the story of each escalated call. Closing raises UndoKeepsFailingError if an undo has failed three times in a
+    row, and AssertionError if a fault has met no call.
+
+    Example:
+
+        from contextlib import suppress
+        from epochfence.agents import NotDone, fenced, this_call
+        from epochfence.testing import MemoryFence
+
+        seats = {}
+
+        @fenced(undo=lambda undo: seats.pop(undo.uuid, None))
+        def book(seat: int) -> None:
+            seats[this_call().uuid] = seat
+
+        with MemoryFence.start([book], timeout=1, settle=0) as fence:
+            fence.lose_next_answer(book)
+            with suppress(NotDone), fence.step("trip-7", step=1, tool_call_id="a"):
+                book(12)
+        assert not seats and not fence.alerts
+    """
+
+    cluster: MemoryCluster
+    alerts: list[Story]
+    _injector: "_Injector"
+
+    @classmethod
+    @asynccontextmanager
+    async def open(  # type: ignore[override]
+        cls,
+        tools: Iterable[Callable[..., Any]],
+        *,
+        timeout: float | None = None,
+        settle: float | None = None,
+        **options: Any,
+    ) -> "AsyncIterator[MemoryFence]":
+        """Open the fence. `timeout` and `settle`, in seconds, replace those of all its tools until it closes.
+
+        The other options are those of `Fence.open`, without `connection`.
+        """
+        if "connection" in options:
+            raise UsageError("a MemoryFence has its own log in memory: leave out connection=")
+        tools = list(tools)
+        cluster = MemoryCluster()
+        injector = _Injector()
+        alerts: list[Story] = []
+        on_attention = options.pop("on_attention", None)
+
+        async def alert(story: Story) -> None:
+            alerts.append(story)
+            if on_attention is not None:
+                await call_function(on_attention, story)
+
+        with ExitStack() as stack:
+            stack.enter_context(injector.reporting())
+            for tool in declared_tools(tools)[0].values():
+                stack.enter_context(patch.multiple(tool, **injector.functions_of(tool), **_times(timeout, settle)))
+            async with super().open(tools, connection=cluster.connect(), on_attention=alert, **options) as opened:
+                fence = cast(MemoryFence, opened)
+                fence.cluster = cluster
+                fence.alerts = alerts
+                fence._injector = injector
+                STAND_INS.append(fence)  # ahead of an `unfenced()` around the whole test suite
+                stack.callback(STAND_INS.remove, fence)
+                yield fence
+                await fence._wait_until_settled()
+
+    @classmethod
+    def start(cls, tools: Iterable[Callable[..., Any]], **options: Any) -> "MemoryFence":
+        """`open` for a test without an event loop."""
+        return cast(MemoryFence, super().start(tools, **options))
+
+    def __enter__(self) -> "MemoryFence":
+        super().__enter__()
+        return self
+
+    def delay_next(self, tool: object) -> None:
+        """The next call of this tool runs only after its deadline. `tool`: a function, a tool object or a name."""
+        self._inject(tool, _Fault.LATE)
+
+    def lose_next_request(self, tool: object) -> None:
+        """The next call of this tool raises ConnectionResetError, and its function does not run."""
+        self._inject(tool, _Fault.LOST_REQUEST)
+
+    def lose_next_answer(self, tool: object) -> None:
+        """The next call of this tool runs its function, and then raises ConnectionResetError."""
+        self._inject(tool, _Fault.LOST_ANSWER)
+
+    def _inject(self, given: object, fault: _Fault) -> None:
+        tool = self.tool_of(given)
+        if tool is None:
+            name = getattr(given, "__name__", given)
+            raise UsageError(f"{name!r:.60} is no tool of this fence, which has: {', '.join(self.tools)}")
+        self._injector.faults[tool.name].append(fault)
+
+    async def _wait_until_settled(self) -> None:
+        """A fence that closes leaves an undo to the next start if it is not due soon. A test has no next start."""
+        delays_s = backoffs(0.01, 0.25)
+        while any(map(self._is_unsettled, self.cluster.records())):
+            await asyncio.sleep(next(delays_s))
+
+    def _is_unsettled(self, record: CallRecord) -> bool:
+        return record.status is Status.COMPENSATING and record.tool in map(self.in_log, self.tools)
+
+
+def _times(timeout: float | None, settle: float | None) -> dict[str, Any]:
+    """The fields of a tool that a test replaces."""
+    fields: dict[str, Any] = {}
+    for option, seconds in {"timeout": timeout, "settle": settle}.items():
+        if seconds is not None:
+            must_be(int, float, **{option: seconds})
+            fields[f"{option}_ms"] = int(seconds * 1000)
+    return fields
+
+
+class _Injector:
+    """Wraps the function and the undo of each tool."""
+
+    def __init__(self) -> None:
+        self.faults: defaultdict[str, deque[_Fault]] = defaultdict(deque)
+        self._loop = asyncio.get_running_loop()
+        self._undo_failures: Counter[str] = Counter()
+        self._broken_undos: dict[str, tuple[str, Exception]] = {}
+        """The key of a call -> its tool, and the last error of its undo."""
+
+    def functions_of(self, tool: FencedTool) -> dict[str, Any]:
+        return {"function": self._with_faults(tool), "undo": self._with_few_retries(tool)}
+
+    @contextmanager
+    def reporting(self) -> Iterator[None]:
+        """Around the open fence. A broken undo is reported also if the test has failed, as its likely cause."""
+        try:
+            yield
+        finally:
+            for name, error in self._broken_undos.values():
+                raise UndoKeepsFailingError(f"the undo of {name} keeps failing: {error!r}") from error
+        unused = [f"{fault}({name})" for name, faults in self.faults.items() for fault in faults]
+        if unused:
+            raise AssertionError(f"no call has met the fault {', '.join(unused)}, so the test did not exercise it")
+
+    def _with_faults(self, tool: FencedTool) -> Callable[..., Any]:
+        function = tool.function
+
+        @wraps(function)
+        async def awaited(*args: Any, **named: Any) -> Any:
+            with self._next_fault(tool) as delay_s:
+                if delay_s:
+                    await asyncio.sleep(delay_s)
+                return await function(*args, **named)
+
+        @wraps(function)
+        def plain(*args: Any, **named: Any) -> Any:
+            with self._next_fault(tool) as delay_s:
+                if delay_s:
+                    asyncio.run_coroutine_threadsafe(asyncio.sleep(delay_s), self._loop).result()
+                return function(*args, **named)
+
+        return awaited if inspect.iscoroutinefunction(function) else plain
+
+    @contextmanager
+    def _next_fault(self, tool: FencedTool) -> Iterator[float]:
+        """Around one try of a tool. Yields the seconds by which its start is delayed."""
+        try:
+            fault = self.faults[tool.name].popleft()
+        except IndexError:
+            fault = None
+        if fault is _Fault.LOST_REQUEST:
+            raise ConnectionResetError("injected fault: the request is lost")
+        if fault is _Fault.LATE:
+            yield max(this_call().deadline_s - self._loop.time(), 0) + _PAST_DEADLINE_S
+        elif fault is _Fault.LOST_ANSWER:
+            with suppress(Exception):  # a refusal is an answer too
+                yield 0
+            raise ConnectionResetError("injected fault: the answer is lost")
+        else:
+            yield 0
+
+    def _with_few_retries(self, tool: FencedTool) -> Callable[[Undo], Any] | None:
+        own_undo = tool.undo
+        if own_undo is None:
+            return None
+
+        async def undo(call: Undo) -> Any:
+            try:
+                answer = await call_function(own_undo, call)
+            except PersonNeeded:
+                raise
+            except Exception as error:
+                self._undo_failures[call.key] += 1
+                if self._undo_failures[call.key] < _MAX_UNDO_FAILURES:
+                    raise
+                self._broken_undos[call.key] = (tool.name, error)
+                raise PersonNeeded(f"the undo keeps raising {type(error).__name__}") from error
+            del self._undo_failures[call.key]
+            self._broken_undos.pop(call.key, None)
+            return answer
+
+        return undo

@@ -1,0 +1,242 @@
+"""One call of a probe. Its undo and its lookup get only what the log would have, through the fence's own code."""
+
+import asyncio
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+from epochfence.agents.calls import stored_before
+from epochfence.agents.core_tools import tool_in_core
+from epochfence.agents.declared import NOT_SAID, FencedTool
+from epochfence.agents.identity.identities import ids_of_key
+from epochfence.agents.values.answers import stored_answer
+from epochfence.agents.values.arguments import Given
+from epochfence.calls.tools import Effect, PersonNeeded
+from epochfence.clients.bodies import as_bytes
+from epochfence.clients.compensator import CompensationRun
+from epochfence.clients.handlers import NoEffect
+from epochfence.clients.token import FenceToken
+from epochfence.errors import MisplacedError, UsageError
+from epochfence.system.event_loops import running_loop
+from epochfence.testing.direct_calls import DirectCall, StandIn
+from epochfence.testing.probing.invoking import Arguments, Invoker
+from epochfence.testing.probing.workers import call_detached
+
+
+class ProbedCall(StandIn):
+    """A call with its stored values. While its function runs, it stands in for the fence of its inner calls.
+
+    `keyed`: the inner calls with a key that stand, by call_id. All calls of a scenario share it.
+    """
+
+    def __init__(self, given: Given, keyed: "dict[str, ProbedCall]") -> None:
+        self.tool = given.tool
+        self.answer: bytes | None = None
+        """The stored answer of the newest try that has succeeded."""
+        self.returned: Any = None
+        self.error: Exception | None = None
+        self.is_refused = False
+        """Whether the tool's options say that its newest try had no effect."""
+        self._given = given
+        self._keyed = keyed
+        self._key_id = ""
+        if self.tool.key is not None:
+            self._key_id = ids_of_key(given, self.tool.key, [], None)[0]
+        self._running = replace(DirectCall.new(self.tool), arguments=given.body, attempt=0)
+        self._core = tool_in_core(_detached(self.tool), "")
+        self._loop = asyncio.get_running_loop()
+        self._before: bytes | None = None
+        self._labels: dict[str, str] = {}
+        self._epoch = 1
+        self._inner: list[ProbedCall] = []
+        self._replayable: list[ProbedCall] = []
+
+    @property
+    def has_succeeded(self) -> bool:
+        """Whether the newest try has returned an answer that is no refusal."""
+        return self.answer is not None and self.error is None and not self.is_refused
+
+    async def open(self) -> None:
+        """Do what the fence does before a tool starts."""
+        tool = self.tool
+        values = self._given.values
+        if tool.resource is not None:
+            await call_detached(tool.resource, values)
+        if tool.labels is not None:
+            labels = await call_detached(tool.labels, values) or {}
+            self._labels = {str(name): str(value) for name, value in labels.items()}
+        if tool.before is not None:
+            self._before = as_bytes(stored_before(tool, await call_detached(tool.before, values)))
+
+    @contextmanager
+    def trying(self) -> Iterator[None]:
+        """Around one start of the function, whose value the block assigns to `returned`. Keeps its error."""
+        deadline_s = self._loop.time() + self.tool.timeout_ms / 1000
+        self._running = replace(self._running, attempt=self._running.attempt + 1, deadline_s=deadline_s)
+        self._replayable = [inner for inner in self._inner if inner.has_succeeded]
+        self.error = None
+        try:
+            with self.receiving(self._running):
+                yield
+            self.is_refused = self.tool.refused is not None and bool(self.tool.refused(self.returned))
+            if not self.is_refused:
+                _, self.answer = stored_answer(self.tool.forms["return"], self.returned)
+        except Exception as error:  # noqa: BLE001 - the scenario judges it
+            self.error = error
+            self.is_refused = self.tool.declared_errors.covers(error)
+
+    # ---- undo and lookup --------------------------------------------------------------------------------------------
+
+    async def look_up(self) -> bytes | None:
+        """The stored form of the answer that `lookup` finds."""
+        assert self._core.lookup is not None
+        try:
+            return await self._core.lookup(self._effect(None))
+        except NoEffect:
+            return None
+
+    async def undo(self, *, with_answer: bool) -> None:
+        """Run the undo once, as the fence does: after those of the inner calls, and with what `lookup` finds."""
+        await self.undo_inner_calls(with_answer=with_answer)
+        if self._core.undo is None:
+            raise PersonNeeded(f"the inner call {self.tool.name} has no undo")
+        self._epoch += 1
+        answer = self.answer if with_answer else None
+        if answer is None and self._core.lookup is not None:
+            with suppress(Exception):
+                answer = await self.look_up()
+        await self._core.undo(self._effect(answer))
+        self._keyed.pop(self._key_id, None)
+
+    async def undo_inner_calls(self, *, with_answer: bool) -> None:
+        """Undo the inner calls that may have an effect, newest first."""
+        for inner in reversed(self._inner):
+            if inner.is_refused:
+                await inner.undo_inner_calls(with_answer=with_answer)
+            else:
+                await inner.undo(with_answer=with_answer)
+
+    def _effect(self, answer: bytes | None) -> Effect:
+        call = self._running
+        key = call.idempotency_key
+        run = CompensationRun(
+            call_id=call.call_id,
+            tool=call.tool,
+            arguments=call.arguments,
+            evidence=answer,
+            token=FenceToken(call.token.incarnation, self._epoch),
+            idempotency_key=f"{key}:compensate",
+            call_idempotency_key=key,
+            execution_id=call.execution_id,
+            deadline_s=self._loop.time() + self.tool.timeout_ms / 1000,
+            attempt=1,
+        )
+        return Effect(call.call_id, self._given.body, key, answer, self._before, self._labels, is_last=True, run=run)
+
+    # ---- inner calls ------------------------------------------------------------------------------------------------
+
+    async def call_function(self, tool: FencedTool, args: tuple[Any, ...], named: dict[str, Any]) -> Any:
+        """Make an inner call of a coroutine function."""
+        opening = asyncio.run_coroutine_threadsafe(self._open_inner(_given(tool, args, named)), self._loop)
+        inner = await asyncio.wrap_future(opening)
+        if not inner.has_succeeded:
+            with inner.trying():
+                inner.returned = await tool.function(*args, **named)
+        return inner._result()
+
+    def call_plain_function(self, tool: FencedTool, args: tuple[Any, ...], named: dict[str, Any]) -> Any:
+        """Make an inner call of a plain function."""
+        if running_loop() is self._loop:
+            raise MisplacedError(f"{tool.name} is a plain function: make it `async def`, or call it in a thread")
+        inner = asyncio.run_coroutine_threadsafe(self._open_inner(_given(tool, args, named)), self._loop).result()
+        if not inner.has_succeeded:
+            with inner.trying():
+                inner.returned = tool.function(*args, **named)
+        return inner._result()
+
+    async def _open_inner(self, given: Given) -> "ProbedCall":
+        """A new inner call, or the one whose answer the fence would repeat."""
+        for earlier in self._replayable:
+            if earlier.tool is given.tool and earlier._given.what == given.what:
+                self._replayable.remove(earlier)
+                return earlier
+        inner = ProbedCall(given, self._keyed)
+        same_key = self._keyed.get(inner._key_id)
+        if same_key is not None and same_key.has_succeeded:
+            return same_key
+        await inner.open()
+        self._inner.append(inner)
+        if inner._key_id:
+            self._keyed[inner._key_id] = inner
+        return inner
+
+    def _result(self) -> Any:
+        if self.error is not None:
+            raise self.error
+        return self.returned
+
+
+def _detached(tool: FencedTool) -> FencedTool:
+    """A copy of the tool whose undo and lookup can be abandoned if they hang."""
+    undo = None if tool.undo is None else partial(call_detached, tool.undo)
+    lookup = None if tool.lookup is None else partial(call_detached, tool.lookup)
+    return replace(tool, undo=undo, lookup=lookup)
+
+
+def _given(tool: FencedTool, args: tuple[Any, ...], named: dict[str, Any]) -> Given:
+    arguments = dict(tool.signature.bind(*args, **named).arguments)
+    owner = arguments.pop("self", NOT_SAID)
+    return Given(tool, arguments, tool.name, owner=owner)
+
+
+# ---- the way to the function ----------------------------------------------------------------------------------------
+
+
+class _Intercepted(BaseException):
+    """Leaves the framework, past its retries and its handling of errors."""
+
+
+class _Interceptor(StandIn):
+    """Gets the arguments of the probed function, and runs it if there is a `call`."""
+
+    def __init__(self, call: ProbedCall | None) -> None:
+        self.given: Given | None = None
+        self._call = call
+
+    async def call_function(self, tool: FencedTool, args: tuple[Any, ...], named: dict[str, Any]) -> Any:
+        self.given = _given(tool, args, named)
+        if self._call is None:
+            raise _Intercepted
+        with self._call.trying():
+            self._call.returned = await tool.function(*args, **named)
+        return _answer_of(self._call)
+
+    def call_plain_function(self, tool: FencedTool, args: tuple[Any, ...], named: dict[str, Any]) -> Any:
+        self.given = _given(tool, args, named)
+        if self._call is None:
+            raise _Intercepted
+        with self._call.trying():
+            self._call.returned = tool.function(*args, **named)
+        return _answer_of(self._call)
+
+
+def _answer_of(call: ProbedCall) -> Any:
+    if call.error is not None:
+        raise _Intercepted
+    return call.returned
+
+
+async def reach_function(invoker: Invoker, arguments: Arguments, call: ProbedCall | None) -> Given:
+    """Invoke the tool, and return the arguments that reach its function. That runs only as a try of `call`."""
+    interceptor = _Interceptor(call)
+    answer = None
+    try:
+        with interceptor.receiving():
+            answer = await invoker.invoke(arguments)
+    except* _Intercepted:
+        pass
+    if interceptor.given is None:
+        raise UsageError(f"the framework did not call the function of {invoker.tool.name}: {answer!s:.300}")
+    return interceptor.given

@@ -1,0 +1,184 @@
+"""`probe` and `probe_blocking`: choose the scenarios for a tool, play them in turn, and clean up."""
+
+import asyncio
+import math
+import warnings
+from collections.abc import Callable, Mapping
+from contextlib import nullcontext, suppress
+from typing import Any
+
+from epochfence.errors import MisplacedError, UsageError, must_be, must_be_function
+from epochfence.stories.probe_report import ProbeCheck, ProbeReport
+from epochfence.system.event_loops import running_loop
+from epochfence.testing.probing.invoking import Invoker
+from epochfence.testing.probing.scenarios import SCENARIOS, CannotRepeatError
+from epochfence.testing.probing.session import CheckFailedError, ProbeSession, ProbeStoppedError
+from epochfence.testing.probing.states import contrasted
+from epochfence.testing.probing.workers import run_detached
+from epochfence.testing.virtual_time import VirtualTimeLoop
+
+_SHORTEST_LIMIT_S = 5.0
+
+
+async def probe(
+    tool: Any,
+    arguments: Mapping[str, Any],
+    *,
+    observe: Callable[[], Any],
+    reset: Callable[[], Any] | None = None,
+    refused: Mapping[str, Any] | None = None,
+    context: Any = None,
+    limit: float | None = None,
+) -> ProbeReport:
+    """Check a tool's `undo`, `lookup`, `idempotent` and `settle`. **This makes real writes: use a test backend.**
+
+    - `tool`: a fenced function, method or tool object. `arguments`: by name, for a call that succeeds.
+    - `observe`: returns the effects that are in force, as a value that `==` compares. Plain or async.
+    - `reset`: restores the backend, before each scenario and at the end. Without it, the tool's undo cleans up.
+    - `refused`: arguments that replace some of `arguments`, so that the backend refuses the call.
+    - `context`: for a tool object: LangChain's config, OpenAI's context, Pydantic AI's deps, or ADK's session state.
+    - `limit`: seconds after which a function counts as hanging. Default: `timeout + settle`, and at least 5.
+
+    It uses the real clock, and needs no fence. Raises UsageError if the tool is not fenced.
+
+    Example:
+
+        import asyncio
+        from epochfence.agents import fenced, this_call
+        from epochfence.testing import probe
+
+        seats = {}
+
+        @fenced(undo=lambda undo: seats.pop(undo.uuid, None))
+        def book(seat: int) -> None:
+            seats[this_call().uuid] = seat
+
+        report = asyncio.run(probe(book, {"seat": 12}, observe=lambda: seats))
+        assert report.ok, report
+    """
+    invoker = Invoker(tool, context)
+    must_be_function(observe, "observe")
+    if reset is not None:
+        must_be_function(reset, "reset")
+    session = ProbeSession(
+        invoker,
+        _by_name("arguments", arguments),
+        observe=observe,
+        reset=reset,
+        refused=None if refused is None else _by_name("refused", refused),
+        limit_s=_limit_s(invoker, limit),
+    )
+    loop = asyncio.get_running_loop()
+    with loop.at_real_speed() if isinstance(loop, VirtualTimeLoop) else nullcontext():
+        await _run(session)
+    return ProbeReport(session.results)
+
+
+def probe_blocking(
+    tool: Any,
+    arguments: Mapping[str, Any],
+    *,
+    observe: Callable[[], Any],
+    reset: Callable[[], Any] | None = None,
+    refused: Mapping[str, Any] | None = None,
+    context: Any = None,
+    limit: float | None = None,
+) -> ProbeReport:
+    """`probe` for a test without an event loop. It takes async tools too, and makes real writes."""
+    if running_loop() is not None:
+        raise MisplacedError("probe_blocking would block this event loop: write `await probe(…)`")
+    probing = probe(tool, arguments, observe=observe, reset=reset, refused=refused, context=context, limit=limit)
+    return run_detached(probing)
+
+
+def _by_name(option: str, arguments: object) -> dict[str, Any]:
+    if not isinstance(arguments, Mapping):
+        raise UsageError(f'{option} is a {type(arguments).__name__}: give the arguments by name, as {{"seat": 12}}')
+    return dict(arguments)
+
+
+def _limit_s(invoker: Invoker, limit: float | None) -> float:
+    if limit is None:
+        tool = invoker.tool
+        return max(((tool.max_timeout_ms or tool.timeout_ms) + tool.settle_ms) / 1000, _SHORTEST_LIMIT_S)
+    must_be(int, float, limit=limit)
+    if not 0 < limit < math.inf:
+        raise UsageError(f"limit is {limit}: it must be a number of seconds above 0")
+    return limit
+
+
+def _why_not_applicable(session: ProbeSession, check: ProbeCheck) -> str | None:
+    tool = session.tool
+    if check.startswith("undo-") and tool.undo is None:
+        return "the tool has no undo"
+    if check.startswith("lookup-") and tool.lookup is None:
+        return "the tool has no lookup"
+    if check is ProbeCheck.ONE_EFFECT_PER_KEY and not tool.idempotent:
+        return "the tool does not say idempotent=True"
+    if check is ProbeCheck.REFUSAL and session.refused is None:
+        return "give refused=, with arguments that the backend refuses"
+    needs_equal_call = check is ProbeCheck.UNDO_SPARES_EQUAL_CALL or (
+        check is ProbeCheck.LOOKUP_IGNORES_EQUAL_CALL and tool.undo is None
+    )
+    if needs_equal_call and tool.key is not None:
+        return "equal calls of a tool with a key are one call"
+    return None
+
+
+async def _run(session: ProbeSession) -> None:
+    results = session.results
+    for check in ProbeCheck:
+        if (reason := _why_not_applicable(session, check)) is not None:
+            results.add_skip(check, reason)
+    try:
+        with session.checking(ProbeCheck.EFFECT, is_complete=False):
+            await session.begin_scenario()
+        initial = session.start
+        why_the_rest_is_skipped = await _play_scenarios(session)
+        results.left_behind = _left_behind(session, initial)
+    except ProbeStoppedError:
+        why_the_rest_is_skipped = "the probe had to stop"
+    for check in ProbeCheck:
+        results.add_skip(check, why_the_rest_is_skipped)
+
+
+async def _play_scenarios(session: ProbeSession) -> str:
+    """Returns why the checks that have no result were not run."""
+    for check, play, needs in SCENARIOS:
+        if check in session.results.skipped or session.has_failed(ProbeCheck.EFFECT, check, *needs):
+            continue
+        obstacle = ""
+        try:
+            with session.checking(check):
+                await play(session)
+        except CannotRepeatError as error:
+            obstacle = f"{error}. Give a reset= that lets the backend accept it"
+            warnings.warn(f"the probe of {session.tool.name} is incomplete: {obstacle}", stacklevel=4)
+        with session.checking(check, is_complete=False):
+            if not await _clean_up(session):
+                obstacle = obstacle or "the undo could not restore the backend: give reset="
+            await session.begin_scenario()
+        if obstacle:
+            return obstacle
+    return "correct the failed checks first"
+
+
+async def _clean_up(session: ProbeSession) -> bool:
+    """Undo what a failed scenario has left, unless `reset` will. Returns False if that does not restore the state."""
+    if session.tool.undo is None or session.has_reset:
+        return True
+    for call in reversed(dict.fromkeys(session.sent)):
+        if await session.observe() != session.start:
+            await session.wait_for_searches()
+            with suppress(CheckFailedError):
+                await session.undo(call, with_answer=call.has_succeeded, when="to clean up")
+    return bool(await session.observe() == session.start)
+
+
+def _left_behind(session: ProbeSession, initial: Any) -> str:
+    if session.start != initial:
+        before, after = contrasted(initial, session.start)
+        return f"observe now shows {after}, and before the probe it showed {before}"
+    if session.has_failed(ProbeCheck.EFFECT) and session.results.calls:
+        return "perhaps the effect of one call, which observe does not show"
+    return "nothing that observe shows"

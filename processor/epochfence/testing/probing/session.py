@@ -1,0 +1,315 @@
+"""The steps of a probe: call, undo, look up, observe. Each has a time limit, and is recorded for the report.
+
+The probe waits only for lag that it has seen. A state that should come is polled for. A state that should stay is read
+after twice the lag that `observe` has shown, which is no wait on a backend without lag.
+"""
+
+import asyncio
+import inspect
+import time
+import traceback
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Any, TypeVar
+
+from epochfence.agents.scope import places
+from epochfence.protocol.conventions.remarks import without_credentials
+from epochfence.stories.probe_report import ProbeCheck, ProbeFinding, ProbeResults
+from epochfence.system.backoff import backoffs
+from epochfence.testing.probing import advice
+from epochfence.testing.probing.calls import ProbedCall, reach_function
+from epochfence.testing.probing.invoking import Arguments, Invoker
+from epochfence.testing.probing.states import contrasted, shortened, snapshot
+from epochfence.testing.probing.workers import call_detached
+
+Value = TypeVar("Value")
+
+_PATIENCE_S = 2.0
+"""The longest wait for an undo to show, or to stop raising, on a backend that has shown no lag."""
+_OVERTIME_S = 3.0
+"""A lag is measured for up to this long beyond `settle`."""
+_FIRST_POLL_S = 0.02
+_POLLS_IN_A_WAIT = 20
+
+
+@dataclass(eq=False)
+class CheckFailedError(Exception):
+    """The present check has failed. Without a `fix`, the check's usual one applies, followed by `hint`."""
+
+    problem: str
+    expected: str = ""
+    observed: str = ""
+    fix: str = ""
+    hint: str = ""
+
+
+class ProbeStoppedError(Exception):
+    """A function hangs, or `observe` or `reset` is broken. No later check could be trusted."""
+
+    def __init__(self, problem: str, fix: str) -> None:
+        super().__init__(problem)
+        self.fix = fix
+
+
+class ProbeSession:
+    """The tool, its backend, and the report so far."""
+
+    def __init__(
+        self,
+        invoker: Invoker,
+        arguments: Arguments,
+        *,
+        observe: Callable[[], Any],
+        reset: Callable[[], Any] | None,
+        refused: Arguments | None,
+        limit_s: float,
+    ) -> None:
+        self.tool = invoker.tool
+        self.settle_s = self.tool.settle_ms / 1000
+        self.longest_lag_s = self.settle_s + min(self.tool.timeout_ms / 1000, _OVERTIME_S)
+        self.results = ProbeResults(self.tool.name, self.settle_s)
+        self.refused = refused
+        self.has_reset = reset is not None
+        self.start: Any = None
+        """The state at the beginning of the present scenario."""
+        self.sent: list[ProbedCall] = []
+        """The calls of the present scenario that have reached the backend."""
+        self._invoker = invoker
+        self._arguments = arguments
+        self._observe = observe
+        self._reset = reset
+        self._limit_s = limit_s
+        self._steps: list[str] = []
+        self._calls: dict[ProbedCall, Arguments] = {}
+        self._keyed: dict[str, ProbedCall] = {}
+        self._seen: list[Any] = []
+        self._masks: list[Callable[[str], str]] = [without_credentials]
+        self._one_at_a_time = asyncio.Lock()
+        self._hang: ProbeStoppedError | None = None
+
+    # ---- the report -------------------------------------------------------------------------------------------------
+
+    @contextmanager
+    def checking(self, check: ProbeCheck, *, is_complete: bool = True) -> Iterator[None]:
+        """A failure in this block is a finding of `check`, and ends the block. Only a complete check can pass."""
+        try:
+            yield
+        except CheckFailedError as failure:
+            fix = failure.fix or f"{advice.FIXES[check]} {failure.hint}".strip()
+            steps = tuple(self._steps)
+            self.results.add_finding(
+                ProbeFinding(check, failure.problem, steps, failure.expected, failure.observed, fix)
+            )
+        except ProbeStoppedError as stop:
+            if str(stop) not in (finding.problem for finding in self.results.findings):
+                self.results.add_finding(ProbeFinding(check, str(stop), tuple(self._steps), fix=stop.fix))
+            raise
+        else:
+            if is_complete:
+                self.results.add_pass(check)
+
+    def has_failed(self, *checks: ProbeCheck) -> bool:
+        """Whether one of these checks has a finding."""
+        return any(check in self.results.failed for check in checks)
+
+    def record(self, step: str) -> None:
+        """Add a step to the sequence that a finding shows. A poll is recorded once."""
+        if step not in self._steps[-1:]:
+            self._steps.append(step)
+
+    def name_of(self, call: ProbedCall) -> str:
+        """`call A`, `call B` and so on."""
+        return f"call {chr(ord('A') + list(self._calls).index(call))}"
+
+    def outcome_of(self, call: ProbedCall) -> str:
+        """How the newest try of a call has ended."""
+        if call.error is not None:
+            return f"raises {self._described(call.error)}"
+        return f"returns {self._masked(repr(call.returned))}"
+
+    def _described(self, error: BaseException) -> str:
+        """An error with the line of the user's function from which it comes."""
+        text = self._masked(f"{type(error).__name__}: {error}")
+        for frame, line in traceback.walk_tb(error.__traceback__):
+            if not frame.f_globals.get("__name__", "").startswith(("epochfence.", "asyncio.", "contextlib")):
+                return f"{text} ({Path(frame.f_code.co_filename).name}:{line})"
+        return text
+
+    def _masked(self, text: str) -> str:
+        for mask in reversed(self._masks):
+            text = mask(text)
+        return shortened(text)
+
+    # ---- time -------------------------------------------------------------------------------------------------------
+
+    async def _limited(self, who: str, work: Callable[[], Awaitable[Value]]) -> Value:
+        """Run a user's function outside of any step. Its error fails the check, and a hang stops the probe."""
+
+        async def outside() -> Value:
+            places.CURRENT.set(None)
+            try:
+                return await work()
+            except (Exception, SystemExit, asyncio.CancelledError) as error:
+                if task.cancelling():
+                    raise asyncio.CancelledError from None
+                raise CheckFailedError(f"{who} raised {self._described(error)}") from error
+
+        async with self._one_at_a_time:
+            if self._hang is None:
+                task = asyncio.create_task(outside())
+                try:
+                    await asyncio.wait([task], timeout=self._limit_s)
+                finally:
+                    task.cancel()
+                if task.done():
+                    return task.result()
+                problem = f"{who} hangs: it has not returned within {self._limit_s:g} s"
+                self._hang = ProbeStoppedError(problem, advice.HANG)
+            raise self._hang
+
+    async def polls(self, longest_s: float) -> AsyncIterator[float]:
+        """Yield the seconds so far: first 0, then with backoff, also at `settle`, and last at `longest_s`."""
+        began_s = time.monotonic()
+        delays_s = backoffs(_FIRST_POLL_S, max(longest_s / _POLLS_IN_A_WAIT, _FIRST_POLL_S))
+        elapsed_s = 0.0
+        yield elapsed_s
+        while elapsed_s < longest_s:
+            mark_s = self.settle_s if elapsed_s < self.settle_s < longest_s else longest_s
+            await asyncio.sleep(min(next(delays_s), began_s + mark_s - time.monotonic()))
+            elapsed_s = time.monotonic() - began_s
+            yield elapsed_s
+
+    def record_lag(self, reader: str, lag_s: float) -> None:
+        """Keep the longest lag of `observe`, `lookup` or `undo`."""
+        self.results.lags_s[reader] = max(lag_s, self.results.lags_s.get(reader, 0))
+
+    async def wait_for_searches(self) -> None:
+        """Wait until the searches of `lookup` and of the undo show the writes so far."""
+        await asyncio.sleep(1.5 * max(self.results.lags_s.values(), default=0))
+
+    @property
+    def _patience_s(self) -> float:
+        return max(min(self.settle_s, _PATIENCE_S), 2 * max(self.results.lags_s.values(), default=0))
+
+    # ---- the backend ------------------------------------------------------------------------------------------------
+
+    async def _run_helper(self, who: str, work: Callable[[], Awaitable[Value]]) -> Value:
+        try:
+            return await self._limited(who, work)
+        except CheckFailedError as failure:
+            raise ProbeStoppedError(failure.problem, advice.HELPER) from failure
+
+    async def _read(self) -> Any:
+        def copy_in_its_thread() -> Any:
+            state = self._observe()
+            return state if inspect.isawaitable(state) else snapshot(state)
+
+        async def read() -> Any:
+            state = await call_detached(copy_in_its_thread)
+            copied = snapshot(state)
+            bool(copied == state)  # raises for an array or a data frame, which cannot be compared
+            return copied
+
+        return await self._run_helper("observe", read)
+
+    async def observe(self) -> Any:
+        """The state with all writes so far."""
+        await asyncio.sleep(2 * self.results.lags_s.get("observe", 0))
+        return await self._read()
+
+    async def begin_scenario(self) -> None:
+        """Reset the backend if that is possible, and read its state."""
+        for of_last_scenario in (self._steps, self._calls, self._keyed, self.sent):
+            of_last_scenario.clear()
+        if self._reset is not None:
+            await self._run_helper("reset", partial(call_detached, self._reset))
+        self.start = await self.observe()
+        self._seen = [self.start]
+
+    async def wait_for_effect(self, fix: str = "") -> Any:
+        """The state with the effect of the scenario's first call."""
+        async for elapsed_s in self.polls(self.longest_lag_s):
+            if await self._read() != self.start:
+                self.record_lag("observe", elapsed_s)
+                self._seen.append(await self.observe())
+                return self._seen[-1]
+        problem = f"the call succeeded, and observe showed no change within {self.longest_lag_s:g} s"
+        raise CheckFailedError(problem, "any other state", shortened(repr(self.start)), fix)
+
+    async def expect_still(self, expected: Any, problem: str, fix: str = "") -> None:
+        """Fail the check if the state is not `expected` any more."""
+        observed = await self.observe()
+        if observed != expected:
+            raise CheckFailedError(problem, *contrasted(expected, observed), fix)
+
+    async def expect_restored(self, expected: Any, problem: str) -> None:
+        """Fail the check unless the state after an undo is `expected`, or soon becomes so."""
+        observed = None
+        async for elapsed_s in self.polls(self._patience_s):
+            observed = await self.observe()
+            if observed != expected:
+                continue
+            if elapsed_s:
+                self.results.add_note(advice.EARLY_RETURN)
+            return
+        is_new_state = len(self._seen) > 1 and observed not in self._seen
+        raise CheckFailedError(problem, *contrasted(expected, observed), hint=advice.RECORDS if is_new_state else "")
+
+    # ---- calls ------------------------------------------------------------------------------------------------------
+
+    async def open_call(self, changes: Arguments | None = None) -> ProbedCall:
+        """A new call with its stored arguments and old state. Its request is not sent."""
+        arguments = self._arguments | (changes or {})
+
+        async def open_it() -> ProbedCall:
+            given = await reach_function(self._invoker, arguments, None)
+            self._masks.append(given.masked)
+            call = ProbedCall(given, self._keyed)
+            await call.open()
+            return call
+
+        call = await self._limited("preparing the call (its arguments, key, resource, labels and before)", open_it)
+        self._calls[call] = arguments
+        return call
+
+    async def send(self, call: ProbedCall, how: str = "is sent") -> None:
+        """Start the tool's function. Its answer or error is in `call`."""
+        self.results.calls += 1
+        self.sent.append(call)
+        index = len(self._steps)
+        self._steps.append(f"{self.name_of(call)} {how}")
+        began_s = time.monotonic()
+        await self._limited("the tool", partial(reach_function, self._invoker, self._calls[call], call))
+        self._steps[index] += f", and {self.outcome_of(call)}"
+        if time.monotonic() - began_s > (self.tool.max_timeout_ms or self.tool.timeout_ms) / 1000:
+            self.results.add_note("a call took longer than the tool's timeout, so the fence would have found it late")
+        if call.is_refused and call.answer is None:
+            await self._limited("the undo of an inner call", partial(call.undo_inner_calls, with_answer=True))
+
+    async def undo(self, call: ProbedCall, *, with_answer: bool, when: str = "") -> None:
+        """Run the undo. Like the fence, this retries an undo that raises, but only for a moment."""
+        answer = "with the answer" if with_answer else "without an answer"
+        self.record(f"the undo of {self.name_of(call)} runs {answer}{when and ', '}{when}")
+        failures: list[CheckFailedError] = []
+        for delay_s in (0, self._patience_s / 4, self._patience_s * 3 / 4):
+            await asyncio.sleep(delay_s)
+            self.results.undos += 1
+            try:
+                await self._limited("the undo", partial(call.undo, with_answer=with_answer))
+            except CheckFailedError as failure:
+                failures.append(failure)
+                continue
+            if failures:
+                self.results.add_note(f"{failures[0].problem}, and succeeded when it was retried")
+            return
+        raise failures[0]
+
+    async def look_up(self, call: ProbedCall, when: str) -> bytes | None:
+        """The stored answer that `lookup` finds."""
+        step = f"lookup is asked for {self.name_of(call)}, {when}"
+        if step not in self._steps:
+            self.record(step)
+        return await self._limited("lookup", call.look_up)

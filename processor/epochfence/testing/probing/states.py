@@ -1,0 +1,44 @@
+"""Copies and describes the states that `observe` returns."""
+
+import copy
+from collections.abc import ItemsView, Iterator, KeysView, Mapping, ValuesView
+from os.path import commonprefix
+from typing import Any
+
+_CHARACTERS = 400
+_CONTEXT_CHARACTERS = 80
+
+
+def snapshot(state: Any) -> Any:
+    """A comparable copy that later writes do not change. `observe` may return the backend's own dict, or a cursor."""
+    if isinstance(state, Mapping | ItemsView):
+        return {key: snapshot(value) for key, value in dict(state).items()}
+    if isinstance(state, KeysView | set):
+        return set(state)
+    if isinstance(state, list | ValuesView | Iterator):
+        return [snapshot(item) for item in list(state)]
+    if isinstance(state, tuple):
+        return tuple(map(snapshot, state))
+    if type(state).__eq__ is object.__eq__:  # no copy would be equal, so its public attributes stand for it
+        fields = {name: value for name, value in getattr(state, "__dict__", {}).items() if not name.startswith("_")}
+        return snapshot(fields) if fields else state
+    try:
+        return copy.deepcopy(state)
+    except TypeError:  # such as a row of sqlite3, which cannot change
+        return state
+
+
+def shortened(text: str, start: int = 0) -> str:
+    """A part of a long text."""
+    head = "…" if start else ""
+    tail = "…" if len(text) > start + _CHARACTERS else ""
+    return head + text[start : start + _CHARACTERS] + tail
+
+
+def contrasted(expected: Any, observed: Any) -> tuple[str, str]:
+    """Two states as text. Long ones are cut around their first difference."""
+    texts = [repr(expected), repr(observed)]
+    start = 0
+    if max(map(len, texts)) > _CHARACTERS:
+        start = max(len(commonprefix(texts)) - _CONTEXT_CHARACTERS, 0)  # noqa: RUF071 - these are no paths
+    return shortened(texts[0], start), shortened(texts[1], start)

@@ -1,0 +1,57 @@
+"""Runs user functions that may never return. Nothing waits for their threads, not even the end of the program."""
+
+import asyncio
+import inspect
+import threading
+from collections.abc import Callable, Coroutine
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextvars import copy_context
+from typing import Any, TypeVar
+
+Value = TypeVar("Value")
+
+_CANCEL_S = 1.0
+
+
+class _DaemonExecutor(ThreadPoolExecutor):
+    """A daemon thread for each job. An event loop accepts only a ThreadPoolExecutor as its default."""
+
+    def submit(self, work: Callable[..., Value], /, *args: Any, **named: Any) -> "Future[Value]":
+        future: Future[Value] = Future()
+        future.set_running_or_notify_cancel()
+
+        def run() -> None:
+            try:
+                future.set_result(work(*args, **named))
+            except StopIteration as error:  # a future of asyncio cannot carry it
+                future.set_exception(RuntimeError("StopIteration").with_traceback(error.__traceback__))
+            except BaseException as error:  # noqa: BLE001 - the future raises it
+                future.set_exception(error)
+
+        threading.Thread(target=run, name="epochfence-probe", daemon=True).start()
+        return future
+
+
+async def call_detached(function: Callable[..., Any], *args: Any) -> Any:
+    """Await a coroutine function, or run a plain function in a daemon thread."""
+    if inspect.iscoroutinefunction(function):
+        return await function(*args)
+    answer = await asyncio.get_running_loop().run_in_executor(_DaemonExecutor(), copy_context().run, function, *args)
+    if inspect.isawaitable(answer):
+        return await answer
+    return answer
+
+
+def run_detached(work: Coroutine[Any, Any, Value]) -> Value:
+    """Like `asyncio.run`, but it leaves hanging tasks and threads behind."""
+    loop = asyncio.new_event_loop()
+    loop.set_default_executor(_DaemonExecutor())
+    try:
+        return loop.run_until_complete(work)
+    finally:
+        tasks = asyncio.all_tasks(loop)
+        for task in tasks:
+            task.cancel()
+        tasks.add(loop.create_task(loop.shutdown_asyncgens()))
+        loop.run_until_complete(asyncio.wait(tasks, timeout=_CANCEL_S))
+        loop.close()
