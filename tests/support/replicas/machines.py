@@ -36,11 +36,11 @@ class Machine:
         """Send a request and return its answer. Once it has left, it arrives, whatever happens to the sender."""
         self.requests.append(what)
         if len(self.requests) - 1 == self._stops_at:
-            self._stand_still()
+            self.stand_still()
             await asyncio.sleep(0)
         return await asyncio.shield(outside(_after(NETWORK_S, send)))
 
-    def _stand_still(self):
+    def stand_still(self):
         self.held = []
         self.stopped.set()
         if self._stops_for_s is not None:

@@ -1,0 +1,35 @@
+"""`python -m tests.support.black_box` plays 5,000 seeds. `--show SEED` prints one scenario."""
+
+import argparse
+import sys
+from collections import Counter
+
+from tests.support.black_box.play import play
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--first", type=int, default=0, help="the first seed")
+    parser.add_argument("--seeds", type=int, default=5_000, help="the number of seeds")
+    parser.add_argument("--show", type=int, metavar="SEED")
+    options = parser.parse_args()
+    if options.show is not None:
+        scenario = play(options.show)
+        print(scenario.plan, *scenario.trace, *scenario.faults, sep="\n")
+        return int(bool(scenario.faults))
+    kinds = Counter()
+    failed = 0
+    alerted = 0
+    for seed in range(options.first, options.first + options.seeds):
+        scenario = play(seed)
+        alerted += bool(scenario.alerts)
+        if scenario.faults:
+            failed += 1
+            kinds.update({kind for kind, _ in scenario.faults})
+            print(f"seed {seed}:", "; ".join(": ".join(fault) for fault in scenario.faults), flush=True)
+    print(f"{options.seeds} seeds, {alerted} with an open alert, {failed} with a fault {dict(kinds)}")
+    return int(failed > 0)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,80 @@
+"""A backend that is slow, loses requests and answers, and refuses. Each request lands within timeout + settle."""
+
+import asyncio
+import random
+from collections import defaultdict
+
+import httpx
+
+from tests.support.black_box.plan import SETTLE_S, TIMEOUT_S
+from tests.support.replicas.machines import outside
+
+_FAULTS = ["slow", "slow", "request lost", "answer lost", "answer lost", "lands late", "lands late", 422, 429]
+
+
+def _status_error(status):
+    request = httpx.Request("POST", "http://127.0.0.1/records")
+    response = httpx.Response(status, request=request, headers={"Retry-After": "2"} if status == 429 else {})
+    return httpx.HTTPStatusError(str(status), request=request, response=response)
+
+
+class Backend:
+    """A record is a dict with `job`, `call`, `key`, and the call_ids of its `inner` calls. It is the tool's answer."""
+
+    def __init__(self, plan, trace):
+        self._plan = plan
+        self._chance = random.Random(f"backend {plan.seed}")
+        self._trace = trace
+        self._keys_in_use = set()
+        self.rows = defaultdict(list)
+
+    @property
+    def records(self):
+        return [record for row in self.rows.values() for record in row]
+
+    async def create(self, row, record, *, honours_key, lands_by_s):
+        chance = self._chance
+        fate = chance.choice(_FAULTS) if chance.random() < self._plan.fault_rate else "healthy"
+        if honours_key and record["key"] in self._keys_in_use and chance.random() < 0.6:
+            fate = 409
+        self._trace(f"request of {record['call']} (job {record['job']}): {fate}")
+        if isinstance(fate, int):
+            await asyncio.sleep(chance.choice([0, 0, 1, TIMEOUT_S + 1]))
+            raise _status_error(fate)
+        left_s = lands_by_s - asyncio.get_running_loop().time()
+        if fate != "request lost":
+            delay_s = chance.choice([0, 0.5, 2])
+            if fate in ("slow", "lands late"):
+                delay_s = left_s * chance.choice([1, chance.random()])
+            landing = outside(self._land(row, record, honours_key, min(delay_s, left_s)))
+        if fate == "slow":
+            await asyncio.sleep(chance.choice([TIMEOUT_S + 1, TIMEOUT_S + SETTLE_S + 5, 40]))
+        if fate in ("healthy", "slow"):
+            return await landing
+        await asyncio.sleep(chance.choice([0, 1, TIMEOUT_S - 0.5, TIMEOUT_S + 2]))
+        raise httpx.ReadTimeout("no answer")
+
+    async def _land(self, row, record, honours_key, delay_s):
+        self._keys_in_use.add(record["key"])
+        await asyncio.sleep(delay_s)
+        self._keys_in_use.discard(record["key"])
+        if honours_key and (earlier := await self.find(record["key"])):
+            return earlier
+        self.rows[row].append(record)
+        self._trace(f"{record['call']} lands in {row}")
+        return record
+
+    async def find(self, key):
+        return next((record for record in self.records if record["key"] == key), None)
+
+    async def read(self, row):
+        return list(self.rows[row])
+
+    async def undo(self, row, key, before):
+        """Write the old row back, or without one delete the records that have the key."""
+        if self._chance.random() < self._plan.fault_rate / 5:
+            raise httpx.ConnectError("refused")
+        if before is None:
+            before = [record for record in self.rows[row] if record["key"] != key]
+        self.rows[row] = list(before)
+        self._trace(f"undo of {key} leaves {[record['call'] for record in before]}")

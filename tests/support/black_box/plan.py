@@ -1,0 +1,126 @@
+"""Draws a scenario from a seed. Consecutive seeds give the first tool every combination of options in turn."""
+
+import random
+from dataclasses import dataclass, field
+from itertools import product
+from typing import NamedTuple
+
+TIMEOUT_S = 6
+SETTLE_S = 3
+MAX_TIMEOUT_S = 12
+
+
+class Options(NamedTuple):
+    in_doubt: str
+    idempotent: bool
+    undo: bool
+    key: bool
+    lookup: bool
+    max_timeout: bool
+    resource: str | None
+    refusal: str | None
+    """The option by which the tool declares a refusal."""
+
+
+COMBINATIONS = [
+    Options(*values)
+    for values in product(
+        ("undo", "finish"), *[(True, False)] * 5, (None, "resource", "before"), (None, "no_effect", "refused")
+    )
+]
+random.Random(0).shuffle(COMBINATIONS)  # so that a short range of seeds is varied
+
+
+class Job(NamedTuple):
+    """The work of a call. Its tool first calls the job `inner`, and goes on after a failure of that if it `catches`."""
+
+    tool: int
+    row: int
+    inner: int | None
+    catches: bool
+
+
+@dataclass
+class Turn:
+    """`kind`: "step", "transaction", "failing transaction", "rollback" or "undo"."""
+
+    kind: str
+    pause_s: float
+    replica: int
+    jobs: list = field(default_factory=list)
+    duplicate_after_s: float | None = None
+    cancel_after_s: float | None = None
+    on_cancel: str = "leave"
+    is_redelivered: bool = True
+    """Whether the turn runs again after a crash or a cancellation. Otherwise it is abandoned."""
+    asks_again: bool = False
+    """Whether the model makes an equal call if the fence's message allows that."""
+
+
+class Crash(NamedTuple):
+    """The process dies at a time, or before one of its requests. The next one starts `down_s` later."""
+
+    after_s: float | None
+    before_request: int | None
+    down_s: float
+
+
+class Plan:
+    """In a calm plan nothing fails, so every call must succeed."""
+
+    def __init__(self, seed):
+        self._chance = chance = random.Random(seed)
+        self.seed = seed
+        self.is_calm = chance.random() < 0.08
+        self.fault_rate = 0 if self.is_calm else chance.choice([0.15, 0.4, 0.7])
+        self.tools = [COMBINATIONS[seed % len(COMBINATIONS)], *chance.choices(COMBINATIONS, k=2)]
+        self.jobs = []
+        self.conversations = {
+            name: [self._turn(number) for number in range(chance.randint(1, 3))]
+            for name in ("a", "b", "c")[: chance.choice([1, 2, 2, 3])]
+        }
+        self.crashes = [
+            [self._crash() for _ in range(0 if self.is_calm else chance.choice([0, 0, 1, 2]))] for _ in "12"
+        ]
+
+    def _job(self, tool):
+        chance = self._chance
+        earlier = [number for number, job in enumerate(self.jobs) if job.tool == tool]
+        if self.tools[tool].key and earlier and chance.random() < 0.7:
+            return chance.choice(earlier)
+        inner = self._job(tool + 1) if tool < 2 and not self.is_calm and chance.random() < 0.3 else None
+        self.jobs.append(Job(tool, chance.choice([0, 0, 1]), inner, chance.random() < 0.3))
+        return len(self.jobs) - 1
+
+    def _turn(self, number):
+        chance = self._chance
+        kinds = ["step"] * 4 + ["transaction"] * 2
+        if not self.is_calm:
+            kinds += ["failing transaction"] + ["rollback", "rollback", "rollback", "undo"] * bool(number)
+        pause_s = chance.choice([0, 0.3, 2, 5, 20, 60] if number else [0, 0, 0.3, 2, 5])
+        turn = Turn(chance.choice(kinds), pause_s, chance.randrange(2))
+        if turn.kind in ("rollback", "undo"):
+            return turn
+        drawn = [self._job(chance.choice([0, 0, 0, 1, 2])) for _ in range(chance.choice([1, 1, 2]))]
+        turn.jobs = list(dict.fromkeys(drawn))
+        turn.is_redelivered = chance.random() < 0.6
+        turn.asks_again = turn.kind == "step" and chance.random() < 0.4
+        if chance.random() < 0.25:
+            turn.duplicate_after_s = chance.choice([0, 0.3, 2, 5])
+        if not self.is_calm and chance.random() < 0.2:
+            turn.cancel_after_s = chance.choice([0.05, 1, 10]) * chance.random()
+            turn.on_cancel = chance.choice(["leave", "undo"])
+        return turn
+
+    def _crash(self):
+        chance = self._chance
+        down_s = chance.choice([0.5, 4, 40])
+        if chance.random() < 0.5:
+            return Crash(chance.choice([2, 8, 30]) * chance.random(), None, down_s)
+        return Crash(None, chance.randrange(chance.choice([12, 60])), down_s)
+
+    def __str__(self):
+        lines = [f"tool{number}: {options}" for number, options in enumerate(self.tools)]
+        lines += [f"job {number}: {job}" for number, job in enumerate(self.jobs)]
+        lines += [f"{name}: {turn}" for name, turns in self.conversations.items() for turn in turns]
+        return "\n".join(lines)

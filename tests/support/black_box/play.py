@@ -1,0 +1,239 @@
+"""Runs the plan of a seed. The conversations stand outside of the replicas, as a queue and a database would."""
+
+import asyncio
+import logging
+import os
+import random
+import warnings
+from collections import defaultdict
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+from unittest import mock
+
+from epochfence.agents import Fence, NotDone
+from epochfence.calls import UnknownConversationError
+from epochfence.clients.attention import with_all_clear
+from epochfence.testing import MemoryCluster
+from tests.support.black_box.backend import Backend
+from tests.support.black_box.history import ABSENT, DONE, History
+from tests.support.black_box.judge import Judge
+from tests.support.black_box.plan import Plan, Turn
+from tests.support.black_box.replica import Replica
+from tests.support.replicas.machines import Machine, MachinesLoop, outside
+
+_PATIENCE_S = 2_000
+_REST_S = 300
+
+
+class AbortError(Exception):
+    """Ends a transaction."""
+
+
+def play(seed):
+    """The finished scenario, with its `faults` and its `trace`. The same for the same seed."""
+    scenario = Scenario(Plan(seed))
+    random.seed(seed)  # for the jitter of backoffs
+    logging.disable(logging.CRITICAL)
+    try:
+        with (
+            warnings.catch_warnings(action="ignore"),
+            mock.patch.object(os, "urandom", random.Random(seed).randbytes),
+            asyncio.Runner(loop_factory=MachinesLoop) as runner,
+        ):
+            runner.run(scenario.run())
+    finally:
+        logging.disable(logging.NOTSET)
+    return scenario
+
+
+class Scenario:
+    def __init__(self, plan):
+        self.plan = plan
+        self.faults = []
+        self.trace = []
+        self.alerts = {}
+        """The call_id of each open alert -> the call that it is about."""
+        self._is_over = False
+        self._backend = Backend(plan, self._note)
+        self._histories = [History(name, self._note) for name in plan.conversations]
+        self._outers = defaultdict(set)
+        self._undone_by_id = set()
+        self._machines = []
+        self._replicas = [None, None]
+
+    def _note(self, line):
+        if not self._is_over:
+            self.trace.append(f"{asyncio.get_running_loop().time():.3f} {line}")
+
+    def _fault(self, kind, detail):
+        if not self._is_over:
+            self.faults.append((kind, detail))
+
+    async def run(self):
+        asyncio.get_running_loop().set_exception_handler(lambda _, said: self._fault("error", repr(said)))
+        self.cluster = MemoryCluster(2)
+        try:
+            async with self.cluster.connect():
+                self._tasks = [outside(self._supervise(slot)) for slot in range(2)]
+                await asyncio.sleep(0.1)
+                async with asyncio.timeout(_PATIENCE_S):
+                    await asyncio.gather(*map(self._converse, self._histories))
+                    for _ in range(2):
+                        await asyncio.sleep(_REST_S)
+                        await asyncio.gather(*(self._catch_up(history, 0) for history in self._histories))
+                for history in self._histories:
+                    history.held -= self._undone_by_id
+                alerts = set(self.alerts.values())
+                self.faults += Judge(self._backend.records, self._histories, alerts, self._outers).faults()
+        except TimeoutError:
+            self._fault("hang", "a conversation still waits")
+        finally:
+            self._is_over = True
+            for machine in self._machines:
+                machine.stop_before(None, None)
+                machine.go_on()
+
+    # ---- replicas ---------------------------------------------------------------------------------------------------
+
+    async def _supervise(self, slot):
+        for crash in [*self.plan.crashes[slot], None]:
+            machine = Machine(f"replica {slot}", crash and crash.before_request)
+            self._machines.append(machine)
+            self._tasks.append(machine.start(self._live(slot, machine)))
+            if crash is None:
+                return
+            if crash.after_s is not None:
+                await asyncio.sleep(crash.after_s)
+                machine.stand_still()
+            await machine.stopped.wait()
+            self._note(f"replica {slot} crashes")
+            await asyncio.sleep(crash.down_s)
+
+    async def _live(self, slot, machine):
+        replica = Replica(machine, self.plan, self._backend, self._outers)
+        on_attention = with_all_clear(self._open_alert, self._close_alert)
+        async with (
+            machine.connect(self.cluster) as connection,
+            Fence.open(replica.tools, connection=connection, on_attention=on_attention) as replica.fence,
+        ):
+            self._replicas[slot] = replica
+            await asyncio.Future()
+
+    async def _open_alert(self, story):
+        self._note(f"alert for {story.call_id}: {story.cause}")
+        self.alerts[story.call_id] = story.undoes or story.call_id
+
+    async def _close_alert(self, story):
+        self._note(f"all-clear for {story.call_id}")
+        self.alerts.pop(story.call_id, None)
+
+    async def _on_replica(self, slot, work, cancel_after_s=None):
+        """Run `work(replica)`, on the other replica if this one is down. Returns False if it was cut off."""
+        while (replica := self._replicas[slot]) is None or replica.machine.stopped.is_set():
+            slot = 1 - slot
+            await asyncio.sleep(0.25)
+        task = replica.machine.start(work(replica))
+        either = [task, outside(replica.machine.stopped.wait())]
+        self._tasks += either
+        ended, _ = await asyncio.wait(either, timeout=cancel_after_s, return_when=asyncio.FIRST_COMPLETED)
+        if not ended:
+            self._note(f"a turn on replica {slot} is cancelled")
+            task.cancel()
+            await asyncio.wait(either, return_when=asyncio.FIRST_COMPLETED)
+        if not task.done() or task.cancelled():
+            return False
+        if task.exception() is not None:
+            self._fault("error", repr(task.exception()))
+        return True
+
+    # ---- conversations ----------------------------------------------------------------------------------------------
+
+    async def _converse(self, history):
+        for number, turn in enumerate(self.plan.conversations[history.name]):
+            await asyncio.sleep(turn.pause_s)
+            may_repeat = await self._take_turn(history, str(number), turn)
+            if turn.asks_again and turn.duplicate_after_s is None and may_repeat:
+                await self._take_turn(history, f"{number}r", Turn("step", 0, 1 - turn.replica, may_repeat), turn)
+
+    async def _take_turn(self, history, step, turn, earlier=None):
+        """Returns the jobs that the model may ask for again. It asks without reading the news."""
+        if earlier is None and turn.jobs:
+            await self._catch_up(history, turn.replica)
+        may_repeat = []
+        work = partial(self._handle, history, step, turn, may_repeat)
+        deliveries = [self._deliver(work, turn, 0)]
+        if turn.duplicate_after_s is not None:
+            duplicate = replace(turn, replica=1 - turn.replica, cancel_after_s=None)
+            deliveries.append(self._deliver(work, duplicate, turn.duplicate_after_s))
+        await asyncio.gather(*deliveries)
+        return may_repeat
+
+    async def _deliver(self, work, turn, after_s):
+        await asyncio.sleep(after_s)
+        is_done = await self._on_replica(turn.replica, work, turn.cancel_after_s)
+        while not is_done and turn.is_redelivered:
+            await asyncio.sleep(1)
+            is_done = await self._on_replica(1 - turn.replica, work)
+
+    async def _catch_up(self, history, slot):
+        def is_known(tool_call_id, _):
+            return tool_call_id in history.answered
+
+        async def ask(replica):
+            history.read_missed(await replica.fence.missed(history.name, bookmark=history.bookmark, is_known=is_known))
+
+        while not await self._on_replica(slot, ask):
+            pass
+
+    async def _handle(self, history, step, turn, may_repeat, replica):
+        """One delivery of a turn. The history gets its outcomes only if it runs to its end."""
+        self._note(f"{history.name} begins turn {step} ({turn.kind} {turn.jobs}) on {replica.machine.name}")
+        if not turn.jobs:
+            await self._roll_back(history, turn, replica.fence)
+            return
+        outcomes = {}
+        with replica.fence.step(history.name, step=step, tool_call_id=f"t{step}", on_cancel=turn.on_cancel):
+            if turn.kind == "step":
+                await self._call_all(replica, turn.jobs, outcomes)
+            else:
+                with suppress(NotDone, AbortError):
+                    async with replica.fence.transaction("saga", timeout=40):
+                        await self._call_all(replica, turn.jobs, outcomes)
+                        if turn.kind == "failing transaction":
+                            raise AbortError
+                    history.held.update(one["call"] for one in outcomes.values() if isinstance(one, dict))
+        history.answered.add(f"t{step}")
+        for job, outcome in outcomes.items():
+            if isinstance(outcome, dict):
+                history.read(outcome["call"], "it was done")
+            elif self.plan.is_calm:
+                self._fault("failed without a fault", f"job {job}: {outcome}")
+            elif outcome is not None and outcome.outcome is not None:
+                history.read(outcome.outcome.call_id, str(outcome))
+                if outcome.is_under_way or history.beliefs[outcome.outcome.call_id] == ABSENT:
+                    may_repeat.append(job)
+
+    async def _call_all(self, replica, jobs, outcomes):
+        for job in jobs:
+            try:
+                outcomes[job] = await replica.call(job)
+            except NotDone as error:
+                outcomes[job] = error
+
+    async def _roll_back(self, history, turn, fence):
+        done = [call_id for call_id, belief in history.beliefs.items() if belief == DONE]
+        if turn.kind == "undo" and done:
+            self._undone_by_id.add(done[0])
+            report = await fence.undo(done[0])
+        else:
+            history.held.clear()
+            try:
+                report = await fence.rollback(history.name)
+            except UnknownConversationError:
+                return
+        self._note(f"{history.name} gets the report: {report}")
+        standing = {record["call"] for record in self._backend.records}
+        for undone in report.undone:
+            if undone.call_id in standing:
+                self._fault("reported undone, but stands", undone.call_id)

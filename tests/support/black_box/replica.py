@@ -1,0 +1,110 @@
+"""One process of the agent: a fence around its own copies of the plan's tools."""
+
+import asyncio
+from functools import partial
+
+import httpx
+
+from epochfence.agents import NotDone, fenced, this_call
+from tests.support.black_box.plan import MAX_TIMEOUT_S, SETTLE_S, TIMEOUT_S
+
+_SLACK_S = 0.3
+"""A tool's timeout begins a few requests to the log before its function does."""
+
+
+class DeclinedError(Exception):
+    """The backend has rejected this request."""
+
+
+class Replica:
+    """`outers` gets, for the call_id of each inner call, those of the calls that have got its outcome."""
+
+    def __init__(self, machine, plan, backend, outers):
+        self.machine = machine
+        self.fence = None
+        self._plan = plan
+        self._backend = backend
+        self._outers = outers
+        self.tools = [self._tool(number, options) for number, options in enumerate(plan.tools)]
+
+    async def call(self, job):
+        """The job's record, or None for a declared refusal. Raises NotDone."""
+        try:
+            answer = await self.tools[self._plan.jobs[job].tool](job)
+        except DeclinedError:
+            return None
+        return None if "declined" in answer else answer
+
+    def _row(self, job):
+        tool, row, *_ = self._plan.jobs[job]
+        return f"row {row}" if self._plan.tools[tool].resource else "table"
+
+    async def _send(self, method, *args, **named):
+        return await self.machine.request(method.__name__, partial(method, *args, **named))
+
+    def _tool(self, number, options):
+        async def tool(job: int) -> dict:
+            return await self._work(job, options)
+
+        async def undo(call):
+            await self._send(self._backend.undo, self._row(call.args["job"]), call.key, call.before)
+
+        async def lookup(call):
+            return await self._send(self._backend.find, call.key)
+
+        async def before(args):
+            return await self._send(self._backend.read, self._row(args["job"]))
+
+        tool.__name__ = tool.__qualname__ = f"tool{number}"
+        return fenced(
+            timeout=TIMEOUT_S,
+            settle=SETTLE_S,
+            in_doubt=options.in_doubt,
+            idempotent=options.idempotent,
+            undo=undo if options.undo else None,
+            key=(lambda args: args["job"]) if options.key else None,
+            lookup=lookup if options.lookup else None,
+            max_timeout=MAX_TIMEOUT_S if options.max_timeout else None,
+            resource=(lambda args: self._row(args["job"])) if options.resource else None,
+            before=before if options.resource == "before" else None,
+            no_effect=DeclinedError if options.refusal == "no_effect" else (),
+            refused=(lambda answer: "declined" in answer) if options.refusal == "refused" else None,
+        )(tool)
+
+    async def _work(self, job, options):
+        call = this_call()
+        loop = asyncio.get_running_loop()
+        lands_by_s = loop.time() + TIMEOUT_S + SETTLE_S - _SLACK_S
+        inner = await self._inner_calls(self._plan.jobs[job], call.call_id)
+        if loop.time() > lands_by_s:
+            raise TimeoutError  # a later request would be outside of the promise
+        record = {"job": job, "call": call.call_id, "key": call.idempotency_key, "inner": inner}
+        heartbeat = loop.call_later(TIMEOUT_S - 1, call.heartbeat)
+        try:
+            return await self._send(
+                self._backend.create, self._row(job), record, honours_key=options.idempotent, lands_by_s=lands_by_s
+            )
+        except httpx.HTTPStatusError as error:
+            if options.refusal == "refused":
+                return {"declined": True}
+            if options.refusal == "no_effect":
+                raise DeclinedError from error
+            raise
+        finally:
+            heartbeat.cancel()
+
+    async def _inner_calls(self, job, outer):
+        if job.inner is None:
+            return []
+        try:
+            record = await self.call(job.inner)
+        except NotDone as error:
+            if error.outcome is not None:
+                self._outers[error.outcome.call_id].add(outer)
+            if not job.catches:
+                raise
+            return []
+        if record is None:
+            return []
+        self._outers[record["call"]].add(outer)
+        return [record["call"]]
