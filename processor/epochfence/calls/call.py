@@ -28,7 +28,17 @@ from epochfence.calls.single_try import SingleTry
 from epochfence.calls.steps import TAKEN_BACK, NextStep, Outcome, RunEnd
 from epochfence.calls.waiting import Waiting
 from epochfence.clients.call_state import CallHistory
-from epochfence.clients.outcomes import Cancelled, Committed, Compensated, Escalated, Failed, Kept, KeptAnswer, Permit
+from epochfence.clients.outcomes import (
+    Cancelled,
+    Committed,
+    Compensated,
+    Compensating,
+    Escalated,
+    Failed,
+    Kept,
+    KeptAnswer,
+    Permit,
+)
 from epochfence.clients.round_trip import CallConflictError
 from epochfence.errors import UsageError
 from epochfence.protocol.conventions import ledgers
@@ -106,13 +116,14 @@ class Call:
                 self._leave_run()
 
             # 4. If the outcome is not this request's own, `steps` says whether it is the answer or another run follows.
-            if ended.run is None or not steps.is_own_end(ended.outcome, has_started=_has_started(ended.run)):
+            if not await self._claim_own_outcome(opened, ended):
                 end = await self._read_end(ended.outcome)
                 step = steps.next_step(end)
                 if step is not NextStep.ANSWER and not self.is_cancelled:
                     await self._go_on(step, end)
                     continue
                 ended = Ended(await self._answer_of(end), None)
+                self._note_dead_end(end)
 
             # 5. Record what the caller is told, so that its conversation learns the rest later.
             await self._record_what_the_caller_learns(ended)
@@ -275,6 +286,7 @@ class Call:
             self._note_success(state)
         assert not isinstance(state, Permit), "an open run is waited for"
         self._leave_run()
+        state = await self._wait_until_outer_may_write(state)
         is_finished = isinstance(tries, Caller)
         if is_finished:
             self._wait_until_s = self._end_of_a_wait_s()  # the time of a doubt is no wait for other calls
@@ -282,7 +294,25 @@ class Call:
             await self._services.rollback.note_end(self.request.outer, self.request.tool.name, state)
         if self._prerequisites.error is not None:
             raise self._prerequisites.error
-        return Ended(state, None if tries is None or opened.free is None else tries.run)
+        has_own_try = opened.free is not None or (isinstance(tries, SingleTry) and tries.has_run_tool)
+        return Ended(state, tries.run if tries is not None and has_own_try else None)
+
+    async def _wait_until_outer_may_write(self, outcome: Outcome) -> Outcome:
+        """Keep an outer tool on the same resource waiting until this call's last undo, which would erase its write.
+
+        Returns the newest outcome.
+        """
+        request = self.request
+        if request.outer is None or request.tool.undo is None or not isinstance(outcome, Compensating):
+            return outcome
+        sharing = [run for run in request.outer.chain if not run.resources.isdisjoint(request.resources)]
+        if not sharing or self.is_cancelled:
+            return outcome
+        async with aclosing(self._calls.states(outcome.call_id, self._end_of_a_wait_s(), with_reason=True)) as states:
+            async for state in states:
+                if state is not None and not isinstance(state, Permit) and _has_no_undo_to_come(state):
+                    return state
+        return outcome
 
     def _note_success(self, outcome: Outcome) -> None:
         """Spare the next call on the resource, and the next equal call, a question about a success."""
@@ -317,6 +347,26 @@ class Call:
         self.call_id = None
 
     # ---- 4. the outcome of a run that this request has not started --------------------------------------------------
+
+    async def _claim_own_outcome(self, opened: _OpenedRun, ended: Ended) -> bool:
+        """Returns whether the caller gets the outcome as it is.
+
+        A request that has started the tool late may not be the opener of a keyed call, so it takes a hold.
+        """
+        outcome, run = ended
+        if run is None or not steps.is_own_end(outcome, has_started=_has_started(run)):
+            return False
+        if not isinstance(outcome, Committed):
+            self._note_dead_end(RunEnd(outcome, is_wanted=self._identity.is_key or self.request.tool.finishes))
+        is_opener = opened.free is not None and not opened.is_delayed
+        if not is_opener and self._identity.is_key and isinstance(outcome, Committed):
+            return await self._services.rollback.hold(outcome, self.request.conversation, self.request.outer)
+        return True
+
+    def _note_dead_end(self, end: RunEnd) -> None:
+        """Tell the outer call if each further try of its tool would get this failure again."""
+        if self.request.outer is not None and steps.is_dead_end(end):
+            self.request.outer.dead_inner.add(end.outcome.call_id)
 
     async def _read_end(self, outcome: Outcome) -> RunEnd:
         """Gather the facts for `steps.next_step`, until it has a step that ends the run."""

@@ -1,4 +1,6 @@
-"""A call that says that it had no effect must not leave the effects of its inner calls."""
+"""What the inner calls of a tool mean for its failure. A refusal must not leave their effects."""
+
+from collections.abc import Container
 
 from epochfence.calls.request import Services
 from epochfence.calls.runs import Run
@@ -9,6 +11,17 @@ from epochfence.protocol.conventions.no_effect import NoEffectKind, no_effect_re
 
 class InnerCallsStandError(EpochfenceError):
     """A tool has said that it had no effect, but its inner calls could not be undone."""
+
+
+def is_caused_by(error: BaseException, call_ids: Container[str]) -> bool:
+    """Whether the error, a cause of it or a member of its group has the `outcome` of one of these calls."""
+    errors = [error]
+    for each in errors:
+        if getattr(getattr(each, "outcome", None), "call_id", None) in call_ids:
+            return True
+        members = each.exceptions if isinstance(each, BaseExceptionGroup) else ()
+        errors += [other for other in (each.__cause__, *members) if other is not None and other not in errors]
+    return False
 
 
 async def take_back_inner_calls(services: Services, run: Run, refusal: NoEffect) -> None:

@@ -18,7 +18,7 @@ from typing import Any, NoReturn
 from epochfence.calls.alerts import SharedAlerts
 from epochfence.calls.call_log import NOBODY, CallLog
 from epochfence.calls.finishing.ledger import TriesLedger, bar_older_replicas, first_try
-from epochfence.calls.finishing.rules import lease_end_ms, quiet_ms
+from epochfence.calls.finishing.rules import deadline_ms, lease_end_ms, quiet_ms
 from epochfence.calls.labels import is_of_agent
 from epochfence.calls.never_started import close_if_never_started
 from epochfence.calls.older_replicas import OlderReplicas
@@ -40,6 +40,7 @@ from epochfence.logger import Log
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import CallRef
 from epochfence.protocol.conventions.remarks import Why
+from epochfence.protocol.conventions.tries import Tries
 from epochfence.protocol.events import Timeout
 from epochfence.protocol.vocabulary import Cause, EventType, Status, Verdict
 from epochfence.system.asyncio_compat import timeout
@@ -239,6 +240,8 @@ class CallRecovery(RecoveryPolicy):
             cause = Cause.WATCHDOG
             # The answer also sets the clock, so a process with a wrong clock ends no call of another.
             alive_until_ms = await (self._in_doubt_until_ms(call) if call.finishes else self._beats_until_ms(call))
+            if call.tool.idempotent and not call.finishes:
+                alive_until_ms = max(alive_until_ms, await self._newest_try_until_ms(call))
             call.look_again_ms = alive_until_ms + OVERDUE_AFTER_MS
             if not self._is_due(call):
                 return
@@ -262,6 +265,11 @@ class CallRecovery(RecoveryPolicy):
         if beat is None:
             return 0
         return beat.at_ms + HEARTBEATS_APART_MS + timeout_ms
+
+    async def _newest_try_until_ms(self, call: UnfinishedCall) -> int:
+        """The deadline of a try that has replaced the first, or 0."""
+        ledger = TriesLedger(self._calls, CallRef(call.call_id, call.token.incarnation), Tries(), finishes=False)
+        return deadline_ms((await ledger.read()).tries, call.tool.settle_ms)
 
     async def _in_doubt_until_ms(self, call: UnfinishedCall) -> int:
         """The time until which the caller of a finishing call may be waiting for a try or for `lookup`."""

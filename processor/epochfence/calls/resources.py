@@ -4,7 +4,8 @@
 2. It opens, and appends its claim with the count that it has seen. If another call was first, it ends without an
    effect, and waits again.
 3. It reads the old state, and writes it into its `start` ledger. Only then the tool starts.
-4. An undo claims the resources again. It is refused if another call has had an effect since.
+4. An undo claims the resources again. It is refused if another call has had an effect since, or if an outer call
+   on the resource keeps its effect, because its tool may have written after its inner call.
 
 A claim names the claim `below` it: the newest one whose effect may stand. So step 4 reads no list of claims.
 """
@@ -19,13 +20,15 @@ from typing import NamedTuple
 from epochfence.calls.call_log import CallLog, Standing, is_absent, is_over
 from epochfence.calls.runs import Run
 from epochfence.calls.tools import PersonNeeded
-from epochfence.clients.outcomes import Committed, Escalated
+from epochfence.clients.outcomes import Committed, Escalated, Kept
 from epochfence.errors import EpochfenceError
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import CallRef, Claim, ClaimPosition
+from epochfence.protocol.conventions.relations import LINEAGE
 from epochfence.system.asyncio_compat import timeout_at
 
 CHANGED_SINCE = "a later call has changed the resource"
+OUTER_STAYS = "its outer call has the same resource, and the effect of that call stays"
 _REMEMBERED = 10_000
 
 
@@ -196,7 +199,21 @@ class Resources:
             raise PersonNeeded("the log has forgotten the later calls on the resource")
         if await self._has_later_effect(name, free.top, call, position.below, ()):
             raise PersonNeeded(CHANGED_SINCE)
+        if await self._has_outer_effect(position, ()):
+            raise PersonNeeded(OUTER_STAYS)
         return free
+
+    async def _has_outer_effect(self, position: ClaimPosition, going: Collection[str]) -> bool:
+        """Whether an outer call on the resource has succeeded or is kept, and is not being rolled back."""
+        for outer in position.under:
+            state = await self._calls.state(outer.call_id)
+            if isinstance(state, Kept):
+                return True
+            if isinstance(state, Committed) and outer.call_id not in going:
+                lineage = (await self._calls.tool_call(*outer)).labels.get(LINEAGE, str(outer))
+                if not await self._calls.ledger(ledgers.inner(lineage)).is_closed():
+                    return True
+        return False
 
     async def is_changed_since(self, call: CallRef, going: Collection[str]) -> bool:
         """Whether an undo of the call would be refused, after the calls `going` are undone. It waits for nothing."""
@@ -207,6 +224,8 @@ class Resources:
                 top = claim.undoes or claim.call
             is_within = claim is not None and call in claim.position.under
             if not is_within and await self._has_later_effect(name, top, call, position.below, going):
+                return True
+            if await self._has_outer_effect(position, going):
                 return True
         return False
 

@@ -93,6 +93,8 @@ class Run:
         self.resources: frozenset[str] = frozenset()
         self.inner: list[str] = []
         """The calls that were opened within this run."""
+        self.dead_inner: set[str] = set()
+        """The inner calls that have failed for good, so that a further try gets the same failure."""
         self.task: asyncio.Task[Any] | None = None
         """Runs the tool. It is done when the tool's answer is in the log."""
         self.cancelling: asyncio.Task[Any] | None = None

@@ -18,7 +18,7 @@ from epochfence.calls.inner_calls import take_back_inner_calls
 from epochfence.calls.large_answers import fitted_answer
 from epochfence.calls.request import Outcome, Request, Services
 from epochfence.calls.resources import Free
-from epochfence.calls.runs import Run, RunEvent, RunningCall, effect_of
+from epochfence.calls.runs import Phase, Run, RunEvent, RunningCall, effect_of
 from epochfence.calls.tools import Effect, Tool
 from epochfence.calls.unfinished import target_of
 from epochfence.clients import spans
@@ -70,6 +70,8 @@ class SingleTry:
         self._history = history
         self._permit = permit
         self._has_try = False
+        self._other_deadline_s = 0.0
+        """The deadline of a try that another process has begun after the first."""
         self._ledger: TriesLedger | None = None
         """Set if the call can have more than one try."""
         if run.tool.idempotent and CLAIMS not in opening.labels:
@@ -119,8 +121,13 @@ class SingleTry:
         finally:
             await end_tasks(standing_in)
 
+    @property
+    def has_run_tool(self) -> bool:
+        """Whether the tool has started for this request."""
+        return self.run.phase not in (Phase.ENTERING, Phase.NOT_STARTED)
+
     def _deadline_s(self) -> float:
-        return self.run.deadline_s if self._has_try else self._permit.deadline_s
+        return self.run.deadline_s if self._has_try else max(self._permit.deadline_s, self._other_deadline_s)
 
     async def _take_over(self, ledger: TriesLedger) -> None:
         """Begin the next try when the lease of the newest one has expired. It runs until it is cancelled."""
@@ -130,6 +137,8 @@ class SingleTry:
             due_ms = rules.takeover_ms(reading.tries)
             if due_ms is None or self.run.call_id in unfinished.runs or not self._calls.has_ledgers:
                 return
+            left_ms = rules.deadline_ms(reading.tries, self.run.tool.settle_ms) - self._calls.now_ms()
+            self._other_deadline_s = asyncio.get_running_loop().time() + left_ms / 1000
             if self._calls.now_ms() < due_ms:
                 await asyncio.sleep((due_ms - self._calls.now_ms() + 1) / 1000)
                 continue

@@ -110,6 +110,15 @@ def answer_of(end: RunEnd, *, is_undo_refused: bool) -> Outcome:
     return state
 
 
+def is_dead_end(end: RunEnd) -> bool:
+    """Whether the caller gets a failure, and no repetition can succeed without an operator."""
+    if isinstance(end.given_up, Committed | UnderWay):
+        return False
+    if end.has_step_gone_on or isinstance(end.given_up, Escalated):
+        return True
+    return not end.is_wanted and not isinstance(end.outcome, Failed)
+
+
 def is_final(outcome: Outcome) -> bool:
     """Whether the caller knows how the call has ended. Otherwise its conversation is told of the end later."""
     return is_over(outcome) or isinstance(outcome, Committed | Failed)

@@ -1,6 +1,7 @@
 """`python -m tests.support.black_box` plays 5,000 seeds. `--show SEED` prints one scenario."""
 
 import argparse
+import gc
 import sys
 from collections import Counter
 
@@ -17,6 +18,7 @@ def main() -> int:
         scenario = play(options.show)
         print(scenario.plan, *scenario.trace, *scenario.faults, sep="\n")
         return int(bool(scenario.faults))
+    gc.freeze()  # the collector need not visit the imported modules
     kinds = Counter()
     failed = 0
     alerted = 0

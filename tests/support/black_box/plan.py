@@ -76,8 +76,8 @@ class Plan:
         self.tools = [COMBINATIONS[seed % len(COMBINATIONS)], *chance.choices(COMBINATIONS, k=2)]
         self.jobs = []
         self.conversations = {
-            name: [self._turn(number) for number in range(chance.randint(1, 3))]
-            for name in ("a", "b", "c")[: chance.choice([1, 2, 2, 3])]
+            name: [self._turn(number) for number in range(chance.choice([1, 1, 2, 2, 2, 3]))]
+            for name in ("a", "b", "c")[: chance.choice([1, 1, 2, 2, 2, 2, 3])]
         }
         self.crashes = [
             [self._crash() for _ in range(0 if self.is_calm else chance.choice([0, 0, 1, 2]))] for _ in "12"
@@ -88,7 +88,7 @@ class Plan:
         earlier = [number for number, job in enumerate(self.jobs) if job.tool == tool]
         if self.tools[tool].key and earlier and chance.random() < 0.7:
             return chance.choice(earlier)
-        inner = self._job(tool + 1) if tool < 2 and not self.is_calm and chance.random() < 0.3 else None
+        inner = self._job(tool + 1) if tool < 2 and not self.is_calm and chance.random() < 0.25 else None
         self.jobs.append(Job(tool, chance.choice([0, 0, 1]), inner, chance.random() < 0.3))
         return len(self.jobs) - 1
 
@@ -101,7 +101,7 @@ class Plan:
         turn = Turn(chance.choice(kinds), pause_s, chance.randrange(2))
         if turn.kind in ("rollback", "undo"):
             return turn
-        drawn = [self._job(chance.choice([0, 0, 0, 1, 2])) for _ in range(chance.choice([1, 1, 2]))]
+        drawn = [self._job(chance.choice([0, 0, 0, 1, 2])) for _ in range(chance.choice([1, 1, 1, 1, 2]))]
         turn.jobs = list(dict.fromkeys(drawn))
         turn.is_redelivered = chance.random() < 0.6
         turn.asks_again = turn.kind == "step" and chance.random() < 0.4

@@ -1,8 +1,8 @@
 """One replica of an agent: a real Fence around its own copies of the tools."""
 
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 
-from epochfence.agents import Fence, fenced
+from epochfence.agents import Fence, NotDone, fenced, this_call
 from tests.support.replicas.shop import SETTLE_S, TIMEOUT_S, SoldOutError
 
 _COMMON = {"timeout": TIMEOUT_S, "settle": SETTLE_S, "no_effect": SoldOutError}
@@ -38,8 +38,24 @@ class Agent:
         async def bundle(row: str, item: str) -> list[tuple[str, int]]:
             return await change("order", "part 1") + await change("order", "part 2") + await add(row, item)
 
+        @fenced(undo=put_back, key=lambda args: args["row"], idempotent=True, **_COMMON)
+        async def charge(row: str, item: str) -> list[tuple[str, int]]:
+            key = this_call().idempotency_key
+            return [(item, await machine.request(f"shop: add {item}", lambda: shop.add(row, item, key)))]
+
+        @fenced(undo=lambda undo: None, in_doubt="finish", idempotent=True, **_COMMON)
+        async def order(row: str, item: str) -> list[tuple[str, int]]:
+            return await book(row, item)
+
+        @fenced(undo=put_back, resource=lambda args: args["row"], before=read, **_COMMON | {"timeout": 5 * TIMEOUT_S})
+        async def wrap(row: str, item: str) -> list[tuple[str, int]]:
+            made = []
+            with suppress(NotDone):
+                made = await change(row, "ribbon")
+            return made + await add(row, item)
+
         self._machine = machine
-        self._tools = {tool.__name__: tool for tool in (book, pay, change, bundle)}
+        self._tools = {tool.__name__: tool for tool in (book, pay, change, bundle, charge, order, wrap)}
 
     @asynccontextmanager
     async def open(self, cluster):

@@ -60,6 +60,22 @@ def in_transaction(fails):
     return caller
 
 
+def visa_for(trip, after_s=0, rolls_back=False):
+    """A trip that relies on a shared visa, or is rolled back after a minute."""
+
+    async def caller(agent, told):
+        await asyncio.sleep(after_s)
+        with suppress(NotDone):
+            async with agent.fence.transaction(trip, timeout=30):
+                made = await agent.call(trip, 0, "charge", "passport", "visa")
+            told.effects.update([] if rolls_back else made)
+        if rolls_back:
+            await asyncio.sleep(60)
+            await agent.fence.rollback(trip)
+
+    return caller
+
+
 _TRIP = (("change", "order", "flight"), ("book", "room", "hotel"), ("change", "order", "car"))
 
 
@@ -117,6 +133,7 @@ _RIVAL = insisting("change", "order", "gift", "bob", after_s=0.5)
 _RACER = insisting("change", "order", "gift", "bob")
 _BUNDLE = insisting("bundle", "box", "box")
 _PAY = insisting("pay", "invoice", "payment")
+_CHARGE = insisting("charge", "card", "fee")
 
 SCENES = {
     "plain": Scene(_BOOK),
@@ -133,6 +150,13 @@ SCENES = {
     "key-lost": Scene(
         _PAY, {"payment": ["refused", "lost"]}, insisting("pay", "invoice", "payment", "bob", 0.5), once=("payment",)
     ),
+    "idempotent-double-click": Scene(
+        _CHARGE, {"fee": ["busy", "refused"]}, insisting("charge", "card", "fee", "bob", 0.3), once=("fee",)
+    ),
+    "idempotent-late-takeover": Scene(_CHARGE, {"fee": ["busy", "straggler"]}, once=("fee",)),
+    "idempotent-hold": Scene(visa_for("spring", rolls_back=True), {"visa": ["busy"]}, visa_for("autumn", after_s=1)),
+    "dead-inner-call": Scene(insisting("order", "stock", "lamp"), {"lamp": ["lost"]}),
+    "inner-undo-under-outer": Scene(insisting("wrap", "parcel", "paper"), {"ribbon": ["lost"]}),
     "transaction": Scene(in_transaction(fails=False)),
     "transaction-fails": Scene(in_transaction(fails=True)),
     "transaction-slow": Scene(in_transaction(fails=False), {"hotel": ["slow"]}),

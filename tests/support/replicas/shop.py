@@ -1,4 +1,4 @@
-"""A backend that knows nothing of keys and fences, and an agent's tools for it."""
+"""A backend that knows nothing of fences. Only a request with a key is deduplicated."""
 
 import asyncio
 from itertools import count
@@ -6,7 +6,8 @@ from itertools import count
 from tests.support.replicas.machines import outside
 
 TIMEOUT_S, SETTLE_S = 3, 5
-_LATE_S = TIMEOUT_S + 2
+_LANDS_AFTER_S = {"quick": 0, "busy": 2, "slow": TIMEOUT_S + 2, "lost": TIMEOUT_S + 2}
+_LANDS_AFTER_S["straggler"] = TIMEOUT_S + SETTLE_S - 0.2
 
 
 class SoldOutError(Exception):
@@ -16,8 +17,10 @@ class SoldOutError(Exception):
 class Shop:
     """Each effect has a number. `moods` says how the first writes of an item go, and later ones are quick.
 
+    - `busy`: the write takes two seconds
     - `slow`: the write lands and is answered after the deadline
     - `lost`: the request fails at once, and lands after the deadline
+    - `straggler`: the same, but it lands at the last moment of timeout + settle
     - `refused`: nothing is written
     - `closed`: every write of the first hour is refused
     """
@@ -25,6 +28,7 @@ class Shop:
     def __init__(self, moods):
         self._moods = {item: list(some) for item, some in moods.items()}
         self._numbers = count(1)
+        self._numbers_by_key = {}
         self.rows = {}
         """The name of a row -> its (item, number) pairs."""
         self.story = []
@@ -36,7 +40,7 @@ class Shop:
     def _note(self, what):
         self.story.append(f"{asyncio.get_running_loop().time():.3f} shop: {what}")
 
-    async def add(self, row, item):
+    async def add(self, row, item, key=None):
         mood = (self._moods.get(item) or ["quick"]).pop(0)
         if mood == "closed":
             if asyncio.get_running_loop().time() < 3_600:
@@ -45,14 +49,16 @@ class Shop:
             mood = "quick"
         if mood == "refused":
             raise SoldOutError
-        landing = outside(self._land(row, item, 0 if mood == "quick" else _LATE_S))
-        if mood == "lost":
+        landing = outside(self._land(row, item, key, _LANDS_AFTER_S[mood]))
+        if mood in ("lost", "straggler"):
             raise ConnectionError
         return await landing
 
-    async def _land(self, row, item, after_s):
+    async def _land(self, row, item, key, after_s):
         await asyncio.sleep(after_s)
-        number = next(self._numbers)
+        if key is not None and (item, self._numbers_by_key.get(key)) in self.effects:
+            return self._numbers_by_key[key]
+        number = self._numbers_by_key[key] = next(self._numbers)
         self.rows[row] = [*self.rows.get(row, []), (item, number)]
         self._note(f"{row} = {self.rows[row]}")
         return number

@@ -7,7 +7,9 @@
 3. The refusal of a retry says nothing about the earlier try, but a further retry would be refused too. Only `lookup`
    can still help. A conflict is different: the earlier request may still have the key.
 4. After the same bug in three tries in a row, the caller leaves.
-5. Any other error leaves the call in doubt.
+5. An inner call that has failed for good fails in every try. If it has caused the error, the finishing ends. A tool
+   may hide the cause, so three equal errors after such a call end it too.
+6. Any other error leaves the call in doubt.
 """
 
 from enum import Enum, auto
@@ -29,6 +31,8 @@ class FailedTry(NamedTuple):
     is_conflict: bool = False
     can_wait_for_retry_after: bool = False
     equal_in_a_row: int = 1
+    has_dead_inner_call: bool = False
+    is_caused_by_dead_inner_call: bool = False
 
 
 class Reaction(Enum):
@@ -52,6 +56,9 @@ def reaction_to(failed: FailedTry, *, has_lookup: bool) -> Reaction:
     if failed.is_declared and not failed.is_retry:
         is_rate_limit = failed.kind is ErrorKind.TRANSIENT and failed.can_wait_for_retry_after
         return Reaction.REPEAT if is_rate_limit else Reaction.FAIL
+    may_hide_cause = failed.has_dead_inner_call and failed.kind is ErrorKind.UNKNOWN
+    if failed.is_caused_by_dead_inner_call or (may_hide_cause and failed.equal_in_a_row >= EQUAL_BUGS):
+        return Reaction.DROP
     if failed.kind is ErrorKind.REFUSED and not failed.is_retry:
         return Reaction.DROP
     if failed.kind is ErrorKind.REFUSED and not failed.is_conflict:

@@ -13,7 +13,7 @@ from epochfence.calls.finishing import rules
 from epochfence.calls.finishing.after_error import FailedTry, Reaction, reaction_to
 from epochfence.calls.finishing.lease import Lease
 from epochfence.calls.finishing.opened_call import OpenedCall, retry_delay_ms
-from epochfence.calls.inner_calls import InnerCallsStandError, take_back_inner_calls
+from epochfence.calls.inner_calls import InnerCallsStandError, is_caused_by, take_back_inner_calls
 from epochfence.calls.request import Request, Services
 from epochfence.calls.runs import RunEvent, RunningCall
 from epochfence.clients import spans
@@ -82,7 +82,7 @@ class OneTry:
                 await asyncio.shield(self._running.run.cancelling)  # the first of the two in the log counts
             if error is None:
                 await self._report_answer(answer or b"")
-            elif isinstance(error, NoEffect):
+            elif isinstance(error, NoEffect) and reaction is not Reaction.DROP:
                 await self._report_no_effect(error)
             else:
                 await self._report_error(self._remark_of(error), drops=reaction is Reaction.DROP)
@@ -122,6 +122,8 @@ class OneTry:
             is_conflict=classified.is_conflict,
             can_wait_for_retry_after=can_wait,
             equal_in_a_row=self._equal_errors,
+            has_dead_inner_call=bool(self._running.run.dead_inner),
+            is_caused_by_dead_inner_call=is_caused_by(error, self._running.run.dead_inner),
         )
 
     async def _wait_to_repeat(self, caller: WaitingCaller) -> bool:

@@ -161,6 +161,11 @@ def takeover_ms(tries: Tries) -> int | None:
     return tries.runs_until_ms if tries.ending is None else None
 
 
+def deadline_ms(tries: Tries, settle_ms: int) -> int:
+    """Rule 6: the deadline of the newest try, which has a timeout of its own. 0 while there is only the first."""
+    return tries.lands_until_ms - settle_ms if tries.begun > 1 else 0
+
+
 def lease_end_ms(tries: Tries) -> int:
     """The time after which the process of the running try counts as dead. 0 if no try runs."""
     if not tries.runs_until_ms:

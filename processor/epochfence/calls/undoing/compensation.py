@@ -319,6 +319,7 @@ class CompensationTry:
         has_other_requests = not removal.has_answer or (tries.begun > 1 and self._tool.idempotent)
         is_absent = tries.ending is Ending.ABSENT and not self._follows_late_result()
         if not is_finishing(self._undone.labels):
+            is_absent |= tries.begun == 1 and self._recovery.live(self._run).has_failed_late
             lands_ms = tries.lands_until_ms if has_other_requests else 0
             return replace(removal, other_tries_land_ms=lands_ms, had_no_effect=removal.had_no_effect or is_absent)
         return replace(
