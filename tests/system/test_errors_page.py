@@ -17,5 +17,5 @@ def test_a_taken_seat_is_refused_and_stays_with_its_owner(tmp_path):
     try:
         ran = subprocess.run([sys.executable, "-c", program], cwd=tmp_path, capture_output=True, text=True, check=True)
     finally:
-        end_processors(tmp_path)
+        end_processors(tmp_path / "seats.epochfence")
     assert (ran.stdout, ran.stderr) == (f"{output}(12,)\n", "")

@@ -16,6 +16,8 @@ import pytest
 import epochfence
 from epochfence.compat.import_paths import ELSEWHERE, MOVED, RENAMED, RENAMED_IN_PLACE
 
+pytestmark = pytest.mark.filterwarnings("ignore:epochfence.*:DeprecationWarning")
+
 RELEASES = Path(__file__).parents[1] / "support" / "releases"
 
 
@@ -153,3 +155,12 @@ importlib.reload(story)
 assert story.Call is story.DemoCall
 """
     subprocess.run([sys.executable, "-c", code], check=True)
+
+
+def test_an_earlier_name_warns_at_the_line_that_uses_it() -> None:
+    code = "import epochfence.clock\nfrom epochfence.demo.story import DemoCall\nfrom epochfence.demo.story import Call"
+    ran = subprocess.run([sys.executable, "-c", code], check=True, capture_output=True, text=True)
+    assert [line for line in ran.stderr.splitlines() if "Warning" in line] == [
+        "<string>:1: DeprecationWarning: epochfence.clock has moved to epochfence.system.clock",
+        "<string>:3: DeprecationWarning: epochfence.demo.story.Call is now called DemoCall",
+    ]

@@ -2,10 +2,13 @@
 
 The names on the left are the released ones. Importing one gives a module that looks up its names in the new one.
 A module that has stayed gets its earlier names as second names, so that its source shows only the names of today.
+Each use of an earlier name gives a DeprecationWarning. The names are never removed.
 """
 
 import sys
+import warnings
 from collections.abc import Sequence
+from functools import partial
 from importlib import import_module
 from importlib.machinery import ModuleSpec, PathFinder
 from operator import attrgetter
@@ -402,6 +405,9 @@ class _Finder:
 
     def exec_module(self, module: ModuleType) -> None:
         """The module has nothing to execute."""
+        today = MOVED.get(module.__name__.removeprefix(_PACKAGE))
+        if today is not None:
+            warnings.warn(f"{module.__name__} has moved to {_PACKAGE}{today}", DeprecationWarning, stacklevel=2)
 
     def get_code(self, fullname: str) -> CodeType:
         """The code that `python -m` runs for an earlier name: it runs the module of today."""
@@ -436,8 +442,18 @@ class _RenamesLoader:
         assert module.__spec__ is not None
         module.__loader__ = module.__spec__.loader = self._loader  # some tools look at the class of a loader
         self._loader.exec_module(module)
-        for earlier, today in RENAMED_IN_PLACE[module.__name__.removeprefix(_PACKAGE)].items():
-            setattr(module, earlier, getattr(module, today))
+        vars(module)["__getattr__"] = partial(_renamed_value, module)
+
+
+def _renamed_value(module: ModuleType, name: str) -> object:
+    """The `__getattr__` of a module of `RENAMED_IN_PLACE`."""
+    renamed = RENAMED_IN_PLACE[module.__name__.removeprefix(_PACKAGE)]
+    if name == "__all__":  # for `import *`
+        return [*(each for each in vars(module) if not each.startswith("_")), *renamed]
+    if name not in renamed:
+        raise AttributeError(f"module {module.__name__!r} has no attribute {name!r}")
+    warnings.warn(f"{module.__name__}.{name} is now called {renamed[name]}", DeprecationWarning, stacklevel=2)
+    return getattr(module, renamed[name])
 
 
 def keep_earlier_names() -> None:
