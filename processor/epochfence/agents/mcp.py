@@ -29,7 +29,6 @@ Example:
     assert asyncio.run(main()).content[0].text == "booked"
 """
 
-from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from typing import Any, ClassVar
@@ -57,6 +56,7 @@ from epochfence.agents.mcp_versions import (
 from epochfence.clients import call_ids
 from epochfence.clients.token import MCP_KEY, MCP_PREFIX
 from epochfence.errors import EpochfenceError, UsageError, extra
+from epochfence.system.bounded_dict import BoundedDict
 
 with extra("mcp"):
     from mcp import types
@@ -120,7 +120,7 @@ class McpToolRequest:
     """A client's request to call a tool. `one` is an object that only this request has."""
 
     _ids: ClassVar[WeakKeyDictionary[Any, str]] = WeakKeyDictionary()
-    _bookmarks: ClassVar[WeakKeyDictionary[Fence, OrderedDict[str, str | None]]] = WeakKeyDictionary()
+    _bookmarks: ClassVar[WeakKeyDictionary[Fence, BoundedDict[str, str | None]]] = WeakKeyDictionary()
     """How far each conversation was told. A server has no history, so a new process tells it again."""
 
     def __init__(self, fence: Fence, name: str, meta: Mapping[str, Any] | None, one: Any) -> None:
@@ -182,16 +182,13 @@ class McpToolRequest:
         """Texts for the end of the answer, about the conversation's calls that were taken back since its last one."""
         if self.conversation is None:
             return []
-        bookmarks = self._bookmarks.setdefault(self._fence, OrderedDict())
+        bookmarks = self._bookmarks.setdefault(self._fence, BoundedDict(_MOST_BOOKMARKS))
         try:
             bookmark = bookmarks.get(self.conversation)
             missed = await self._fence.missed(self.conversation, bookmark=bookmark, is_known=lambda *call: True)
         except EpochfenceError:  # the tool has answered, and its next answer brings the notes
             return []
         bookmarks[self.conversation] = missed.bookmark
-        bookmarks.move_to_end(self.conversation)
-        if len(bookmarks) > _MOST_BOOKMARKS:
-            bookmarks.popitem(last=False)
         texts = [news.for_a_tool for news in missed.news if news.audience is Audience.EVERY]
         return [TextContent(type="text", text=text) for text in texts]
 

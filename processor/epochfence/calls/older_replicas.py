@@ -17,7 +17,6 @@ Two other mistakes cannot be mended, so each replica that reads of one logs an e
 """
 
 import asyncio
-from collections import OrderedDict
 from collections.abc import Coroutine
 from contextlib import suppress
 from typing import Any
@@ -37,6 +36,7 @@ from epochfence.protocol.conventions.relations import block_of, is_undo, undo_id
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Result
 from epochfence.protocol.vocabulary import EventType, Outcome, Reason, Verdict
+from epochfence.system.bounded_dict import BoundedDict
 
 log = Log()
 
@@ -54,7 +54,7 @@ class OlderReplicas:
     def __init__(self, calls: CallLog, unfinished: Unfinished) -> None:
         self._calls = calls
         self._unfinished = unfinished
-        self._undo_calls: OrderedDict[str, int] = OrderedDict()
+        self._undo_calls: BoundedDict[str, int] = BoundedDict(_MOST_UNDO_CALLS)
         """The newest calls that take back a success of this agent, each with the time of its fence."""
 
     def work_after(self, found: CommittedDecision) -> Work | None:
@@ -107,8 +107,6 @@ class OlderReplicas:
         call_id = found.decision.call_id
         if found.decision.verdict is Verdict.FENCE and is_undo(call_id) and call_id in self._unfinished.calls:
             self._undo_calls.setdefault(call_id, found.timestamp_ms)
-        if len(self._undo_calls) > _MOST_UNDO_CALLS:
-            self._undo_calls.popitem(last=False)
 
     def _work_after_repetition(self, found: CommittedDecision) -> Work | None:
         """The decision shows a success to a ToolCall. Version 0.2.0 takes the answer of a conflict only for a key."""

@@ -31,6 +31,7 @@ from epochfence.protocol.vocabulary import Action, EventType
 from epochfence.stories import Story
 from epochfence.stories.commands import command
 from epochfence.system.asyncio_compat import timeout
+from epochfence.system.backoff import backoffs
 
 log = Log()
 
@@ -224,7 +225,7 @@ class Attention:
 
         If only failed ones are left, pause between rounds.
         """
-        pause_s = _RETRY_FIRST_S
+        delays_s = backoffs(_RETRY_FIRST_S, _RETRY_MAX_S)
         try:
             while self._untold:
                 self._wake.clear()
@@ -234,9 +235,8 @@ class Attention:
                 self._tried.set()
                 if not all(told) and not self._untried:
                     with suppress(TimeoutError):
-                        async with timeout(pause_s):
+                        async with timeout(next(delays_s)):
                             await self._wake.wait()
-                    pause_s = min(2 * pause_s, _RETRY_MAX_S)
         finally:
             self._tried.set()
 

@@ -5,7 +5,6 @@ A client watches the decisions. If they do not say enough, it also reads earlier
 
 import asyncio
 import os
-from collections import OrderedDict
 from collections.abc import Callable, Iterable
 from dataclasses import replace
 from functools import partial
@@ -41,6 +40,7 @@ from epochfence.protocol.decisions import Decision, Dispatch
 from epochfence.protocol.events import Event
 from epochfence.protocol.vocabulary import Action, CommittedBy, EventType, Outcome, Reason, Status, Verdict
 from epochfence.system.asyncio_compat import timeout
+from epochfence.system.bounded_dict import BoundedDict
 
 log = Log()
 
@@ -405,14 +405,12 @@ class AbandonedRights:
     """
 
     def __init__(self) -> None:
-        self._event_ids: OrderedDict[str, None] = OrderedDict()
+        self._event_ids: BoundedDict[str, None] = BoundedDict(_LEFT_MAX)
 
     def leave(self, event_ids: Iterable[str]) -> None:
         """Add events. Above 100,000, the oldest are forgotten, and their calls are fenced at the deadline."""
         for event_id in event_ids:
             self._event_ids[event_id] = None
-        while len(self._event_ids) > _LEFT_MAX:
-            self._event_ids.popitem(last=False)
 
     def has(self, event_id: str) -> bool:
         """Whether the caller of this event has left, and no other caller has taken its right over."""

@@ -37,6 +37,7 @@ from epochfence.protocol.events import Compensation
 from epochfence.protocol.vocabulary import Action, EventType, Outcome, Reason, Verdict
 from epochfence.stories.sentences import command
 from epochfence.system.backoff import backoff
+from epochfence.system.bounded_dict import BoundedDict
 from epochfence.system.threads import in_thread
 from epochfence.wire.call_uuid import HasUuid
 
@@ -185,7 +186,7 @@ class Compensator(DispatchLoop):
         self._owed: frozenset[str] | None = None
         """The calls that are undone before the end. None until the end begins."""
         self._warned: set[str] = set()
-        self._failing: dict[str, None] = {}
+        self._failing: BoundedDict[str, None] = BoundedDict(_MOST_FAILING)
         """The keys of the undos that were logged as failing, oldest first."""
         self._unread: dict[str, Compensation] = {}
         """event_id -> answer with a payload whose decision has not been read."""
@@ -442,8 +443,6 @@ class Compensator(DispatchLoop):
         if key in self._failing:
             return
         self._failing[key] = None
-        if len(self._failing) > _MOST_FAILING:
-            del self._failing[next(iter(self._failing))]
         see = command("audit timeline", run.call_id, log_options(self._connection))
         log.error("an undo keeps failing", tool=run.tool, call_id=run.call_id, why=why.partition("\n")[0], see=see)
 

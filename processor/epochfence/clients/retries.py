@@ -1,4 +1,4 @@
-"""Repeats an action while the cluster does not answer, with pauses that grow."""
+"""Repeats an action while the cluster does not answer, with exponential backoff."""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator
@@ -6,6 +6,7 @@ from typing import TypeVar
 
 from epochfence.errors import AccessError, ClusterError
 from epochfence.logger import Log
+from epochfence.system.backoff import backoffs
 
 log = Log()
 
@@ -17,14 +18,11 @@ RETRY_MAX_S = 5.0
 
 def pauses_s() -> Iterator[float]:
     """The pauses between attempts, in seconds: each is twice the one before it, up to 5 s."""
-    pause_s = RETRY_FIRST_S
-    while True:
-        yield pause_s
-        pause_s = min(2 * pause_s, RETRY_MAX_S)
+    return backoffs(RETRY_FIRST_S, RETRY_MAX_S)
 
 
 async def retry(action: Callable[[], Awaitable[Result]]) -> Result:
-    """Repeat an action until it works, with pauses that grow up to 5 s.
+    """Repeat an action until it works, with exponential backoff up to 5 s.
 
     Use this for events that must not get lost while the process lives. It waits if the cluster does not answer, or if a
     right was taken away.

@@ -13,6 +13,7 @@ from typing import Any, TypeVar
 
 from epochfence.errors import UsageError, extra
 from epochfence.logger import Log
+from epochfence.system.backoff import backoff
 
 with extra("sql"):
     from sqlalchemy import Connection, Engine, event
@@ -107,7 +108,7 @@ class SqlTransactions:
                     if state == _READ_ONLY:
                         self._engine.dispose()  # a new connection may find the primary
                     if absences > 1:
-                        time.sleep(min(_MAX_PAUSE_S, _PAUSE_S * 2**absences))
+                        time.sleep(backoff(absences, _PAUSE_S, _MAX_PAUSE_S))
                 else:
                     raise
                 log.info("a transaction is run again", state=state, kind=type(error.orig).__name__)

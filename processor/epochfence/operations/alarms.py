@@ -18,6 +18,7 @@ from epochfence.errors import UsageError
 from epochfence.operations.receivers import NotTakenError, Receiver
 from epochfence.protocol.conventions.relations import undo_id
 from epochfence.stories import Story
+from epochfence.system.backoff import backoff
 from epochfence.system.files import replace_file
 
 _RETRY_FIRST_S = 1.0
@@ -68,7 +69,7 @@ class _ReceiverQueue:
         self.uncleared = {alarm.call: alarm for alarm in memory.told | memory.uncleared}
         self.failed: dict[_Alarm, float] = {}
         """When each message was last refused. It is tried after the others, so that it cannot hold them up."""
-        self.pause_s = 0.0
+        self.failed_rounds = 0
         self.next_at_s = 0.0
 
     def due(self, waiting: Mapping[_Alarm, Story], ended: Mapping[_Alarm, Story]) -> dict[_Alarm, Story]:
@@ -184,13 +185,11 @@ class Alarms:
             else:
                 in_a_row = 0
                 taken += 1
-                queue.pause_s = 0.0
+                queue.failed_rounds = 0
                 queue.note_taken(alarm, due[alarm])
-        if why:
-            queue.pause_s = min(max(2 * queue.pause_s, _RETRY_FIRST_S), _RETRY_MAX_S)
-        else:
-            queue.pause_s = 0.0
-        queue.next_at_s = time.monotonic() + queue.pause_s
+        delay_s = backoff(queue.failed_rounds, _RETRY_FIRST_S, _RETRY_MAX_S) if why else 0.0
+        queue.failed_rounds = queue.failed_rounds + 1 if why else 0
+        queue.next_at_s = time.monotonic() + delay_s
         if why:
             self._notify(f"{why}. Calls that it has not taken yet: {len(due) - taken:,}")
 

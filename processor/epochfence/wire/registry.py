@@ -11,6 +11,8 @@ from typing import TYPE_CHECKING
 from urllib.parse import SplitResult, unquote, urlsplit
 
 from epochfence.errors import ClusterError, UsageError, install_command
+from epochfence.system.backoff import backoffs
+from epochfence.system.bounded_dict import BoundedDict
 
 if TYPE_CHECKING:
     from confluent_kafka.schema_registry import SchemaRegistryClient
@@ -49,7 +51,7 @@ class Registry:
         self._log = log
         self._first_wait_ms = first_wait_ms
         self._longest_wait_ms = longest_wait_ms
-        self._known: dict[int, str | None] = {}
+        self._known: BoundedDict[int, str | None] = BoundedDict(MAX_CACHED)
         self._client = _open_client(parts, timeout_ms)
 
     def schema_by_id(self, schema_id: int) -> str | None:
@@ -63,14 +65,12 @@ class Registry:
             return None
         if schema_id in self._known:
             return self._known[schema_id]
-        wait_ms = self._first_wait_ms
-        while True:
+        for wait_ms in backoffs(self._first_wait_ms, self._longest_wait_ms):
             found, text, why = self._ask(schema_id)
             if why is None:
                 break
             self._log(f"the schema registry at {self._shown} {why}; schema {schema_id} is waited for")
             self._wait(schema_id, wait_ms)
-            wait_ms = min(wait_ms * 2, self._longest_wait_ms)
         if found:
             self._keep(schema_id, text)
         return text
@@ -122,8 +122,6 @@ class Registry:
         return True, schema.schema_str, None
 
     def _keep(self, schema_id: int, text: str | None) -> None:
-        if len(self._known) >= MAX_CACHED:  # a limit, because users can register many schemas
-            del self._known[next(iter(self._known))]
         self._known[schema_id] = text
 
     def _wait(self, schema_id: int, wait_ms: int) -> None:

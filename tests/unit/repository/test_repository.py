@@ -39,7 +39,7 @@ ARROWS = {
     "logger": {"text"},
     "settings": {"errors", "logger", "protocol", "text"},
     "protocol": {"text"},  # only its conventions
-    "wire": {"protocol", "errors", "text"},
+    "wire": {"protocol", "errors", "system", "text"},
     "call_view": {"protocol", "errors"},
     "stories": {"call_view", "protocol", "errors", "text"},
     "log": BELOW,

@@ -13,7 +13,6 @@ that one succeed in time.
 """
 
 import asyncio
-from collections import OrderedDict
 from collections.abc import Iterator
 from contextlib import aclosing
 from dataclasses import dataclass, field
@@ -30,6 +29,7 @@ from epochfence.clients.outcomes import Committed, Compensating, Escalated, Fail
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import CallAwaited, CallRequested, CallTold, ConversationEntry
 from epochfence.protocol.conventions.no_effect import NoEffectKind, no_effect_reason
+from epochfence.system.bounded_dict import BoundedDict
 
 _CONVERSATIONS = 10_000
 """The number of conversations whose entries a process remembers."""
@@ -119,7 +119,7 @@ class EqualCalls:
     def __init__(self, calls: CallLog, unfinished: Unfinished) -> None:
         self._calls = calls
         self._unfinished = unfinished
-        self._indexes: OrderedDict[str, Index] = OrderedDict()
+        self._indexes: BoundedDict[str, Index] = BoundedDict(_CONVERSATIONS)
 
     async def to_follow(
         self, conversation: str, head: LedgerHead, own: CallRequested, tool: Tool, replaces: str | None
@@ -175,8 +175,6 @@ class EqualCalls:
         if index is None or index.incarnation != incarnation:
             index = Index(incarnation)
         self._indexes[conversation] = index
-        if len(self._indexes) > _CONVERSATIONS:
-            self._indexes.popitem(last=False)
         return index
 
     async def _state_after_its_caller(

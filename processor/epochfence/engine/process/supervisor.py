@@ -29,6 +29,7 @@ from types import FrameType
 
 from epochfence.errors import ClusterError, FencedError, LogError, UsageError
 from epochfence.logger import Log
+from epochfence.system.backoff import backoff
 
 log = Log()
 
@@ -39,8 +40,6 @@ _CLUSTER_MAX_WAIT_S = 4.0
 """The longest wait after exit code 3. The cluster may be back at any moment, and a start waits for it too."""
 _STEADY_S = 60.0
 """After running for this time a worker's earlier failures are forgotten."""
-_MAX_DOUBLINGS = 10
-"""More would not make the wait longer, and after 1,024 failures the number would not fit into a float."""
 _TICK_S = 0.1
 _KILL_AFTER_S = 40.0
 _SAME_REQUEST_S = 1.0
@@ -153,7 +152,7 @@ class _Child:
 
     def _wait(self, now: float, first_s: float, longest_s: float) -> float:
         """Wait before the next start, each time twice as long. Returns the time in seconds."""
-        wait_s: float = min(longest_s, first_s * 2 ** min(self._failures, _MAX_DOUBLINGS))
+        wait_s = backoff(self._failures, first_s, longest_s)
         self._failures += 1
         self._start_at = now + wait_s
         return wait_s

@@ -24,6 +24,7 @@ from epochfence.errors import LogError
 from epochfence.log.file import packs
 from epochfence.log.file.packs import Loan, Row
 from epochfence.log.file.sqlite_fork_lock import sqlite_use
+from epochfence.system.bounded_dict import BoundedDict
 from epochfence.wire.schemas import INPUT_TOPICS
 
 PACKED_TOPICS = (*INPUT_TOPICS, "decisions")
@@ -64,7 +65,7 @@ class Records:
     def __init__(self, db: sqlite3.Connection) -> None:
         self._db = db
         self._has_packs = False
-        self._held: dict[tuple[str, int, _Pack], list[Row]] = {}
+        self._held: BoundedDict[tuple[str, int, _Pack], list[Row]] = BoundedDict(_PACKS_HELD)
         """The packs that were read last. A pack never changes."""
         self._glanced: deque[tuple[str, int, int]] = deque(maxlen=_GLANCES * _PACKS_HELD)
         """The packs from which single records were read last."""
@@ -270,8 +271,6 @@ class Records:
             if is_part:
                 return rows
         self._held[topic, number, pack] = rows
-        if len(self._held) > _PACKS_HELD:
-            del self._held[next(iter(self._held))]
         return rows
 
     def _lender(self, number: int) -> Callable[[Loan], bytes]:

@@ -16,6 +16,7 @@ from epochfence.mcp_proxy.transport.listen_link import User, json_response, refu
 from epochfence.mcp_proxy.transport.listen_sessions import SESSION_HEADER
 from epochfence.mcp_proxy.transport.messages import OURSELVES, SENDER_KEYS, TRANSPORT_ERROR, protocol_error
 from epochfence.mcp_proxy.transport.url_exchange import certificates
+from epochfence.system.bounded_dict import BoundedDict
 
 with extra("mcp-http"):
     import httpx2
@@ -44,7 +45,7 @@ class Users:
     def __init__(self, url: str, headers: dict[str, str]) -> None:
         self.url = url
         self.headers = headers
-        self._known: dict[str, tuple[User, float]] = {}
+        self._known: BoundedDict[str, tuple[User, float]] = BoundedDict(_TOKENS)
         self._metadata_url: str | None = None
 
     async def user_of(self, authorization: str | None, own_url: str) -> User | Response:
@@ -61,8 +62,6 @@ class Users:
         self._known.pop(authorization, None)
         if isinstance(user_or_refusal, User):
             self._known[authorization] = user_or_refusal, time.monotonic()
-            if len(self._known) > _TOKENS:
-                del self._known[next(iter(self._known))]
         return user_or_refusal
 
     async def _examine(self, authorization: str, known: User | None, own_url: str) -> User | Response:
