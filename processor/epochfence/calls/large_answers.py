@@ -2,6 +2,7 @@
 
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.tools import Tool
+from epochfence.clients.connections.log_reader import reader_of
 from epochfence.clients.retries import retry
 from epochfence.logger import Log
 
@@ -16,7 +17,7 @@ async def fitted_answer(calls: CallLog, tool: Tool, answer: bytes) -> bytes:
     if tool.answer_if_too_large is None:
         return answer
     if calls.max_body_bytes is None and len(answer) > _SMALL_BYTES:
-        calls.max_body_bytes = await retry(calls.connection.max_body_bytes)
+        calls.max_body_bytes = await retry(reader_of(calls.connection).max_body_bytes)
     if calls.max_body_bytes is None or len(answer) <= calls.max_body_bytes:
         return answer
     log.warning("an answer is larger than max_body_bytes, so only its first caller gets it", tool=tool.name)
