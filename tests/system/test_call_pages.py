@@ -7,6 +7,7 @@ import sys
 import pytest
 
 from tests.support.logs.file_log import address, end_processors
+from tests.support.processes import tutorial
 from tests.support.processes.verbs import ROOT, environment
 
 
@@ -18,7 +19,8 @@ def test_the_program_of_a_page_prints_what_its_comments_say(page, tmp_path):
     programs = re.findall(r"^```python\n(.*?)^```$", text, re.MULTILINE | re.DOTALL)
     assert programs
     for program in programs:
-        assert_prints_its_comments(program, tmp_path)
+        if program != tutorial.FINISHING_EXAMPLE:  # see test_first_pages.py
+            assert_prints_its_comments(program, tmp_path)
 
 
 def assert_prints_its_comments(program, tmp_path):

@@ -41,6 +41,6 @@ def test_the_manual_finishes_a_call_of_a_tool_without_an_undo(tmp_path):
 def test_the_tutorial_runs_on_a_file(tmp_path):
     tutorial.save_programs(tmp_path)
     try:
-        assert tutorial.type_commands(tutorial.ON_A_FILE, tmp_path, environment()) == 7
+        assert tutorial.type_commands(tutorial.ON_A_FILE, tmp_path, environment()) == 8
     finally:
         end_processors(tmp_path / "trips.epochfence")

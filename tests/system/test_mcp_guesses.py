@@ -91,6 +91,15 @@ def test_a_guess_becomes_active_by_the_commands_that_its_comment_names(tmp_path:
     assert comment not in store.config.read_text()
 
 
+def test_a_wrong_undo_is_reported_under_the_name_of_its_check(tmp_path: Path) -> None:
+    table = '[tools.put]\nundo = "delete"\nundo_arguments = { key = "$.arguments.key" }\n'
+    with Fence(tmp_path, table, server=Store(tmp_path).command, **log_in_file(tmp_path)) as fence:
+        probed = fence.verb("probe", "put", '{"key": "new", "value": "v"}', "--apply")
+    assert probed.returncode == 1
+    for part in ("FAILED undo-spares-equal-call", "server: gets delete", "usual fix:", "2 by the tool, 1 by its undo"):
+        assert part in probed.stdout, probed.stdout + probed.stderr
+
+
 @pytest.mark.parametrize("key", ["new", "old"])
 @pytest.mark.parametrize("habit", ["german", "framed", "as-json"])
 def test_a_proven_write_back_stores_the_old_value_or_deletes(

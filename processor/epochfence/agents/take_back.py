@@ -27,14 +27,14 @@ def take_back_tool(fence: Fence, *, blocking: bool = False) -> Callable[[int], A
 
     Example:
 
-        from epochfence import Fence, fenced
+        from epochfence.agents import Fence, fenced, this_call
         from epochfence.agents.take_back import take_back_tool
 
-        seats = set()
+        seats = {}
 
-        @fenced(undo=lambda undo: seats.discard(undo.args["seat"]))
+        @fenced(undo=lambda undo: seats.pop(undo.uuid, None))
         def book(seat: int) -> None:
-            seats.add(seat)
+            seats[this_call().uuid] = seat
 
         with Fence.start([book]) as fence, fence.step("trip-7", step=1, tool_call_id="a"):
             take_back = take_back_tool(fence, blocking=True)

@@ -128,17 +128,17 @@ class Compensator(DispatchLoop):
         import asyncio
         from epochfence.clients import Compensator, FileJournal, Planner, connect
 
-        seats = set()
+        seats = {}
 
         async def release(run):
-            seats.discard(run.arguments)
+            seats.pop(run.uuid, None)
 
         async def main():
             with FileJournal("undo.sqlite") as journal:
                 async with connect() as connection, Compensator(connection, {"reserve": release}, journal=journal):
                     async with Planner(connection, "agent") as planner:
                         permit = await planner.open("reserve", "seat 12", runner="agent")
-                        seats.add(b"seat 12")
+                        seats[permit.uuid] = "seat 12"
                         await planner.give_up(permit)
                         await planner.settled(permit.call_id, within_ms=30_000)
             assert not seats

@@ -65,7 +65,7 @@ class MemoryFence(Fence):
 
     @classmethod
     @asynccontextmanager
-    async def open(  # type: ignore[override]
+    async def open(
         cls,
         tools: Iterable[Callable[..., Any]],
         *,

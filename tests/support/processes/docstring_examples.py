@@ -14,7 +14,11 @@ def example_of(name):
     """The example of a public name or module, or None."""
     module, _, last = name.rpartition(".")
     found = import_module(name) if name in PUBLIC_API else getattr(import_module(module), last)
-    example = _EXAMPLE.search(inspect.cleandoc(found.__doc__ or "") + "\n")
+    return example_in(found.__doc__ or "")
+
+
+def example_in(docstring):
+    example = _EXAMPLE.search(inspect.cleandoc(docstring) + "\n")
     return example and textwrap.dedent(example[1])
 
 

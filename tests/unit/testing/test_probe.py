@@ -434,6 +434,22 @@ def test_a_record_of_the_undo_gets_its_own_hint():
     assert "only what is in force" not in NeedsItsAnswer().probed(QUICK).findings[0].fix
 
 
+def test_an_undo_that_returns_before_its_work_is_done_gets_a_note():
+    class InTheBackground(Bookings):
+        pending = None
+
+        def undo(self, undo):
+            self.pending = undo
+
+        def observe(self):
+            rows = dict(self.rows)
+            if self.pending is not None:
+                super().undo(self.pending)
+            return rows
+
+    assert "background task" in InTheBackground().probed(PATIENT).notes[0]
+
+
 def test_a_backend_that_never_takes_the_arguments_again_is_no_silent_pass():
     class Both(UniqueSeats, KeepsCancelledRows):
         pass

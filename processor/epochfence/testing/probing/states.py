@@ -19,7 +19,8 @@ def snapshot(state: Any) -> Any:
         return [snapshot(item) for item in list(state)]
     if isinstance(state, tuple):
         return tuple(map(snapshot, state))
-    if type(state).__eq__ is object.__eq__:  # no copy would be equal, so its public attributes stand for it
+    equality: object = type(state).__eq__
+    if equality is object.__eq__:  # no copy would be equal, so its public attributes stand for it
         fields = {name: value for name, value in getattr(state, "__dict__", {}).items() if not name.startswith("_")}
         return snapshot(fields) if fields else state
     try:

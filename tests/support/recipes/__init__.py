@@ -1,0 +1,1 @@
+"""Local servers for the programs of examples/recipes, behind a proxy that injects faults."""
