@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from epochfence.mcp_proxy.authoring.no_config import write_config_for
+from epochfence.mcp_proxy.client_context import SERVER_VARIABLE
 from epochfence.mcp_proxy.config import read_config
 from tests.support.mcp_peers import mcp_server
 from tests.support.mcp_peers.mcp_client import Client, log_in_file
@@ -82,7 +83,9 @@ def test_the_next_client_gets_the_answer_of_a_dead_one_and_the_next_daemon_tells
 )
 def test_the_name_in_the_log_is_that_of_the_server(tmp_path, monkeypatch, command: list[str], name: str) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    monkeypatch.setenv(SERVER_VARIABLE, "")
     path = write_config_for(command)
+    assert "secret" not in path.read_text()
     server = read_config(path).server
     assert (server.name[:-9], server.command or [server.url], path.stat().st_mode & 0o777) == (name, command, 0o600)
 

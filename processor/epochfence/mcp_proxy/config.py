@@ -1,5 +1,7 @@
 """`fence.toml` names the real server, its fenced tools, and how each tool is undone. docs/mcp.md describes the file."""
 
+import json
+import os
 import re
 import tomllib
 from collections.abc import Iterator
@@ -22,6 +24,7 @@ from pydantic import (
 )
 
 from epochfence.errors import UsageError
+from epochfence.mcp_proxy.client_context import MASK, SERVER_VARIABLE
 from epochfence.mcp_proxy.paths import IN, MATCH, PathError, is_path, parts_of, paths_in, steps_of, uses
 from epochfence.text.input import read_file
 
@@ -135,7 +138,17 @@ class ToolConfig(_TomlTable):
     """A tool that finds the call's effect if the answer was lost. Its answer takes the place of the lost one."""
     lookup_arguments: Arguments = {}
     lookup_absent: Pattern | None = None
-    """If this matches an error or an answer of `lookup`, it has found nothing. Default: a text like "not found"."""
+    """If this matches an error or an answer of `lookup`, it has found nothing. Default: see `lookups`."""
+    unlogged: list[str] | None = None
+    """The arguments that are masked in all that is stored. `[]` also turns off the masking by name and schema."""
+
+    @model_validator(mode="after")
+    def _needs_no_secret(self) -> "ToolConfig":
+        """Raise ValueError if a path needs an argument that is not stored."""
+        for path in paths_in(self.templates):
+            if any(steps_of(path)[:2] in (("arguments",), ("arguments", name)) for name in self.unlogged or ()):
+                raise ValueError(f"{path} needs an argument that `unlogged` keeps out of the log")
+        return self
 
     @model_validator(mode="after")
     def _fits_together(self) -> "ToolConfig":
@@ -283,7 +296,14 @@ class Config(_TomlTable):
 
 def read_config(path: Path) -> Config:
     """Read the config in a file. If it is not valid, raises UsageError with the file, the table and the key."""
-    return config_of(read_file(path), path)
+    config = config_of(read_file(path), path)
+    if config.server.command == [MASK] and SERVER_VARIABLE in os.environ:
+        server = config.server.model_dump(exclude={"command"}) | json.loads(os.environ[SERVER_VARIABLE])
+        try:
+            return Config.model_validate({"server": server})
+        except ValidationError as error:
+            raise UsageError("; ".join(_misfits(error))) from None
+    return config
 
 
 def config_of(text: str, path: Path) -> Config:

@@ -21,13 +21,15 @@ from epochfence.errors import EpochfenceError
 from epochfence.logger import Log, configure_logs
 from epochfence.mcp_proxy.authoring.config_warnings import ConfigWarnings
 from epochfence.mcp_proxy.authoring.observed import note_answer
+from epochfence.mcp_proxy.client_context import MOST_FILES
 from epochfence.mcp_proxy.config import Config, read_config
 from epochfence.mcp_proxy.fence.accounts import account_of
 from epochfence.mcp_proxy.fence.undo_sessions import UndoSessions
+from epochfence.mcp_proxy.old_servers import OldServers
 from epochfence.mcp_proxy.pipe import END
 from epochfence.mcp_proxy.state_directory import DaemonFiles, place_of
-from epochfence.mcp_proxy.transport.messages import MESSAGE_MAX_BYTES, LongLine, RealServer, lines_of
-from epochfence.mcp_proxy.transport.servers import Greeting, end_left_behind, server_of, with_user
+from epochfence.mcp_proxy.transport.messages import MESSAGE_MAX_BYTES, LongLine, lines_of
+from epochfence.mcp_proxy.transport.servers import Greeting, ServerProcess, end_left_behind, server_of, with_user
 from epochfence.mcp_proxy.transport.session import FollowedTask, PassThrough, Session
 from epochfence.system.asyncio_compat import timeout
 from epochfence.system.locks import try_lock, unlock
@@ -53,6 +55,7 @@ class Daemon:
         self._fence: asyncio.Future[ProxyFence] = asyncio.get_running_loop().create_future()
         self._clients: set[asyncio.Task[None]] = set()
         self._fenced_tasks: dict[str, dict[str, FollowedTask]] = {}
+        self._old_servers = OldServers()
         self._undo_sessions = UndoSessions(config.server)
 
     # ---- start and end ------------------------------------------------------------------------------------------
@@ -119,7 +122,7 @@ class Daemon:
     async def _serve(self, link: socket.socket) -> None:
         """Serve one client, from its first line to the end of its server."""
         try:
-            errors = await asyncio.get_running_loop().run_in_executor(None, _receive_stderr, link)
+            errors, *inherited = await asyncio.get_running_loop().run_in_executor(None, _receive_files, link)
         except ConnectionError:  # it has only checked that the daemon answers
             link.close()
             return
@@ -131,7 +134,9 @@ class Daemon:
             says_why = bool(first_line.get("says_why"))
             errors_file = os.fdopen(os.dup(errors), "wb", buffering=0)
             greeting = Greeting(first_line["environment"], first_line["directory"], errors_file, self._files.servers)
-            greeting = greeting._replace(over_http=says_why)
+            greeting = greeting._replace(
+                over_http=says_why, files=tuple(zip(first_line.get("files", []), inherited, strict=True))
+            )
             greeting = with_user(read_config(self._path).server, greeting, first_line.get("passed"))
             await self._run_session(
                 greeting, reader, writer, partial(_warn, errors), observe=bool(first_line.get("observe"))
@@ -150,7 +155,8 @@ class Daemon:
                     while await reader.read(_CHUNK_BYTES):  # unread, it would take our last words with it
                         pass
             writer.close()
-            os.close(errors)
+            for descriptor in (errors, *inherited):
+                os.close(descriptor)
 
     async def _run_session(
         self,
@@ -171,14 +177,16 @@ class Daemon:
         warnings.at_the_start()
         account = await asyncio.get_running_loop().run_in_executor(None, account_of, config.server, greeting)
         server = server_of(config.server, greeting)
+        await self._old_servers.wait_for_closing(account)
         await server.start()
         self._config = config
         fence = await self._fence
         fence.take(config)
+        explained: set[str] = set()
 
         async def to_client(line: bytes) -> None:
             with suppress(ConnectionError):
-                writer.write(line)
+                writer.write(self._old_servers.annotate(session, line, explained))
                 await writer.drain()
 
         session = Session(server, PassThrough() if observe else fence, to_client)
@@ -190,18 +198,25 @@ class Daemon:
         session.warn = warnings.of_a_call
         session.tasks = self._fenced_tasks.setdefault(account.environment, {})
         self._undo_sessions.meet(config.server, account.environment, greeting, session)
+        for note in self._old_servers.explain(session):
+            warn(f"{note}\n")
+        if isinstance(server, ServerProcess):
+            self._old_servers.pids[session] = server.pid
         relaying = asyncio.create_task(session.relay())
         reading = asyncio.create_task(_read(reader, session, config.server.linger_s))
         await asyncio.wait([relaying, reading], return_when=asyncio.FIRST_COMPLETED)
         if not reading.done():  # the server has ended: wait until the client has all answers
             while session.running:
                 await asyncio.wait(session.running)
+            await self._old_servers.explain_failed_start(session)
             reading.cancel()
         else:
             session.forget_client()
             session.cancel_all()
             await fence.until_ended(session, config.server.linger_s)
-        await _end(server, relaying)
+        await self._old_servers.close(session)
+        await asyncio.wait([relaying], timeout=_LAST_WORDS_S)
+        relaying.cancel()
         warnings.forget_client()
 
 
@@ -229,30 +244,26 @@ async def _read(reader: asyncio.StreamReader, session: Session, linger_s: float)
         finishing.cancel()
 
 
-async def _end(server: RealServer, relaying: "asyncio.Task[None]") -> None:
-    """End a server, and give `relaying` a moment to pass on its last lines."""
-    await server.close()
-    await asyncio.wait([relaying], timeout=_LAST_WORDS_S)
-    relaying.cancel()
-
-
 # ---- the process ----------------------------------------------------------------------------------------------------
 
 
-def _receive_stderr(link: socket.socket) -> int:
-    """Wait for the descriptor of the client's standard error, which gets the server's errors and our warnings.
+def _receive_files(link: socket.socket) -> list[int]:
+    """Wait for the descriptors of the client's standard error, and of the other files that its server inherits.
 
-    It comes with the client's first byte. Raises ConnectionError if the client only checks that the daemon answers.
+    They come with the client's first byte. Raises ConnectionError if the client only checks that the daemon answers.
     """
     link.setblocking(True)
-    _, descriptors, _, _ = socket.recv_fds(link, 1, 1)
+    _, descriptors, _, _ = socket.recv_fds(link, 1, 1 + MOST_FILES)
     if not descriptors:
         raise ConnectionError
-    return descriptors[0]
+    return descriptors
 
 
 def main() -> None:
-    """`python -m epochfence.mcp_proxy.daemon CONFIG DESCRIPTOR` writes `ready` or an error to DESCRIPTOR."""
+    """`python -m epochfence.mcp_proxy.daemon CONFIG DESCRIPTOR [FOLDER]` writes `ready` or an error to DESCRIPTOR."""
+    if os.fork():
+        os._exit(0)  # the daemon leaves the process tree of its first client
+    os.setsid()
     path = Path(sys.argv[1])
     report_to = int(sys.argv[2])
     configure_logs()
@@ -260,7 +271,7 @@ def main() -> None:
     os.chdir(path.parent)
     try:
         config = read_config(path)
-        files = place_of(path)
+        files = DaemonFiles(Path(sys.argv[3])) if sys.argv[3:] else place_of(path)
         listener = files.open_socket(path)
         report = "ready"
     except (EpochfenceError, OSError) as error:

@@ -1,7 +1,7 @@
 """The process that a client starts in place of the real server. It is a pipe to the daemon, and starts the daemon if
 none runs.
 
-A client may kill its child processes without warning. So the daemon has its own session.
+A client may kill all its descendants without warning. So the daemon has its own session, and is no child of the pipe.
 
 Besides lines of JSON, the two sides send a NUL, which never occurs in JSON. The pipe sends it when its input has ended,
 because the client may still read. The daemon sends it last, with the exit code. If the client asks for it (`says_why`),
@@ -19,10 +19,10 @@ from contextlib import suppress
 from pathlib import Path
 
 from epochfence.errors import EpochfenceError, UsageError
+from epochfence.mcp_proxy import client_context
 from epochfence.mcp_proxy.state_directory import DaemonFiles, RunningDaemon, place_of
 from epochfence.system.detached import start_module
 from epochfence.system.locks import wait_for_lock
-from epochfence.text.input import CONFIG_VARIABLE
 
 END = b"\0"
 _CHUNK_BYTES = 1 << 16
@@ -46,7 +46,9 @@ def attach(config: Path, *, observe: bool = False) -> int:
                 ending += end_mark + after_mark
     if len(ending) > 1:
         return int(ending[1:])
-    print(f"epochfence: the process that holds the fence has ended: see {files.log}", file=sys.stderr)
+    print(
+        f"epochfence: the process that holds the fence has ended: see {files.shared}*/{files.log.name}", file=sys.stderr
+    )
     return 1
 
 
@@ -63,18 +65,18 @@ def link_to_daemon(
     With `says_why` the daemon sends the reason for a failure after its exit code. `passed`: the user and the token of a
     client behind `--listen`.
     """
-    if named := os.environ.get(CONFIG_VARIABLE):
-        os.environ[CONFIG_VARIABLE] = str(Path(named).absolute())  # the daemon has another working directory
     try:
         directory = str(Path.cwd())
     except FileNotFoundError:
         raise UsageError("the working directory was deleted: start the client in another one") from None
     link = _daemon(config, files)
     # The client gets the real server's errors, as without epochfence.
-    socket.send_fds(link, [b"\n"], [2])
+    inherited = client_context.inherited_files()
+    socket.send_fds(link, [b"\n"], [2, *inherited])
     # Clients pass secrets to their servers in the environment.
     greeting = {
-        "environment": dict(os.environ),
+        "environment": client_context.server_environment(),
+        "files": inherited,
         "directory": directory,
         "observe": observe,
         "says_why": says_why,
@@ -116,9 +118,11 @@ def _daemon(config: Path, files: DaemonFiles) -> socket.socket:
     """Connect to the daemon. If several clients start at once, one of them starts the daemon."""
     with files.start_lock.open("w") as lock:
         wait_for_lock(lock)
+        environment = client_context.daemon_environment(config)
+        files = files.claim(client_context.context_of(environment))
         running = files.running()
         if running is None or (link := _connection(running)) is None:
-            link = _connection(_start(config, files))
+            link = _connection(_start(config, files, environment))
     if link is None:
         raise EpochfenceError(f"the process that holds the fence does not answer: see {files.log}")
     return link
@@ -135,13 +139,15 @@ def _connection(running: RunningDaemon) -> socket.socket | None:
     return link
 
 
-def _start(config: Path, files: DaemonFiles) -> RunningDaemon:
+def _start(config: Path, files: DaemonFiles, environment: dict[str, str]) -> RunningDaemon:
     """Start the daemon, and wait until it accepts clients. Raises its error."""
     read_end, write_end = os.pipe()
-    arguments = [str(config.resolve()), str(write_end)]
+    arguments = [str(config.resolve()), str(write_end), str(files.folder.absolute())]
     with files.log.open("ab") as log:
-        daemon = start_module("epochfence.mcp_proxy.daemon", arguments, inherited=[write_end], stdout=log, stderr=log)
-    threading.Thread(target=daemon.wait, daemon=True).start()  # `--listen` outlives daemons: leave no zombie
+        parent = start_module(
+            "epochfence.mcp_proxy.daemon", arguments, inherited=[write_end], stdout=log, stderr=log, env=environment
+        )
+    parent.wait()  # it forks the daemon and ends
     os.close(write_end)
     with os.fdopen(read_end, "rb") as answer:
         report = answer.read()

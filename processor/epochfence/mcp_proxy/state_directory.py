@@ -35,24 +35,30 @@ class RunningDaemon(NamedTuple):
 
 
 class DaemonFiles:
-    """The directory of one config's daemon: `$XDG_STATE_HOME/epochfence/mcp/<digest of the config's path>`."""
+    """The directory of one config's daemon: `$XDG_STATE_HOME/epochfence/mcp/<digest of the config's path>`.
+
+    Further daemons of the config, for clients with another context, have a dot and a random part after the digest.
+    """
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
-        self.start_lock = folder / "start.lock"
+        self.shared = folder.with_suffix("")
+        """The directory of the config's first daemon. It has the files that all of them use."""
+        self.start_lock = self.shared / "start.lock"
         """Held by a client that looks for the daemon or starts one, and by a daemon that ends."""
         self.log = folder / "keeper.log"
         self.bodies = folder / "bodies"
         self.servers = folder / "servers"
-        self.observed = folder / "observed.json"
-        self.proven = folder / "proven.json"
-        self.warned = folder / "warned"
+        self.observed = self.shared / "observed.json"
+        self.proven = self.shared / "proven.json"
+        self.warned = self.shared / "warned"
         self.untold = folder / "untold"
         """A file for each call whose end the model has not read."""
         self.other_tools = folder / "other_tools.json"
         """The names of the tools that were finished without a table in the config."""
         self.owed = folder / "owed.json"
         self._state = folder / "keeper.json"
+        self._context = folder / "context"
         self._name = folder / "name"
 
     def make(self) -> "DaemonFiles":
@@ -66,6 +72,35 @@ class DaemonFiles:
                 f"the fence must store its open calls, and cannot write {why}: see XDG_STATE_HOME"
             ) from None
         return self
+
+    def with_siblings(self) -> "list[DaemonFiles]":
+        """The directories of all daemons of the config."""
+        return [
+            DaemonFiles(folder) for folder in [self.shared, *sorted(self.shared.parent.glob(f"{self.shared.name}.*"))]
+        ]
+
+    def claim(self, context: list[str]) -> "DaemonFiles":
+        """The directory of the daemon for a client with this `client_context.context_of`. Hold the start lock.
+
+        A daemon that has ended may have left open calls, so the next client of the same log takes its directory.
+        """
+        siblings = self.with_siblings()
+        for files in siblings:
+            if files._read_context() == context:
+                return files
+        free = (files for files in siblings if files._read_context()[:1] in ([], context[:1]) and not files.is_in_use)
+        files = next(free, DaemonFiles(self.shared.with_suffix(f".{secrets.token_hex(3)}"))).make()
+        replace_file(files._context, " ".join(context))
+        return files
+
+    def _read_context(self) -> list[str]:
+        return self._context.read_text("utf-8").split() if self._context.exists() else []
+
+    @property
+    def is_in_use(self) -> bool:
+        """Whether a daemon runs in this directory."""
+        running = self.running()
+        return running is not None and running.is_alive
 
     def running(self) -> RunningDaemon | None:
         """The daemon that was started last. It may be dead."""
@@ -120,7 +155,7 @@ def all_places() -> Iterator[DaemonFiles]:
     """The daemons' directories of all configs that this user has used on this machine."""
     root = _root()
     for folder in sorted(root.iterdir()) if root.is_dir() else []:
-        if folder.is_dir():
+        if folder.is_dir() and not folder.suffix:
             yield DaemonFiles(folder)
 
 

@@ -73,24 +73,27 @@ def _configs(config: Path | None) -> Iterator[tuple[Path, DaemonFiles]]:
 
 async def _status_of(path: Path, files: DaemonFiles) -> ConfigStatus:
     """The status of one config, from the log. If the log does not answer, the daemon's own file names the calls."""
-    running = files.running()
-    keeper_runs = running is not None and running.is_alive
+    daemons = [sibling for sibling in files.with_siblings() if sibling.running() is not None]
+    keeper_runs = any(daemon.is_in_use for daemon in daemons)
+    owed = [(call, daemon) for daemon in daemons for call in owed_in(daemon)]
     try:
         server_name = read_config(path).server.name
         # The daemon reads the settings beside its config, so this must do the same.
         with contextlib.chdir(path.parent):
             async with timeout(_LOG_S):
-                calls = await _in_log(server_name, {call.call_id: call.waits for call in owed_in(files)})
+                calls = await _in_log(server_name, {call.call_id: call.waits for call, _ in owed})
     except UsageError as error:
         return ConfigStatus(str(path), keeper_runs, [], str(error))
     except (TimeoutError, ClusterError) as error:
         calls = [
-            OpenCall(call.call_id, call.tool, call.since_ms, files.daemon_name(), "is not known")
-            for call in owed_in(files)
+            OpenCall(call.call_id, call.tool, call.since_ms, daemon.daemon_name(), "is not known")
+            for call, daemon in owed
         ]
         return ConfigStatus(str(path), keeper_runs, calls, str(error) or "the log does not answer")
-    if running is not None and not keeper_runs:
-        calls = [_left_behind(call) if call.by in (files.daemon_name(), NOBODY) else call for call in calls]
+    ended = {daemon.daemon_name() for daemon in daemons if not daemon.is_in_use}
+    if daemons and not keeper_runs:
+        ended.add(NOBODY)
+    calls = [_left_behind(call) if call.by in ended else call for call in calls]
     return ConfigStatus(str(path), keeper_runs, calls, None)
 
 

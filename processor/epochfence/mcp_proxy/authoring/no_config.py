@@ -1,17 +1,19 @@
 """`epochfence mcp -- COMMAND`: writes the config that a server without one gets. It finishes every tool with an effect.
 
 The daemon and `mcp status` know a server by the path of its config. So each command has one file, in the state
-directory. Only its owner can read the file, because a command line may hold a secret.
+directory. A command line may hold a secret, so the file has only a mask, and the daemon gets the command in a variable.
 """
 
 import hashlib
 import json
+import os
 import re
 from pathlib import Path, PurePath
 from urllib.parse import urlsplit
 
 from epochfence.errors import UsageError
 from epochfence.mcp_proxy.authoring.toml_text import key_lines
+from epochfence.mcp_proxy.client_context import MASK, SERVER_VARIABLE
 from epochfence.mcp_proxy.state_directory import written_configs_folder
 from epochfence.system.files import replace_file
 
@@ -38,15 +40,14 @@ def write_config_for(command: list[str]) -> Path:
     """Write the config for a command line or a URL, unless it exists, and return its path. Raises UsageError."""
     name = f"{_name_in(command)}-{hashlib.sha256(json.dumps(command).encode()).hexdigest()[:8]}"
     path = written_configs_folder() / f"{name}.toml"
-    text = "\n".join([*server_table(name, command), 'other_tools = "finish"', ""])
+    os.environ[SERVER_VARIABLE] = json.dumps({"url": command[0]} if is_url(command) else {"command": command})
+    text = "\n".join([*server_table(name, [MASK]), 'other_tools = "finish"', ""])
     try:
         path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
         if not path.exists() or path.read_bytes() != text.encode():
             replace_file(path, text, private=True)
     except OSError as error:
         raise UsageError(f"cannot write {error.filename}: {error.strerror}. See XDG_STATE_HOME") from None
-    except UnicodeError:
-        raise UsageError("the server's command line is not valid UTF-8") from None
     return path
 
 

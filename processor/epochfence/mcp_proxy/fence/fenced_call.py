@@ -7,15 +7,17 @@ and a `FinishingCall` runs to its end.
 import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Callable
+from functools import cached_property
 from typing import Any
 
 from epochfence.calls import Ended, RunningCall
 from epochfence.calls.call import Call
 from epochfence.calls.runs import Run
 from epochfence.clients import Cancelled, Committed, Compensated, Escalated, Failed, NoEffect
-from epochfence.mcp_proxy.config import ToolConfig
+from epochfence.mcp_proxy.config import ServerConfig, ToolConfig
 from epochfence.mcp_proxy.fence import replies
 from epochfence.mcp_proxy.fence.bodies import Bodies
+from epochfence.mcp_proxy.fence.masking import Secrets
 from epochfence.mcp_proxy.fence.undo_plan import NeedsPersonError, Values, old_state, undo_for
 from epochfence.mcp_proxy.fence.undo_tool_calls import Sent
 from epochfence.mcp_proxy.patterns import matches
@@ -34,16 +36,14 @@ class ToolError(Exception):
 
 
 class ProxiedCall(ABC):
-    """A request for a fenced tool. `line` is the request as it was sent. `give_up` cancels a call in the log."""
+    """A request for a fenced tool. `line` is the request as it was sent."""
 
-    def __init__(
-        self, session: Session, request: Message, line: bytes, tool: ToolConfig, give_up: Callable[[str], None]
-    ) -> None:
+    def __init__(self, session: Session, request: Message, line: bytes, tool: ToolConfig, server: ServerConfig) -> None:
         self.session = session
         self.request = request
         self.line = line
         self.tool = tool
-        self._give_up = give_up
+        self.server = server
         self.name: str = request["params"]["name"]
         self.arguments = object_in(request["params"], "arguments")
         self.meta = object_in(request["params"], "_meta")
@@ -68,6 +68,11 @@ class ProxiedCall(ABC):
         """Its arguments and its old state, as the log gets them."""
         self._old_state: Values = {}
 
+    @cached_property
+    def secrets(self) -> Secrets:
+        """The values that must not be stored. Ask for them only after the session has the tool's schema."""
+        return Secrets(self.server, self.tool, self.session.tools.get(self.name), self.arguments)
+
     @abstractmethod
     async def _ask_server(self, run: Run) -> ServerAnswer:
         """Send the request to the server, and return its final answer. Raises ServerGoneError."""
@@ -87,7 +92,7 @@ class ProxiedCall(ABC):
         self.is_reading_old_state = True
         self._old_state = await old_state(self.session, self.tool, self.arguments, self.meta)
         self.is_reading_old_state = False
-        return self._old_state
+        return dict(self.secrets.mask(self._old_state))
 
     async def execute(self, bodies: Bodies, running: RunningCall) -> bytes:
         """Run the tool for the core. Returns its answer as the log gets it.
@@ -103,14 +108,15 @@ class ProxiedCall(ABC):
         finally:
             self.has_tool_ended = True
             self._end_waiting()
-        error = replies.error_of(self.answer)
+        stored = ServerAnswer(self.secrets.mask(self.answer.message), b"")
+        error = replies.error_of(stored)
         if self.had_no_effect:
             raise NoEffect(error and error.encode(errors="replace").decode())  # the log holds no half of a character
         if error is not None:
             may_still_land = "error" in self.answer.message or matches(self.tool.doubtful, error, if_slow=True)
             self.sent.has_ended = not may_still_land
             raise ToolError
-        return await bodies.for_log(self.answer.result)
+        return await bodies.for_log(stored.result)
 
     def _end_waiting(self) -> None:
         """Note that the fence waits for the server's answer no longer. The server may be ended from now on."""

@@ -44,7 +44,8 @@ class FinishingCall(ProxiedCall):
         is_blocking: Callable[[ProxiedCall], bool],
         place_in_line: PlaceInLine,
     ) -> None:
-        super().__init__(session, request, line, tool, give_up)
+        super().__init__(session, request, line, tool, server)
+        self._give_up = give_up
         self.linger_s = server.linger_s
         self.settle_s = settle_s_of(server, tool)
         self._is_blocking = is_blocking

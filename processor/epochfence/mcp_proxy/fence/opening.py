@@ -71,9 +71,11 @@ class CallOpener:
     async def run(self, call: ProxiedCall, tool: PausingTool, server: ServerConfig) -> Ended:
         """Run a call in the core, and return its outcome. Raises PerhapsRepeatedError, and the errors of the log."""
         account = call.session.account
-        body = values_of_request(call.tool, call.arguments, call.meta)
+        body = values_of_request(call.tool, call.secrets.arguments, call.meta)
         body |= {"by": self._daemon, "request": next(self._request_names)}
         body |= {"account": account.name, "environment": account.environment}
+        if call.tool.unlogged:
+            call.sent.mask = call.secrets.mask
         self._undoer.remember(body["request"], call.sent)
         values = {"arguments": call.arguments, "meta": call.meta}
         call.resources = resources_of(server.name, account.name, call.tool, values)

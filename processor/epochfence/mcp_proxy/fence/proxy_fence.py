@@ -349,7 +349,7 @@ class ProxyFence:
         """
         table = self.config.tools.get(request["params"]["name"], other_tools.FINISHED)
         if table.in_doubt == "undo":
-            return UndoableCall(session, request, line, table, self._give_up, self._enter_task)
+            return UndoableCall(session, request, line, table, self.config.server, self._give_up, self._enter_task)
         place_in_line = self._order.line_up(session)
         if table.resource or table.before or table.has_undo:
             place_in_line.leave()  # it may wait long for another call, and later calls must not wait with it

@@ -67,7 +67,7 @@ class UndoSessions:
         for name in (session.account.released, session.account.process or None, environment):
             if name is not None:
                 self._clients.pop(name, None)
-                self._clients[name] = _GreetedClient(greeting._replace(errors=None), session)
+                self._clients[name] = _GreetedClient(greeting._replace(errors=None, files=()), session)
         while len(self._clients) > _ACCOUNTS:
             oldest = next(iter(self._clients))
             del self._clients[oldest]

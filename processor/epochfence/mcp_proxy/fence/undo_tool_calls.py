@@ -4,13 +4,14 @@ import asyncio
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from epochfence.calls import Calls, Effect, PersonNeeded
 from epochfence.calls.tools import CannotUndoNow
 from epochfence.clients import NotCompensated
 from epochfence.compat.mcp_state import ReleasedNotes
 from epochfence.errors import EpochfenceError
+from epochfence.mcp_proxy.client_context import MASK
 from epochfence.mcp_proxy.config import ServerConfig, ToolConfig
 from epochfence.mcp_proxy.fence.bodies import Bodies
 from epochfence.mcp_proxy.fence.lookups import Evidence, Lookup, compared_evidence, declared_evidence
@@ -74,6 +75,8 @@ class Sent:
     has_ended: bool = False
     """The tool has answered with an error after which nothing more can land. One undo is enough."""
     is_undone: bool = False
+    mask: Callable[[Any], Any] = lambda value: value
+    """Masks the call's secrets in the answers of its undo and its lookup."""
 
 
 class Undoer:
@@ -173,6 +176,9 @@ class Undoer:
         Raises CannotUndoNow if it must wait for a client or a sign-in, NotCompensated if the request was not sent, and
         NoReplyError.
         """
+        has_secrets = MASK in values.get("arguments", {}).values()
+        if has_secrets and MASK in str(asked.arguments):
+            raise PersonNeeded(f"{asked.tool} needs a value that was masked as a secret")
         try:
             session = await self._session(effect, values)
             async with timeout(_ANSWER_S):
@@ -184,11 +190,10 @@ class Undoer:
             raise NoReplyError(f"{asked.tool} did not answer") from None
         except EpochfenceError as error:
             raise NotCompensated(f"{asked.tool} could not be called: {error}") from None
-        if effect.call_id in self.waiting:
-            del self.waiting[effect.call_id]
-            if (sent := self._sent.get(values.get("request", ""))) is not None:
-                sent.session = session  # the call's own session has ended, or its token was refused
-        return answer
+        sent = self._sent.get(values.get("request", "")) or Sent(session)
+        if self.waiting.pop(effect.call_id, None) is not None:
+            sent.session = session  # the call's own session has ended, or its token was refused
+        return ServerAnswer(sent.mask(answer.message), b"")
 
     # ---- undo and lookup --------------------------------------------------------------------------------------------
 

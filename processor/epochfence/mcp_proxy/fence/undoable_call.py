@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 
 from epochfence.calls.runs import Run
-from epochfence.mcp_proxy.config import ToolConfig
+from epochfence.mcp_proxy.config import ServerConfig, ToolConfig
 from epochfence.mcp_proxy.fence import replies
 from epochfence.mcp_proxy.fence.fenced_call import DECISION_S, ProxiedCall
 from epochfence.mcp_proxy.transport.messages import OWN_ID, Message, ServerAnswer, to_line
@@ -32,10 +32,12 @@ class UndoableCall(ProxiedCall):
         request: Message,
         line: bytes,
         tool: ToolConfig,
+        server: ServerConfig,
         give_up: Callable[[str], None],
         enter_task: EnterTask,
     ) -> None:
-        super().__init__(session, request, line, tool, give_up)
+        super().__init__(session, request, line, tool, server)
+        self._give_up = give_up
         self._enter_task = enter_task
         self._task: ServerTask | None = None
         """Set if the client has got the handle of a task. It learns the call's end by asking for that task."""

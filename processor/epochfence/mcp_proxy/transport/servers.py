@@ -1,13 +1,15 @@
 """The real server: a process that starts as the client would have started it, or a URL. It gets and sends lines."""
 
 import asyncio
+import fcntl
 import os
 import re
 import secrets
 import signal
 import threading
 from collections.abc import AsyncIterator
-from contextlib import suppress
+from contextlib import ExitStack, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any, BinaryIO, NamedTuple
 
@@ -42,6 +44,8 @@ class Greeting(NamedTuple):
     """Set if the client's own token passes through `--listen`."""
     over_http: bool = False
     """Whether the client is behind `--listen`."""
+    files: tuple[tuple[int, int], ...] = ()
+    """The open files that the server inherits: the number of each in the client, and its descriptor here."""
 
 
 class ServerNotStartedError(EpochfenceError):
@@ -119,7 +123,9 @@ class ServerProcess:
         lock = None
         if self._greeting.notes is not None:
             lock = _LockFile(self._greeting.notes)
+        copies = ExitStack()
         try:
+            files = _reserve_numbers(self._greeting.files, copies)
             self._process = await asyncio.create_subprocess_exec(
                 *self._command,
                 stdin=asyncio.subprocess.PIPE,
@@ -129,8 +135,10 @@ class ServerProcess:
                 cwd=self._greeting.directory,
                 limit=MESSAGE_MAX_BYTES,
                 start_new_session=True,
-                pass_fds=[lock.file] if lock is not None else [],
+                pass_fds=[*files] if lock is None else [*files, lock.file],
+                preexec_fn=partial(_renumber, files) if files else None,
             )
+            self.pid = self._process.pid
             if lock is not None:
                 lock.belongs_to(self._process.pid)
         except (OSError, ValueError) as error:
@@ -140,6 +148,7 @@ class ServerProcess:
                 why = str(error)
             raise ServerNotStartedError(f"the server {self._command[0]!r} cannot be started: {why}") from None
         finally:
+            copies.close()
             if lock is not None:
                 os.close(lock.file)
             if self._greeting.errors is not None:
@@ -194,6 +203,21 @@ class ServerProcess:
                 async with timeout(_PATIENCE_S):
                     await self._process.wait()
                     return
+
+
+def _reserve_numbers(files: tuple[tuple[int, int], ...], copies: ExitStack) -> dict[int, int]:
+    """Occupy the numbers that a server's files will have. Returns for each a descriptor that is above all of them."""
+    above = {}
+    for number, descriptor in files:
+        copies.callback(os.close, fcntl.fcntl(descriptor, fcntl.F_DUPFD_CLOEXEC, number))
+        above[number] = fcntl.fcntl(descriptor, fcntl.F_DUPFD_CLOEXEC, max(files)[0] + 1)
+        copies.callback(os.close, above[number])
+    return above
+
+
+def _renumber(files: dict[int, int]) -> None:
+    for number, descriptor in files.items():
+        os.dup2(descriptor, number)
 
 
 class _LockFile:

@@ -221,9 +221,12 @@ class Session:
         self._questions = _ServerQuestions()
         self._own_requests = 0
         self._background: set[asyncio.Task[None]] = set()
-        self._last_call_s = 0.0
+        self.last_call_s = 0.0
         """The time of the event loop at which the fence has got the client's newest call."""
         self.began_ns = time.monotonic_ns()
+        self.began_s = asyncio.get_running_loop().time()
+        self.first_request: object = None
+        """The id of the client's `initialize` or `server/discover`, until the server says anything."""
         self.presence = Presence()
         self.is_alive = True
         """False when the server has ended."""
@@ -254,6 +257,16 @@ class Session:
     def has_client(self) -> bool:
         """Whether the client and its server are both there."""
         return self.is_alive and self._to_client is not None
+
+    @property
+    def has_left(self) -> bool:
+        """Whether the client has gone, or seems so. It may come back in a new session."""
+        return not self.has_client or self.presence.is_away
+
+    @property
+    def running_tools(self) -> list[str]:
+        """The tools of the fenced calls that the server has not answered."""
+        return sorted({sent.tool for sent in self._sent if sent.answer is not None and sent.tool})
 
     @property
     def has_many_clients(self) -> bool:
@@ -369,6 +382,8 @@ class Session:
             self._note_cancellation(params.get("requestId"), message)
         elif is_id(message.get("id")):
             self._forget(message["id"])
+            if method in ("initialize", "server/discover"):
+                self.first_request = message["id"]
             if method in _ABOUT_TOOLS:
                 now_s = asyncio.get_running_loop().time()
                 self._enter(
@@ -414,7 +429,7 @@ class Session:
         elif message["method"] in _ABOUT_A_TASK:
             self._answering[request_id] = asyncio.create_task(self._answer_for_task(message, line))
         else:
-            self._last_call_s = asyncio.get_running_loop().time()
+            self.last_call_s = asyncio.get_running_loop().time()
             self._answering[request_id] = asyncio.create_task(self._answer_call(message, line))
             await asyncio.sleep(0)  # the fence must know the call before the next line, which may cancel it
 
@@ -493,6 +508,7 @@ class Session:
         """Handle the server's lines until it ends: send them to the client, or to the waiting call."""
         try:
             async for line in self._server.lines():
+                self.first_request = None
                 for_client = self._take_from_server(line)
                 if for_client is not None:
                     await self.say(for_client)
@@ -608,7 +624,10 @@ class Session:
             raise ServerGoneError
         answer: asyncio.Future[ServerAnswer] = asyncio.get_running_loop().create_future()
         token = progress_token_of(message)
-        self._enter(SentRequest(number=message["id"], method=message["method"], progress_token=token, answer=answer))
+        tool = object_in(message, "params").get("name", "")
+        self._enter(
+            SentRequest(number=message["id"], method=message["method"], tool=tool, progress_token=token, answer=answer)
+        )
         await self._server.send(line or to_line(message))
         return await answer
 
@@ -694,7 +713,7 @@ class Session:
         """
         self._questions.close()
         self.presence.is_away = True
-        if asyncio.get_running_loop().time() - self._last_call_s >= ONE_TURN_S:
+        if asyncio.get_running_loop().time() - self.last_call_s >= ONE_TURN_S:
             for request_id in self._answering:
                 self.presence.note_reading(request_id, reads=False)
         while self._answering:

@@ -1,0 +1,64 @@
+"""The servers that outlive their clients. One may hold a lock or a port that its successor needs.
+
+A server that is being ended is waited for before its successor starts. One that still works on a fenced call runs on,
+because ending it would leave the effect unknown. The successor's client reads why it runs, and how to end it.
+"""
+
+import asyncio
+
+from epochfence.mcp_proxy.fence import replies
+from epochfence.mcp_proxy.transport.messages import TRANSPORT_ERROR, message_in, object_in, protocol_error, to_line
+from epochfence.mcp_proxy.transport.session import Account, Session
+
+
+class OldServers:
+    """The server processes of one daemon."""
+
+    def __init__(self) -> None:
+        self.pids: dict[Session, int] = {}
+        self._closing: dict[Session, asyncio.Task[None]] = {}
+
+    async def close(self, session: Session) -> None:
+        """End the server of a session."""
+        closing = asyncio.create_task(session.close())
+        if self.pids.pop(session, None) is not None:
+            self._closing[session] = closing
+            closing.add_done_callback(lambda _: self._closing.pop(session))
+        await closing
+
+    async def wait_for_closing(self, account: Account) -> None:
+        """Wait for the servers of this account that are being ended. That takes a few seconds at most."""
+        if tasks := [task for old, task in self._closing.items() if old.account.lasting == account.lasting]:
+            await asyncio.wait(tasks)
+
+    def explain(self, session: Session) -> list[str]:
+        """A note on each server that still runs for a client whose successor this session may be."""
+        return [
+            f"[epochfence] An earlier instance of this server (process {pid}) still runs, because its call of "
+            f"{', '.join(old.running_tools)} has not answered. It is ended after `linger_s`, a minute by default. "
+            f"If it blocks this instance, the user can end it now with `kill -9 -{pid}`. Its effect is then unknown."
+            for old, pid in self.pids.items()
+            if old.has_left
+            and old.last_call_s < session.began_s
+            and old.account.lasting == session.account.lasting
+            and old.running_tools
+        ]
+
+    def annotate(self, session: Session, line: bytes, explained: set[str]) -> bytes:
+        """Add these notes to the session's first result of a tool, and to each error. `explained` has those it got."""
+        notes = self.explain(session)
+        answer = message_in(line) if notes else None
+        if answer is None:
+            return line
+        if error := object_in(answer, "error"):
+            return to_line(answer | {"error": error | {"message": " ".join([str(error.get("message")), *notes])}})
+        result = object_in(answer, "result")
+        if not isinstance(result.get("content"), list) or (explained >= {*notes} and not result.get("isError")):
+            return line
+        explained.update(notes)
+        return to_line(replies.with_notes(answer, notes))
+
+    async def explain_failed_start(self, session: Session) -> None:
+        """If a server has ended before its first answer, give its client an error that can carry the notes."""
+        if session.first_request is not None and self.explain(session):
+            await session.say(to_line(protocol_error(session.first_request, TRANSPORT_ERROR, "The server has ended.")))
