@@ -2,10 +2,13 @@
 
 import json
 import re
+import time
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
+
+from epochfence.protocol.events import ToolCall
 
 _NAMES_A_TARGET = re.compile(r"(?!PIP_|UV_)\w+_(HOST|HOSTNAME|USER|USERNAME|PASSWORD|API_KEY|API_TOKEN)")
 
@@ -16,6 +19,36 @@ def is_digest_of_0_4_ambiguous(ignored_variables: Iterable[str]) -> bool:
     Such a client cannot claim the calls of these releases: one with another `SSH_HOST` had the same digest.
     """
     return any(map(_NAMES_A_TARGET.fullmatch, ignored_variables))
+
+
+class UntoldCall(NamedTuple):
+    """A finishing call of 0.4.0 whose outcome no client has read. `result` is None unless it has succeeded."""
+
+    call_id: str
+    tool: str
+    arguments: dict[str, Any]
+    environment: str
+    age_s: float
+    result: dict[str, Any] | None = None
+
+    @classmethod
+    def of_open_call(cls, opening: ToolCall, body: dict[str, Any], now_ms: int) -> "UntoldCall":
+        """A call that was still running when its daemon was killed. It has no file."""
+        tool = opening.tool.partition("/")[2]
+        age_s = (now_ms - opening.occurred_at_ms) / 1000
+        return cls(opening.call_id, tool, body.get("arguments", {}), body.get("environment", ""), age_s)
+
+
+def untold_calls_of_0_4(folder: Path) -> list[tuple[Path, UntoldCall]]:
+    """The files in `untold/` with their calls, oldest first. A file that cannot be read is left out."""
+    calls = []
+    for file in folder.glob("untold/*.json"):
+        with suppress(OSError, ValueError, TypeError, KeyError):
+            stored = json.loads(file.read_bytes())
+            result = stored["answer"]["result"] if stored["fate"] == "succeeded" else None
+            call = stored["call_id"], stored["tool"], stored["arguments"], stored["environment"]
+            calls.append((file, UntoldCall(*call, time.time() - stored["since_s"], result)))
+    return sorted(calls, key=lambda found: -found[1].age_s)
 
 
 class ReleasedNotes:

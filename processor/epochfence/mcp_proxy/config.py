@@ -281,6 +281,11 @@ class Config(_TomlTable):
     server: ServerConfig
     tools: dict[str, ToolConfig] = {}
 
+    @cached_property
+    def finishes(self) -> bool:
+        """Whether the calls of any tool are finished."""
+        return self.server.other_tools == "finish" or any(tool.in_doubt == "finish" for tool in self.tools.values())
+
     @field_validator("tools")
     @classmethod
     def _with_defaults(cls, tools: dict[str, ToolConfig], known: ValidationInfo) -> dict[str, ToolConfig]:

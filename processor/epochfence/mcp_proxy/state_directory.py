@@ -52,8 +52,6 @@ class DaemonFiles:
         self.observed = self.shared / "observed.json"
         self.proven = self.shared / "proven.json"
         self.warned = self.shared / "warned"
-        self.untold = folder / "untold"
-        """A file for each call whose end the model has not read."""
         self.other_tools = folder / "other_tools.json"
         """The names of the tools that were finished without a table in the config."""
         self.owed = folder / "owed.json"

@@ -2,7 +2,7 @@
 
 Each answer and the final state must be equal, apart from the proxy's notes and the duplicates that it has prevented.
 The direct run leaves out these duplicates. It also leaves out the timeouts and the dropped connections, whose calls the
-proxy lets run on.
+proxy lets run on. Two windows share the server's state. tests/system/test_mcp_windows.py adds real processes and kills.
 """
 
 import asyncio
@@ -31,6 +31,7 @@ class Planned:
     arguments: dict
     reason: str | None = None
     retries: "Planned | None" = None
+    window: int = 0
 
 
 def plan(rng):
@@ -38,18 +39,24 @@ def plan(rng):
     calls, at_s = [], 0
     for number in range(CALLS):
         at_s += rng.choice([0, 1, 1, 3])
+        window = at_s % 2
         after_s = rng.choice([0, 0, 1, 4, 9, 45])
         arguments = {"value": f"v{number}.", "after_s": after_s and after_s + 0.5 + number / 100}
-        call = Planned(at_s, rng.choice(["add", "add", "add", "fail", "entries"]), arguments)
+        call = Planned(at_s, rng.choice(["add", "add", "add", "fail", "entries"]), arguments, window=window)
         calls.append(call)
         if after_s and rng.random() < 0.5:
             call.reason = rng.choice([TIMEOUT, DROPPED, "stopped"]) if after_s < 10 else "stopped"
             if call.tool == "add" and call.reason != "stopped" and rng.random() < 0.7:
-                calls.append(Planned(at_s + rng.choice([1, 2, 12]), "add", arguments, retries=call))
+                calls.append(Planned(at_s + rng.choice([2, 2, 12]), "add", arguments, retries=call, window=window))
     return sorted(calls, key=lambda call: call.at_s)
 
 
-async def play(client, calls, *, sends_timeouts):
+def has_write_between(retry, calls, duplicates):
+    between = calls[calls.index(retry.retries) + 1 : calls.index(retry)]
+    return any(call.window == retry.window and call.tool != "entries" and call not in duplicates for call in between)
+
+
+async def play(clients, calls, *, sends_timeouts):
     """Returns each call's answer in parts, or None, and the calls that a note had told of when each call was sent."""
     loop = asyncio.get_running_loop()
     began_s, numbers, notes_before = loop.time(), {}, {}
@@ -57,6 +64,7 @@ async def play(client, calls, *, sends_timeouts):
         (call.at_s + 0.3, call, True) for call in calls if call.reason
     ]
     for at_s, call, is_cancellation in sorted(events, key=lambda event: event[0]):
+        client = clients[call.window]
         if began_s + at_s > loop.time() + 0.001:
             await asyncio.sleep(began_s + at_s - loop.time())
         if not is_cancellation:
@@ -67,8 +75,8 @@ async def play(client, calls, *, sends_timeouts):
         elif sends_timeouts or call.reason == "stopped":
             await client.cancel(numbers[call], call.reason)
     await asyncio.sleep(120)
-    answers = answers_of(client)
-    return {call: answers.get(number) for call, number in numbers.items()}, notes_before
+    answers = [answers_of(client) for client in clients]
+    return {call: answers[call.window].get(number) for call, number in numbers.items()}, notes_before
 
 
 def answers_of(client):
@@ -87,21 +95,26 @@ def test_the_proxy_changes_nothing_but_duplicates(tmp_path, seed):
     calls, habit = plan(random.Random(seed)), HABITS[seed % len(HABITS)]
 
     async def both():
-        journal, server = [], None
-        async with held(tmp_path, NO_CONFIG, MemoryCluster(), lambda: server) as fence:
-            server = JournalServer(journal, habit)
-            client = ImpatientClient(fence, server)
-            proxied, notes_before = await play(client, calls, sends_timeouts=True)
-            last_notes = [part for _ in range(CALLS // 5) for part in (await client.read("entries"))[1:]]
-            server.end()
+        journal = []
+        servers = [JournalServer(journal, habit) for _ in range(2)]
+        async with held(tmp_path, NO_CONFIG, MemoryCluster(), None) as fence:
+            clients = [ImpatientClient(fence, server) for server in servers]
+            proxied, notes_before = await play(clients, calls, sends_timeouts=True)
+            last_notes = [part for client in clients * 3 for part in (await client.read("entries"))[1:]]
+            for server in servers:
+                server.end()
         duplicates = [call for call in calls if call.retries and call.arguments["value"] not in notes_before[call]]
         direct_journal = []
-        direct_client = ImpatientClient(PassThrough(), JournalServer(direct_journal, habit))
-        direct, _ = await play(direct_client, [call for call in calls if call not in duplicates], sends_timeouts=False)
+        clients = [ImpatientClient(PassThrough(), JournalServer(direct_journal, habit)) for _ in range(2)]
+        direct, _ = await play(clients, [call for call in calls if call not in duplicates], sends_timeouts=False)
 
         assert journal == direct_journal
         for call in calls:
-            if call.reason is None:
+            if call in duplicates and has_write_between(call, calls, duplicates):
+                words, is_error = proxied[call][0]
+                assert is_error
+                assert f"answer was: {direct[call.retries][0][0]}\n" in words or "has not answered yet" in words
+            elif call.reason is None:
                 assert proxied[call][0] == direct[call.retries if call in duplicates else call][0], call
         notes = [*last_notes, *(part for parts in proxied.values() if parts for part in parts[1:])]
         for call in calls:

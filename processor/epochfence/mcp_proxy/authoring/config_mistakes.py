@@ -71,6 +71,9 @@ def with_the_server(name: str, table: ToolConfig, tools: Mapping[str, ListedTool
         alike = get_close_matches(name, tools, n=1)
         yield "the server has no such tool, so this table fences nothing" + (f". It has {alike[0]!r}" if alike else "")
         return
+    for argument in table.unlogged or ():
+        if tool.parameters and argument not in tool.parameters:
+            yield f"`unlogged`: the tool has no argument {argument!r}, so nothing is masked by this name"
     for key, (called_tool, arguments) in table.calls.items():
         if called_tool not in tools:
             yield f"`{key}`: the server has no tool {called_tool!r}"

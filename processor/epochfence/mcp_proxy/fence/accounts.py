@@ -118,11 +118,11 @@ def _digest(server: str, values: dict[str, str]) -> str:
     """A short digest of the values for the server with this name. Empty if there are no values."""
     if not values:
         return ""
-    return _slow_digest(server, json.dumps(values, sort_keys=True))
+    return slow_digest(server, json.dumps(values, sort_keys=True))
 
 
 @lru_cache(maxsize=1_000)
-def _slow_digest(server: str, text: str) -> str:
+def slow_digest(server: str, text: str) -> str:
     """The scrypt digest of a text. The salt is the server's name, so that all machines of a log get the same."""
     salt = f"epochfence/{server}".encode()
     return hashlib.scrypt(text.encode(), salt=salt, n=1 << 13, r=8, p=1, dklen=_DIGEST_BYTES).hex()

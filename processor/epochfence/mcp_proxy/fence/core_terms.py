@@ -24,7 +24,7 @@ from epochfence.mcp_proxy.transport.session import PERSON_S
 
 _PAUSE_MS = PERSON_S * 1000
 FINISH_S = 24 * 3600
-"""A call that is finished stays open in the log for this long. Then a person is asked, and its client waits on."""
+"""The core waits this long for a finishing call. Then the call is fenced, and its answer is still kept."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,7 +35,6 @@ class PausingTool(Tool):
     """
 
     pause_ms: int = _PAUSE_MS
-    is_finished: bool = False
 
     @property
     def quiet_ms(self) -> int:
@@ -43,7 +42,7 @@ class PausingTool(Tool):
 
         A call that is finished is only given up after the proxy has waited for it.
         """
-        if self.is_finished and self.undo is None:
+        if self.finishes and self.undo is None:
             return self.settle_ms
         return self.longest_ms - self.pause_ms + self.settle_ms
 
@@ -65,15 +64,14 @@ class PausingTool(Tool):
 
 def times_of(server: ServerConfig, tool: ToolConfig) -> dict[str, Any]:
     """The keyword arguments of a PausingTool that follow from the config's times and its `in_doubt`."""
-    is_finished = tool.in_doubt == "finish"
-    pause_ms = FINISH_S * 1000 if is_finished else _PAUSE_MS
+    pause_ms = FINISH_S * 1000 if tool.in_doubt == "finish" else _PAUSE_MS
     return {
         "timeout_ms": max(int(tool.timeout_s * 1000), 1),
         "max_timeout_ms": int((tool.max_timeout_s or tool.timeout_s) * 1000) + pause_ms,
         "settle_ms": int(settle_s_of(server, tool) * 1000),
         "linger_ms": int(server.linger_s * 1000),
         "pause_ms": pause_ms,
-        "is_finished": is_finished,
+        "in_doubt": tool.in_doubt,
     }
 
 
@@ -100,6 +98,11 @@ def undo_target(tool: ToolConfig, body: Values) -> bytes | None:
 def target_of(name: str, tool: ToolConfig, body: Values) -> bytes:
     """The digest by which a call waits for a given-up call: the digest of its undo, or else of its arguments."""
     return undo_target(tool, body) or digest_of([name, body.get("arguments"), body.get("account")])
+
+
+def call_digest(tool: str, arguments: dict[str, Any]) -> str:
+    """A text that is equal only for equal calls. Python's own comparison would take `true` for 1."""
+    return hashlib.sha256(json.dumps([tool, arguments], sort_keys=True).encode()).hexdigest()[:32]
 
 
 def digest_of(value: Any) -> bytes:

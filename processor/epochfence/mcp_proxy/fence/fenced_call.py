@@ -10,7 +10,7 @@ from collections.abc import Callable
 from functools import cached_property
 from typing import Any
 
-from epochfence.calls import Ended, RunningCall
+from epochfence.calls import Ended, Identity, RunningCall
 from epochfence.calls.call import Call
 from epochfence.calls.runs import Run
 from epochfence.clients import Cancelled, Committed, Compensated, Escalated, Failed, NoEffect
@@ -47,6 +47,8 @@ class ProxiedCall(ABC):
         self.name: str = request["params"]["name"]
         self.arguments = object_in(request["params"], "arguments")
         self.meta = object_in(request["params"], "_meta")
+        self.identity = Identity()
+        """Its identity if it has no key."""
         self.sent = Sent(session)
         loop = asyncio.get_running_loop()
         self.reply: asyncio.Future[bytes | None] = loop.create_future()
@@ -56,6 +58,8 @@ class ProxiedCall(ABC):
         self.run: Run | None = None
         """Set when the server gets the request."""
         self.answer: ServerAnswer | None = None
+        self.payload: bytes | None = None
+        """The answer or the refusal, as the log gets it."""
         self.has_tool_ended = False
         """Whether the server has answered or has ended."""
         self.is_cancelled = False
@@ -111,15 +115,18 @@ class ProxiedCall(ABC):
         stored = ServerAnswer(self.secrets.mask(self.answer.message), b"")
         error = replies.error_of(stored)
         if self.had_no_effect:
-            raise NoEffect(error and error.encode(errors="replace").decode())  # the log holds no half of a character
+            self.payload = None if error is None else error.encode(errors="replace")  # it may have half a character
+            raise NoEffect(self.payload)
         if error is not None:
             may_still_land = "error" in self.answer.message or matches(self.tool.doubtful, error, if_slow=True)
             self.sent.has_ended = not may_still_land
             raise ToolError
-        return await bodies.for_log(stored.result)
+        self.payload = await bodies.for_log(stored.result)
+        return self.payload
 
     def _end_waiting(self) -> None:
         """Note that the fence waits for the server's answer no longer. The server may be ended from now on."""
+        self.sent.is_awaited = False
         if not self.waiting_ended.done():
             self.waiting_ended.set_result(None)
 

@@ -1,232 +1,242 @@
-"""Finishes the calls of tools with `in_doubt = "finish"`, and sees to it that the model learns the end of each.
+"""Answers the clients of tools with `in_doubt = "finish"`. The core finishes the calls, and knows what is owed.
 
 1. A client that waits gets the server's own answer, however late it is.
-2. If the client waits no longer, the call is *untold*. The model reads its end in its next answer.
-3. A call that is equal to an untold call is a *repeat*. It gets the first call's answer, and the tool does not run.
-   If the first call had no effect, the repeat runs. If nobody knows, the model is told so, and its next call runs.
+2. If the client has left, the model reads the call's outcome as a note in its next answer.
+3. A call that equals such a call is a *repeat*. `calls.finishing.repeats` has the rule for it.
 
 Some clients give up without a cancellation. So a call is also a repeat if an equal call has lost its connection, or
 came from the same client a second or more before. The equal calls of one turn come sooner, and both run.
 """
 
 import asyncio
+from collections.abc import Iterable
+from functools import partial
 from typing import Any
 
 from epochfence.calls import Ended
-from epochfence.clients import Committed
+from epochfence.calls.finishing.deliveries import Deliveries, Delivery
+from epochfence.calls.finishing.repeats import Fate, Repeat, RepeatAction
+from epochfence.clients.outcomes import Committed, UnderWay
 from epochfence.logger import Log
 from epochfence.mcp_proxy.fence import replies
 from epochfence.mcp_proxy.fence.fenced_call import DECISION_S, ReadBody
 from epochfence.mcp_proxy.fence.finishing_call import FinishingCall
-from epochfence.mcp_proxy.fence.untold_calls import CallNews, Fate, UntoldCalls
-from epochfence.mcp_proxy.transport.messages import Message, message_in, to_line
+from epochfence.mcp_proxy.fence.recipients import Recipients, is_recipient, may_repeat
+from epochfence.mcp_proxy.transport.messages import message_in, to_line
 from epochfence.mcp_proxy.transport.session import Session
 
 log = Log()
 
-CoreWork = asyncio.Future[Ended]
-"""The core's work on a call. Its result is the call's outcome in the log."""
+_NOTES_IN_AN_ANSWER = 5
 
 
 class Finishing:
     """The finishing calls of one daemon."""
 
-    def __init__(self, untold: UntoldCalls, read_body: ReadBody) -> None:
-        self.untold = untold
+    def __init__(self, read_body: ReadBody) -> None:
+        self.deliveries = Deliveries()
+        self.recipients = Recipients(self.deliveries)
+        self.running: dict[Delivery, FinishingCall] = {}
         self._read_body = read_body
-        self._running: dict[CallNews, FinishingCall] = {}
-        """The calls that are no repeats and have no fate yet, by their news. Some still wait for their start."""
 
     # ---- a repeat ---------------------------------------------------------------------------------------------------
 
     async def answer_if_repeat(self, call: FinishingCall) -> None:
-        """If the call repeats an earlier one, wait for that call and tell its end. Any other call gets no reply."""
-        while not call.reply.done() and (news := self._repeated_by(call)) is not None:
-            first = self._running.get(news)
-            if first is not None:
-                await self._wait_for(first, call)
-                if first.concluded.done() and not first.started.done():
-                    continue
+        """If the call repeats one that this daemon knows of, answer it. A call that shall run gets no reply."""
+        given_up = [other.delivery for other in self.running.values() if other.seems_given_up_for(call)]
+        await self._answer_from(call, dict.fromkeys([*self.deliveries.pending.values(), *given_up]))
+
+    async def _ask_other_daemons(self, call: FinishingCall, recording: "asyncio.Task[None]", call_id: str) -> None:
+        """Just before a call is sent, answer it if the log shows that it repeats a call of another daemon."""
+        await recording
+        if call.delivery.call_id != call_id:
+            call.delivery.call_id = call_id
+            await self.deliveries.record_request(call.delivery)
+        while not call.reply.done() and (other := await self.deliveries.find_open_elsewhere(call.delivery)):
+            await self._wait_for(other, call, None)
+        await self._answer_from(call, [other for other in self.deliveries.pending.values() if other.client() is None])
+
+    async def _answer_from(self, call: FinishingCall, candidates: Iterable[Delivery]) -> None:
+        """Apply the rule for repeats to the equal candidates. One that no other repeat waits for comes first."""
+        equal = [other for other in candidates if other.digest in call.digests and may_repeat(call.session, other)]
+        equal.sort(key=lambda other: len(self.running[other].repeats) if other in self.running else 0)
+        for earlier in equal:
+            if call.reply.done():
+                return
+            first = self.running.get(earlier)
+            facts = self._facts(call, earlier)  # a write during the wait does not lie between the two
+            if earlier.fate is Fate.RUNNING:
+                is_wanted = facts.action is RepeatAction.WAIT
+                await self._wait_for(earlier, call, call.tool.max_timeout_s if is_wanted else call.settle_s)
+            else:
+                await self.deliveries.read_outcome(earlier)  # an operator may have rolled it back
+                if earlier.call_id not in self.deliveries.pending:
+                    continue  # another call has got its outcome meanwhile
             if not call.reply.done():
-                self._answer_repeat(call, news, first)
+                self._answer_repeat(call, earlier, first, facts._replace(fate=self._facts(call, earlier).fate))
 
-    def _repeated_by(self, call: FinishingCall) -> CallNews | None:
-        """The earlier call that this call repeats. Of several, one that no other repeat waits for comes first."""
-        candidates = self.untold.equal_to(call.session, call.name, call.arguments)
-        for other in self._running.values():
-            if other.seems_given_up_for(call) and other.news.is_equal_to(call.name, call.arguments):
-                candidates.append(other.news)
-        return min(candidates, key=self._count_repeats, default=None)
+    def _facts(self, call: FinishingCall, earlier: Delivery) -> Repeat:
+        """The facts for the rule. A server that has got a cancellation may never answer."""
+        is_stopped = earlier in self.running and self.running[earlier].is_cancellation_sent
+        listed = call.session.tools.get(call.name)
+        return Repeat(
+            Fate.UNKNOWN if is_stopped else earlier.fate,
+            is_same_account=call.session.account.owns(earlier.environment),
+            has_write_between=call.tool.key is None and self.recipients.has_written_since(call.session, earlier),
+            is_idempotent=listed is not None and listed.is_idempotent,
+        )
 
-    def _count_repeats(self, news: CallNews) -> int:
-        """The number of repeats that wait for this call now."""
-        first = self._running.get(news)
-        if first is None:
-            return 0
-        return len(first.repeats)
+    async def _wait_for(self, earlier: Delivery, repeat: FinishingCall, longest_s: float | None) -> None:
+        """Wait for an earlier call's end, while the repeat's client waits. Only a retry keeps that call alive."""
+        first = self.running.get(earlier) if self._facts(repeat, earlier).is_retry else None
+        with repeat.repeating(first):
+            await _first_of(earlier.ended, repeat.reply, timeout_s=longest_s)
 
-    async def _wait_for(self, first: FinishingCall, repeat: FinishingCall) -> None:
-        """Wait for the first call's end. The wait is short if its server has got a cancellation."""
-        repeat.is_repeat = True
-        repeat.place_in_line.leave()
-        first.repeats.append(repeat)
-        longest_s = repeat.tool.max_timeout_s
-        if first.is_cancellation_sent:
-            longest_s = first.settle_s
-        try:
-            await asyncio.wait([first.concluded], timeout=longest_s)
-        finally:
-            repeat.is_repeat = False
-            first.repeats.remove(repeat)
-            first.take_cancellation_of(repeat)
-
-    def _answer_repeat(self, repeat: FinishingCall, news: CallNews, first: FinishingCall | None) -> None:
-        """Tell a repeat what is known of the first call. The repeat gets no reply if it shall run itself."""
-        was_stopped = first is None or first.is_cancellation_sent
-        listed = repeat.session.tools.get(repeat.name)
-        if news.fate is Fate.SUCCEEDED:
-            answer = news.answer
+    def _answer_repeat(
+        self, repeat: FinishingCall, earlier: Delivery, first: FinishingCall | None, facts: Repeat
+    ) -> None:
+        """Do what the rule says. `first` is the earlier call if the repeat has waited for it in this daemon."""
+        if facts.action is RepeatAction.REPLAY:
+            answer = {"result": self._read_body(earlier.payload)}
             if replies.can_take_notes(answer):
                 answer = replies.with_notes(answer, [replies.repeated_answer_note(repeat.name)])
-            self._tell(repeat, news, repeat.line_for(answer))
-        elif news.fate is Fate.FAILED and not was_stopped:
-            self._tell(repeat, news, repeat.line_for(news.answer))
-        elif news.fate is Fate.RUNNING and not was_stopped:
-            assert first is not None
-            first.is_told_to_wait = True
+            self._tell(repeat, earlier, repeat.line_for(answer))
+        elif facts.action is RepeatAction.WAIT:
             repeat.tell(replies.under_way(repeat.name))
-        elif news.fate is Fate.FAILED or (listed is not None and listed.is_idempotent):
-            self.untold.remove(news)
-        else:
-            if first is not None:
-                first.is_told_to_wait = True
-            self._tell(repeat, news, replies.not_repeated(repeat.name))
+        elif facts.action is RepeatAction.REFUSE:
+            self._refuse_once(repeat, earlier, facts)
+        elif facts.is_retry and first and first.answer and first.had_no_effect and not first.is_cancellation_sent:
+            self._tell(repeat, earlier, repeat.line_for(first.answer.message))
+        elif facts.is_same_account:
+            self.deliveries.mark_received(earlier)
+        if first is not None and repeat.reply.done():
+            first.is_told_to_wait = True
 
-    def _tell(self, call: FinishingCall, news: CallNews, reply: bytes | str) -> None:
-        """Send `reply` to a call's client, and note that this tells the model the `news`, if the client reads it."""
+    def _refuse_once(self, repeat: FinishingCall, earlier: Delivery, facts: Repeat) -> None:
+        """Refuse a repeat, so that the next equal call runs. Another account does not learn the outcome."""
+        outcome = self._outcome_of(earlier) if facts.is_same_account else None
+        refusal = replies.not_a_retry(repeat.name, earlier.age_s, outcome)
+        if facts.is_retry:
+            self._tell(repeat, earlier, replies.not_repeated(repeat.name))
+        elif facts.is_same_account and earlier.fate is not Fate.RUNNING:
+            self._tell(repeat, earlier, refusal)
+        else:
+            earlier.refused_for.append(repeat.session.account.environment)
+            if earlier.call_id in self.deliveries.pending:
+                self.deliveries.mark_pending(earlier)
+            repeat.tell(refusal)
+
+    def _tell(self, call: FinishingCall, delivery: Delivery, reply: bytes | str) -> None:
+        """Send a reply that has the outcome of `delivery`."""
         call.tell(reply)
-        self.untold.note_sent(news, call.session, call.request["id"])
+        self.recipients.note_sent(delivery, call.session, call.request["id"])
 
     # ---- a call that runs -------------------------------------------------------------------------------------------
 
-    async def follow(self, call: FinishingCall, core_work: CoreWork) -> None:
-        """Follow a call that the core is opening to its end. Raises the core's error if the tool has not started."""
-        start_or_end: list[asyncio.Future[Any]] = [core_work, call.started]
-        self._running[call.news] = call
+    async def follow(self, call: FinishingCall, core: "asyncio.Future[Ended]") -> None:
+        """Answer a call that the core is about to open. Raises the core's error if the tool has not started."""
+        self.recipients.note_write(call.session, call.delivery.digest, self.running)
+        self.running[call.delivery] = call
+        if call.tool.key is None:  # a key is the same for all daemons
+            recording = asyncio.create_task(self.deliveries.record_request(call.delivery))
+            call.before_sending = partial(self._ask_other_daemons, call, recording)
         try:
-            await asyncio.wait(start_or_end, return_when=asyncio.FIRST_COMPLETED)
+            await _first_of(core, call.started)
             if not call.started.done():
-                call.tell(call.reply_for(core_work.result(), self._read_body))
+                call.tell(call.reply_for(core.result(), self._read_body))
                 return
-            await self._wait_for_server(call)
-            lookup_s = call.settle_s if call.tool.lookup else 0
-            await asyncio.wait([core_work], timeout=DECISION_S + lookup_s)
-            self._conclude(call, _outcome_of(core_work))
+            await _first_of(call.waiting_ended, timeout_s=call.tool.max_timeout_s)
+            if not call.waiting_ended.done():
+                self._say_under_way(call)
+                await _first_of(call.waiting_ended)
+            self._conclude(call, await _decision(call, core))
         finally:
-            del self._running[call.news]
-            call.concluded.set_result(None)
+            del self.running[call.delivery]
+            if not call.started.done():
+                call.delivery.end(Fate.FAILED)
 
-    async def _wait_for_server(self, call: FinishingCall) -> None:
-        """Wait until the fence waits for the server no longer. After `max_timeout_s`, tell the client to wait."""
-        await asyncio.wait([call.waiting_ended], timeout=call.tool.max_timeout_s)
-        if call.waiting_ended.done():
-            return
+    def _say_under_way(self, call: FinishingCall) -> None:
         if not call.reply.done():
             call.is_told_to_wait = True
             call.tell(replies.under_way(call.name))
             self.note_left(call)
-        await asyncio.wait([call.waiting_ended])
 
     def note_left(self, call: FinishingCall) -> None:
         """The client of a call has got no answer, and waits no longer. From now on an equal call is a repeat."""
-        if call.started.done() and not call.concluded.done() and not call.has_task_handle:
-            self.untold.add(call.news)
+        if call.started.done() and call.delivery in self.running and not call.has_task_handle:
+            self.deliveries.mark_pending(call.delivery)
 
     def _conclude(self, call: FinishingCall, ended: Ended | None) -> None:
-        """Set the call's fate, and tell its client if that still waits. `ended` is None if the log has not answered."""
-        news = call.news
-        news.fate, news.answer = self._fate_of(call, ended)
-        if not call.reply.done() and news.fate is Fate.NOT_KNOWN and call.has_only_a_doubtful_error:
-            self.untold.add(news)  # the doubt is a note, in this answer if it can take one
-            call.tell(call.servers_line())
-        elif not call.reply.done():
-            reply = self._reply_for(call, ended)
-            if news.fate is Fate.FAILED:
-                call.tell(reply)
-            else:
-                self._tell(call, news, reply)
-        elif _needs_note(call, is_untold=news.call_id in self.untold):
-            self.untold.add(news)
+        """Set the call's fate, and answer its client if that still waits. `ended` is None if the log is silent."""
+        delivery = call.delivery
+        outcome = None if ended is None else ended.outcome
+        reply = replies.not_recorded(call.name) if ended is None else call.reply_for(ended, self._read_body)
+        if isinstance(outcome, Committed):
+            delivery.end(Fate.SUCCEEDED, outcome.payload)
+        elif call.evident_fate is not None:
+            delivery.end(call.evident_fate, call.payload)
+            reply = call.servers_line()
+        elif isinstance(outcome, UnderWay):  # its lookup goes on
+            self._say_under_way(call)
         else:
-            self.untold.remove(news)
+            delivery.end(Fate.UNKNOWN)
+        is_being_undone = delivery.fate is Fate.UNKNOWN and ended is not None and call.can_be_undone
+        if not is_being_undone:
+            self.deliveries.follow(delivery)
 
-    def _fate_of(self, call: FinishingCall, ended: Ended | None) -> tuple[Fate, Message]:
-        """The fate of a call, and the answer that shows it. Without an undo, a success stands whatever the log says."""
-        committed = None
-        if ended is not None and isinstance(ended.outcome, Committed):
-            committed = ended.outcome
-        if call.answer is not None and call.had_no_effect:
-            return Fate.FAILED, call.answer.message
-        if call.answer is not None and call.has_succeeded and (committed or not call.tool.has_undo):
-            return Fate.SUCCEEDED, call.answer.message
-        if committed is not None:  # the lookup has found the answer
-            return Fate.SUCCEEDED, {"result": self._read_body(committed.payload)}
-        return Fate.NOT_KNOWN, {}
-
-    def _reply_for(self, call: FinishingCall, ended: Ended | None) -> bytes | str:
-        """The line or the text for a client that still waits. It is the server's own answer if that counts."""
-        if call.answer is not None and call.news.answer is call.answer.message:
-            return call.servers_line()
-        if ended is None:
-            return replies.not_recorded(call.name)
-        return call.reply_for(ended, self._read_body)
-
-    def note_late_answer(self, call: FinishingCall) -> None:
-        """The server has answered a call without an undo after it was given up in the log. The model must read that."""
-        assert call.answer is not None
-        if call.concluded.done() and call.news.fate is Fate.NOT_KNOWN:
-            if call.has_succeeded:
-                call.news.fate = Fate.SUCCEEDED
-            else:
-                call.news.fate = Fate.FAILED
-            call.news.answer = call.answer.message
-            self.untold.add(call.news)
+        if call.reply.done():
+            if is_being_undone or (delivery.fate is Fate.FAILED and not call.is_told_to_wait):
+                self.deliveries.mark_received(delivery)  # the model assumes no effect, and is right
+            elif delivery.fate is not Fate.UNKNOWN and delivery.call_id not in self.deliveries.pending:
+                self.note_left(call)
+        elif delivery.fate is Fate.UNKNOWN and call.has_only_a_doubtful_error:
+            self.deliveries.mark_pending(delivery)  # the doubt is a note, in this answer if it can take one
+            call.tell(call.servers_line())
+        elif delivery.fate is Fate.FAILED:
+            call.tell(reply)
+        else:
+            self._tell(call, delivery, reply)
 
     # ---- notes ------------------------------------------------------------------------------------------------------
 
     def add_notes(self, session: Session, request_id: object, line: bytes) -> bytes:
-        """Returns a tool's answer with notes on the untold calls that have ended. These calls are told by that."""
-        if not self.untold or not session.has_client or not session.presence.reads(request_id):
+        """Returns a tool's answer with notes on the pending calls that have ended. The client receives them by that."""
+        pending = self.deliveries.pending.values()
+        if not pending or not session.has_client or not session.presence.reads(request_id):
             return line
-        ended = self.untold.ended_for(session)
+        ended = [other for other in pending if other.fate is not Fate.RUNNING and is_recipient(session, other)]
         answer = message_in(line) if ended else None
         if answer is None or not replies.can_take_notes(answer):
             return line
-        for news in ended:
-            self.untold.note_sent(news, session, request_id)
-        return to_line(replies.with_notes(answer, [news.note for news in ended]))
+        notes = []
+        for delivery in ended[:_NOTES_IN_AN_ANSWER]:
+            arguments = self._read_body(delivery.arguments).get("arguments")
+            notes.append(replies.note(delivery.tool.partition("/")[2], arguments, self._outcome_of(delivery)))
+            self.recipients.note_sent(delivery, session, request_id)
+        return to_line(replies.with_notes(answer, notes))
+
+    def _outcome_of(self, delivery: Delivery) -> str:
+        """The outcome of a call, in words for the model."""
+        if delivery.fate is Fate.SUCCEEDED:
+            return replies.has_succeeded(self._read_body(delivery.payload))
+        if delivery.fate is Fate.FAILED:
+            return replies.has_failed(delivery.payload)
+        return replies.IS_RUNNING if delivery.fate is Fate.RUNNING else replies.IS_UNKNOWN
 
 
-def _needs_note(call: FinishingCall, *, is_untold: bool) -> bool:
-    """Whether the model must read the end of a call whose client waits no longer.
-
-    A success always needs a note. A failure needs one only if the model was told to wait, and a doubt only if no undo
-    follows. The client of a task asks for the end itself.
-    """
-    if call.has_task_handle:
-        return False
-    if call.news.fate is Fate.FAILED:
-        return call.is_told_to_wait
-    if call.news.fate is Fate.NOT_KNOWN:
-        return is_untold and not call.can_be_undone
-    return True
+async def _first_of(*futures: "asyncio.Future[Any]", timeout_s: float | None = None) -> None:
+    await asyncio.wait(futures, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
 
 
-def _outcome_of(core_work: CoreWork) -> Ended | None:
-    """The call's outcome in the log. None if the log has not decided it."""
-    if not core_work.done() or core_work.cancelled():
+async def _decision(call: FinishingCall, core: "asyncio.Future[Ended]") -> Ended | None:
+    """The outcome in the log of a call whose tool has ended, or None. A client waits briefly for a lookup."""
+    if call.tool.lookup is not None and call.in_core is not None and not (call.has_succeeded or call.had_no_effect):
+        await _first_of(core, timeout_s=max(call.settle_s, DECISION_S))
+        call.in_core.stop_waiting()
+    await _first_of(core, timeout_s=DECISION_S)
+    if not core.done() or core.cancelled():
         return None
-    if (error := core_work.exception()) is not None:
+    if (error := core.exception()) is not None:
         log.warning("a call was not decided", kind=type(error).__name__)
         return None
-    return core_work.result()
+    return core.result()

@@ -5,20 +5,24 @@ has the rules for such a call, and this module follows them.
 """
 
 import asyncio
-import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
+from functools import cached_property
 from weakref import ref
 
 from epochfence.calls import RunningCall
+from epochfence.calls.finishing.deliveries import Delivery
+from epochfence.calls.finishing.repeats import Fate
 from epochfence.calls.runs import Run
+from epochfence.errors import EpochfenceError
 from epochfence.mcp_proxy.config import ServerConfig, ToolConfig
 from epochfence.mcp_proxy.fence import cancellations, replies
+from epochfence.mcp_proxy.fence.accounts import slow_digest
 from epochfence.mcp_proxy.fence.bodies import Bodies
 from epochfence.mcp_proxy.fence.call_order import PlaceInLine
 from epochfence.mcp_proxy.fence.cancellations import CancellationStep, CancelledCall
-from epochfence.mcp_proxy.fence.core_terms import FINISH_S, settle_s_of
+from epochfence.mcp_proxy.fence.core_terms import FINISH_S, call_digest, settle_s_of
 from epochfence.mcp_proxy.fence.fenced_call import ProxiedCall
-from epochfence.mcp_proxy.fence.untold_calls import CallNews
 from epochfence.mcp_proxy.transport.client_presence import ONE_TURN_S
 from epochfence.mcp_proxy.transport.messages import Message, ServerAnswer, is_id, to_line
 from epochfence.mcp_proxy.transport.session import Session
@@ -39,27 +43,19 @@ class FinishingCall(ProxiedCall):
         request: Message,
         line: bytes,
         tool: ToolConfig,
-        give_up: Callable[[str], None],
         server: ServerConfig,
         is_blocking: Callable[[ProxiedCall], bool],
         place_in_line: PlaceInLine,
     ) -> None:
         super().__init__(session, request, line, tool, server)
-        self._give_up = give_up
-        self.linger_s = server.linger_s
         self.settle_s = settle_s_of(server, tool)
         self._is_blocking = is_blocking
         self.place_in_line = place_in_line
         self.came_s = asyncio.get_running_loop().time()
-        environment = session.account.environment
-        self.news = CallNews(
-            "", self.name, self.arguments, environment, session=ref(session), called_ns=time.monotonic_ns()
-        )
-        """Its call_id is set when the server gets the request."""
+        self.before_sending: Callable[[str], Awaitable[None]] | None = None
+        """Gets the call_id when the call is open. If it gives the client a reply, the call is not sent."""
         self.started: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         """Done when the server has got the request."""
-        self.concluded: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        """Done when `news` has a fate other than RUNNING, or when the call will never start."""
         self.repeats: list[FinishingCall] = []
         """The equal calls that wait for this call's answer."""
         self.is_repeat = False
@@ -74,6 +70,26 @@ class FinishingCall(ProxiedCall):
         self._waits_since_s = 0.0
         self._ticking: asyncio.TimerHandle | None = None
 
+    @cached_property
+    def digests(self) -> list[str]:
+        """The digests that an equal call may have. The first is stored, and is slow if it covers a secret."""
+        plain = call_digest(self.name, self.arguments)
+        return [plain] if self.secrets.arguments == self.arguments else [slow_digest(self.server.name, plain), plain]
+
+    @cached_property
+    def delivery(self) -> Delivery:
+        """The outcome that is owed to the client."""
+        return Delivery(
+            self.identity.first_id,
+            f"{self.server.name}/{self.name}",
+            self.came_s,
+            digest=self.digests[0],
+            environment=self.session.account.environment,
+            lasting=self.session.account.lasting,
+            timeout_ms=int(self.tool.timeout_s * 1000),
+            client=ref(self.session),
+        )
+
     async def pass_through(self) -> None:
         """The tool is not fenced after all. Send the call in its turn, and let the server answer the client."""
         await self.place_in_line.wait_for_turn()
@@ -83,16 +99,25 @@ class FinishingCall(ProxiedCall):
             await self.session.pass_on(self.request, self.line)
 
     async def execute(self, bodies: Bodies, running: RunningCall) -> bytes:
-        """Lift the deadline, wait for the client's earlier calls to be sent, and run the tool for the core."""
-        running.run.restart(self.tool.timeout_s)
-        running.run.postpone(FINISH_S)
+        """Wait for the client's earlier calls to be sent, and run the tool for the core."""
+        if not running.run.tool.finishes:  # the log has no ledgers
+            running.run.postpone(FINISH_S)
+        try:
+            if self.before_sending is not None:
+                await self.before_sending(running.call_id)
+        except EpochfenceError as error:
+            self.tell(self.not_started(str(error)))
         await self.place_in_line.wait_for_turn()
         self.place_in_line.leave()
         return await super().execute(bodies, running)
 
     async def _ask_server(self, run: Run) -> ServerAnswer:
         """Send the request, and follow a task to its end. Raises ServerGoneError."""
-        self.news.call_id = run.call_id
+        assert self.in_core is not None
+        self.in_core.leave_finishing_call()  # only the model sends a request again
+        self.delivery.call_id = run.call_id
+        self.delivery.arguments = self.bodies[0]
+        self.sent.is_awaited = True
         self.started.set_result(None)
         token = self.meta.get("progressToken")
         if is_id(token):
@@ -105,6 +130,15 @@ class FinishingCall(ProxiedCall):
         if is_handle(answer):
             return await self._follow_task(answer)
         return answer
+
+    def _end_waiting(self) -> None:
+        """Also set the deadline: an answer without a client is late, and a lost request may land for `timeout_s`."""
+        if self.run is not None and self.run.tool.finishes:
+            self.run.restart(self.tool.timeout_s)
+            has_lost_client = self.is_cancelled or self.is_told_to_wait or bool(self.repeats)
+            if self.has_succeeded and (has_lost_client or not self.session.presence.reads(self.request["id"])):
+                self.run.postpone(-self.tool.timeout_s - 1)
+        super()._end_waiting()
 
     def _show_progress_to_repeats(self, notification: Message) -> None:
         """Pass the server's progress on to the equal calls that wait.
@@ -138,6 +172,13 @@ class FinishingCall(ProxiedCall):
         return super().had_no_effect
 
     @property
+    def evident_fate(self) -> Fate | None:
+        """The fate that the server's answer proves, whatever the log says. An undo may still remove a success."""
+        if self.had_no_effect:
+            return Fate.FAILED
+        return Fate.SUCCEEDED if self.has_succeeded and not self.tool.has_undo else None
+
+    @property
     def has_only_a_doubtful_error(self) -> bool:
         """Whether the server itself has answered with an error that leaves the effect in doubt, and no undo follows."""
         if self.answer is None or self.answer.is_lost or self.tool.has_undo:
@@ -148,7 +189,7 @@ class FinishingCall(ProxiedCall):
 
     def seems_given_up_for(self, later: "FinishingCall") -> bool:
         """Whether a later call shows that the client has given this one up, although it has sent no cancellation."""
-        if self.reply.done() or not self.news.may_be_repeated_in(later.session):
+        if self.reply.done():
             return False
         if not self.session.presence.reads(self.request["id"]):
             return True
@@ -164,6 +205,21 @@ class FinishingCall(ProxiedCall):
         self.cancellation = cancellation
         self._is_timeout = cancellation is not None and cancellations.is_timeout(cancellation)
         self.restart_patience()
+
+    @contextmanager
+    def repeating(self, first: "FinishingCall | None") -> Iterator[None]:
+        """Mark this call as waiting for an equal one. `first` is that call, if it runs here and this is its retry."""
+        self.is_repeat = True
+        self.place_in_line.leave()
+        if first is not None:
+            first.repeats.append(self)
+        try:
+            yield
+        finally:
+            self.is_repeat = False
+            if first is not None:
+                first.repeats.remove(self)
+                first.take_cancellation_of(self)
 
     def take_cancellation_of(self, repeat: "FinishingCall") -> None:
         """A repeat of this call waits no longer. If a person has cancelled the repeat, the person means this call."""
@@ -193,9 +249,8 @@ class FinishingCall(ProxiedCall):
             blocks_a_call=self._is_blocking(self),
             waited_s=loop.time() - self._waits_since_s,
         )
-        step = cancellations.next_step(facts, self.linger_s, self.settle_s)
+        step = cancellations.next_step(facts, self.server.linger_s, self.settle_s)
         if step is CancellationStep.GIVE_UP:
-            self._give_up(self.run.call_id)
             self._end_waiting()
             return
         if step is CancellationStep.SEND:

@@ -1,12 +1,15 @@
 """Gives a client's request to the core: its body for the log, its identity, its resources and its function."""
 
+import asyncio
 import itertools
 import secrets
 from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 from weakref import WeakValueDictionary
 
 from epochfence.calls import BusyError, Calls, Ended, Identity, Request, RunningCall
+from epochfence.calls.finishing.remote_try import report_late_end
 from epochfence.clients import Committed
 from epochfence.clients.ledgers import LedgersUnavailableError
 from epochfence.mcp_proxy.config import ServerConfig
@@ -14,7 +17,7 @@ from epochfence.mcp_proxy.fence import core_terms
 from epochfence.mcp_proxy.fence.account_keys import AccountKey
 from epochfence.mcp_proxy.fence.bodies import Bodies, as_canonical
 from epochfence.mcp_proxy.fence.core_terms import PausingTool
-from epochfence.mcp_proxy.fence.fenced_call import ProxiedCall
+from epochfence.mcp_proxy.fence.fenced_call import ProxiedCall, ToolError
 from epochfence.mcp_proxy.fence.resources import resources_of
 from epochfence.mcp_proxy.fence.undo_plan import Values, values_of_request
 from epochfence.mcp_proxy.fence.undo_tool_calls import Undoer
@@ -46,8 +49,7 @@ def _key_of(call: ProxiedCall) -> object:
 class CallOpener:
     """Opens calls for as long as one connection to the log lasts.
 
-    `daemon`: this daemon's name in the log. `on_tool_end` gets each call whose tool has started, after the tool's end,
-    with its answer as the log gets it, or None if it has not succeeded.
+    `daemon`: this daemon's name in the log. `on_tool_end` gets each call whose tool has started, after the tool's end.
     """
 
     def __init__(
@@ -56,13 +58,14 @@ class CallOpener:
         bodies: Bodies,
         undoer: Undoer,
         daemon: str,
-        on_tool_end: Callable[[ProxiedCall, bytes | None], None],
+        on_tool_end: Callable[[ProxiedCall], None],
     ) -> None:
         self._calls = calls
         self._bodies = bodies
         self._undoer = undoer
         self._daemon = daemon
         self._on_tool_end = on_tool_end
+        self._late_ends: set[asyncio.Task[None]] = set()
         process_name = secrets.token_hex(4)
         self._request_names = (f"{process_name}-{number}" for number in itertools.count())
         self._last_session_with_key: WeakValueDictionary[str, Session] = WeakValueDictionary()
@@ -81,7 +84,7 @@ class CallOpener:
         call.resources = resources_of(server.name, account.name, call.tool, values)
         key = _key_of(call)
         if key is None:
-            return await self._run_as(Identity(), call, tool, body)
+            return await self._run_as(call.identity, call, tool, body)
         self._last_session_with_key[account.name] = call.session
         is_in_use = partial(self._is_in_use, server)
         identity = AccountKey(server, tool.name, canonical_json(key), call.session, body, self._bodies.whole, is_in_use)
@@ -106,14 +109,12 @@ class CallOpener:
 
     async def _run_as(self, identity: Identity, call: ProxiedCall, tool: PausingTool, body: Values) -> Ended:
         """Build the core's request for a call with this identity, and run it."""
-        bodies = [body]
-        if self._calls.unfinished.has_targets:
-            bodies.append(body | {"account": None})  # a call of version 0.2.0 has no account
+        bodies = [body, body | {"account": None}]  # a call of version 0.2.0 has no account
         targets = [core_terms.undo_target(call.tool, variant) for variant in bodies]
-        call.targets = [target for target in targets if target is not None]
         request = Request(tool, await self._for_log(call, body), partial(self._execute, call), identity)
         request.resources = call.resources
-        request.alone_on = call.targets
+        request.alone_on = [target for target in targets if target is not None]
+        call.targets = list(request.alone_on[:1])
         if call.tool.before is not None:
             request.before = partial(self._with_old_state, call, {}, _ESCAPED)
         try:
@@ -122,6 +123,7 @@ class CallOpener:
             if call.tool.resource:
                 raise
         # The processor is held at rules without ledgers. As in version 0.2.0, the old state goes into the arguments.
+        request.tool = replace(tool, in_doubt="undo")
         request.resources = call.resources = []
         request.before = None
         request.last_arguments = partial(self._with_old_state, call, body, 1)
@@ -148,8 +150,23 @@ class CallOpener:
         return for_log
 
     async def _execute(self, call: ProxiedCall, running: RunningCall) -> bytes:
-        """Run the tool for the core. The files of large bodies are tied to the call, so that they end with it."""
-        answer = None
+        """Run the tool for the core. If the proxy stops waiting for a cancelled call, the try ends in doubt."""
+        if call.tool.in_doubt == "undo":
+            return await self._serve(call, running)
+        serving = asyncio.create_task(self._serve(call, running))
+        await asyncio.wait([serving, call.waiting_ended], return_when=asyncio.FIRST_COMPLETED)
+        if serving.done() or call.has_tool_ended:
+            return await serving
+        if not running.run.tool.finishes:  # the log has no ledgers
+            self._calls.give_up(running.call_id)
+            return await serving
+        reporting = asyncio.create_task(report_late_end(self._calls.log, running.run, serving))
+        self._late_ends.add(reporting)
+        reporting.add_done_callback(self._late_ends.discard)
+        raise ToolError
+
+    async def _serve(self, call: ProxiedCall, running: RunningCall) -> bytes:
+        """Let the server run the tool. The files of large bodies are tied to the call, so that they end with it."""
         try:
             await self._bodies.note_call(running.call_id, *call.bodies)
             answer = await call.execute(self._bodies, running)
@@ -157,4 +174,4 @@ class CallOpener:
             return answer
         finally:
             if call.run is not None:
-                self._on_tool_end(call, answer)
+                self._on_tool_end(call)

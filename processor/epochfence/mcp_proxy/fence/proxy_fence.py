@@ -5,20 +5,20 @@ from collections.abc import Coroutine
 from contextlib import suppress
 from functools import partial
 from typing import Any, TypeVar
+from weakref import WeakKeyDictionary
 
 from epochfence.calls import Calls, Ended
 from epochfence.calls.runs import Run
 from epochfence.calls.unfinished import UnfinishedCall, as_target
-from epochfence.clients import Connection, FileJournal, Permit, connect
+from epochfence.clients import Connection, FileJournal, connect
 from epochfence.clients.attention import with_all_clear
 from epochfence.clients.connections.interface import LooksBack
-from epochfence.clients.retries import retry
 from epochfence.clients.round_trip import end_tasks
 from epochfence.compat.mcp_state import ReleasedNotes
 from epochfence.errors import EpochfenceError
 from epochfence.logger import Log
 from epochfence.mcp_proxy.config import Config, ToolConfig
-from epochfence.mcp_proxy.fence import core_terms, other_tools, replies, resources
+from epochfence.mcp_proxy.fence import core_terms, other_tools, replies, resources, takeover
 from epochfence.mcp_proxy.fence.account_keys import PerhapsRepeatedError
 from epochfence.mcp_proxy.fence.bodies import Bodies
 from epochfence.mcp_proxy.fence.call_order import CallOrder
@@ -27,13 +27,11 @@ from epochfence.mcp_proxy.fence.earlier_tasks import EarlierTask, earlier_task, 
 from epochfence.mcp_proxy.fence.fenced_call import DECISION_S, ProxiedCall
 from epochfence.mcp_proxy.fence.finishing import Finishing
 from epochfence.mcp_proxy.fence.finishing_call import FinishingCall
-from epochfence.mcp_proxy.fence.late_answers import close_answered_call
 from epochfence.mcp_proxy.fence.opening import CallOpener, why_key_is_unfit
 from epochfence.mcp_proxy.fence.other_tools import OtherTools
 from epochfence.mcp_proxy.fence.owed_calls import Owed, write_owed
 from epochfence.mcp_proxy.fence.undo_tool_calls import SessionFor, Undoer
 from epochfence.mcp_proxy.fence.undoable_call import UndoableCall
-from epochfence.mcp_proxy.fence.untold_calls import CallNews, Fate, UntoldCalls
 from epochfence.mcp_proxy.state_directory import DaemonFiles
 from epochfence.mcp_proxy.transport.messages import Message
 from epochfence.mcp_proxy.transport.session import Session
@@ -52,6 +50,8 @@ _DELETE_EVERY_S = 3_600
 _KEEP_TRYING_MS = 900_000
 """For an undo that keeps failing, a daemon without clients stays this long."""
 _NOTE_EVERY_S = 0.5
+_CATCH_UP_S = 5.0
+"""If the log does not answer, a client's first call that only reads must still go on."""
 _EXPLAIN_S = 2.0
 """The longest time for asking the log which call is in the way of another."""
 
@@ -77,7 +77,8 @@ class ProxyFence:
         self._tools: dict[str, PausingTool] = {}
         """The tools as the core knows them, by their names in the log."""
         self._other_tools = OtherTools(files.other_tools)
-        self._finishing = Finishing(UntoldCalls(files.untold), self._read_body)
+        self._finishing = Finishing(self._read_body)
+        self._catching_up: WeakKeyDictionary[Session, asyncio.Task[None]] = WeakKeyDictionary()
         self._order = CallOrder()
         self._unanswered: dict[tuple[Session, object], ProxiedCall] = {}
         """The calls whose clients wait, by their sessions and ids."""
@@ -127,11 +128,13 @@ class ProxyFence:
                 journal=journal,
                 on_attention=with_all_clear(self._run_on_attention, self._run_all_clear),
             )
-            async with opening as self._calls:
+            deliveries = self._finishing.deliveries
+            async with opening as self._calls, deliveries.connected(self._calls.log, f"{server}/"):
                 self._opener = CallOpener(self._calls, self._bodies, self._undoer, self._name, self._take_tool_end)
                 try:
                     await self._calls.until_log_is_read()
-                    await self._end_former_calls(notes)
+                    await takeover.end_lost_calls(self._calls, deliveries, notes, self._read_body)
+                    await takeover.import_untold_calls(self._calls, deliveries, self._files, server)
                     self._ready.set()
                     self.take(self.config)
                     log.info("the fence is held", server=server)
@@ -154,26 +157,6 @@ class ProxyFence:
         """Run the same command for a call that needs a person no longer, if the config asks for that."""
         if self.config.server.all_clear:
             await self._run_on_attention(story)
-
-    async def _end_former_calls(self, notes: ReleasedNotes) -> None:
-        """Give up the calls that a killed daemon has left open. Their answers are lost."""
-        unfinished = self._calls.unfinished
-        left_open = [call.call_id for call in unfinished if call.runner == self._name and call.given_up_ms is None]
-        for call_id in {*left_open, *notes.not_over} - unfinished.runs.keys():
-            if isinstance(state := await retry(partial(self._calls.log.state, call_id)), Permit):
-                await self._note_untold(state)
-                await self._calls.log.planner.give_up(state)
-
-    async def _note_untold(self, permit: Permit) -> None:
-        """If a killed daemon was finishing this call, note that the model must be told that its end is not known."""
-        call = await self._calls.log.tool_call(permit.call_id, permit.incarnation)
-        tool = self._tools.get(call.tool)
-        if tool is None or not tool.is_finished or tool.undo is not None or call.call_id in self._finishing.untold:
-            return
-        body = self._read_body(call.arguments)
-        name = call.tool.partition("/")[2]
-        news = CallNews(call.call_id, name, body.get("arguments", {}), body.get("environment", ""), Fate.NOT_KNOWN)
-        self._finishing.untold.add(news)
 
     def _read_body(self, body: bytes | None) -> dict[str, Any]:
         """The whole body for these bytes of the log, also if it is stored in a file."""
@@ -319,19 +302,21 @@ class ProxyFence:
     def is_fenced(self, session: Session, tool: str) -> bool:
         """Whether the session must give a call of this tool to the fence.
 
-        The fence also gets a call that may only read: if it must not overtake an earlier call, or if its tool is not
-        known yet.
+        The fence also gets a call that may only read: if it must not overtake an earlier call, if its tool is not
+        known yet, or if its answer may need notes from the log. It gets an unfenced write to see what that follows.
         """
         if tool in self.config.tools or self._order.has_unsent_calls(session):
             return True
-        if self.config.server.other_tools == "pass":
+        if not self.config.finishes:
             return False
+        if session not in self._catching_up:
+            return True
         return tool not in session.tools or other_tools.may_have_effect(session, tool)
 
     async def call(self, session: Session, request: Message, line: bytes) -> bytes | None:
         """Run a call, and return the line for its client. The call may go on after that."""
         call = self._new_call(session, request, line)
-        self._finishing.untold.note_new_request(session, request["id"])
+        self._finishing.recipients.note_new_request(session, request["id"])
         self._unanswered[session, request["id"]] = call
         deciding = self._spawn(self._decide(call))
         self._refuse_later(call, deciding)
@@ -353,13 +338,11 @@ class ProxyFence:
         place_in_line = self._order.line_up(session)
         if table.resource or table.before or table.has_undo:
             place_in_line.leave()  # it may wait long for another call, and later calls must not wait with it
-        return FinishingCall(
-            session, request, line, table, self._give_up, self.config.server, self._is_blocking, place_in_line
-        )
+        return FinishingCall(session, request, line, table, self.config.server, self._is_blocking, place_in_line)
 
     def cancel(self, session: Session, request_id: object, cancellation: Message | None) -> None:
         """The client waits for a request no longer. `cancellation` is its message, or None if it has gone."""
-        self._finishing.untold.note_dropped_answer(session, request_id)
+        self.note_reading(session, request_id, reads=False)
         call = self._unanswered.get((session, request_id))
         if call is not None:
             call.cancel(cancellation)
@@ -368,10 +351,7 @@ class ProxyFence:
 
     def note_reading(self, session: Session, request_id: object, *, reads: bool) -> None:
         """The stream of a request has broken off, or was resumed. Its answer may be sent already."""
-        if reads:
-            self._finishing.untold.note_fetched_answer(session, request_id)
-        else:
-            self._finishing.untold.note_dropped_answer(session, request_id)
+        self._finishing.recipients.note_reading(session, request_id, reads=reads)
 
     def add_notes(self, session: Session, request_id: object, line: bytes) -> bytes:
         """Returns a tool's answer, with notes on the finished calls whose ends the model has not read."""
@@ -397,6 +377,8 @@ class ProxyFence:
     async def _decide(self, call: ProxiedCall) -> None:
         """Bring a call to its end, and tell its client. An error becomes a text for the model."""
         try:
+            if self.config.finishes:
+                await self._catch_up(call.session)
             if (why := why_key_is_unfit(call)) is not None:
                 call.tell(replies.nothing_done(call.name, why))
             elif isinstance(call, FinishingCall):
@@ -404,6 +386,7 @@ class ProxyFence:
             elif "task" in call.request["params"]:
                 call.tell(replies.nothing_done(call.name, "it is fenced, and a fenced tool cannot run as a task"))
             else:
+                self._note_write(call)
                 call.tell(call.reply_for(await self._run_in_core(call), self._read_body))
         except PerhapsRepeatedError as error:
             call.tell(replies.perhaps_another_account(call.name, str(error)))
@@ -420,6 +403,24 @@ class ProxyFence:
             if call.run is None:
                 self._at_servers.discard(call)
 
+    async def _catch_up(self, session: Session) -> None:
+        """Before a session's first call, read which outcomes earlier clients have left without."""
+
+        async def read() -> None:
+            with suppress(TimeoutError, EpochfenceError):
+                async with timeout(_CATCH_UP_S):
+                    await self._ready.wait()
+                    await self._finishing.deliveries.refresh()
+
+        if session not in self._catching_up:
+            self._catching_up[session] = self._spawn(read())
+        await asyncio.shield(self._catching_up[session])
+
+    def _note_write(self, call: ProxiedCall) -> None:
+        """Note a call that is not finished, because it may lie between two that are."""
+        if self.config.finishes and other_tools.may_have_effect(call.session, call.name):
+            self._finishing.recipients.note_write(call.session, "", self._finishing.running)
+
     async def _finish(self, call: FinishingCall) -> None:
         """Pass on a call that only reads, answer a repeat, and run any other call to its end."""
         if call.name not in self.config.tools:
@@ -427,9 +428,10 @@ class ProxyFence:
             if finishes_others:
                 await self._other_tools.learn_of(call.session, call.name)
             if not finishes_others or not other_tools.may_have_effect(call.session, call.name):
+                self._note_write(call)
                 await call.pass_through()
                 return
-        await self._ready.wait()  # a killed daemon's calls are untold only once the log is read
+        await self._ready.wait()
         await self._finishing.answer_if_repeat(call)
         if call.reply.done():
             return
@@ -454,28 +456,11 @@ class ProxyFence:
         """Write into the log which call a task belongs to. Returns whether the log has taken it."""
         return await enter_task(self._calls.log, self.config.server, run, task)
 
-    def _take_tool_end(self, call: ProxiedCall, answer: bytes | None) -> None:
-        """Note that a call's tool has ended. `answer` is its success as the log gets it, or None.
-
-        If a finishing call without an undo was given up before this answer, the answer closes it, so no person must
-        look.
-        """
+    def _take_tool_end(self, call: ProxiedCall) -> None:
+        """Note that a call's tool has ended. Its answer may correct what the model was told."""
         self._at_servers.discard(call)
-        assert call.run is not None
-        is_known = answer is not None or call.had_no_effect
-        if isinstance(call, FinishingCall) and call.run.is_given_up and is_known and not call.tool.has_undo:
-            self._finishing.note_late_answer(call)
-            self._spawn(self._close_answered_call(call.run, answer))
-
-    async def _close_answered_call(self, run: Run, answer: bytes | None) -> None:
-        """Close a given-up call by its late `answer`, which is None if it had no effect. A failure is only logged."""
-        if run.task is not None:
-            await asyncio.wait([run.task], timeout=DECISION_S)  # it writes the late answer into the log
-        try:
-            until_s = asyncio.get_running_loop().time() + DECISION_S
-            await close_answered_call(self._calls.log, run.call_id, answer, until_s)
-        except EpochfenceError as error:
-            log.warning("a call has its answer, but still needs a person", call_id=run.call_id, why=str(error))
+        if isinstance(call, FinishingCall) and call.delivery.ended.done() and call.evident_fate is not None:
+            self._finishing.deliveries.resolve(call.delivery, call.evident_fate, call.payload)
 
     # ---- a call that does not start ---------------------------------------------------------------------------------
 

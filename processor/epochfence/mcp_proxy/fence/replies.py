@@ -11,7 +11,10 @@ from epochfence.mcp_proxy.patterns import matches
 from epochfence.mcp_proxy.transport.messages import Message, ServerAnswer, object_in, to_line
 
 _LEAVE_IT = "Do not call it again for this request: tell the user, and let the user decide."
+IS_RUNNING = "has not answered yet."
+IS_UNKNOWN = "is in doubt: the server has not said whether it took effect. Check that before you repeat it."
 EXCERPT_CHARACTERS = 1_000
+_ARGUMENT_CHARACTERS = 300
 _NEVER_RAN = re.compile(
     # These are the errors of the SDKs' servers for wrong arguments and unknown tools. The error code alone proves
     # nothing: a server also sends it if a tool has run and its result is not valid.
@@ -92,27 +95,40 @@ def not_repeated(tool: str) -> str:
 def repeated_answer_note(tool: str) -> str:
     """The note beside the first call's answer, for a call that has repeated it."""
     return (
-        f"[epochfence] This is the answer of an equal, earlier call of {tool}, which you had not read. The tool has "
+        f"[epochfence] This is the answer of an equal, earlier call of {tool}, whose answer seemed lost. The tool has "
         "run once. Call it again only if you want it to run a second time."
     )
 
 
-def succeeded_note(call: str, answer: str) -> str:
-    """The note about a given-up call that has succeeded. `call`: its tool and its arguments."""
+def not_a_retry(tool: str, age_s: float, outcome: str | None) -> str:
+    """The text for a repeat that may be meant as a new call. `outcome` is None if it may be of another account."""
+    if outcome is None:
+        earlier = "by a client with another environment, which may be yours. It has left without the answer."
+    else:
+        earlier = f"and another write has followed it. That call {outcome}"
     return (
-        f"[epochfence] The earlier call {call} has succeeded, although you did not get its answer. Its effect is kept, "
-        f"so do not repeat it. Its answer was: {answer[:EXCERPT_CHARACTERS]}"
+        f"{tool} was not run again: an equal call was made {age_s:.0f} s ago, {earlier}\n"
+        "If you want a new run, call the tool again, and that call will run."
     )
 
 
-def failed_note(call: str, error: str) -> str:
-    """The note about a call that the model has last read of as not over, and that has failed."""
-    return f"[epochfence] The earlier call {call} has failed, so it may be made again. Its error was: {error}"
+def note(tool: str, arguments: object, outcome: str) -> str:
+    """The note about a call whose outcome the model has not read."""
+    shown = "" if arguments is None else json.dumps(arguments, ensure_ascii=False)
+    if len(shown) > _ARGUMENT_CHARACTERS:
+        shown = shown[:_ARGUMENT_CHARACTERS] + "…"
+    return f"[epochfence] The earlier call {tool} {shown} {outcome}"
 
 
-def not_known_note(call: str) -> str:
-    """The note about a call that has no answer, or an error that leaves its effect in doubt."""
-    return f"[epochfence] The server has not said whether the call {call} took effect. Check that before you repeat it."
+def has_succeeded(result: dict[str, Any]) -> str:
+    """The outcome of a call with this result."""
+    answer = text_of(result) or json.dumps(result.get("structuredContent", "no text"))
+    return f"has succeeded, and its effect is kept, so it needs no retry. Its answer was: {answer[:EXCERPT_CHARACTERS]}"
+
+
+def has_failed(error: bytes | None) -> str:
+    """The outcome of a call that has no effect."""
+    return f"has failed, so it may be made again: {(error or b'it has no effect').decode(errors='replace')}"
 
 
 def with_notes(answer: Message, notes: list[str]) -> Message:

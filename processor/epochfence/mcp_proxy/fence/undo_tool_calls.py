@@ -72,6 +72,8 @@ class Sent:
 
     session: Session
     is_started: bool = False
+    is_awaited: bool = False
+    """The server's own answer to a finishing call may still come, so nothing is looked up."""
     has_ended: bool = False
     """The tool has answered with an error after which nothing more can land. One undo is enough."""
     is_undone: bool = False
@@ -239,14 +241,20 @@ class Undoer:
         """Returns the answer of the lookup if it has found the effect. Raises an error if that is not known."""
         assert tool.lookup is not None
         values = self._values(effect)
-        if self._needs_no_undo(effect, values):
+        sent = self._sent.get(values.get("request", ""))
+        if self._needs_no_undo(effect, values) or (sent is not None and sent.is_awaited):
             return None
         self._require_same_data(server, values)
         arguments = fill(tool.lookup_arguments, values)
         if arguments is MISSING:
             raise PersonNeeded(f"{tool.lookup} needs a value that the call did not have")
-        answer = await self._send(effect, values, ToolRequest(tool.lookup, arguments))
-        evidence = await self._weigh(tool, effect, values, Lookup(arguments, answer))
+        try:
+            answer = await self._send(effect, values, ToolRequest(tool.lookup, arguments))
+            evidence = await self._weigh(tool, effect, values, Lookup(arguments, answer))
+        except CannotUndoNow:
+            if tool.in_doubt == "undo":
+                raise
+            raise NotCompensated(self.waiting[effect.call_id].why) from None  # the core retries it with backoff
         if evidence is Evidence.ABSENT:
             return None
         if (error := error_of(answer)) is not None:

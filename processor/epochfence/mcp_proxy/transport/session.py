@@ -1,7 +1,6 @@
 """Connects one client with its real server. The fence gets the calls of fenced tools, and all else passes through."""
 
 import asyncio
-import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
@@ -223,7 +222,6 @@ class Session:
         self._background: set[asyncio.Task[None]] = set()
         self.last_call_s = 0.0
         """The time of the event loop at which the fence has got the client's newest call."""
-        self.began_ns = time.monotonic_ns()
         self.began_s = asyncio.get_running_loop().time()
         self.first_request: object = None
         """The id of the client's `initialize` or `server/discover`, until the server says anything."""

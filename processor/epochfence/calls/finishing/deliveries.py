@@ -1,0 +1,313 @@
+"""Which outcomes of finishing calls have reached their remote clients. All replicas share that through the log.
+
+A remote client has no history that the fence could read, and no name that outlives its connection. So the clients of
+an agent share one conversation ledger, and each entry names its account:
+
+- `CallRequested`, before the tool starts. If the replica dies, another one finds the call by it.
+- `CallAwaited`: the client has left without the outcome. The call is *pending*. A later entry replaces an earlier one.
+- `CallTold`: a client has received the outcome of a pending call.
+
+The outcome itself is read from the call. The caller of this module only decides that a client has left, or has read.
+"""
+
+import asyncio
+import secrets
+from collections.abc import AsyncIterator, Callable
+from contextlib import aclosing, asynccontextmanager, suppress
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any, Protocol
+
+from epochfence.calls.call_log import CallLog, Numbered, Standing, is_absent, is_over, ref_of
+from epochfence.calls.finishing.ledger import TriesLedger, first_try
+from epochfence.calls.finishing.repeats import Fate
+from epochfence.calls.finishing.rules import LEASE_MARGIN_MS, lease_end_ms
+from epochfence.clients.ledgers import LedgerHead
+from epochfence.clients.outcomes import Cancelled, Committed, Compensating, Failed, Permit
+from epochfence.clients.retries import retry
+from epochfence.clients.round_trip import end_tasks
+from epochfence.errors import LogError
+from epochfence.protocol.conventions import ledgers
+from epochfence.protocol.conventions.ledgers import CallAwaited, CallRequested, CallTold, ConversationEntry
+from epochfence.protocol.conventions.tries import Ending
+
+KEEP_S = 24 * 3600
+_WINDOW = 1_000
+"""A replica reads only this many of the newest entries. A pending call is entered again before it leaves them."""
+_MOST_PENDING = _WINDOW // 4
+_FLUSH_S = 10.0
+_STORED = ("digest", "environment", "lasting", "timeout_ms", "has_write_after", "refused_for")
+
+
+class RemoteClient(Protocol):
+    """A client's connection to this replica."""
+
+    @property
+    def has_left(self) -> bool:
+        """Whether the client has gone, or seems so."""
+
+
+@dataclass(eq=False)
+class Delivery:
+    """A call whose outcome is owed to a client. Equal calls have the same `digest`.
+
+    Clients with the same `environment` have one account, and those with the same `lasting` may have. `at_s` is the time
+    of the request on the event loop's clock. `arguments` and `payload` are as in the log.
+    """
+
+    call_id: str
+    tool: str
+    at_s: float
+    digest: str
+    environment: str
+    lasting: str | None
+    timeout_ms: int = 0
+    has_write_after: bool = False
+    refused_for: list[str] = field(default_factory=list)
+    """The environments whose equal call was refused once."""
+    fate: Fate = Fate.RUNNING
+    arguments: bytes | None = None
+    payload: bytes | None = None
+    client: Callable[[], RemoteClient | None] = lambda: None
+    is_owed_here: bool = False
+    """Whether this replica has told a client of the call, and so owes it any correction."""
+    number: int = 0
+    """The number of its newest entry."""
+    ended: "asyncio.Future[None]" = field(default_factory=lambda: asyncio.get_running_loop().create_future())
+
+    @property
+    def age_s(self) -> float:
+        """The time since the request."""
+        return asyncio.get_running_loop().time() - self.at_s
+
+    @property
+    def has_client(self) -> bool:
+        """Whether its client is still connected to this replica."""
+        client = self.client()
+        return client is not None and not client.has_left
+
+    def end(self, fate: Fate, payload: bytes | None = None) -> None:
+        """Set the outcome, and wake those who wait for it."""
+        self.fate = fate
+        self.payload = payload
+        if not self.ended.done():
+            self.ended.set_result(None)
+
+
+class Deliveries:
+    """One replica's view of the deliveries of an agent. Under rules without ledgers it knows only its own."""
+
+    def __init__(self) -> None:
+        self.pending: dict[str, Delivery] = {}
+        self._of_others: dict[str, Delivery] = {}
+        """The requests of other replicas that are not known to have lost their clients."""
+        self._newest_of: dict[str, Delivery] = {}
+        """The newest of these requests for each environment."""
+        self._replica = secrets.token_hex(4)
+        self._incarnation: int | None = None
+        self._read = 0
+        self._reading = asyncio.Lock()
+        self._writing = asyncio.Lock()
+        self._writes: set[asyncio.Task[None]] = set()
+        self._followers: dict[Delivery, asyncio.Task[None]] = {}
+
+    @asynccontextmanager
+    async def connected(self, calls: CallLog, agent: str) -> AsyncIterator[None]:
+        """Use this log. All other methods need it, and those that wait raise ClusterError."""
+        self._calls = calls
+        self._agent = agent
+        self._ledger = calls.ledger(ledgers.conversation(f"~clients/{agent}"))
+        for delivery in self.pending.values():
+            self.follow(delivery)
+        try:
+            yield
+        finally:
+            if self._writes:
+                await asyncio.wait(self._writes, timeout=_FLUSH_S)
+            await end_tasks([*self._writes, *self._followers.values()])
+
+    # ---- writing ----------------------------------------------------------------------------------------------------
+
+    async def record_request(self, delivery: Delivery) -> None:
+        """Enter a call before its tool starts, and read all entries before it."""
+        entry = CallRequested(delivery.call_id, delivery.tool, self._agent, note=self._note(delivery))
+        head = await self._ledger.append(entry, keep_ms=KEEP_S * 1000)
+        await self._read_up_to(head)
+        delivery.number = 0 if head is None else head.count
+        for old in [old for old in self.pending.values() if old.number < self._read - _WINDOW // 2]:
+            self.mark_pending(old)
+
+    def mark_pending(self, delivery: Delivery) -> "asyncio.Task[None]":
+        """Record that no client has the call's outcome. Call this again after a change of its stored fields."""
+        delivery.number = self._read
+        self._of_others.pop(delivery.call_id, None)
+        self.pending[delivery.call_id] = delivery
+        return self._write(CallAwaited(delivery.call_id, delivery.tool, self._agent, note=self._note(delivery)))
+
+    def mark_received(self, delivery: Delivery) -> None:
+        """Record that a client has all that is known of the call. An answer in time needs no entry."""
+        delivery.is_owed_here = True
+        if self.pending.pop(delivery.call_id, None) is not None or delivery.fate is Fate.UNKNOWN:
+            self._write(CallTold(delivery.call_id, self._agent, {"by": self._replica}))
+
+    def note_write(self, environment: str, digest: str) -> None:
+        """A client makes a write. So it lies after the newest request that its account has made through a replica."""
+        newest = self._newest_of.pop(environment, None)
+        if newest is not None and newest.digest != digest and newest.call_id in self._of_others:
+            newest.has_write_after = True
+
+    def _note(self, delivery: Delivery) -> dict[str, Any]:
+        stored = {name: getattr(delivery, name) for name in _STORED}
+        return stored | {"by": self._replica, "at_ms": self._calls.now_ms() - round(delivery.age_s * 1000)}
+
+    def _write(self, entry: ConversationEntry) -> "asyncio.Task[None]":
+        """Append an entry in the background, after the earlier ones."""
+
+        async def append() -> None:
+            async with self._writing:
+                await retry(partial(self._ledger.append, entry, keep_ms=KEEP_S * 1000))
+
+        task = asyncio.create_task(append())
+        self._writes.add(task)
+        task.add_done_callback(self._writes.discard)
+        return task
+
+    # ---- reading the ledger -----------------------------------------------------------------------------------------
+
+    async def refresh(self) -> None:
+        """Read what other replicas have entered."""
+        await self._read_up_to(await self._ledger.head())
+
+    async def _read_up_to(self, head: LedgerHead | None) -> None:
+        """Fold the new entries, and read the outcome of each call that has become pending by them."""
+        async with self._reading:
+            if head is not None:
+                for numbered in await self._new_entries(head):
+                    with suppress(KeyError):  # another program has written it
+                        self._take(numbered)
+                self._read = max(self._read, head.count)
+            for place, delivery in enumerate(reversed(list(self.pending.values()))):
+                if place >= _MOST_PENDING or delivery.age_s > KEEP_S:
+                    self.pending.pop(delivery.call_id, None)
+                elif delivery.arguments is None:
+                    await self.read_outcome(delivery)
+                    self.follow(delivery)
+
+    async def _new_entries(self, head: LedgerHead) -> list[Numbered[ConversationEntry]]:
+        """The unread entries within the window and the last day, oldest first."""
+        if head.incarnation != self._incarnation:
+            self._incarnation = head.incarnation
+            self._read = 0
+        first = max(self._read, head.count - _WINDOW) + 1
+        entries: list[Numbered[ConversationEntry]] = []
+        if first > head.count - head.accepted:
+            return entries  # at most this replica's own entry is new
+        with suppress(LogError):  # older entries may be deleted
+            async for numbered in self._ledger.newest_first(head):
+                entries.append(numbered)
+                if numbered.number <= first or numbered.at_ms < head.now_ms - KEEP_S * 1000:
+                    break
+        return entries[::-1]
+
+    def _take(self, numbered: Numbered[ConversationEntry]) -> None:
+        """Fold an entry. While a call's client is connected here, other replicas do not speak for it."""
+        entry = numbered.entry
+        if not isinstance(entry, CallRequested | CallAwaited | CallTold) or entry.note is None:
+            return
+        known = self.pending.get(entry.call_id) or self._of_others.get(entry.call_id)
+        if entry.note["by"] == self._replica or (known is not None and known.has_client):
+            return
+        self._of_others.pop(entry.call_id, None)
+        if isinstance(entry, CallTold):
+            self.pending.pop(entry.call_id, None)
+            return
+        at_s = asyncio.get_running_loop().time() - (self._calls.now_ms() - entry.note["at_ms"]) / 1000
+        delivery = known or Delivery(entry.call_id, entry.tool, at_s, **{name: entry.note[name] for name in _STORED})
+        delivery.number = numbered.number
+        if isinstance(entry, CallAwaited):
+            delivery.has_write_after = entry.note["has_write_after"]
+            delivery.refused_for = entry.note["refused_for"]
+            self.pending[entry.call_id] = delivery
+            return
+        self.note_write(delivery.environment, delivery.digest)
+        self._of_others[entry.call_id] = self._newest_of[delivery.environment] = delivery
+        if len(self._of_others) > _WINDOW:
+            del self._of_others[next(iter(self._of_others))]
+
+    async def find_open_elsewhere(self, own: Delivery) -> Delivery | None:
+        """An earlier, equal call that another replica still runs. One whose replica has died becomes pending."""
+        for other in [other for other in self._of_others.values() if other.digest == own.digest][::-1]:
+            if other.number > own.number or other.lasting != own.lasting:
+                continue
+            await self.read_outcome(other)
+            if other.fate is Fate.RUNNING:
+                self.follow(other)
+                return other
+            await self.refresh()  # its client may have left since the last reading
+            if self._of_others.pop(other.call_id, None) is not None and other.fate is Fate.UNKNOWN:
+                self.mark_pending(other)
+                self.follow(other)
+            if other.fate is not Fate.FAILED:
+                break
+        return None
+
+    async def adopt(self, call_id: str) -> None:
+        """Make a request pending, because its replica is known to have died."""
+        await self.refresh()
+        if call_id in self._of_others:
+            await self.mark_pending(self._of_others[call_id])
+
+    # ---- reading a call ---------------------------------------------------------------------------------------------
+
+    async def read_outcome(self, delivery: Delivery) -> None:
+        """Update a delivery from the state of its call."""
+        await self._take_state(delivery, await self._calls.state(delivery.call_id))
+
+    def follow(self, delivery: Delivery) -> None:
+        """Keep reading the call until its outcome is known. An outcome that ends a doubt is pending again."""
+        if delivery not in self._followers and delivery.fate in (Fate.RUNNING, Fate.UNKNOWN):
+            self._followers[delivery] = asyncio.create_task(retry(partial(self._follow, delivery)))
+            self._followers[delivery].add_done_callback(lambda _: self._followers.pop(delivery))
+
+    async def _follow(self, delivery: Delivery) -> None:
+        while delivery.age_s < KEEP_S - 1:
+            wait_s = await self._take_state(delivery, await self._calls.state(delivery.call_id))
+            until_s = asyncio.get_running_loop().time() + wait_s if wait_s else delivery.at_s + KEEP_S
+            async with aclosing(self._calls.states(delivery.call_id, until_s)) as states:
+                async for state in states:
+                    await self._take_state(delivery, state)
+                    if is_over(state):
+                        return
+
+    async def _take_state(self, delivery: Delivery, state: Standing | None) -> float:
+        """Set the fate that a state shows. Returns the seconds after which a running call needs another look, or 0."""
+        if state is None or isinstance(state, Cancelled):
+            delivery.arguments = delivery.arguments or b""
+            if delivery.fate is Fate.RUNNING:  # a pending call has opened, so the log has forgotten it
+                delivery.end(Fate.UNKNOWN if delivery.call_id in self.pending else Fate.FAILED)
+            return 0
+        opening = await self._calls.tool_call(state.call_id, state.incarnation)
+        delivery.arguments = opening.arguments
+        _, undo = await self._calls.with_undo(state)
+        if undo is not None:
+            delivery.end(Fate.FAILED if is_absent(undo) else Fate.UNKNOWN, b"it was rolled back")
+        elif isinstance(state, Committed):
+            self.resolve(delivery, Fate.SUCCEEDED, state.payload)
+        elif is_absent(state):
+            self.resolve(delivery, Fate.FAILED, state.payload if isinstance(state, Failed) else None)
+        elif delivery.fate is Fate.RUNNING:
+            first = first_try(opening.occurred_at_ms, delivery.timeout_ms)
+            tries, _ = await TriesLedger(self._calls, ref_of(state), first).read()
+            left_ms = max(lease_end_ms(tries), tries.lands_until_ms + LEASE_MARGIN_MS) - self._calls.now_ms()
+            if isinstance(state, Permit | Compensating) and tries.ending in (None, Ending.KEPT) and left_ms > 0:
+                return left_ms / 1000
+            if delivery.fate is Fate.RUNNING:
+                delivery.end(Fate.UNKNOWN)
+        return 0
+
+    def resolve(self, delivery: Delivery, fate: Fate, payload: bytes | None) -> None:
+        """Set an outcome. If a client here was told something else, the call is pending again."""
+        is_news = delivery.fate not in (Fate.RUNNING, fate) and delivery.is_owed_here
+        delivery.end(fate, payload or delivery.payload)
+        if is_news:
+            self.mark_pending(delivery)

@@ -1,0 +1,217 @@
+"""The log knows which outcomes a client has received: several daemons, writes between repeats, and secrets."""
+
+import asyncio
+import itertools
+
+import pytest
+
+from epochfence.calls.finishing import deliveries
+from epochfence.calls.finishing.repeats import Fate, Repeat, RepeatAction
+from epochfence.errors import UsageError
+from epochfence.mcp_proxy.config import config_of
+from epochfence.mcp_proxy.transport.session import Account
+from epochfence.protocol.admission import Parameters
+from epochfence.protocol.conventions.finishing import FinishedBy, finished_by
+from epochfence.protocol.vocabulary import Status
+from epochfence.testing import MemoryCluster
+from tests.support.mcp_peers.in_virtual_time import HEAD, StoreServer, held, text
+from tests.support.mcp_peers.journal_server import NO_CONFIG, TIMEOUT, ImpatientClient
+from tests.unit.mcp_proxy.test_mcp_fence import DELETE, LOOKUP, WRITE_BACK, lands_after
+from tests.unit.mcp_proxy.test_mcp_finishing import SLOW, World, scene
+
+
+@pytest.fixture
+def world(tmp_path):
+    return World(tmp_path)
+
+
+def elsewhere(world):
+    return held(world.folder / "elsewhere", NO_CONFIG, world.cluster, None)
+
+
+def finished(world):
+    return [by for found in world.cluster.decisions() if (by := finished_by(found.decision))]
+
+
+async def die_during_a_call(client):
+    await client.begin("add", **SLOW)
+    await asyncio.sleep(1)
+    client.die()
+
+
+def test_only_a_retry_gets_an_old_answer_and_no_repeat_doubles_an_effect_unwarned():
+    for facts in itertools.starmap(Repeat, itertools.product(Fate, *[[False, True]] * 3)):
+        if facts.action in (RepeatAction.REPLAY, RepeatAction.WAIT):
+            assert (facts.is_same_account, facts.has_write_between) == (True, False)
+        if facts.action is RepeatAction.RUN:
+            assert facts.fate is Fate.FAILED or facts.is_idempotent
+
+
+@pytest.mark.parametrize("again_s", [0, 1, 10])
+@pytest.mark.parametrize("was_there", [False, True])
+@scene
+async def test_a_retry_through_another_daemon_gets_the_answer_once(world, again_s, was_there):
+    async with world.held() as first, elsewhere(world) as second:
+        client = world.client(second)
+        if was_there:
+            await client.read("entries")
+        await die_during_a_call(world.client(first))
+        await asyncio.sleep(again_s)
+        assert (await client.read("add", **SLOW))[0] == "entry 1"
+        await asyncio.sleep(1)
+        assert await world.client(first).read("add", **SLOW) == ["entry 2"]
+        assert (world.open_calls, finished(world)) == ([], [FinishedBy.LATE_ANSWER])
+
+
+@pytest.mark.parametrize("apart_s", [0, 2, 10])
+@scene
+async def test_equal_calls_of_two_waiting_clients_of_two_daemons_both_run(world, apart_s):
+    async with world.held() as first, elsewhere(world) as second:
+        await world.client(first).begin("add", **SLOW)
+        await asyncio.sleep(apart_s)
+        await world.client(second).read("add", **SLOW)
+        await asyncio.sleep(10)
+        assert world.journal == ["a", "a"]
+
+
+@scene
+async def test_a_pending_call_outlasts_the_window_that_a_new_daemon_reads(world, monkeypatch):
+    monkeypatch.setattr(deliveries, "_WINDOW", 8)
+    async with world.held() as fence:
+        busy = world.client(fence)
+        await die_during_a_call(world.client(fence))
+        for number in range(20):
+            await busy.read("add", value=str(number), after_s=1)
+    async with elsewhere(world) as fence:
+        assert '"value": "a"} has succeeded' in (await world.client(fence).read("entries"))[1]
+
+
+@pytest.mark.parametrize("tables", [NO_CONFIG, NO_CONFIG + "[tools.mark]", '[tools.add]\nin_doubt = "finish"'])
+@pytest.mark.parametrize(("again_s", "outcome"), [(0, "has not answered yet"), (10, "Its answer was: entry 2")])
+@scene
+async def test_a_repeat_after_another_write_is_refused_once_and_then_runs(world, tables, again_s, outcome):
+    async with world.held(tables) as fence:
+        client = world.client(fence)
+        await client.give_up("add", TIMEOUT, **SLOW)
+        await client.read("mark", value="edit")
+        await asyncio.sleep(again_s)
+        refusal = await client.call("add", **SLOW)
+        assert (outcome in refusal, f"{max(again_s, 2) + 1} s ago" in refusal) == (True, True)
+        await asyncio.sleep(10)
+        assert await client.call("add", **SLOW) == "entry 3"
+
+
+@scene
+async def test_another_daemon_knows_of_the_write_between(world):
+    async with world.held() as fence:
+        client = world.client(fence)
+        await client.give_up("add", TIMEOUT, **SLOW)
+        await client.read("mark", value="edit")
+        await asyncio.sleep(10)
+    async with elsewhere(world) as fence:
+        assert "another write has followed" in await world.client(fence).call("add", **SLOW)
+
+
+@scene
+async def test_a_client_that_may_have_the_account_is_refused_once_and_learns_no_answer(world):
+    async with world.held() as fence:
+        await die_during_a_call(world.client(fence, account=Account("old", "old", "ada")))
+        await asyncio.sleep(10)
+        client = world.client(fence, account=Account("new", "new", "ada"))
+        (refusal,) = await client.read("add", **SLOW)
+        assert ("was not run again" in refusal, "entry" in refusal) == (True, False)
+        assert await client.read("add", **SLOW) == ["entry 2"]
+
+
+@pytest.mark.parametrize(("lands_s", "last_word"), [(1, "landed"), (20, "has succeeded"), (1e6, "has failed")])
+@scene
+async def test_the_core_reconciles_a_lost_answer_and_sends_nothing_again(world, lands_s, last_word):
+    async with world.held('[tools.put]\nin_doubt = "finish"\n' + LOOKUP) as fence:
+        client = ImpatientClient(fence, server := StoreServer({}, put=lands_after(lands_s)))
+        read = await client.read("put", key="k")
+        await asyncio.sleep(100)
+        read += (await client.read("get", key="k"))[1:]
+        assert (last_word in read[-1], server.calls.count("put"), world.open_calls) == (True, 1, [])
+        assert finished(world) == [FinishedBy.LOOKUP] * (lands_s < 100)
+
+
+@scene
+async def test_a_lost_answer_is_undone_and_a_success_that_was_rolled_back_is_not_replayed(world):
+    async with world.held(DELETE + 'in_doubt = "finish"') as fence:
+        client = ImpatientClient(fence, server := StoreServer({}, put=lands_after(1)))
+        assert "is being undone" in await client.call("put", key="k")
+        await asyncio.sleep(60)
+        assert (server.store, world.open_calls) == ({}, [])
+        server.instead.clear()
+        await client.give_up("put", TIMEOUT, key="k", **SLOW)
+        await asyncio.sleep(10)
+        await fence._calls.undo(max(world.cluster.records(), key=lambda record: record.opened_at_ms).call_id)
+        assert (await client.read("put", key="k", **SLOW), server.store) == (["done"], {"k": "a"})
+
+
+@scene
+async def test_a_log_without_ledgers_still_gives_a_retry_its_answer(world):
+    world.cluster = MemoryCluster(parameters=Parameters(rules_version=2))
+    async with world.held() as fence:
+        client = world.client(fence)
+        await client.give_up("add", TIMEOUT, value="a", after_s=100)
+        assert (await client.call("add", value="a", after_s=100), world.open_calls) == ("entry 1", [])
+
+
+# ---- secrets --------------------------------------------------------------------------------------------------------
+
+SCHEMA = {"properties": {"word": {"anyOf": [{"$ref": "#/$defs/S"}]}}, "$defs": {"S": {"format": "password"}}}
+
+
+@pytest.mark.parametrize(
+    ("tables", "arguments", "is_stored"),
+    [
+        (NO_CONFIG, {"newPassword": 'hunter2"é'}, False),
+        (NO_CONFIG, {"headers": {"X-Api-Key": "hunter2"}}, False),
+        (NO_CONFIG, {"env": [{"name": "DB_PASS", "value": "hunter2"}]}, False),
+        (NO_CONFIG, {"dsn": "postgres://ada:hunter2@127.0.0.1/shop"}, False),
+        (NO_CONFIG, {"word": "hunter2"}, False),
+        (NO_CONFIG, {"key": "hunter2", "max_tokens": "hunter2", "author": "hunter2"}, True),
+        ('[tools.put]\nunlogged = ["card"]', {"card": {"number": "hunter2"}}, False),
+    ],
+)
+@pytest.mark.parametrize("is_error", [False, True])
+@scene
+async def test_a_secret_reaches_the_server_and_the_client_but_not_the_log(
+    world, tables, arguments, is_stored, is_error
+):
+    async def echo(server, params):
+        return text(str(params["arguments"]), isError=is_error)
+
+    async def tools(server, params):
+        return {"result": {"tools": [{"name": "put", "inputSchema": SCHEMA}]}}
+
+    async with world.held(tables) as fence:
+        client = ImpatientClient(fence, StoreServer({}, put=echo, tools_list=tools))
+        assert await client.read("put", **arguments) == [str(arguments)]
+        (record,) = world.cluster.records()
+        state = await fence._calls.log.state(record.call_id)
+        opening = await fence._calls.log.tool_call(state.call_id, state.incarnation)
+        assert (b"hunter2" in opening.arguments, b"hunter2" in state.payload) == (is_stored, is_stored)
+
+
+@scene
+async def test_calls_that_differ_only_in_a_secret_are_not_equal(world):
+    async with world.held() as fence:
+        client = world.client(fence)
+        await client.give_up("add", TIMEOUT, password="first", **SLOW)
+        assert await client.call("add", password="second", **SLOW) == "entry 2"
+
+
+@scene
+async def test_a_mask_is_never_written_back(world):
+    async with world.held(WRITE_BACK + 'unlogged = ["value"]') as fence:
+        store = {"k": "hunter22"}
+        await ImpatientClient(fence, StoreServer(store)).call("put", key="k", value="hunter2", after_s=8)
+        await asyncio.sleep(60)
+        assert (store, world.open_calls) == ({"k": "hunter2"}, [Status.ESCALATED])
+
+
+def test_an_undo_cannot_use_an_unlogged_argument(tmp_path):
+    with pytest.raises(UsageError, match="keeps out of the log"):
+        config_of(HEAD + DELETE + 'unlogged = ["key"]', tmp_path)
