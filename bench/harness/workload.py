@@ -157,8 +157,10 @@ def fenced_story(
     turn, lane = divmod(number, _CONVERSATIONS_AT_ONCE)
     generation, step = divmod(turn, _CALLS_IN_A_CONVERSATION)
     conversation = f"thread-{generation:06}-{lane:06}"
-    call_id = f"step/{conversation}/{step}/call_{new_id()[:24]}/0"
-    entry = f'{{"call":"{call_id}","tool":"reserve_seat","agent":"","step":"{new_id()[:16]}"}}'
+    tool_call_id = f"call_{new_id()[:24]}"
+    call_id = f"step/{conversation}/{step}/{tool_call_id}/0"
+    note = f'"tool_call":["{tool_call_id}","reserve_seat"]'
+    entry = f'{{"call":"{call_id}","tool":"reserve_seat","agent":"",{note},"step":"{new_id()[:16]}"}}'
     requests = [request(f"conversation/{conversation}", ledgers.APPEND, entry)]
     labels, fate = {"conversation": conversation}, chance.random()
     if fate < 0.05:

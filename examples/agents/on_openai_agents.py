@@ -16,13 +16,13 @@ SEATS: dict[str, int] = {}
 
 async def free(undo: Undo) -> None:
     """What the call took is free afterwards. It may have taken nothing."""
-    SEATS.pop(undo.key, None)
+    SEATS.pop(undo.uuid, None)
 
 
 @fenced(undo=free, timeout=2)
 async def book(seat: int) -> str:
     """Book a seat."""
-    SEATS[this_call().idempotency_key] = seat
+    SEATS[this_call().uuid] = seat
     await asyncio.sleep(4 if seat == 13 else 0)  # too late for the model
     return f"seat {seat} is yours"
 

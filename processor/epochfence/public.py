@@ -12,17 +12,20 @@ PUBLIC_API = {
     """,
     "epochfence.agents.adapter": """
         CallIdentity ErrorAnswer ListedCall Missed MissedCall ModelCall current_conversation current_model_call
+        MessageKind turn_of
     """,
     "epochfence.agents.checking": "ToolCheck ToolFinding check_tools",
     "epochfence.agents.fastmcp": "FenceMiddleware",
     "epochfence.agents.google_adk": "FencePlugin conversation_of rewind",
     "epochfence.agents.langchain": "FenceMiddleware RunEndsError only_new_calls rollback_to rollback_to_blocking",
+    "epochfence.agents.loop": "ToolLoop",
     "epochfence.agents.mcp": "FencedTools conversation_of",
     "epochfence.agents.openai_agents": "RunEndsError fenced_run fenced_tool rollback_to",
     "epochfence.agents.pydantic_ai": "FenceCapability rollback_to",
     "epochfence.agents.recall": "recall_tool",
     "epochfence.agents.restoring": """
         BOOKMARK History Restore Restored checked restored restored_blocking rollback_to rollback_to_blocking
+        end_turn end_turn_blocking
     """,
     "epochfence.agents.take_back": "take_back_tool",
     "epochfence.audit": """

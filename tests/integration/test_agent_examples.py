@@ -12,7 +12,7 @@ from tests.support.frameworks import python_with_google_adk
 from tests.support.logs import file_log
 from tests.support.runner.rings import ROOT
 
-EXAMPLES = sorted((ROOT / "examples" / "agents").glob("*.py"))
+EXAMPLES = sorted((ROOT / "examples" / "agents").glob("on_*.py"))
 
 
 def run(program: Path, folder: Path, *options: str) -> str:

@@ -1,6 +1,8 @@
 """The interface for the adapter of a framework: see docs/adapters.md."""
 
 from epochfence.agents.history.missed_calls import ListedCall, Missed, MissedCall
+from epochfence.agents.history.rules import MessageKind
+from epochfence.agents.history.turns import turn_of
 from epochfence.agents.scope.places import (
     CallIdentity,
     ErrorAnswer,
@@ -13,9 +15,11 @@ __all__ = [
     "CallIdentity",
     "ErrorAnswer",
     "ListedCall",
+    "MessageKind",
     "Missed",
     "MissedCall",
     "ModelCall",
     "current_conversation",
     "current_model_call",
+    "turn_of",
 ]

@@ -222,8 +222,8 @@ class FencedCall:
             request.outer = place.outer if place.outer_fence is self._fence else None
             if request.outer is not place.outer:
                 tool.warn_once("this tool is called within a call of another fence, and is not undone with that call")
+            request.note = place.note_for(tool.name, is_direct=self.is_direct)
             if place.asked:
-                request.note = {"path": place.path, "direct": self.is_direct, "inside": place.running_depth}
                 request.undo_if_cancelled = place.asked[-1].call.undo_if_cancelled and not self._outlives_its_caller
         return request
 
@@ -288,7 +288,7 @@ class FencedCall:
         callers[self._key_id] += 1
         self._is_waiting_in_home = True
         try:
-            self._started = await calls.wait(started)
+            self._started = await self._core.steps.wait(calls, started)
         finally:
             self._is_waiting_in_home = False
             callers[self._key_id] -= 1

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
 from epochfence.agents.history.model_messages import FenceAwayError
+from epochfence.agents.history.step_outcomes import StepOutcomes
 from epochfence.agents.scope import places
 from epochfence.calls import Calls
 from epochfence.clients.connections.interface import ConnectionClosedError, Home
@@ -26,6 +27,7 @@ class Core:
     """For each open transaction: how often each tool was called outside of any place since its start."""
     callers_of_keys: Counter[str] = field(default_factory=Counter)
     """The number of callers that wait for each key."""
+    steps: StepOutcomes = field(default_factory=StepOutcomes)
 
     def soon(self, function: Callable[[], object]) -> None:
         """Call a function in the fence's event loop, before any work that is handed over later."""

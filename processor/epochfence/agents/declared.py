@@ -22,7 +22,7 @@ from epochfence.wire.call_uuid import HasUuid
 log = Log()
 
 NOT_SAID: Any = object()
-_INNER_FUNCTIONS = ("coroutine", "func", "function", "fn", "_arun", "_run", "run_async", "run")
+_INNER_FUNCTIONS = ("coroutine", "func", "function", "fn", "_arun", "_run", "run_async", "run", "__wrapped__")
 """Attributes in which the frameworks' tool objects keep their function."""
 
 OfArguments = Callable[[dict[str, Any]], Any]

@@ -11,6 +11,7 @@ from contextlib import (
     AsyncExitStack,
     ExitStack,
     asynccontextmanager,
+    suppress,
 )
 from functools import partial
 from pathlib import Path
@@ -39,7 +40,8 @@ from epochfence.clients.connections.interface import Connection, Home
 from epochfence.clients.connections.opening import connect
 from epochfence.clients.journal.file import FileJournal
 from epochfence.clients.journal.interfaces import Journal
-from epochfence.errors import UsageError, must_be
+from epochfence.errors import EpochfenceError, UsageError, must_be
+from epochfence.system.asyncio_compat import timeout
 from epochfence.system.lazy_types import lazy_type
 from epochfence.system.thread_pool import closed_at_the_end
 
@@ -50,6 +52,8 @@ else:
 
 WayToLog: TypeAlias = "Connection | AbstractAsyncContextManager[Connection] | Settings | str | None"
 PlaceOfJournal: TypeAlias = "Journal | str | os.PathLike[str] | None"
+
+_RECORDING_S = 3.0
 
 
 class Options(TypedDict, total=False):
@@ -145,6 +149,7 @@ class Fence(WholeRuns):
                 fences.append(fence)
                 listed.callback(fences.remove, fence)
             yield fence
+            await fence._record_step_outcomes()
 
     @classmethod
     def start(cls, tools: Iterable[Callable[..., Any]], **options: Unpack[Options]) -> "Fence":
@@ -167,6 +172,12 @@ class Fence(WholeRuns):
             fence._close = stack.pop_all().close
         return fence
 
+    async def _record_step_outcomes(self) -> None:
+        """If this fails, the next process only tells the model of calls that it knows already."""
+        with suppress(EpochfenceError, TimeoutError):
+            async with timeout(_RECORDING_S):
+                await self._core.steps.record(self._core.calls.log, self._agent)
+
     def close(self) -> None:
         """Close a fence that `start` has opened. In a forked child it does nothing."""
         close = self._close
@@ -179,6 +190,8 @@ class Fence(WholeRuns):
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
+        if error is not None:
+            self._core.soon(self._core.steps.forget)
         self.close()
 
     # ---- steps and conversations ----------------------------------------------------------------------------------
@@ -324,8 +337,9 @@ class Fence(WholeRuns):
     async def missed(self, conversation: str, *, bookmark: str | None = None, is_known: IsKnown = knows_all) -> Missed:
         """The news that the model must get before it is asked again: lost calls, and calls that were taken back.
 
-        `is_known(tool_call_id, name)` says whether the history has the answer to a call of the model. By default
-        it has every answer. Within a sub-agent, only that sub-agent's calls are returned.
+        `is_known(tool_call_id, name)` says whether the history has the answer to a call of the model or of a step. By
+        default a step's call after the bookmark is lost unless this process has just returned it, or a process that
+        has closed its fence. Within a sub-agent, only that sub-agent's calls are returned.
         """
         return await self._core.do(self._missed(conversation, bookmark, is_known), "the conversation")
 
@@ -336,8 +350,10 @@ class Fence(WholeRuns):
         return self._core.wait_for(self._missed(conversation, bookmark, is_known), "fence.missed_blocking")
 
     def _missed(self, conversation: str, bookmark: str | None, is_known: IsKnown) -> Callable[[], Any]:
-        reader = missed_calls.MissedCallsReader(self._core.calls, self._by_name_in_log(), places.current())
-        return partial(reader.missed, conversation, bookmark, is_known)
+        return partial(self._reader().for_program, conversation, bookmark, is_known, self._core.steps)
+
+    def _reader(self) -> missed_calls.MissedCallsReader:
+        return missed_calls.MissedCallsReader(self._core.calls, self._by_name_in_log(), places.current(), self._agent)
 
     # ---- for the function of a tool: see `Door` -------------------------------------------------------------------
 

@@ -25,6 +25,7 @@ from epochfence.agents.adapter import CallIdentity, MissedCall, ModelCall, curre
 from epochfence.agents.declared import tool_of
 from epochfence.agents.history import rules as history_rules
 from epochfence.agents.history.rules import AskedCall, Message, MessageKind
+from epochfence.agents.history.turns import Turn, turn_of
 from epochfence.agents.ready_made import Question, adk_tool_behind, unknown_tool
 from epochfence.agents.restoring import BOOKMARK, History, Restore, Restored
 from epochfence.errors import extra
@@ -127,10 +128,21 @@ class FencePlugin(BasePlugin):
             await _store(content, context, {_IS_NOTE: True} if content is note else None)
         await _tell_other_agents(found.calls, context)
 
-        arranged = history_rules.arranged(map(translated, [*llm_request.contents, *added]), translated(bridge))
+        arranged = history_rules.arranged(map(translated, [*llm_request.contents, *added]), translated(bridge), _text)
         llm_request.contents = [_content_of(message) for message in arranged]
         if current_model_call() is None:  # an AgentTool copies its state to the outer session
             context.state[BOOKMARK] = found.bookmark
+
+    async def after_run_callback(self, *, invocation_context: Any) -> None:
+        """Record the end of the turn, if the run has given a final reply."""
+        session = invocation_context.session
+        events = _in_force(session.events)
+        said = [event for event in events if event.content or event.error_code]
+        if self._restore == "nothing" or not said or said[-1].error_code:
+            return
+        if _kind_of(said[-1]) in (MessageKind.MODEL, MessageKind.ANSWER) and said[-1].is_final_response():
+            history = _history_of(session, events)
+            await restoring.end_turn(self._fence, history, history.bookmark)
 
 
 class FencedToolset(BaseToolset):
@@ -186,7 +198,15 @@ async def _run_in_the_fence(tool: BaseTool, run: Any, *, args: dict[str, Any], t
         return await handler()
     identity = partial(_identity_of, tool_context, (tool.name, args))
     tool_call_id = tool_context.function_call_id or ""
-    call = ModelCall(identity, tool.name, tool_call_id, args, tool=fence.tool_of(tool), asks=(Question,))
+    call = ModelCall(
+        identity,
+        tool.name,
+        tool_call_id,
+        args,
+        tool=fence.tool_of(tool),
+        asks=(Question,),
+        turn=lambda: _turn_of(_in_force(tool_context.session.events)),
+    )
     try:
         return await fence.around(call, handler)
     except NotDone as error:
@@ -237,7 +257,21 @@ def _history_of(
         tools,
         keeps_ids=False,
         successes=[call_id for event in events for call_id in (event.custom_metadata or {}).get(_SUCCESSES, ())],
+        turn=_turn_of(events),
+        inserts_earlier_calls=True,
     )
+
+
+def _turn_of(events: Sequence[Event]) -> Turn | None:
+    return turn_of(
+        (_kind_of(event), "".join(map(_text_of, event.content.parts or ()))) for event in events if event.content
+    )
+
+
+def _kind_of(event: Event) -> MessageKind:
+    if event.content is None or {_IS_NOTE, _IS_FOR_OTHERS} & set(event.custom_metadata or ()):
+        return MessageKind.OTHER
+    return _translated(event.content, ()).kind
 
 
 def _answers_in(events: Sequence[Event]) -> list[FunctionResponse]:
@@ -314,7 +348,7 @@ def _text_of(part: Part) -> str:
 
 
 def _text(role: str, text: str) -> Content:
-    return Content(role=role, parts=[Part(text=text)])
+    return Content(role="user" if role == "user" else "model", parts=[Part(text=text)])
 
 
 def _stored_texts(session: Session, key: str) -> list[str]:
@@ -326,8 +360,9 @@ def _translated(content: Content, notes: Collection[str]) -> Message[Content]:
     """`notes`: the texts that the fence has stored. A model that imitates a note must not get the role of the user."""
     parts = content.parts or []
     tool_parts: list[Any] = [part.function_call or part.function_response for part in parts]
-    if any(part is not None and history_rules.is_restored_id(part.id) for part in tool_parts):
-        return Message(MessageKind.RESTORED, content)
+    for part in tool_parts:
+        if part is not None and history_rules.is_restored_id(part.id):
+            return Message(history_rules.kind_of_restored(part.id), content)
     if any(part.function_response for part in parts):
         return Message(MessageKind.ANSWER, content)
     text = (parts[0].text or "") if len(parts) == 1 else ""

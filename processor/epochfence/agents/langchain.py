@@ -28,12 +28,13 @@ Example:
     assert ended["messages"][2].content == "booked"
 """
 
-from collections.abc import Awaitable, Callable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from contextvars import ContextVar
 from copy import copy
 from dataclasses import replace
 from functools import lru_cache, partial
+from types import SimpleNamespace
 from typing import Annotated, Any, NotRequired, TypeAlias
 
 from epochfence.agents import restoring
@@ -66,13 +67,14 @@ with extra("langchain"):
     )
     from langchain.agents.middleware.types import PrivateStateAttr
     from langchain_core.callbacks import BaseCallbackHandler
-    from langchain_core.messages import AIMessage, ToolMessage, convert_to_messages
+    from langchain_core.messages import AIMessage, ToolCall, ToolMessage, convert_to_messages
     from langchain_core.runnables import Runnable, RunnableConfig, RunnableLambda, ensure_config
-    from langchain_core.tools import StructuredTool
+    from langchain_core.tools import BaseTool, StructuredTool
     from langchain_core.tracers.context import register_configure_hook
     from langgraph.errors import GraphBubbleUp
     from langgraph.prebuilt.tool_node import ToolCallRequest, ToolInvocationError
     from langgraph.types import Command, StateSnapshot
+    from pydantic import ValidationError
 
 ToolOutput: TypeAlias = ToolMessage | Command[Any]
 Answer = ToolOutput  # its name in release 0.2.0
@@ -120,9 +122,13 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
         call = self._call_of(request, self._tool_of(request.tool, "_arun"))
         try:
             with _ending_the_run():
-                return _marked(await self._fence.around(call, execute))
+                answer = await self._fence.around(call, execute)
         except NotDone as error:
-            return _marked(_refusal(request, error))
+            answer = _refusal(request, error)
+        if _ends_the_turn(request):
+            history = history_of(request.state, request.runtime.config)
+            await restoring.end_turn(self._fence, history, history.bookmark)
+        return _marked(answer)
 
     def wrap_tool_call(self, request: ToolCallRequest, handler: Callable[[ToolCallRequest], ToolOutput]) -> ToolOutput:
         """Run a tool call of the model in the fence. A restored call gets its recorded answer instead."""
@@ -139,9 +145,27 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
         call = self._call_of(request, self._tool_of(request.tool, "_run"))
         try:
             with _ending_the_run():
-                return _marked(self._fence.around_blocking(call, execute))
+                answer = self._fence.around_blocking(call, execute)
         except NotDone as error:
-            return _marked(_refusal(request, error))
+            answer = _refusal(request, error)
+        if _ends_the_turn(request):
+            history = history_of(request.state, request.runtime.config)
+            restoring.end_turn_blocking(self._fence, history, history.bookmark)
+        return _marked(answer)
+
+    async def arun_tool(self, tool: BaseTool, call: ToolCall, state: Any, config: RunnableConfig) -> ToolOutput:
+        """For a hand-written tool node, in place of `tool.ainvoke(call)`. Invalid arguments give an error message."""
+        try:
+            return await self.awrap_tool_call(_request_of_node(tool, call, state, config), _ainvoked)
+        except (ToolInvocationError, ValidationError) as error:
+            return _error_message(call, error)
+
+    def run_tool(self, tool: BaseTool, call: ToolCall, state: Any, config: RunnableConfig) -> ToolOutput:
+        """`arun_tool` for `invoke`."""
+        try:
+            return self.wrap_tool_call(_request_of_node(tool, call, state, config), _invoked)
+        except (ToolInvocationError, ValidationError) as error:
+            return _error_message(call, error)
 
     def _tool_of(self, tool: object, method: str) -> FencedTool | None:
         """A subclass of BaseTool may have fenced both `_run` and `_arun`. `method` is the one that will be called."""
@@ -158,6 +182,7 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
             tool=tool,
             asks=(GraphBubbleUp,),
             rebuild=tuple if _has_artifact(request.tool) else None,
+            turn=partial(langchain_messages.turn_in, request.state),
         )
 
     # ---- the model ------------------------------------------------------------------------------------------------
@@ -171,7 +196,7 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
         if ours is None:
             return ExtendedModelResponse(await handler(request))
         with _ending_the_run():
-            ours.found = await restoring.restored(self._fence, ours.history, self._restore)
+            ours.accept(await restoring.restored(self._fence, ours.history, self._restore))
         if carrier := ours.carrier(_ending_tools(tools)):
             return ExtendedModelResponse(ModelResponse([carrier]))
         try:
@@ -180,6 +205,8 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
             if not (_is_bad_request(error) and ours.give_up_restored_calls()):
                 raise
             response = await handler(request.override(messages=ours.completed(request.messages)))
+        if _is_final(response.result):
+            await restoring.end_turn(self._fence, ours.history, ours.found.bookmark)
         return _extended(response, ours.finish(), ours.found.bookmark)
 
     def wrap_model_call(
@@ -191,7 +218,7 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
         if ours is None:
             return ExtendedModelResponse(handler(request))
         with _ending_the_run():
-            ours.found = restoring.restored_blocking(self._fence, ours.history, self._restore)
+            ours.accept(restoring.restored_blocking(self._fence, ours.history, self._restore))
         if carrier := ours.carrier(_ending_tools(tools)):
             return ExtendedModelResponse(ModelResponse([carrier]))
         try:
@@ -200,14 +227,20 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
             if not (_is_bad_request(error) and ours.give_up_restored_calls()):
                 raise
             response = handler(request.override(messages=ours.completed(request.messages)))
+        if _is_final(response.result):
+            restoring.end_turn_blocking(self._fence, ours.history, ours.found.bookmark)
         return _extended(response, ours.finish(), ours.found.bookmark)
 
-    def model_node(self, model: Runnable[Any, Any]) -> Runnable[Any, dict[str, Any]]:
+    def model_node(
+        self, model: Runnable[Any, Any], *, tools: Collection[str] | None = None
+    ) -> Runnable[Any, dict[str, Any]]:
         """A node for a graph of your own. It restores the state's `messages`, and asks `model` with them.
 
-        The graph must send this node's tool calls to a ToolNode that has the fence, and then come back to this node.
+        The graph must send this node's tool calls to a node that has the fence, and then come back to this node.
+        `tools`: the names of the model's tools, if `model` is a chain that hides them.
         """
-        tools = _tools_bound_to(model)
+        if tools is None:
+            tools = _tools_bound_to(model)
 
         def update(ours: ModelNodeRun, reply: Any) -> dict[str, Any]:
             return {"messages": [*ours.finish(), with_bookmark(reply, ours.found.bookmark)]}
@@ -217,24 +250,30 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
             if ours is None:
                 return {"messages": [await model.ainvoke(list(messages_of(state)), config)]}
             with _ending_the_run():
-                ours.found = await restoring.restored(self._fence, ours.history, self._restore)
+                ours.accept(await restoring.restored(self._fence, ours.history, self._restore))
             if carrier := ours.carrier():
                 return {"messages": [carrier]}
-            return update(ours, await model.ainvoke(ours.completed(messages_of(state)), config))
+            reply = await model.ainvoke(ours.completed(messages_of(state)), config)
+            if _is_final([reply]):
+                await restoring.end_turn(self._fence, ours.history, ours.found.bookmark)
+            return update(ours, reply)
 
         def ask_blocking(state: Any, config: RunnableConfig) -> dict[str, Any]:
             ours = self._request(state, config, tools)
             if ours is None:
                 return {"messages": [model.invoke(list(messages_of(state)), config)]}
             with _ending_the_run():
-                ours.found = restoring.restored_blocking(self._fence, ours.history, self._restore)
+                ours.accept(restoring.restored_blocking(self._fence, ours.history, self._restore))
             if carrier := ours.carrier():
                 return {"messages": [carrier]}
-            return update(ours, model.invoke(ours.completed(messages_of(state)), config))
+            reply = model.invoke(ours.completed(messages_of(state)), config)
+            if _is_final([reply]):
+                restoring.end_turn_blocking(self._fence, ours.history, ours.found.bookmark)
+            return update(ours, reply)
 
         return RunnableLambda(ask_blocking, ask, name="model")
 
-    def _request(self, state: Any, config: RunnableConfig, tools: Mapping[str, Any] | None) -> ModelNodeRun | None:
+    def _request(self, state: Any, config: RunnableConfig, tools: Collection[str] | None) -> ModelNodeRun | None:
         """None if the history is left as it is."""
         if self._restore == "nothing" or langchain_messages.thread_of(config) is None:
             return None
@@ -333,6 +372,27 @@ def _counting_tries(request: ToolCallRequest) -> Iterator[None]:
         _TRIES.reset(token)
 
 
+def _ends_the_turn(request: ToolCallRequest) -> bool:
+    return getattr(request.tool, "return_direct", False) and langchain_messages.turn_in(request.state) is not None
+
+
+def _request_of_node(tool: BaseTool, call: ToolCall, state: Any, config: RunnableConfig) -> ToolCallRequest:
+    runtime: Any = SimpleNamespace(config=config)  # the fence reads nothing else of a ToolRuntime
+    return ToolCallRequest(tool_call={**call, "type": "tool_call"}, tool=tool, state=state, runtime=runtime)
+
+
+def _invoked(request: Any) -> Any:
+    return request.tool.invoke(request.tool_call, request.runtime.config)
+
+
+async def _ainvoked(request: Any) -> Any:
+    return await request.tool.ainvoke(request.tool_call, request.runtime.config)
+
+
+def _error_message(call: ToolCall, error: Exception) -> ToolMessage:
+    return ToolMessage(str(error), name=call["name"], tool_call_id=call["id"], status="error")
+
+
 def _has_artifact(tool: object) -> bool:
     return getattr(tool, "response_format", None) == "content_and_artifact"
 
@@ -354,8 +414,7 @@ def _refusal(request: ToolCallRequest, error: NotDone) -> ToolMessage:
     cause = error.__cause__
     if error.is_without_effect and isinstance(cause, Exception) and (failure := _retriable(cause, str(error))):
         raise failure from cause
-    call = request.tool_call
-    return ToolMessage(str(error), name=call["name"], tool_call_id=call["id"], status="error")
+    return _error_message(request.tool_call, error)
 
 
 def _retriable(cause: Exception, text: str) -> Exception | None:
@@ -453,6 +512,11 @@ def _content_and_artifact(call: MissedCall, tool: object) -> tuple[Any, Any]:
 
 def _tools_of(request: ModelRequest[Any]) -> dict[str, Any]:
     return {tool.name: tool for tool in request.tools if not isinstance(tool, dict)}
+
+
+def _is_final(reply: list[Any]) -> bool:
+    """A structured response is a tool call that comes with its answer."""
+    return not any(getattr(message, "tool_calls", ()) for message in reply[-1:])
 
 
 def _ending_tools(tools: Mapping[str, Any]) -> set[str]:

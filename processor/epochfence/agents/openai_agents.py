@@ -28,6 +28,7 @@ import hashlib
 import json
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
+from contextvars import ContextVar
 from dataclasses import dataclass, replace
 from functools import cache, partial
 from inspect import isawaitable
@@ -40,6 +41,7 @@ from epochfence.agents.declared import FencedTool, tool_of
 from epochfence.agents.fence import Fence
 from epochfence.agents.history import openai_agents_items
 from epochfence.agents.history.model_messages import FenceAwayError, NotDone
+from epochfence.agents.history.provider_messages import object_in
 from epochfence.agents.ready_made import invoker_of
 from epochfence.agents.restoring import Restore
 from epochfence.calls.rollback import TakenBack
@@ -47,7 +49,7 @@ from epochfence.errors import UsageError, extra, must_be
 from epochfence.logger import Log
 
 with extra("openai-agents"):
-    from agents import FunctionTool, RunConfig, Session, exceptions, function_tool, get_current_trace
+    from agents import Agent, AgentHooks, FunctionTool, RunConfig, Session, exceptions, function_tool, get_current_trace
     from agents.run import CallModelData, ModelInputData
     from agents.tool_context import ToolContext
 
@@ -63,6 +65,9 @@ _ENCLOSED = "_is_in_a_fence"
 
 Scope = Callable[[ToolContext[Any]], str]
 Invoke = Callable[[ToolContext[Any], str], Awaitable[Any]]
+
+_REQUEST: ContextVar[openai_agents_items.RequestRestorer | None] = ContextVar("epochfence_request", default=None)
+"""The newest request to the model, for the tools and hooks that handle its reply."""
 
 _PassesThroughTools: Any = getattr(exceptions, "_HandoffGuardrailConfigError", exceptions.UserError)
 
@@ -122,13 +127,23 @@ def _enclose(
         fence = fence_of(context)
         if fence is None:
             return await invoke(context, arguments)
-        given = openai_agents_items.object_in(arguments)
+        given = object_in(arguments)
         if given is None and tool is not None:
             return f"{made.name} was not done, and had no effect: its arguments are not a JSON object"
         if tool is not None and _filter_of(context) is None:
             _warn_that_nothing_is_restored()
         identity = cache(partial(_identity_of, context, scope))  # a sub-agent's requests change the run's count
-        call = ModelCall(identity, context.tool_name, context.tool_call_id, given, tool=tool, undo_if_cancelled=True)
+        request = _REQUEST.get()
+        turn = None if request is None else request.turn
+        call = ModelCall(
+            identity,
+            context.tool_name,
+            context.tool_call_id,
+            given,
+            tool=tool,
+            undo_if_cancelled=True,
+            turn=lambda: turn,
+        )
         try:
             return await fence.around(call, lambda: invoke(context, arguments))
         except NotDone as error:
@@ -252,12 +267,30 @@ class _RestoringFilter:
 
     async def _restored(self, data: CallModelData[Any]) -> list[Any]:
         if self.restore == "nothing":
+            _REQUEST.set(None)
             return data.model_data.input
         restorer = openai_agents_items.RequestRestorer(self.fence, self.conversation, self.session, data)
+        _REQUEST.set(restorer)
+        _watch_final_output(data.agent)
         try:
             return await restorer.request(self.restore)
         except FenceAwayError as error:
             raise RunEndsError(str(error)) from error
+
+
+def _watch_final_output(agent: Agent[Any]) -> None:
+    """A RunConfig has no hook for the end of a run, so the agent's own is extended. The object stays the same."""
+    if agent.hooks is None:
+        agent.hooks = AgentHooks()
+    if getattr(agent.hooks.on_end, "func", None) is not _end_turn:
+        vars(agent.hooks)["on_end"] = partial(_end_turn, agent.hooks.on_end)
+
+
+async def _end_turn(own_hook: Callable[..., Awaitable[None]], context: Any, agent: Agent[Any], output: Any) -> None:
+    await own_hook(context, agent, output)
+    request = _REQUEST.get()
+    if request is not None:
+        await request.end_turn()
 
 
 def _enclose_if_needed(tool: FunctionTool) -> None:

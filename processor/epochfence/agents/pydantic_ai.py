@@ -37,6 +37,7 @@ from epochfence.agents.history import recorded_answer
 from epochfence.agents.history import rules as history_rules
 from epochfence.agents.history.model_messages import NotDone
 from epochfence.agents.history.rules import AskedCall, MessageKind
+from epochfence.agents.history.turns import Turn, turn_of
 from epochfence.agents.ready_made import FENCED_AS, requested, unknown_tool
 from epochfence.agents.restoring import BOOKMARK, History, Restore, Restored
 from epochfence.calls.rollback import TakenBack
@@ -59,6 +60,7 @@ with extra("pydantic-ai"):
         ModelRequest,
         ModelResponse,
         RetryPromptPart,
+        TextPart,
         ToolCallPart,
         ToolReturnContent,
         ToolReturnPart,
@@ -142,6 +144,7 @@ class FenceCapability(AbstractCapability[Any]):
             rebuild=_as_returned,
             earlier=(lambda: map(_of_renamed, earlier())) if is_renamed else earlier,
             conversation=lambda: ctx.conversation_id,
+            turn=lambda: _turn_of(ctx.messages),
         )
         try:
             return await self._fence.around(asked, lambda: handler(args))
@@ -164,11 +167,15 @@ class FenceCapability(AbstractCapability[Any]):
         found = await restoring.restored(self._fence, history, self._restore)
 
         in_place = await self._answer_in_place(history.unanswered, found, ctx, request_context)
-        if found.note:
-            _add_note(len(ctx.messages) - 1, found.note, ctx.messages, request_context)
+        earlier: list[ModelMessage] = []
         added: list[ModelMessage] = []
         for call in found.calls:
-            added += _messages_for(call, await self._answer_to(call, found, ctx), ctx, newest.instructions)
+            messages = earlier if call.is_earlier else added
+            messages += _messages_for(call, await self._answer_to(call, found, ctx), ctx, newest.instructions)
+        if earlier:
+            _insert_before_prompt(earlier, ctx, request_context)
+        if found.note:
+            _add_note(len(ctx.messages) - 1, found.note, ctx.messages, request_context)
         request_context.messages = [*request_context.messages, *added]
         ctx.messages.extend(added)
         _store(BOOKMARK, found.bookmark, ctx.messages[-1])
@@ -181,6 +188,8 @@ class FenceCapability(AbstractCapability[Any]):
         _store(_IN_PLACE, in_place, response)
         if not has_added:
             _store(BOOKMARK, found.bookmark, response)
+        if self._restore != "nothing" and _is_final(response, request_context):
+            await restoring.end_turn(self._fence, history, found.bookmark)
         return response
 
     async def _answer_in_place(
@@ -353,7 +362,34 @@ def _history_of(
     said = [text for message in messages for part in message.parts for text in _texts_in(part)]
     ids = {part.tool_call_id for message in messages for part in message.parts if isinstance(part, ToolCallPart)}
     successes = [call_id for message in messages for call_id in (message.metadata or {}).get(_SUCCESSES, ())]
-    return History(conversation, bookmark, answered, said, ids, tools, _unanswered(messages), successes=successes)
+    ends_with_prompt = any(isinstance(part, UserPromptPart) for message in messages[-1:] for part in message.parts)
+    return History(
+        conversation,
+        bookmark,
+        answered,
+        said,
+        ids,
+        tools,
+        _unanswered(messages),
+        successes=successes,
+        turn=_turn_of(messages),
+        inserts_earlier_calls=ends_with_prompt,
+    )
+
+
+def _turn_of(messages: Sequence[ModelMessage]) -> Turn | None:
+    said = []
+    for message in messages:
+        if isinstance(message, ModelResponse):
+            said.append((MessageKind.RESTORED if _ADDED in (message.metadata or {}) else MessageKind.MODEL, ""))
+        texts = [_text_of(part) for part in message.parts if isinstance(part, UserPromptPart)]
+        said += [(history_rules.kind_of_text(MessageKind.USER, text), text) for text in texts]
+    return turn_of(said)
+
+
+def _is_final(response: ModelResponse, request_context: ModelRequestContext) -> bool:
+    outputs = {tool.name for tool in request_context.model_request_parameters.output_tools}
+    return all(call.tool_name in outputs for call in response.tool_calls)
 
 
 def _is_answer(part: Any) -> TypeGuard[ToolReturnPart | RetryPromptPart]:
@@ -529,10 +565,30 @@ def _messages_for(
     call: MissedCall, answer: ToolReturnPart, ctx: RunContext[Any], instructions: str | None
 ) -> list[ModelMessage]:
     run: dict[str, Any] = {"run_id": ctx.run_id, "conversation_id": ctx.conversation_id}
-    asked = ModelResponse([ToolCallPart(call.name, dict(call.arguments), call.tool_call_id)], **run)
+    asked = ModelResponse(
+        [ToolCallPart(call.name, dict(call.arguments), call.tool_call_id)], metadata={_ADDED: True}, **run
+    )
     _store_successes([call], asked)
     answered = ModelRequest([answer], instructions=instructions, metadata={_ADDED: True}, **run)
     return [asked, answered]
+
+
+def _insert_before_prompt(
+    calls: list[ModelMessage], ctx: RunContext[Any], request_context: ModelRequestContext
+) -> None:
+    """Split the newest request before the user's prompt, and put the calls of earlier turns between its halves."""
+    old = ctx.messages[-1]
+    assert isinstance(old, ModelRequest)
+    at = max(at for at, part in enumerate(old.parts) if isinstance(part, UserPromptPart))
+    run: dict[str, Any] = {"run_id": ctx.run_id, "conversation_id": ctx.conversation_id}
+    opening = replace(old, parts=[*old.parts[:at], UserPromptPart(history_rules.OPENING)])
+    closing = ModelResponse([TextPart(history_rules.CLOSING)], metadata={_ADDED: True}, **run)
+    new = [opening, *calls, closing, replace(old, parts=old.parts[at:])]
+    ctx.messages[-1:] = new
+    sent: list[ModelMessage] = []
+    for message in request_context.messages:
+        sent += new if message is old else [message]
+    request_context.messages = sent
 
 
 def _store_successes(restored: Sequence[MissedCall], response: ModelMessage) -> None:

@@ -6,19 +6,26 @@ This module finds what to add. `history.rules` says where it goes.
 
 import re
 from collections import Counter
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from typing import Literal, get_args
+from functools import partial
+from typing import Any, Literal, get_args
 
 from epochfence.agents.fence import Fence
 from epochfence.agents.history import rules as history_rules
 from epochfence.agents.history.missed_calls import Audience, ListedCall, Missed, MissedCall, News
+from epochfence.agents.history.model_messages import FenceAwayError
 from epochfence.agents.history.rules import AskedCall
+from epochfence.agents.history.turns import Turn
 from epochfence.agents.recall import RECALL
+from epochfence.agents.scope.places import current_model_call
+from epochfence.calls import receipts
 from epochfence.calls.call_log import TRANSACTION, kind_of
 from epochfence.calls.rollback import NotUndone, TakenBack, UnknownConversationError
 from epochfence.errors import UsageError
 from epochfence.logger import Log
+from epochfence.protocol.conventions.ledgers import Receipt
 
 log = Log()
 
@@ -28,6 +35,7 @@ Restore = Literal["calls", "notes", "nothing"]
 BOOKMARK = "epochfence_bookmark"
 """The name under which an adapter stores the bookmark in a history."""
 
+_SUBJECT = "the conversation"
 _HOW_TO_RECALL = f"The tool {RECALL} gives the arguments and the answer of a call."
 _SUFFIX = re.compile(r"_restored\d+$")
 """Version 0.3.0 gave this suffix to the id of a restored call."""
@@ -47,6 +55,9 @@ class History:
     - `unanswered`: the calls that have no answer. A lost one among them is answered in place.
     - `keeps_ids`: False gives each restored call a new id, by which `history_rules.is_restored_id` knows it.
     - `successes`: the call_ids of the successes that were restored after the bookmark, under the model's own ids.
+    - `turn`: the result of `turn_of`. With it, a call of an earlier turn is told by a note that says so.
+    - `inserts_earlier_calls`: such a call also comes back in `Restored.calls`, to be put before the user's message.
+    - `has_answer`: whether a success was answered in place, for a history that cannot store `successes`.
     """
 
     conversation: str | None
@@ -58,6 +69,9 @@ class History:
     unanswered: Sequence[AskedCall] = ()
     keeps_ids: bool = True
     successes: Collection[str] = ()
+    turn: Turn | None = None
+    inserts_earlier_calls: bool = False
+    has_answer: Callable[[MissedCall], bool] | None = None
 
 
 @dataclass(frozen=True)
@@ -85,7 +99,7 @@ class Restored:
     def with_lines(self, lines: Sequence[str]) -> "Restored":
         """A copy with these lines added to its note."""
         earlier = [line for line in self.note.splitlines()[1:] if line != _HOW_TO_RECALL]
-        whole = [*earlier, *lines]
+        whole = list(dict.fromkeys([*earlier, *lines]))
         if whole and self.can_recall:
             whole.append(_HOW_TO_RECALL)
         return replace(self, note=history_rules.note_of(whole))
@@ -123,7 +137,7 @@ async def restored(fence: Fence, history: History, restore: Restore = "calls") -
     """The additions that the history needs before the model is asked. Raises FenceAwayError."""
     if history.conversation is None or restore == "nothing":
         return Restored(history.bookmark)
-    missed = await fence.missed(history.conversation, bookmark=history.bookmark, is_known=_HistoryAnswers(history).take)
+    missed = await fence._core.do(_reading(fence, history), _SUBJECT)
     return _additions(missed, history, restore)
 
 
@@ -131,10 +145,42 @@ def restored_blocking(fence: Fence, history: History, restore: Restore = "calls"
     """`restored` for a thread."""
     if history.conversation is None or restore == "nothing":
         return Restored(history.bookmark)
-    missed = fence.missed_blocking(
-        history.conversation, bookmark=history.bookmark, is_known=_HistoryAnswers(history).take
-    )
+    missed = fence._core.wait_for(_reading(fence, history), _SUBJECT)
     return _additions(missed, history, restore)
+
+
+def _reading(fence: Fence, history: History) -> Callable[[], Any]:
+    turn = history.turn
+    if turn is not None and history.unanswered:
+        turn = replace(turn, answered=())  # a receipt would hide the answers that belong in place
+    return partial(fence._reader().for_history, _named(history), history.bookmark, _HistoryAnswers(history).take, turn)
+
+
+async def end_turn(fence: Fence, history: History, bookmark: str | None) -> None:
+    """Record that the model has given its final reply, to a request with this bookmark.
+
+    The reply is not lost if the log does not answer. A later history then gets the turn's calls again.
+    """
+    if recording := _recording(fence, history, bookmark):
+        with suppress(FenceAwayError):
+            await fence._core.do(recording, _SUBJECT)
+
+
+def end_turn_blocking(fence: Fence, history: History, bookmark: str | None) -> None:
+    """`end_turn` for a thread."""
+    if recording := _recording(fence, history, bookmark):
+        with suppress(FenceAwayError):
+            fence._core.wait_for(recording, _SUBJECT)
+
+
+def _recording(fence: Fence, history: History, bookmark: str | None) -> Callable[[], Any] | None:
+    conversation = history.conversation
+    turn = history.turn
+    is_sub_agent = current_model_call() is not None
+    if conversation is None or turn is None or is_sub_agent:
+        return None
+    receipt = Receipt(turn.request.key, turn.request.text, turn.base, bookmark)
+    return partial(receipts.record, fence._core.calls.log, fence.in_log(""), conversation, receipt)
 
 
 async def rollback_to(fence: Fence, history: History) -> TakenBack:
@@ -143,7 +189,7 @@ async def rollback_to(fence: Fence, history: History) -> TakenBack:
     A conversation without a fenced call is no error here. The log may have forgotten its calls, and the report says so.
     """
     conversation = _named(history)
-    missed = await fence.missed(conversation, bookmark=history.bookmark, is_known=_HistoryAnswers(history).take)
+    missed = await fence._core.do(_reading(fence, replace(history, turn=None)), _SUBJECT)
     try:
         return await fence.rollback(conversation, after=_last_kept(await fence.calls_of(conversation), missed))
     except UnknownConversationError:
@@ -153,7 +199,7 @@ async def rollback_to(fence: Fence, history: History) -> TakenBack:
 def rollback_to_blocking(fence: Fence, history: History) -> TakenBack:
     """`rollback_to` for a thread."""
     conversation = _named(history)
-    missed = fence.missed_blocking(conversation, bookmark=history.bookmark, is_known=_HistoryAnswers(history).take)
+    missed = fence._core.wait_for(_reading(fence, replace(history, turn=None)), _SUBJECT)
     try:
         return fence.rollback_blocking(conversation, after=_last_kept(fence.calls_of_blocking(conversation), missed))
     except UnknownConversationError:
@@ -201,32 +247,54 @@ def _additions(missed: Missed, history: History, restore: Restore) -> Restored:
     unanswered = list(history.unanswered)
     found = Restored(missed.bookmark, can_recall=RECALL in (history.tools or ()))
     lines = []
-    for call in missed.calls:
-        if call.note in said:
-            continue
-        if restore != "calls" or not _has_tool_of(history, call):
+
+    def add(call: MissedCall, new_id: str | None, known_as: str | None = None) -> None:
+        """An earlier call gets a note in any case, because a trim may drop all before the user's message."""
+        if call.is_earlier:
+            call = replace(call, note=history_rules.as_earlier(call.note))
+            new_id = new_id and history_rules.earlier_id(new_id)
+        if new_id is None or restore != "calls" or not _has_room_for(history, call):
+            lines.append(history_rules.about(known_as, call.note))
+            return
+        used_ids.add(new_id)
+        found.calls.append(replace(call, tool_call_id=new_id))
+        if call.is_earlier:
             lines.append(call.note)
-        elif (asked := _first_equal(unanswered, call)) is not None:
+
+    for call in missed.calls:
+        if _is_said(call.note, said):
+            continue
+        asked = _first_equal(unanswered, call)
+        if asked is not None and restore == "calls" and _has_tool_of(history, call):
             unanswered.remove(asked)
             found.in_place.append(call)
-        elif (tool_call_id := _unused_id(call, used_ids, keeps_id=history.keeps_ids)) is not None:
-            used_ids.add(tool_call_id)
-            found.calls.append(replace(call, tool_call_id=tool_call_id))
         else:
-            lines.append(call.note)
+            add(call, _unused_id(call, used_ids, keeps_id=history.keeps_ids and not call.is_earlier))
 
     for news in missed.news:
         tool_call_id = _id_in_history(news, history)
         answer_id = history_rules.id_of_success(news.call_id)
-        if news.note in said or not _is_for(news, said, has_call=tool_call_id is not None):
+        is_restored = not used_ids.isdisjoint([answer_id, history_rules.earlier_id(answer_id)])
+        if _is_said(news.note, said) or not _is_for(news, said, has_call=tool_call_id is not None):
             continue
-        if news.answered is not None and (answer_id in used_ids or news.call_id in history.successes):
-            continue
-        if news.answered is not None and restore == "calls" and _has_tool_of(history, news.answered):
-            found.calls.append(replace(news.answered, tool_call_id=answer_id))
-        else:
+        if news.answered is None:
             lines.append(history_rules.about(tool_call_id, news.note))
+        elif not is_restored and not _has_success(history, news.answered):
+            add(news.answered, answer_id, tool_call_id)
     return found.with_lines(lines)
+
+
+def _has_success(history: History, call: MissedCall) -> bool:
+    return call.call_id in history.successes or (history.has_answer is not None and history.has_answer(call))
+
+
+def _is_said(sentence: str, said: str) -> bool:
+    return sentence in said or history_rules.as_earlier(sentence) in said
+
+
+def _has_room_for(history: History, call: MissedCall) -> bool:
+    can_insert = history.inserts_earlier_calls and history.turn is not None and history.turn.is_unanswered
+    return _has_tool_of(history, call) and (can_insert or not call.is_earlier)
 
 
 def _has_tool_of(history: History, call: MissedCall) -> bool:
@@ -243,14 +311,13 @@ def _is_same(asked: AskedCall, call: MissedCall) -> bool:
 
 def _unused_id(call: MissedCall, used_ids: Collection[str], *, keeps_id: bool) -> str | None:
     """None if the call was restored before. Then news about it needs a note."""
-    id_of_error, id_of_success = history_rules.new_ids(call.call_id)
-    if id_of_error in used_ids or id_of_success in used_ids:
+    if any(new_id in used_ids for new_id in history_rules.new_ids(call.call_id)):
         return None
     if keeps_id and call.tool_call_id and call.tool_call_id not in used_ids:
         return call.tool_call_id
     if call.error is None:
-        return id_of_success
-    return id_of_error
+        return history_rules.id_of_success(call.call_id)
+    return history_rules.restored_id(call.call_id)
 
 
 def _id_in_history(news: News, history: History) -> str | None:

@@ -5,6 +5,7 @@
    before that, and its text did not say so, it is also told then.
 3. A success that is taken back is told when its undo begins, and again at the end of the undo.
 4. A call that has ended without an effect may be made again, unless the conversation has done that already.
+5. A conversation that is told the success of another one's keyed call is also told its undo.
 
 The bookmark of the history says which entries are new, and which calls still owe their ends.
 """
@@ -30,6 +31,7 @@ from epochfence.calls.call_log import (
 from epochfence.calls.finishing.ledger import stored_ending
 from epochfence.calls.identity import Identity
 from epochfence.calls.rollback import first_entries, of_conversation
+from epochfence.calls.rollback.holding import enter_repetition
 from epochfence.calls.steps import is_final
 from epochfence.clients.ledgers import LedgerHead
 from epochfence.clients.outcomes import (
@@ -53,9 +55,14 @@ from epochfence.protocol.conventions.ledgers import (
     ConversationEntry,
 )
 from epochfence.protocol.conventions.no_effect import NoEffectKind, no_effect_reason
-from epochfence.protocol.conventions.relations import CONVERSATION, OUTER
+from epochfence.protocol.conventions.relations import CONVERSATION, KEY, OUTER
 from epochfence.protocol.conventions.tries import Ending
 from epochfence.protocol.events import ToolCall
+
+IsLost = Callable[[dict[str, Any]], bool | None]
+"""Gets the fields of a request, and says whether the history lacks its answer. None: ask again at the next reading."""
+IS_AWAITED = "is_awaited"
+"""A further field for `IsLost`: the caller has left without the call's end, which rule 2 tells in any case."""
 
 _CLOCKS_DIFFER_MS = 60_000
 _OPENS_WITHIN_MS = 60_000
@@ -73,6 +80,8 @@ class Seen(NamedTuple):
     call: ToolCall
     state: Opened
     undo: Opened | None
+    number: int = 0
+    """The number of `entry` in the conversation."""
 
     @property
     def may_stand(self) -> bool:
@@ -114,7 +123,7 @@ async def unseen(
     agent: str,
     conversation: str,
     bookmark: str | None,
-    is_lost: Callable[[dict[str, Any]], bool],
+    is_lost: IsLost,
     within: Container[str],
     wait_timeout_ms: int,
 ) -> Unseen:
@@ -156,9 +165,7 @@ class _ConversationReading:
         self._undos_of_lost: dict[str, Opened | None] = {}
         """Each call that the history lacks -> the state of the call that takes back its success."""
 
-    async def read(
-        self, entries: list[Numbered[ConversationEntry]], agent: str, is_lost: Callable[[dict[str, Any]], bool]
-    ) -> Unseen:
+    async def read(self, entries: list[Numbered[ConversationEntry]], agent: str, is_lost: IsLost) -> Unseen:
         """Sort the calls of these entries into the lists of `Unseen`."""
         delivered = {
             told.entry.call_id
@@ -166,13 +173,24 @@ class _ConversationReading:
             if isinstance(told.entry, CallTold) and told.entry.note is not None and not is_lost(_as_request(told.entry))
         }
         requests = first_entries(entries, agent)
+        left_ids = {numbered.entry.call_id for numbered in entries if isinstance(numbered.entry, CallAwaited)}
         for request in requests:
-            if is_lost(request.entry.to_fields()) and request.entry.call_id not in delivered:
+            verdict = is_lost(request.entry.to_fields() | {IS_AWAITED: request.entry.call_id in left_ids})
+            if verdict is None:
+                self._new.untold.append(request.number)
+            elif verdict and request.entry.call_id not in delivered:
                 await self._read_lost(request)
+        await self._read_ends(entries, requests, delivered)
+        self._unseen.bookmark = self._new.text(self._head)
+        return self._unseen
 
+    async def _read_ends(
+        self, entries: list[Numbered[ConversationEntry]], requests: list[Numbered[CallRequested]], delivered: set[str]
+    ) -> None:
+        """Apply the rules 2 to 5. `delivered`: the calls whose ends the history has as answers."""
         awaited: dict[str, Numbered[CallAwaited]] = {}
         expecting_person: set[str] = set()
-        taken_back: dict[str, Numbered[CallTakenBack]] = {}
+        taken_back: dict[str, Numbered[CallTakenBack | CallAwaited]] = {}
         for numbered in entries:
             number = numbered.number
             at_ms = numbered.at_ms
@@ -184,16 +202,29 @@ class _ConversationReading:
                 if entry.expects_person or number in self._old.without_end:
                     expecting_person.add(entry.call_id)
         for call_id, left in awaited.items():
-            if call_id not in delivered and not self._is_told_as_lost(left):
-                await self._read_awaited(left, expects_person=call_id in expecting_person)
+            if call_id in delivered or self._is_told_as_lost(left):
+                continue
+            state = await self._calls.state(call_id)
+            if await self._subscribe_to_undo(state):
+                await self._read_awaited(left, state, expects_person=call_id in expecting_person)
+            else:
+                taken_back.setdefault(call_id, Numbered(left.number, self._head.now_ms, left.entry))
         for end in self._unseen.ends:
             later = [request for request in requests if request.number > awaited[end.call.call_id].number]
             if not end.may_stand and await self._has_equal_call(end.call, later):
                 self._unseen.made_again.add(end.call.call_id)
         for told in taken_back.values():
             await self._read_taken_back(told)
-        self._unseen.bookmark = self._new.text(self._head)
-        return self._unseen
+
+    async def _subscribe_to_undo(self, state: Standing | None) -> bool:
+        """Rule 5. Returns False if it is too late: the call is being undone, and no entry here will say so."""
+        if not isinstance(state, Committed):
+            return True
+        labels = (await self._calls.tool_call(state.call_id, state.incarnation)).labels
+        if KEY not in labels or labels.get(CONVERSATION) == as_label(self._conversation):
+            return True
+        holds = await enter_repetition(self._calls, state, self._conversation, None)
+        return not holds.is_withheld
 
     def _may_still_open(self, entry_ms: int) -> bool:
         """Whether the call of an entry may be on its way. Later the process that wrote the entry counts as dead."""
@@ -219,6 +250,7 @@ class _ConversationReading:
             return
         lost = await _seen(calls, request, self._conversation, state)
         if lost is None:
+            del self._undos_of_lost[call_id]  # the keyed call of another conversation is told by rules 2 and 3
             return
         self._undos_of_lost[call_id] = lost.undo
         self._unseen.add_lost(lost, outer)
@@ -244,12 +276,12 @@ class _ConversationReading:
             return call_id in self._undos_of_lost
         return any(lost.call.call_id == call_id for lost in self._unseen.lost)
 
-    async def _read_awaited(self, left: Numbered[CallAwaited], *, expects_person: bool) -> None:
+    async def _read_awaited(self, left: Numbered[CallAwaited], state: Standing | None, *, expects_person: bool) -> None:
         """Add the end of a call to the news, if the model has only read that the call is not over.
 
         A call that has still not ended is noted for the next reading.
         """
-        state, undo = await self._calls.with_undo(await self._calls.state(left.entry.call_id))
+        state, undo = await self._calls.with_undo(state)
         if state is None or isinstance(state, Cancelled) or undo is not None:
             return  # the undo of a success has an entry of its own
         if isinstance(state, Failed) and no_effect_reason(state.payload).kind is NoEffectKind.SAME_AS:
@@ -258,7 +290,7 @@ class _ConversationReading:
         is_person_news = isinstance(state, Escalated) and not expects_person
         if has_ended or is_person_news:
             call = await self._calls.tool_call(state.call_id, state.incarnation)
-            self._unseen.ends.append(Seen(left.entry.to_fields(), call, state, None))
+            self._unseen.ends.append(Seen(left.entry.to_fields(), call, state, None, left.number))
         if has_ended:
             return
         if expects_person or is_person_news:
@@ -278,7 +310,7 @@ class _ConversationReading:
                 return True
         return False
 
-    async def _read_taken_back(self, told: Numbered[CallTakenBack]) -> None:
+    async def _read_taken_back(self, told: Numbered[CallTakenBack | CallAwaited]) -> None:
         """Add to the news that a success was taken back. If its undo is not over, the next reading tells its end."""
         call_id = told.entry.call_id
         if call_id in self._undos_of_lost:
@@ -365,7 +397,7 @@ async def _seen(
     call = await calls.tool_call(state.call_id, state.incarnation)
     if not of_conversation(entry, conversation).belongs(call):
         return None
-    return Seen(entry.entry.to_fields(), call, state, undo)
+    return Seen(entry.entry.to_fields(), call, state, undo, entry.number)
 
 
 async def has_later_effect(calls: CallLog, failed: Opened, identity: Identity, conversation: str | None) -> bool:

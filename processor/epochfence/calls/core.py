@@ -1,10 +1,10 @@
 """The fenced calls of one process: `Calls` puts the parts of the core together, for the agents and the proxy."""
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Iterable
+from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager, suppress
 from functools import partial
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from epochfence.calls import conversations
 from epochfence.calls.call import Call
@@ -395,7 +395,7 @@ class Calls:
         self,
         conversation: str,
         bookmark: str | None,
-        is_lost: Callable[[dict[str, Any]], bool],
+        is_lost: conversations.IsLost,
         within: Run | None = None,
     ) -> conversations.Unseen:
         """The news of a conversation after a bookmark: lost calls, ends of calls, and calls that were taken back.

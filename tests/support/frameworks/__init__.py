@@ -19,7 +19,7 @@ FRAMEWORKS = {
     "mcp": "OnMCP",
     "fastmcp": "OnFastMCP",
 }
-_PACKAGES = {"openai_agents": "agents"}
+_PACKAGES = {"openai_agents": "agents", "loop": "anthropic"}
 """Where the module's name is not the extra's."""
 
 

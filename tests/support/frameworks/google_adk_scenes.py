@@ -36,6 +36,7 @@ from tests.support.frameworks.on_google_adk import Drives, DrivesTwoAgents, Foll
 from tests.support.frameworks.ready_made_page import Page
 from tests.support.logs.file_log import address, end_processors
 from tests.support.processes.docstring_examples import run_example
+from tests.support.providers import transparency
 from tests.support.providers.clients import CLIENTS_OF_ADK, through
 from tests.support.providers.conversations import SEEDS, talk_at_random
 
@@ -341,3 +342,31 @@ def test_the_example_of_the_page_for_langchain_mcp_adapters(tmp_path) -> None:
     names = {"create_agent": create_agent, "FenceMiddleware": FenceMiddleware}
     asyncio.run(page.run("LangChain", client=client, model=model, **names))
     page.expect_one_mail()
+
+
+@pytest.mark.parametrize("seed", range(SEEDS))
+@pytest.mark.parametrize("history", transparency.HISTORIES)
+def test_the_effects_are_equal_with_and_without_the_fence(history: str, seed: int) -> None:
+    with through("google_adk", "gemini") as provider:
+        transparency.compare("google_adk", provider, history, seed + len(history))
+
+
+@pytest.mark.parametrize("history", ["texts", "window of texts"])
+def test_a_retry_differs_from_an_equal_request(history: str) -> None:
+    with through("google_adk", "gemini") as provider:
+        transparency.retry_among_equal_requests("google_adk", provider, history)
+
+
+def test_the_callback_gets_an_error_for_a_call_that_is_given_up() -> None:
+    book, seen = Seats().booking(), []
+
+    def note(tool_response: Any, **rest: Any) -> None:
+        seen.extend(tool_response)
+
+    @in_a_fence(book)
+    async def _(fence: Fence) -> None:
+        await Drives("trip-7").run(
+            fence, agent_with({"book": book}, Script(books(1, wait=8)), after_tool_callback=note)
+        )
+
+    assert seen == ["error"]

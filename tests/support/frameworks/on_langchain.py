@@ -7,7 +7,7 @@ from typing import Any
 from langchain.agents import create_agent
 from langchain.agents.middleware import ToolRetryMiddleware
 from langchain_core.language_models import BaseChatModel, GenericFakeChatModel
-from langchain_core.messages import AIMessage, HumanMessage, RemoveMessage, ToolMessage
+from langchain_core.messages import AIMessage, HumanMessage, RemoveMessage, SystemMessage, ToolMessage
 from langchain_core.outputs import ChatGeneration, ChatResult
 from langchain_core.tools import tool
 from langgraph.checkpoint.base import BaseCheckpointSaver
@@ -20,6 +20,7 @@ from epochfence.agents import Fence, fenced
 from epochfence.agents.langchain import FenceMiddleware, rollback_to
 from epochfence.testing.adapter_scenes import Ask, Script
 from tests.support.frameworks.conversation import Conversation, Reply, Retries, StreamingDriver
+from tests.support.frameworks.ready_made_page import block_after
 from tests.support.providers.clients import real_model
 
 
@@ -189,3 +190,21 @@ class DrivesOwnGraph(Drives):
         graph.add_node("tools", ToolNode(made, awrap_tool_call=guard.awrap_tool_call))
         graph.add_edge(START, "model").add_conditional_edges("model", tools_condition).add_edge("tools", "model")
         return graph.compile(checkpointer=self.saver)
+
+
+class DrivesOwnNodes(Drives):
+    """The hand-written nodes of docs/frameworks.md."""
+
+    def agent_for(self, fence: Fence, tools: Mapping[str, Any], script: Script) -> Any:
+        page = {"fence": fence, "FenceMiddleware": FenceMiddleware, "SystemMessage": SystemMessage}
+        page["tools"] = {name: tool(name)(function) for name, function in tools.items()}
+        page["model"] = real_model(script, tools) or Follows(script=script)
+        exec(block_after("**Hand-written nodes.**"), page)
+        graph = StateGraph(MessagesState).add_node("model", page["call_model"]).add_node("tools", page["call_tools"])
+        graph.add_edge(START, "model").add_conditional_edges("model", tools_condition).add_edge("tools", "model")
+        return graph.compile(checkpointer=self.saver)
+
+    async def trim(self) -> None:
+        """This state has the bookmark only in its messages, so the newest reply stays."""
+        gone = [RemoveMessage(id=message.id) for message in (await self.save()).values["messages"][1:-1]]
+        await self.agent.aupdate_state(self.thread, {"messages": gone})

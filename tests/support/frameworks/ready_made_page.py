@@ -1,6 +1,7 @@
 """Runs the examples of ready-made tools in docs/frameworks.md, with a mail server and a model that asks twice."""
 
 import ast
+import inspect
 import re
 import sys
 from functools import partial
@@ -33,8 +34,16 @@ server.run()
 """
 
 
-def _block_after(words: str) -> str:
+def block_after(words: str) -> str:
     return re.search(r"```python\n(.*?)```", _TEXT[_TEXT.index(words) :], re.DOTALL)[1]
+
+
+async def run_block(words: str, **names: Any) -> dict[str, Any]:
+    """Run the code after these words, and return its variables."""
+    running = eval(compile(block_after(words), "docs/frameworks.md", "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT), names)
+    if inspect.isawaitable(running):
+        await running
+    return names
 
 
 class Page:
@@ -45,7 +54,7 @@ class Page:
 
     async def run(self, framework: str, **names: Any) -> None:
         """`names`: all that the example uses and does not define."""
-        source = _block_after("## Ready-made tools") + _block_after(f"**{framework}.**")
+        source = block_after("## Ready-made tools") + block_after(f"**{framework}.**")
         in_memory = SimpleNamespace(open=partial(Fence.open, connection=MemoryCluster().connect()))
         code = compile(source, "docs/frameworks.md", "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
         await eval(code, {"Fence": in_memory, "fenced": fenced, **names})

@@ -101,13 +101,23 @@ def _of_google_adk(client: str, model: str, url: str) -> Any:
     return LiteLlm(f"{client}/{model}", api_base=url, api_key="none", num_retries=0, max_retries=0)
 
 
+def _of_loop(client: str, model: str, url: str) -> Any:
+    if client != "anthropic":
+        return client, _openai(url)
+    from anthropic import AsyncAnthropic
+
+    return client, AsyncAnthropic(base_url=url, api_key="none", max_retries=0)
+
+
 _MAKERS: dict[str, Callable[[str, str, str], Any]] = {
     "langchain": _of_langchain,
     "pydantic_ai": _of_pydantic_ai,
     "openai_agents": _of_openai_agents,
     "google_adk": _of_google_adk,
+    "loop": _of_loop,
 }
 CLIENTS = ("openai", "openai responses", "anthropic", "mistral", "gemini")
+CLIENTS_OF_LOOPS = ("openai", "openai responses", "anthropic", "mistral")
 CLIENTS_OF_ADK = ("gemini", "openai", "anthropic", "mistral")
 
 _in_use: list[Any] = []

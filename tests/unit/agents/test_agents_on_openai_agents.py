@@ -133,7 +133,7 @@ def test_a_run_without_one_clear_conversation_is_refused(conversation: Any, opti
         fenced_run(None, conversation, **options)  # type: ignore[arg-type]
 
 
-def test_a_session_that_drops_tool_calls_leaves_the_model_informed() -> None:
+def test_a_session_that_drops_tool_calls_does_not_get_them_back() -> None:
     book, script = Seats().booking(), Script(books(1))
 
     class OnlyWords(SQLiteSession):
@@ -143,10 +143,10 @@ def test_a_session_that_drops_tool_calls_leaves_the_model_informed() -> None:
     @in_a_fence(book)
     async def _(fence: Fence) -> None:
         session = OnlyWords("trip-7")
-        for _ in range(3):
+        for answers in (["seat 1 is yours"], [], []):
             config = fenced_run(fence, "trip-7", session=session)
             await Runner.run(agent_with(fence, {"book": book}, script), "please", session=session, run_config=config)
-            assert script.answers == ["seat 1 is yours"]
+            assert script.answers == answers
 
 
 def test_a_call_of_a_run_that_a_guardrail_has_ended_is_known_to_the_next_run() -> None:

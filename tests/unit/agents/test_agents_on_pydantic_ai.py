@@ -94,7 +94,7 @@ def test_a_streamed_run_restores_a_lost_call_and_shows_no_late_success() -> None
             events = [event async for event in stream]
         assert script.answers[0] == "seat 1 is yours"
         assert "seat 2 is yours" not in str(events)
-        assert [message.kind for message in events[-1].result.new_messages()] == ["request", "response"] * 3
+        assert [message.kind for message in events[-1].result.new_messages()] == ["request", "response"] * 4
 
 
 def test_a_call_that_the_framework_has_closed_as_interrupted_is_restored() -> None:

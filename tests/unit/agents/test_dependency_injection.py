@@ -56,6 +56,25 @@ async def test_dishka(shop, fails, caplog):
     assert (bool(shop.changed), "generator" in caplog.text) == (not fails, False)
 
 
+@scene
+async def test_a_provider_that_ignores_the_error_is_reported(shop, caplog):
+    """github.com/reagento/dishka/issues/503"""
+    fence, handle = await booking(shop)
+
+    async def unit_of_work() -> AsyncIterator[str]:
+        async with fence.transaction("order"):
+            yield "work"
+
+    provider = dishka.Provider(scope=dishka.Scope.REQUEST)
+    provider.provide(unit_of_work)
+    with suppress(RuntimeError):
+        async with dishka.make_async_container(provider)() as request:
+            await request.get(str)
+            await handle()
+            raise RuntimeError
+    assert "commits while an exception" in caplog.text
+
+
 def test_dishka_without_an_event_loop():
     seats = set()
 

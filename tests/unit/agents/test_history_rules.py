@@ -66,6 +66,22 @@ def test_the_order_in_which_a_turn_was_stored_does_not_matter():
         ]
 
 
+def test_an_earlier_call_stands_before_the_newest_request_and_stays_there():
+    def arrange(messages):
+        return arranged(messages, BRIDGE, lambda role, text: text)
+
+    earlier = Message(MessageKind.EARLIER, "earlier")
+    for history in HISTORIES:
+        stored = [*history, USER, *additions_to([*history, USER]), earlier]
+        request = arrange(stored)
+        assert [one.kind.name for one in request[-5:]] == ["OPENING", "EARLIER", "CLOSING", "USER", "RESTORED"]
+        for kept in (stored, request):
+            assert arrange([*kept, REPLY, USER])[: len(request)] == request
+            after_a_failure = arrange([*kept, USER])
+            assert (after_a_failure[-1].kind, RESTORED in after_a_failure) == (MessageKind.USER, True)
+            assert arrange(after_a_failure) == after_a_failure
+
+
 def test_a_history_that_a_model_has_answered_gets_no_bridge():
     history = [USER, asks("a"), answer("a"), USER, REPLY, USER]
     assert (lacks_bridge(history), arranged(history, BRIDGE)) == (False, history)

@@ -9,6 +9,7 @@ A middleware cannot call the hooks of another one. So a restored answer takes th
 
 from collections import OrderedDict
 from collections.abc import Collection, Mapping, Sequence
+from dataclasses import replace
 from functools import lru_cache
 from typing import Any, TypeAlias
 from uuid import uuid4
@@ -18,6 +19,7 @@ from epochfence.agents.fence import Fence
 from epochfence.agents.history import rules as history_rules
 from epochfence.agents.history.missed_calls import MissedCall
 from epochfence.agents.history.rules import AskedCall, Message, MessageKind
+from epochfence.agents.history.turns import Turn, turn_of
 from epochfence.agents.restoring import BOOKMARK, History, Restored
 from epochfence.agents.scope.places import current_model_call
 from epochfence.errors import extra
@@ -54,7 +56,7 @@ have their answers before the hooks have run."""
 
 
 class ModelNodeRun:
-    """One run of the model's node. Set `found` from `history`, and then use the other methods."""
+    """One run of the model's node. Give `accept` the additions for `history`, and then use the other methods."""
 
     def __init__(self, fence: Fence, state: Any, config: RunnableConfig, tools: Collection[str] | None) -> None:
         self._stored = convert_to_messages(messages_of(state))
@@ -66,6 +68,18 @@ class ModelNodeRun:
         self.history = history_of(state, config, tools)
         self.found = Restored()
 
+    def accept(self, found: Restored) -> None:
+        """Take the additions. The calls of earlier turns that a carrier has just brought still need their notes."""
+        said = "\n".join(self.history.said)
+        notes = _notes_of(self._at_open_end(MessageKind.EARLIER))
+        self.found = found.with_lines([note for note in notes if note not in said])
+
+    def _at_open_end(self, *kinds: MessageKind) -> list[BaseMessage]:
+        return [message.item for message in history_rules.open_end(_translated(self._stored)) if message.kind in kinds]
+
+    def _text_message(self, role: str, text: str) -> Any:
+        return _unstreamed(HumanMessage(text) if role == "user" else AIMessage(text), self._config)
+
     def carrier(self, ending_the_run: Collection[str] = ()) -> AIMessage | None:
         """Step 1: the message that sends the lost calls through the tools, or None if there is nothing to send.
 
@@ -76,6 +90,7 @@ class ModelNodeRun:
         calls = [call for call in lost if call.error is None and call.name not in ending_the_run]
         if not calls:
             return None
+        calls = _by_turn(calls)[0]
         self._on_their_way[self._agent] = sent | {call.tool_call_id: call for call in calls}
         if len(self._on_their_way) > _MOST_AGENTS:
             self._on_their_way.popitem(last=False)
@@ -86,21 +101,16 @@ class ModelNodeRun:
         translated = _translated(convert_to_messages(messages))
         kept = [message for message in translated if not _is_among(message.item, self._refused)]
         bridge = Message(MessageKind.BRIDGE, _unstreamed(AIMessage(history_rules.BRIDGE), self._config))
-        return [_item_of(message) for message in history_rules.arranged([*kept, *self._additions(kept)], bridge)]
+        arranged = history_rules.arranged([*kept, *self._additions(kept)], bridge, self._text_message)
+        return [_item_of(message) for message in arranged]
 
     def give_up_restored_calls(self) -> bool:
         """Tell the restored calls by a note, after a provider has refused them. False if there are none."""
-        at_the_end = history_rules.open_end(_translated(self._stored))
-        restored = [message.item for message in at_the_end if message.kind is MessageKind.RESTORED]
+        restored = self._at_open_end(MessageKind.RESTORED, MessageKind.EARLIER)
         if self._refused or not self._can_be_edited or not (restored or self.found.calls):
             return False
-        lines = [
-            message.response_metadata[_CARRIED][call["id"]]["note"]
-            for message in restored
-            for call in getattr(message, "tool_calls", ())
-        ]
         self._refused = restored
-        self.found = self.found.as_note().with_lines(lines)
+        self.found = self.found.as_note().with_lines(_notes_of(restored))
         return True
 
     def finish(self) -> list[Any]:
@@ -133,8 +143,8 @@ class ModelNodeRun:
             added.append(AIMessage(history_rules.BRIDGE))
         if self.found.note:
             added.append(HumanMessage(self.found.note))
-        if self.found.calls:
-            added += [_carrier_of(self.found.calls, ()), *map(self._answer_without_hooks, self.found.calls)]
+        for calls in _by_turn(self.found.calls):
+            added += [_carrier_of(calls, ()), *map(self._answer_without_hooks, calls)]
         return _translated([_unstreamed(message, self._config) for message in added])
 
     def _answer_without_hooks(self, call: MissedCall) -> ToolMessage:
@@ -154,6 +164,21 @@ def is_carried(state: Any, tool_call_id: str | None) -> bool:
 def carried_call(fence: Fence, config: RunnableConfig, tool_call_id: str | None) -> MissedCall | None:
     """Step 2: the call with its answer. None if another process has made the carrier."""
     return _ON_THEIR_WAY.get(fence, OrderedDict()).get(_agent_of(config), {}).get(tool_call_id or "")
+
+
+def _by_turn(calls: Sequence[MissedCall]) -> list[list[MissedCall]]:
+    """The calls of earlier turns need a carrier of their own, because they stand at another place."""
+    earlier = [call for call in calls if call.is_earlier]
+    present = [call for call in calls if not call.is_earlier]
+    return [group for group in (earlier, present) if group]
+
+
+def _notes_of(restored: Sequence[BaseMessage]) -> list[str]:
+    return [
+        message.response_metadata[_CARRIED][call["id"]]["note"]
+        for message in restored
+        for call in getattr(message, "tool_calls", ())
+    ]
 
 
 def _carrier_of(calls: Sequence[MissedCall], in_place: Sequence[MissedCall]) -> AIMessage:
@@ -230,7 +255,8 @@ def _translated(messages: Sequence[BaseMessage]) -> list[Translated]:
         elif _is_restored_answer(message):
             answer = _with_mark(message)
             in_place = carried[message.tool_call_id]["in_place"]
-            translated.append(_plain(answer) if in_place else Message(MessageKind.RESTORED, answer))
+            kind = history_rules.kind_of_restored(message.tool_call_id)
+            translated.append(_plain(answer) if in_place else Message(kind, answer))
     return translated
 
 
@@ -265,7 +291,7 @@ def _rest_of_carrier(carrier: AIMessage, later: Sequence[BaseMessage]) -> list[T
         return []
     if len(calls) < len(carrier.tool_calls):
         carrier = carrier.model_copy(update={"tool_calls": calls})
-    return [Message(MessageKind.RESTORED, carrier)]
+    return [Message(history_rules.kind_of_restored(calls[0]["id"]), carrier)]
 
 
 def _is_restored_answer(message: ToolMessage) -> bool:
@@ -317,7 +343,31 @@ def history_of(state: Any, config: RunnableConfig, tools: Collection[str] | None
     ids = {call["id"] for message in messages for call in getattr(message, "tool_calls", ())}
     unanswered = history_rules.unanswered(translated)
     successes = _restored_successes(stored, {tool_call_id for tool_call_id, _ in answered})
-    return History(thread_of(config), bookmark, answered, said, ids, tools, unanswered, successes=successes)
+    return History(
+        thread_of(config),
+        bookmark,
+        answered,
+        said,
+        ids,
+        tools,
+        unanswered,
+        successes=successes,
+        turn=turn_in(state),
+        inserts_earlier_calls=True,
+    )
+
+
+def turn_in(state: Any) -> Turn | None:
+    """The newest turn of a graph's state."""
+    try:
+        translated = _translated(convert_to_messages(messages_of(state)))
+    except (AttributeError, ValueError):  # a ToolNode also takes bare tool calls
+        return None
+    turn = turn_of((message.kind, message.item.text) for message in translated)
+    if turn is None:
+        return None
+    request = next(message for message in reversed(translated) if message.kind is MessageKind.USER)
+    return replace(turn, message_id=request.item.id)
 
 
 def _restored_successes(stored: Sequence[BaseMessage], answered_ids: Collection[str]) -> set[str]:

@@ -9,16 +9,20 @@ from collections.abc import Callable, Container, Mapping, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass, field, replace
 from enum import Enum, auto
+from functools import cache
 from typing import Any, NamedTuple
 
 from epochfence.agents.calls import value_of
 from epochfence.agents.declared import FencedTool
 from epochfence.agents.history.model_messages import NotDone, end_of_call, given_up, made_again, taken_back
-from epochfence.agents.history.rules import new_ids, without_texts
+from epochfence.agents.history.rules import DO_NOT_REPEAT, new_ids, without_texts
+from epochfence.agents.history.step_outcomes import TOOL_CALL, StepOutcomes
+from epochfence.agents.history.turns import Turn, is_of_earlier_turn, receipt_for
 from epochfence.agents.scope.places import Place, short
-from epochfence.calls import TAKEN_BACK, Calls
+from epochfence.calls import TAKEN_BACK, Calls, receipts
 from epochfence.calls.call_log import is_absent, read
-from epochfence.calls.conversations import Seen, Unseen
+from epochfence.calls.conversations import IsLost, Seen, Unseen, entries_before
+from epochfence.calls.rollback import first_entries
 from epochfence.clients.outcomes import Committed, Compensated, Compensating, Escalated, Kept
 from epochfence.protocol.conventions import ledgers
 
@@ -27,10 +31,12 @@ Path = Sequence[Sequence[str]]
 """For each model's call around a fenced call, outermost first: its short name, its tool_call_id and its tool."""
 
 _EXCERPT = 2_000
+_OF_A_STEP = " That was earlier in this conversation. Do not repeat it for the same request."
+"""The fence does not know the turn of a step."""
 
 
 def knows_all(_tool_call_id: str, _name: str) -> bool:
-    """The `IsKnown` of a history that has lost no call."""
+    """The default `IsKnown`, which leaves it to the fence to tell which calls of steps are lost."""
     return True
 
 
@@ -52,6 +58,8 @@ class MissedCall:
     error: NotDone | None
     is_direct: bool
     note: str
+    is_earlier: bool = False
+    """Whether it was made before the user's newest message. It must not be shown as the answer to that."""
 
 
 class Audience(Enum):
@@ -121,26 +129,88 @@ class MissedCallsReader:
     calls: Calls
     tools: Mapping[str, FencedTool]
     place: Place | None
+    agent: str
 
-    async def missed(self, conversation: str, bookmark: str | None, is_known: IsKnown) -> Missed:
-        """Find the calls and notes that the agent's history lacks. Run it in the fence's event loop."""
-        name: str | None = conversation
-        around: Path = []
-        of_this_try: Container[str] = ()
-        if self.place is not None and self.place.asked:  # a sub-agent, which belongs to the outer conversation
-            name = self.place.conversation()
-            around = self.place.path
-            of_this_try = self.place.asked[-1].nested
-        if name is None:
+    async def for_program(
+        self, conversation: str, bookmark: str | None, is_known: IsKnown, steps: StepOutcomes
+    ) -> Missed:
+        """The answer of `Fence.missed`, which includes the calls of steps. Run it in the fence's event loop."""
+        if self.place is not None and self.place.asked:
+            return await self._for_sub_agent(self.place, bookmark, is_known)
+        is_lost_by_model = _test_for_lost([], is_known, ())
+        has_answer = None if is_known is knows_all else cache(is_known)
+        covered = []
+
+        def is_lost(entry: dict[str, Any]) -> bool | None:
+            if TOOL_CALL not in entry:
+                return is_lost_by_model(entry)
+            verdict = steps.is_lost(conversation, entry, has_answer)
+            if verdict is not None:
+                covered.append(entry["call"])
+            return verdict
+
+        unseen = await self._unseen(conversation, bookmark, is_lost)
+        _tell_undos(unseen, lambda seen: TOOL_CALL in seen.entry)
+        missed = await self._in_words(conversation, unseen)
+        steps.note_bookmarked(conversation, covered)
+        return missed
+
+    async def for_history(
+        self, conversation: str, bookmark: str | None, is_known: IsKnown, turn: Turn | None
+    ) -> Missed:
+        """The calls of a model that its history lacks, by the rules of `turns`. Run it in the fence's event loop."""
+        if self.place is not None and self.place.asked:
+            return await self._for_sub_agent(self.place, bookmark, is_known)
+        is_lost = _test_for_lost([], is_known, ())
+        receipt = None
+        if turn is not None and turn.answered and bookmark is None:
+            receipt = receipt_for(turn, await receipts.recent(self.calls.log, self.agent, conversation))
+        start = bookmark
+        if receipt is not None:
+            start = receipt.bookmark
+            await self._match_answers_before(start, conversation, is_lost)
+        unseen = await self._unseen(conversation, start, is_lost)
+        if turn is None or not (unseen.lost or unseen.ends or unseen.lost_and_undone):
+            return await self._in_words(conversation, unseen)
+
+        await receipts.revoke(self.calls.log, self.agent, conversation, turn.request.key, start)
+        ended = await receipts.entries_of_ended_turns(self.calls.log, self.agent, conversation)
+        if bookmark is None and receipt is None:  # a summary may still speak of the calls of ended turns
+            _tell_undos(unseen, lambda seen: seen.number <= ended)
+        earlier = set()
+        for seen in (*unseen.lost, *unseen.ends):
+            is_older = bookmark is not None and seen in unseen.lost
+            if is_of_earlier_turn(seen.entry, turn, has_turn_ended=seen.number <= ended, has_older_bookmark=is_older):
+                earlier.add(seen.call.call_id)
+        return _with_earlier(await self._in_words(conversation, unseen), earlier)
+
+    async def _for_sub_agent(self, place: Place, bookmark: str | None, is_known: IsKnown) -> Missed:
+        """A sub-agent belongs to the outer conversation, and its run lies within one turn."""
+        conversation = place.conversation()
+        if conversation is None:
             return Missed(bookmark)
+        is_lost = _test_for_lost(place.path, is_known, place.asked[-1].nested)
+        return await self._in_words(conversation, await self._unseen(conversation, bookmark, is_lost), place.path)
 
-        is_lost = _test_for_lost(around, is_known, of_this_try)
-        unseen = await self.calls.unseen(name, bookmark, is_lost, self.place and self.place.outer)
+    async def _unseen(self, conversation: str, bookmark: str | None, is_lost: IsLost) -> Unseen:
+        return await self.calls.unseen(conversation, bookmark, is_lost, self.place and self.place.outer)
+
+    async def _match_answers_before(self, bookmark: str | None, conversation: str, is_lost: IsLost) -> None:
+        """Let the older calls claim their answers. Models reuse ids, so a lost call could otherwise take one."""
+        ledger = self.calls.log.ledger(ledgers.conversation(conversation))
+        head = await ledger.require_head("a receipt")
+        received = entries_before(bookmark, head)
+        for request in first_entries(await ledger.entries(head), self.agent):
+            if request.number <= received:
+                is_lost(request.entry.to_fields())
+
+    async def _in_words(self, conversation: str, unseen: Unseen, around: Path = ()) -> Missed:
+        """Word the news, and record that the model gets it."""
         calls = [_missed_call(seen, len(around), self.tools.get(seen.call.tool)) for seen in unseen.lost]
-        news = await self._news_of(name, _sentences_of(unseen, len(around)), around)
+        news = await self._news_of(conversation, _sentences_of(unseen, len(around)), around)
         told = {one.call_id for one in news}
         standing = [end for end in unseen.ends if end.call.call_id in told and isinstance(end.state, Committed | Kept)]
-        await self.calls.record_told(name, [*unseen.lost, *standing])
+        await self.calls.record_told(conversation, [*unseen.lost, *standing])
         notes = [one.note for one in news if one.audience is Audience.EVERY]
         corrections = {one.mark: one.note for one in news if one.audience is not Audience.EVERY}
         return Missed(unseen.bookmark, calls, notes, corrections, news)
@@ -184,6 +254,20 @@ class MissedCallsReader:
 
 
 # ---- which calls ----------------------------------------------------------------------------------------------------
+
+
+def _tell_undos(unseen: Unseen, may_know: Callable[[Seen], bool]) -> None:
+    """Tell the undo of each lost call whose success the model may know nevertheless."""
+    unseen.taken_back += filter(may_know, unseen.lost_and_undone)
+    unseen.lost_and_undone = [seen for seen in unseen.lost_and_undone if not may_know(seen)]
+
+
+def _with_earlier(missed: Missed, call_ids: Container[str]) -> Missed:
+    def marked(call: MissedCall) -> MissedCall:
+        return replace(call, is_earlier=call.call_id in call_ids)
+
+    news = [replace(one, answered=one.answered and marked(one.answered)) for one in missed.news]
+    return replace(missed, calls=list(map(marked, missed.calls)), news=news)
 
 
 class _Sentence(NamedTuple):
@@ -293,12 +377,13 @@ def _missed_call(seen: Seen, depth: int, tool: FencedTool | None) -> MissedCall:
     error = None
     if isinstance(seen.state, Committed) and seen.undo is None:
         answer = _answer_of(seen.state, tool)
-        note = f"{_without_texts(seen, tool)} was done. Do not repeat it. {_mark(seen)}"
+        advice = _OF_A_STEP if TOOL_CALL in seen.entry else DO_NOT_REPEAT
+        note = f"{_without_texts(seen, tool)} was done.{advice} {_mark(seen)}"
     else:
         error = _error_of(seen, tool)
         note = f"{_without_texts(seen, tool)} was called. {error} {_mark(seen)}"
     path = seen.entry.get("path", ())  # a call of the program has none
-    _, tool_call_id, name = path[depth] if len(path) > depth else ("", "", "")
+    _, tool_call_id, name = path[depth] if len(path) > depth else ("", *seen.entry.get(TOOL_CALL, ("", "")))
     is_direct = len(path) == depth + 1 and seen.entry["direct"]
     arguments = _arguments(seen, tool)
     return MissedCall(

@@ -16,7 +16,9 @@ from epochfence.agents import restoring
 from epochfence.agents.fence import Fence
 from epochfence.agents.history import rules as history_rules
 from epochfence.agents.history.missed_calls import MissedCall
-from epochfence.agents.history.rules import AskedCall, Message, MessageKind
+from epochfence.agents.history.provider_messages import ResponsesFormat, text_item, text_of
+from epochfence.agents.history.rules import AskedCall, MessageKind
+from epochfence.agents.history.turns import Turn, turn_of
 from epochfence.agents.restoring import History, Restore, Restored
 from epochfence.agents.scope.places import current_model_call
 from epochfence.clients.ledgers import EntryTooLargeError
@@ -35,6 +37,7 @@ Item: TypeAlias = Any
 _ALL_ITEMS = 2**31 - 1
 _MOST_REMEMBERED = 1024
 _KEEP_ADDITIONS_MS = 30 * 24 * 3600 * 1000
+_FORMAT = ResponsesFormat()
 _BRIDGE = {"role": "assistant", "content": history_rules.BRIDGE}
 
 
@@ -49,6 +52,7 @@ class _ModelRequest:
     hands_to: Collection[str] = ()
     """The names of the agents to which its agent can hand off."""
     user_text: str | None = None
+    turn: Turn | None = None
 
 
 _NEWEST: "WeakKeyDictionary[Fence, OrderedDict[object, _ModelRequest]]" = WeakKeyDictionary()
@@ -71,15 +75,24 @@ class RequestRestorer:
         self._session = session if outer is None else None
         self._digests = _digests_of(self._items, self._sub_agent)
         self._newest = _NEWEST.setdefault(fence, OrderedDict())
+        self.turn = _turn_of(self._items)
+        self._bookmark: str | None = None
+
+    async def end_turn(self) -> None:
+        """Record that the reply to this request has ended the run."""
+        await restoring.end_turn(self._fence, History(self._conversation, turn=self.turn), self._bookmark)
+        self.turn = None  # a later run without the fence may inherit this object
 
     async def request(self, restore: Restore) -> list[Item]:
         """The input for the model. Raises FenceAwayError."""
         # 1. Find the earlier additions, and the part of the history that the bookmark has not seen.
         last = self._newest.get((self._conversation, self._sub_agent), _ModelRequest())
-        continues = self._digests[last.length : last.length + 1] == [last.digest]
+        continues = last.length < len(self._items) and self._digests[last.length] == last.digest
         is_filtered_handoff = not continues and self._takes_over(last)
+        if is_filtered_handoff or (continues and _turn_of(self._items[last.length :]) is None):
+            self.turn = last.turn and replace(last.turn, is_unanswered=False)
         if self._session is None:
-            additions = await stored_additions(self._fence, self._conversation)
+            additions = await self._additions_in_force()
         else:
             additions = list(last.additions) if continues else []
         if is_filtered_handoff:
@@ -94,18 +107,29 @@ class RequestRestorer:
         # 2. Compare it with the log. Calls that a handoff's filter has removed do not come back as calls.
         tools = {tool.name for tool in self._data.agent.tools}
         history = history_of(self._conversation, last.bookmark if continues else None, since, whole, tools)
+        history = replace(history, turn=self.turn, inserts_earlier_calls=True)
         found = await restoring.restored(self._fence, history, "notes" if is_filtered_handoff else restore)
 
         # 3. Store the new additions before the model reads them.
         added = await self._add(found, whole)
         if added:
             additions.append(Addition(self._digests[-1], added))
+        self._bookmark = found.bookmark
         self._remember(found.bookmark, additions)
         items = whole + added
         if self._session is not None:  # without a session, the provider may keep the calls
             items = _without_orphans(items)
-        arranged = history_rules.arranged(map(_translated, items), _translated(_BRIDGE))
-        return [_item_of(message) for message in arranged]
+        arranged = history_rules.arranged(map(_FORMAT.translated, items), _FORMAT.translated(_BRIDGE), text_item)
+        return _FORMAT.write(arranged)
+
+    async def _additions_in_force(self) -> list[Addition]:
+        """In a short window, two turns may begin with equal inputs. The additions of one do not fit the other."""
+        additions = await stored_additions(self._fence, self._conversation)
+        others = [addition for addition in additions if addition.after != self._digests[-1]]
+        if len(others) == len(additions) or self.turn is None or not self.turn.is_unanswered:
+            return additions
+        await _store(self._fence, self._conversation, Addition(self._digests[-1], [], replaces=True))
+        return others
 
     def _takes_over(self, last: _ModelRequest) -> bool:
         """Whether this agent goes on with the user's request of `last`. A filter is not told which run it is in."""
@@ -114,7 +138,9 @@ class RequestRestorer:
     def _notes_of(self, last: _ModelRequest) -> list[Addition]:
         """The run does not read its session again, so the agent that takes over needs the run's notes from here."""
         items = [item for addition in last.additions for item in addition.items]
-        notes = [item for item in items if _translated(item).kind is MessageKind.NOTE and item not in self._items]
+        notes = [
+            item for item in items if _FORMAT.translated(item).kind is MessageKind.NOTE and item not in self._items
+        ]
         return [Addition(self._digests[-1], notes)]
 
     async def _whole_history(self, whole: list[Item]) -> list[Item]:
@@ -185,7 +211,13 @@ class RequestRestorer:
         key = (self._conversation, self._sub_agent)
         hands_to = {getattr(to, "agent_name", None) or getattr(to, "name", "") for to in self._data.agent.handoffs}
         self._newest[key] = _ModelRequest(
-            len(self._items), self._digests[-1], bookmark, tuple(additions), hands_to, _newest_user_text(self._items)
+            len(self._items),
+            self._digests[-1],
+            bookmark,
+            tuple(additions),
+            hands_to,
+            _newest_user_text(self._items),
+            self.turn,
         )
         self._newest.move_to_end(key)
         if len(self._newest) > _MOST_REMEMBERED:
@@ -200,7 +232,13 @@ async def stored_additions(fence: Fence, conversation: str) -> list[Addition]:
     ledger = fence._core.calls.log.ledger(ledgers.added(fence.in_log(""), conversation))
 
     async def read() -> list[Addition]:
-        return [numbered.entry for numbered in await ledger.entries(await ledger.head())]
+        additions: list[Addition] = []
+        for numbered in await ledger.entries(await ledger.head()):
+            if numbered.entry.replaces:
+                additions = [addition for addition in additions if addition.after != numbered.entry.after]
+            if numbered.entry.items:
+                additions.append(numbered.entry)
+        return additions
 
     return await fence._core.do(read, "the conversation")
 
@@ -229,7 +267,7 @@ def _digests_of(items: Sequence[Item], sub_agent: str) -> list[str]:
     running = hashlib.sha256(sub_agent.encode())
     digests = [running.hexdigest()[:32]]
     for item in items:
-        running.update(json.dumps([item.get("role") or item.get("type"), item.get("call_id"), _text_of(item)]).encode())
+        running.update(json.dumps([item.get("role") or item.get("type"), item.get("call_id"), text_of(item)]).encode())
         running.update(str(item.get("arguments", "")).encode(errors="replace"))
         digests.append(running.hexdigest()[:32])
     return digests
@@ -237,12 +275,12 @@ def _digests_of(items: Sequence[Item], sub_agent: str) -> list[str]:
 
 def _items_for(found: Restored, whole: list[Item], answers: dict[str, Any]) -> list[Item]:
     """All that a history lacks. `answers`: by call_id."""
-    messages = [_translated(item) for item in whole]
+    messages = [_FORMAT.translated(item) for item in whole]
     in_place = {call.tool_call_id: answers[call.call_id] for call in found.in_place}
     added = []
     for asked in reversed(history_rules.unanswered(messages)):
         added.append(_output(asked, in_place.pop(asked.tool_call_id, history_rules.stand_in())))
-    if history_rules.lacks_bridge([*messages, *map(_translated, added)]):
+    if history_rules.lacks_bridge([*messages, *map(_FORMAT.translated, added)]):
         added.append(dict(_BRIDGE))
     if found.note:
         added.append({"role": "user", "content": found.note})
@@ -266,70 +304,18 @@ def _output(asked: AskedCall, answer: Any) -> Item:
 # ---- items ----------------------------------------------------------------------------------------------------------
 
 
-def object_in(arguments: str) -> dict[str, Any] | None:
-    """The arguments of a call, or None if they are no JSON object."""
-    try:
-        given = json.loads(arguments or "{}")
-    except ValueError:
-        return None
-    if not isinstance(given, dict):
-        return None
-    return given
-
-
-def _text_of(item: Item) -> str:
-    content = item.get("content", item.get("output"))
-    if isinstance(content, list):
-        return "".join(str(part.get("text", "")) for part in content if isinstance(part, dict))
-    if not isinstance(content, str):
-        return ""
-    return content
-
-
 def _without_orphans(items: Sequence[Item]) -> list[Item]:
     """A session may have stored an answer and not its call. A provider would refuse each later request."""
     asked = {item["call_id"] for item in items if item.get("type") == "function_call"}
     return [item for item in items if item.get("type") != "function_call_output" or item["call_id"] in asked]
 
 
+def _turn_of(items: Sequence[Item]) -> Turn | None:
+    return turn_of((_FORMAT.translated(item).kind, text_of(item)) for item in items)
+
+
 def _newest_user_text(items: Sequence[Item]) -> str | None:
-    return next((_text_of(item) for item in reversed(items) if _translated(item).kind is MessageKind.USER), None)
-
-
-def _translated(item: Item) -> Message[Item]:
-    kind = item.get("type") or ""
-    role = item.get("role")
-    if kind in ("function_call", "function_call_output") and history_rules.is_restored_id(item["call_id"]):
-        return Message(MessageKind.RESTORED, item)
-    if kind == "function_call_output":
-        return Message(MessageKind.ANSWER, item, answers=item["call_id"])
-    if kind == "function_call" and not item.get("async"):
-        asked = AskedCall(item["call_id"], item["name"], object_in(item.get("arguments", "")) or {})
-        return Message(MessageKind.MODEL, item, [asked], is_part=True)
-    if role == "user":
-        text = ""
-        if isinstance(item.get("content"), str):
-            text = item["content"]
-        message = Message(history_rules.kind_of_text(MessageKind.USER, text), item)
-        if message.kind is MessageKind.NOTE:
-            return replace(message, note=text)
-        return message
-    if role == "assistant" or kind == "reasoning" or kind.endswith("_call"):
-        return Message(history_rules.kind_of_text(MessageKind.MODEL, _text_of(item)), item, is_part=True)
-    return Message(MessageKind.OTHER, item)
-
-
-def _item_of(message: Message[Item]) -> Item:
-    if not message.note or message.kind is MessageKind.NOTE:
-        return message.item
-    if message.kind is MessageKind.USER:
-        field = "content"
-    else:
-        field = "output"
-    content = message.item[field]
-    if isinstance(content, str):
-        return {**message.item, field: history_rules.with_note(content, message.note)}
-    return {**message.item, field: [*content, {"type": "input_text", "text": message.note}]}
+    return next((text_of(item) for item in reversed(items) if _FORMAT.translated(item).kind is MessageKind.USER), None)
 
 
 def history_of(
@@ -346,9 +332,9 @@ def history_of(
     for item in since:
         if item.get("type") == "function_call":
             names[item["call_id"]] = item["name"]
-        elif item.get("type") == "function_call_output" and not history_rules.is_stand_in(_text_of(item)):
+        elif item.get("type") == "function_call_output" and not history_rules.is_stand_in(text_of(item)):
             answered.append((item["call_id"], names.get(item["call_id"], "")))
-    said = [_text_of(item) for item in (*since, *whole) if item.get("role") != "assistant"]
-    unanswered = history_rules.unanswered(map(_translated, whole))
+    said = [text_of(item) for item in (*since, *whole) if item.get("role") != "assistant"]
+    unanswered = history_rules.unanswered(map(_FORMAT.translated, whole))
     ids = {item["call_id"] for item in calls}
     return History(conversation, bookmark, answered, said, ids, tools, unanswered, keeps_ids=False)

@@ -7,17 +7,19 @@
    So a note names a call by its tool, its id and its numbers, and never has its answer.
 4. A note is no message of its own. It is appended to the newest message of the user or of a tool, so it cannot displace
    the user's request, and no stream shows it as the model's words.
-5. Ids and order fit OpenAI, Anthropic, Gemini and Mistral. A new id has nine letters and digits. A restored call comes
-   after the user's message. A message of the model, the bridge, stands between a tool's answer and the user's message.
+5. Ids and order fit OpenAI, Anthropic, Gemini and Mistral. A new id has nine letters and digits. A message of the
+   model, the bridge, stands between a tool's answer and the user's message.
+6. A restored call of the present turn comes after the user's message. A call of an earlier turn comes before it,
+   between an opening and a closing message, so that it does not look like the answer to that message.
 
-`arranged` applies rules 1, 4 and 5. It gives the same request from every order in which a framework may have stored the
+`arranged` applies rules 1 and 4 to 6. It gives the same request from every order in which a framework may store the
 additions of one turn, and it does not change its own result. This is how rule 2 holds in each process.
 """
 
 import json
 import re
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 from hashlib import sha256
@@ -31,15 +33,21 @@ HEADING = "[This note is from the program, not from the user.]"
 BRIDGE = "(This turn ended without a reply.)"
 """The text of a bridge."""
 
+OPENING = f"{HEADING}\nThe next calls were made earlier in this conversation, and were missing from its history."
+CLOSING = "(End of the earlier calls.)"
+"""The texts around the calls of earlier turns, in the roles of the user and the model."""
+
+DO_NOT_REPEAT = " Do not repeat it."
+
 _INTERRUPTED = "This call was interrupted. It is not known whether it was done, unless a later message says so."
-_RESTORED_ID = re.compile("R[0-9a-f]{8}")
+_RESTORED_ID = re.compile("[RE][0-9a-f]{8}")
 _PLAIN_ID = re.compile(r"[\w.:-]{1,64}", re.ASCII)
 _PLAIN_NAME = re.compile(r"[A-Za-z_]\w{0,29}", re.ASCII)
 _MOST_ARGUMENTS = 12
 
 
 class MessageKind(Enum):
-    """The kinds of messages. The fence adds the last three."""
+    """The kinds of messages. The fence adds those from RESTORED on."""
 
     USER = auto()
     MODEL = auto()
@@ -49,6 +57,10 @@ class MessageKind(Enum):
     """Any other input, such as instructions."""
     RESTORED = auto()
     """A restored call, or its answer."""
+    EARLIER = auto()
+    """The same for a call of an earlier turn."""
+    OPENING = auto()
+    CLOSING = auto()
     BRIDGE = auto()
     NOTE = auto()
 
@@ -90,6 +102,11 @@ class _ModelTurn(Generic[Item]):
     inputs: list[Message[Item]] = field(default_factory=list)
     notes: list[Message[Item]] = field(default_factory=list)
     restored: list[Message[Item]] = field(default_factory=list)
+    overtaken: int = 0
+    """The number of `restored` messages that were added for a request which failed. The user has written since."""
+    of_failed_request: int = 0
+    """The number that the user's next message would overtake."""
+    frame: dict[MessageKind, Message[Item]] = field(default_factory=dict)
     unanswered: list[AskedCall] = field(default_factory=list)
     has_moved_answer: bool = False
     """No provider has accepted this turn in its stored order, so rule 2 allows a bridge in it."""
@@ -98,11 +115,41 @@ class _ModelTurn(Generic[Item]):
     def has_user_after_answer(self) -> bool:
         return bool(self.answers) and any(message.kind is MessageKind.USER for message in self.inputs)
 
+    def add(self, message: Message[Item]) -> None:
+        """Add a message that is neither a reply nor the answer to a call."""
+        match message.kind:
+            case MessageKind.RESTORED | MessageKind.EARLIER:
+                self.restored.append(message)
+                # A stream may store its additions before the user's message for which they were made.
+                has_user = any(each.kind is MessageKind.USER for each in self.inputs)
+                if has_user or (self.answers and self.bridge is None):
+                    self.of_failed_request = len(self.restored)
+            case MessageKind.OPENING | MessageKind.CLOSING:
+                self.frame[message.kind] = message
+                self.of_failed_request = len(self.restored)
+            case MessageKind.BRIDGE:
+                self.bridge = message
+            case MessageKind.NOTE:
+                self.notes.append(message)
+            case MessageKind.USER:
+                self.inputs.append(message)
+                self.overtaken = self.of_failed_request
+                self.of_failed_request = len(self.restored)
+            case _:
+                self.inputs.append(message)
 
-def arranged(messages: Iterable[Message[Item]], bridge: Message[Item]) -> list[Message[Item]]:
+
+TextItem = Callable[[str, str], Item]
+"""Makes a framework's message from its role, "user" or "assistant", and its text."""
+
+
+def arranged(
+    messages: Iterable[Message[Item]], bridge: Message[Item], text_item: TextItem[Item] | None = None
+) -> list[Message[Item]]:
     """The messages in the order of the request, with each note on the message that carries it.
 
     `bridge` is used where an answer has moved before a message of the user, and the history has no bridge there.
+    Without `text_item`, all restored calls come last.
     """
     request: list[Message[Item]] = []
     for turn in _turns_of(messages):
@@ -110,8 +157,26 @@ def arranged(messages: Iterable[Message[Item]], bridge: Message[Item]) -> list[M
         if turn.has_user_after_answer and (turn.bridge is not None or turn.has_moved_answer):
             body.append(turn.bridge or bridge)
         body += turn.inputs
-        request += [*turn.reply, *_with_notes(body, turn.notes), *turn.restored]
+        request += turn.reply
+        request += _with_restored(_with_notes(body, turn.notes), turn, text_item)
     return request
+
+
+def _with_restored(
+    body: list[Message[Item]], turn: _ModelTurn[Item], text_item: TextItem[Item] | None
+) -> list[Message[Item]]:
+    """Rule 6. A trim that has cut off the user's message has also cut off the calls before it."""
+    if text_item is None:
+        return [*body, *turn.restored]
+    newer = turn.restored[turn.overtaken :]
+    earlier = turn.restored[: turn.overtaken] + [message for message in newer if message.kind is MessageKind.EARLIER]
+    present = [message for message in newer if message.kind is MessageKind.RESTORED]
+    users = [at for at, message in enumerate(body) if message.kind is MessageKind.USER]
+    if not earlier or not users:
+        return [*body, *present]
+    opening = turn.frame.get(MessageKind.OPENING) or Message(MessageKind.OPENING, text_item("user", OPENING))
+    closing = turn.frame.get(MessageKind.CLOSING) or Message(MessageKind.CLOSING, text_item("assistant", CLOSING))
+    return [*body[: users[-1]], opening, *earlier, closing, *body[users[-1] :], *present]
 
 
 def unanswered(messages: Iterable[Message[Item]]) -> list[AskedCall]:
@@ -153,14 +218,8 @@ def _turns_of(messages: Iterable[Message[Item]]) -> list[_ModelTurn[Item]]:
                 _add_answer(asking[message.answers].pop(), message, turn)
             case MessageKind.ANSWER if not turn.inputs:
                 turn.answers.append(message)
-            case MessageKind.RESTORED:
-                turn.restored.append(message)
-            case MessageKind.BRIDGE:
-                turn.bridge = message
-            case MessageKind.NOTE:
-                turn.notes.append(message)
             case _:
-                turn.inputs.append(message)
+                turn.add(message)
     return turns
 
 
@@ -183,6 +242,10 @@ def _with_notes(body: list[Message[Item]], notes: list[Message[Item]]) -> list[M
 
 def kind_of_text(kind: MessageKind, text: str) -> MessageKind:
     """The kind of a stored message of the user or the model that has only this text. The fence may have added it."""
+    if (kind, text) == (MessageKind.USER, OPENING):
+        return MessageKind.OPENING
+    if (kind, text) == (MessageKind.MODEL, CLOSING):
+        return MessageKind.CLOSING
     if kind is MessageKind.USER and text.startswith(HEADING):
         return MessageKind.NOTE
     if kind is MessageKind.MODEL and text == BRIDGE:
@@ -203,9 +266,22 @@ def id_of_success(call_id: str) -> str:
     return restored_id(f"the end of {call_id}")
 
 
-def new_ids(call_id: str) -> tuple[str, str]:
+def earlier_id(new_id: str) -> str:
+    """The form of a new id for a call of an earlier turn."""
+    return f"E{new_id[1:]}"
+
+
+def new_ids(call_id: str) -> tuple[str, ...]:
     """The tool_call_ids under which a history may have a restored call."""
-    return restored_id(call_id), id_of_success(call_id)
+    ids = restored_id(call_id), id_of_success(call_id)
+    return (*ids, *map(earlier_id, ids))
+
+
+def kind_of_restored(tool_call_id: str | None) -> MessageKind:
+    """The kind of a restored call or answer."""
+    if is_restored_id(tool_call_id) and str(tool_call_id).startswith("E"):
+        return MessageKind.EARLIER
+    return MessageKind.RESTORED
 
 
 def is_restored_id(tool_call_id: str | None) -> bool:
@@ -252,6 +328,11 @@ def about(tool_call_id: str | None, sentence: str) -> str:
     if tool_call_id is None or not _PLAIN_ID.fullmatch(tool_call_id):
         return sentence
     return f"Tool call {tool_call_id}: {sentence}"
+
+
+def as_earlier(sentence: str) -> str:
+    """A sentence about a call of an earlier turn. It forbids nothing, because the user may now ask for another."""
+    return f"Of an earlier turn, before the user's newest message: {sentence.replace(DO_NOT_REPEAT, '')}"
 
 
 def note_of(lines: Sequence[str]) -> str:

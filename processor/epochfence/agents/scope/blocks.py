@@ -27,7 +27,14 @@ from epochfence.errors import MisplacedError
 
 _GENERATOR = inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR
 _CONTEXT_MANAGERS = ("contextlib.",)
-_INJECTORS = ("_pytest.", "pytest_asyncio.", "dishka.container.", "dishka.async_container.", "litestar._kwargs.")
+_INJECTORS = (
+    "_pytest.",
+    "pytest_asyncio.",
+    "dishka.container.",
+    "dishka.async_container.",
+    "litestar._kwargs.",
+    "taskiq_dependencies.",
+)
 """Modules that run a generator as a fixture or a dependency. Other parts of the same packages also read streams."""
 
 

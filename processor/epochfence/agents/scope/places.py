@@ -16,6 +16,8 @@ from typing import Any, NamedTuple, Protocol, TypeVar, cast
 
 from epochfence.agents.declared import Door, FencedTool
 from epochfence.agents.history.model_messages import FenceAwayError, NotDone
+from epochfence.agents.history.step_outcomes import TOOL_CALL
+from epochfence.agents.history.turns import Turn
 from epochfence.agents.scope.blocks import Block, frame_of_block, stack_from
 from epochfence.calls.call_log import TRANSACTION, kind_of
 from epochfence.calls.identity import Slots
@@ -61,6 +63,7 @@ class ModelCall:
     - `rebuild`: converts the JSON of a repeated answer to the framework's type, if the function has no annotation.
     - `earlier`: identities that a released version gave this call.
     - `conversation`: returns the conversation if it is not the scope. None from it means that there is none.
+    - `turn`: returns the turn in which the model has made the call, as in `History.turn`.
     """
 
     identity: Callable[[], CallIdentity]
@@ -74,6 +77,7 @@ class ModelCall:
     rebuild: Callable[[Any], Any] | None = None
     earlier: Callable[[], Iterable[CallIdentity]] | None = None
     conversation: Callable[[], str | None] | None = None
+    turn: Callable[[], Turn | None] | None = None
 
 
 @dataclass(frozen=True)
@@ -171,6 +175,7 @@ class Place(NamedTuple):
     - `transaction`: the transaction whose run is `outer`.
     - `blocks`: the steps and transactions around the place, within its tool, outermost first.
     - `undone_if_cancelled`: within a step with `on_cancel="undo"`, a function for each open call that gives it up.
+    - `tool_call_id`: that of the innermost `fence.step`.
     """
 
     fence: Door
@@ -186,6 +191,18 @@ class Place(NamedTuple):
     transaction: Transaction | None = None
     blocks: "tuple[OpenBlock, ...]" = ()
     undone_if_cancelled: set[Callable[[], None]] | None = None
+    tool_call_id: str | None = None
+
+    def note_for(self, tool: str, *, is_direct: bool) -> dict[str, Any]:
+        """The fields by which a history finds a call that is made here."""
+        if self.asked:
+            note = {"path": self.path, "direct": is_direct, "inside": self.running_depth}
+            find_turn = self.asked[0].call.turn
+            turn = None if find_turn is None else find_turn()
+            return note if turn is None else note | turn.to_fields()
+        if self.tool_call_id is not None and self.running is None:
+            return {TOOL_CALL: [self.tool_call_id, tool]}
+        return {}
 
     def salted(self, identity: CallIdentity) -> CallIdentity:
         """An identity that a program or a framework has given here."""
@@ -358,7 +375,13 @@ def in_step(fence: Door, identity: CallIdentity, *, repeats: bool, undo_if_cance
         first = identity
     else:
         first = around.salted(identity)
-    place = _within(around, fence, Step(lambda: first, repeats=repeats), lambda: identity.scope)
+    place = _within(
+        around,
+        fence,
+        Step(lambda: first, repeats=repeats),
+        lambda: identity.scope,
+        tool_call_id=str(identity.tool_call_id),
+    )
     open_calls: set[Callable[[], None]] = set()
     if undo_if_cancelled:
         place = place._replace(undone_if_cancelled=open_calls)

@@ -38,6 +38,7 @@ class TransactionBlock:
         self._opened: places.OpenBlock | None = None
         self._covers_reader = covers_reader
         self._undeclared: UndeclaredScope | None = None
+        self._error_at_start = id(sys.exception())
         self._is_used = False
         self._calls_outside: Counter[str] = Counter()
         self.call_id = ""
@@ -130,6 +131,8 @@ class TransactionBlock:
         if self._undeclared is not None:
             self._undeclared.is_open = False
         self._warn_if_context_was_dropped(self._opened.block)
+        if error is None:
+            self._warn_if_error_was_not_raised()
         self._transaction.future_of_block = None  # a task's error refers to this object, and a cycle is costly to free
         del self._core.calls_outside[self]
         if not self._transaction.is_repeated:
@@ -146,6 +149,17 @@ class TransactionBlock:
             transaction=self._name,
             what_to_do="open the transaction in the task that handles the request",
         )
+
+    def _warn_if_error_was_not_raised(self) -> None:
+        """An injector may resume its generator normally while it handles the request's exception, as Dishka does."""
+        handled = sys.exception()
+        if handled is not None and id(handled) != self._error_at_start:
+            log.warning(
+                "a transaction commits while an exception is being handled, because its block has not raised it",
+                transaction=self._name,
+                error=type(handled).__name__,
+                what_to_do="in a provider of Dishka, write `if error := (yield): raise error`",
+            )
 
     def _tell(self, ended: Ended, left: NotUndone | None, error: BaseException | None) -> None:
         if error is None:

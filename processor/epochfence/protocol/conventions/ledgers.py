@@ -6,6 +6,7 @@ and it skips an entry that has none of the ledger's types.
 | ledger | its entries |
 |---|---|
 | `conversation` | the calls of a conversation, those that were taken back, and its rollbacks |
+| `receipts` | how much of its conversation a model had received at the end of each turn |
 | `added` | the items that an adapter has added to a history which it cannot store |
 | `inner` | the calls within a call. The undo closes the ledger |
 | `start` | the claims of a call and its `before`. The undo closes the ledger |
@@ -237,6 +238,36 @@ def conversation(name: str) -> Ledger[ConversationEntry]:
     return Ledger(f"conversation/{as_label(name)}", _conversation_entry)
 
 
+# ---- receipts -------------------------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True)
+class Receipt:
+    """The end of a turn. `turn`, `text` and `base` are digests of user messages: all, the newest, the answered ones."""
+
+    turn: str
+    text: str
+    base: str
+    bookmark: str | None
+    """The bookmark of the turn's last request to the model."""
+    end: str | None = None
+    """A bookmark of all entries so far. A turn may end with a call that the model does not read."""
+
+    def to_fields(self) -> dict[str, Any]:
+        """The JSON object that is stored."""
+        return _present(turn=self.turn, text=self.text, base=self.base, bookmark=self.bookmark, end=self.end)
+
+    @classmethod
+    def from_fields(cls, fields: Fields) -> Self:
+        """Read a stored entry."""
+        return cls(fields["turn"], fields["text"], fields["base"], fields.get("bookmark"), fields.get("end"))
+
+
+def receipts(agent: str, name: str) -> Ledger[Receipt]:
+    """The ledger of the turns that an agent has ended in the conversation `name`."""
+    return Ledger(f"receipts/{agent}{as_label(name)}", Receipt.from_fields)
+
+
 # ---- added ----------------------------------------------------------------------------------------------------------
 
 
@@ -246,15 +277,22 @@ class Addition:
 
     after: str
     items: list[Any]
+    replaces: bool = False
+    """Whether the older additions after the same history are void."""
 
     def to_fields(self) -> dict[str, Any]:
         """The JSON object that is stored."""
-        return {"after": self.after, "items": self.items}
+        return {"after": self.after, "items": self.items, **_present(replaces=self.replaces or None)}
+
+    @classmethod
+    def from_fields(cls, fields: Fields) -> Self:
+        """Read a stored entry."""
+        return cls(fields["after"], list(fields["items"]), fields.get("replaces", False))
 
 
 def added(agent: str, name: str) -> Ledger[Addition]:
     """The ledger of the additions that an agent has made to the histories of the conversation `name`."""
-    return Ledger(f"added/{agent}{as_label(name)}", lambda fields: Addition(fields["after"], list(fields["items"])))
+    return Ledger(f"added/{agent}{as_label(name)}", Addition.from_fields)
 
 
 # ---- inner ----------------------------------------------------------------------------------------------------------

@@ -1,0 +1,68 @@
+"""A hand-written tool loop on Anthropic's SDK. It needs ANTHROPIC_API_KEY.
+
+Run it: python examples/agents/anthropic_loop.py trip-7 "Seat 12, please"
+"""
+
+import asyncio
+import json
+import sys
+from pathlib import Path
+from typing import Any
+
+from anthropic import AsyncAnthropic
+
+from epochfence.agents import Fence, Undo, fenced, this_call
+from epochfence.agents.loop import ToolLoop
+
+BOOKINGS = Path("bookings")
+"""The backend: one file for each booking, named by the call that made it."""
+
+
+def cancel(undo: Undo) -> None:
+    """Remove the call's booking, if it has made one."""
+    (BOOKINGS / undo.uuid).unlink(missing_ok=True)
+
+
+@fenced(undo=cancel, timeout=10)
+def book(seat: int) -> str:
+    """Book a seat."""
+    BOOKINGS.mkdir(exist_ok=True)
+    (BOOKINGS / this_call().uuid).write_text(str(seat))
+    return f"seat {seat} is yours"
+
+
+TOOLS = {"book": book}
+SEAT = {"type": "object", "properties": {"seat": {"type": "integer"}}, "required": ["seat"]}
+SCHEMAS: list[Any] = [{"name": "book", "description": "Book a seat.", "input_schema": SEAT}]
+
+
+async def run_turn(client: AsyncAnthropic, fence: Fence, conversation: str, messages: list[Any]) -> str:
+    """Answer the user's newest message, and append the turn to `messages`."""
+    loop = ToolLoop(fence, conversation, messages, TOOLS, api="anthropic")
+    while True:
+        await loop.restore()
+        reply = await client.messages.create(model="claude-opus-5-5", max_tokens=2048, messages=messages, tools=SCHEMAS)
+        messages.append({"role": "assistant", "content": [block.to_dict() for block in reply.content]})
+        if reply.stop_reason != "tool_use":  # a call that max_tokens has cut off must not run
+            await loop.end_turn()
+            return "".join(block.text for block in reply.content if block.type == "text")
+        results = []
+        for block in reply.content:
+            if block.type == "tool_use":
+                text = await loop.call(block.name, block.input, response_id=reply.id, tool_call_id=block.id)
+                results.append({"type": "tool_result", "tool_use_id": block.id, "content": text})
+        messages.append({"role": "user", "content": results})
+
+
+async def main(conversation: str, messages: list[Any]) -> None:
+    async with AsyncAnthropic() as client, Fence.open([book]) as fence:
+        print(await run_turn(client, fence, conversation, messages))
+
+
+if __name__ == "__main__":
+    name, request = sys.argv[1:]
+    stored = Path(f"{name}.json")
+    history = json.loads(stored.read_text()) if stored.exists() else []
+    history.append({"role": "user", "content": request})
+    asyncio.run(main(name, history))
+    stored.write_text(json.dumps(history))

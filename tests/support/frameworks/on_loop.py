@@ -1,0 +1,73 @@
+"""The hand-written loops of docs/frameworks.md and of the examples, and one on the Responses API. Use `through`."""
+
+import copy
+from pathlib import Path
+
+from epochfence.agents.loop import ToolLoop
+from tests.support.frameworks.conversation import StreamingDriver
+from tests.support.frameworks.ready_made_page import block_after
+from tests.support.providers.clients import real_model
+
+PROGRAMS = {
+    "openai": block_after("## A hand-written loop"),
+    "anthropic": (Path(__file__).parents[3] / "examples/agents/anthropic_loop.py").read_text("utf-8"),
+}
+_APIS = {"anthropic": "anthropic", "openai responses": "responses"}
+
+
+async def run_turn(fence, conversation, messages, tools, script, loop_class=ToolLoop):
+    """Run the published `run_turn` with other tools."""
+    name, client = real_model(script, tools)
+    if name == "openai responses":
+        loop = loop_class(fence, conversation, messages, tools, api="responses")
+        return await _on_responses(client, loop, messages, [{"type": "function", "name": tool} for tool in tools])
+    program = {"__name__": "program"}
+    exec(PROGRAMS.get(name, PROGRAMS["openai"]), program)
+    schemas = [{"name": tool} if name == "anthropic" else {"function": {"name": tool}} for tool in tools]
+    program.update(TOOLS=tools, SCHEMAS=schemas, ToolLoop=loop_class)
+    return await program["run_turn"](client, fence, conversation, messages)
+
+
+async def _on_responses(client, loop, items, schemas):
+    """This loop appends the SDK's own objects."""
+    while True:
+        await loop.restore()
+        response = await client.responses.create(model="gpt-5", input=items, tools=schemas)
+        items += response.output
+        calls = [item for item in response.output if item.type == "function_call"]
+        if not calls:
+            await loop.end_turn()
+            return response.output_text
+        for call in calls:
+            text = await loop.call(call.name, call.arguments, response_id=response.id, tool_call_id=call.call_id)
+            items.append({"type": "function_call_output", "call_id": call.call_id, "output": text})
+
+
+class Drives(StreamingDriver):
+    def __init__(self, conversation):
+        super().__init__(conversation)
+        self.messages = []
+
+    async def turn(self, fence, tools, script):
+        self.api = _APIS.get(real_model(script, tools)[0], "chat.completions")
+        self.messages.append({"role": "user", "content": self.says})
+        await run_turn(fence, self.conversation, self.messages, tools, script)
+
+    def sub_agent(self, fence, tools, script):
+        async def helper(request: str) -> str:
+            return await run_turn(fence, "helper", [{"role": "user", "content": request}], tools, script)
+
+        return helper
+
+    async def save(self):
+        return copy.deepcopy(self.messages)
+
+    async def load(self, saved):
+        self.messages = copy.deepcopy(saved)
+
+    async def trim(self):
+        self.messages = [{"role": "user", "content": self.says}, {"role": "assistant", "content": "done"}]
+
+    async def rewind(self, fence, saved):
+        await ToolLoop(fence, self.conversation, saved, [], api=self.api).rewind()
+        await self.load(saved)
