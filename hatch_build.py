@@ -50,6 +50,7 @@ HOT = (
     "log/kafka/reader.py",
     "log/sealed_range.py",
     "audit/verify.py",
+    "audit/verify_snapshots.py",
     "audit/call_rules.py",
     "audit/archive.py",
     "audit/unfoldable_calls.py",

@@ -198,7 +198,8 @@ def test_every_kind_of_damage_is_done() -> None:
         K.TORN_TRANSACTION,
         K.UNDONE_EARLY,
         K.UNDONE_TWICE,
-    }  # see test_undo_order.py
+        K.SNAPSHOT,
+    }  # see test_undo_order.py and test_snapshots.py
 
 
 @pytest.mark.parametrize("kind", DAMAGE, ids=str)

@@ -15,6 +15,7 @@ from epochfence.agents.values.arguments import Given
 from epochfence.agents.values.stored_arguments import ASKED, StoredArguments
 from epochfence.agents.values.undo_arguments import Misfit, MisfitConsequence, recover
 from epochfence.audit import Archive, TimeRange, open_cluster, read_decisions
+from epochfence.call_view import CallView, State
 from epochfence.calls.call_log import read
 from epochfence.calls.tools import PersonNeeded
 from epochfence.clients.call_ids import for_business_key
@@ -22,12 +23,11 @@ from epochfence.clients.ledgers import name_in_log
 from epochfence.errors import UsageError
 from epochfence.log.file.paths import is_file
 from epochfence.protocol.conventions import ledgers
-from epochfence.protocol.conventions.closings import keeps_effect
 from epochfence.protocol.conventions.ledgers import CallRef
 from epochfence.protocol.conventions.relations import block_of, is_undo, undo_id
 from epochfence.protocol.decisions import Decision, Dispatch
 from epochfence.protocol.ledgers import PREFIX, ledger_answer
-from epochfence.protocol.vocabulary import EventType, Outcome, Verdict
+from epochfence.protocol.vocabulary import Verdict
 from epochfence.settings import Settings, load_settings
 from epochfence.text.printable import printable
 
@@ -84,7 +84,11 @@ class _StoredCall:
     tool: str
     runner: str | None
     misfits: list[Misfit]
-    has_effect: bool = True
+    view: CallView
+
+    @property
+    def has_effect(self) -> bool:
+        return self.view.state not in (State.FAILED, State.UNDONE)
 
 
 def check_tools(
@@ -182,33 +186,24 @@ def _decisions(archive: Archive, within: TimeRange) -> Iterator[Decision]:
 def _read_calls(decisions: Iterable[Decision], tools: Mapping[str, FencedTool]) -> list[_StoredCall]:
     """The calls of all agents, without their transactions and rollbacks."""
     calls: dict[str, _StoredCall] = {}
-    done_undos: set[str] = set()
+    undos: dict[str, CallView] = {}
     for decision in decisions:
         call_id = decision.call_id
         dispatch = decision.dispatch
         if is_undo(call_id):
-            if _ends_the_effect(decision):
-                done_undos.add(call_id)
-        elif decision.verdict is Verdict.OPEN and dispatch is not None:
-            if block_of(call_id, dispatch.tool) is None:
-                misfits = _misfits(tools.get(dispatch.tool), call_id, dispatch)
-                calls[call_id] = _StoredCall(
-                    CallRef(call_id, dispatch.incarnation), dispatch.tool, dispatch.runner, misfits
-                )
-        elif call_id in calls and (decision.unsettled or _ends_the_effect(decision)):
-            calls[call_id].has_effect = decision.unsettled
+            undos.setdefault(call_id, CallView(call_id)).take(decision)
+            continue
+        if decision.verdict is Verdict.OPEN and dispatch is not None and block_of(call_id, dispatch.tool) is None:
+            ref = CallRef(call_id, dispatch.incarnation)
+            misfits = _misfits(tools.get(dispatch.tool), call_id, dispatch)
+            calls[call_id] = _StoredCall(ref, dispatch.tool, dispatch.runner, misfits, CallView(call_id))
+        if call_id in calls:
+            calls[call_id].view.take(decision)
     for call_id, call in calls.items():
-        if undo_id(call_id) in done_undos:
-            call.has_effect = False
+        undo = undos.get(undo_id(call_id))
+        if undo is not None and undo.has_state:
+            call.view = call.view.with_undo(undo)
     return list(calls.values())
-
-
-def _ends_the_effect(decision: Decision) -> bool:
-    if decision.verdict not in (Verdict.COMMIT, Verdict.SETTLE):
-        return False
-    if decision.event is EventType.COMPENSATION:
-        return not keeps_effect(decision)
-    return decision.outcome is Outcome.FAILURE
 
 
 def _misfits(tool: FencedTool | None, call_id: str, dispatch: Dispatch) -> list[Misfit]:

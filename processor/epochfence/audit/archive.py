@@ -21,6 +21,7 @@ from epochfence.log.interface import Bounds, LogRecord, PartitionHistory, Search
 from epochfence.log.kafka.archive_location import noted_folder
 from epochfence.log.kafka.first_connection import open_admin
 from epochfence.log.kafka.options import reader_config
+from epochfence.log.kafka.point_lookup import PointLookup
 from epochfence.log.kafka.reader import KafkaHistory
 from epochfence.log.kafka.schemas import TopicSchemaLookup
 from epochfence.log.kafka.topic_facts import topic_facts
@@ -82,6 +83,8 @@ class ClusterArchive:
         self._admin = open_admin(settings, bootstrap)
         self._reader = reader_config(settings, bootstrap)
         self._stop = stop
+        self._settings = settings
+        self._bootstrap = bootstrap
         self.prefix = settings.topic_prefix
         self.facts = topic_facts(self._admin, self._reader, settings.topic_prefix)
         self.partitions: Mapping[int, Extent] = all_partitions(self.facts)
@@ -90,6 +93,10 @@ class ClusterArchive:
     def partition(self, number: int) -> PartitionHistory:
         """The committed records of one partition, read from the cluster."""
         return KafkaHistory(number, self._admin, self._reader, self._stop)
+
+    def open_point_lookup(self) -> PointLookup:
+        """A reader of single decisions. The caller closes it."""
+        return PointLookup(self._settings, self._bootstrap, self.facts, self.lookup, self._admin)
 
     @property
     def archive_folder(self) -> Path | None:

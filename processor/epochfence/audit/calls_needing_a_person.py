@@ -1,10 +1,11 @@
-"""The calls that need a person now. The epoch table gives them at the start, and new decisions keep them current."""
+"""The calls that need a person now. A snapshot or the epoch table gives them, and new decisions keep them current."""
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import replace
 
-from epochfence.audit.archive import Archive, read_decisions_in
+from epochfence.audit.archive import Archive, ClusterArchive, read_decisions_in
+from epochfence.audit.listed_stories import read_listed_stories
 from epochfence.audit.stories import CLOCKS_DIFFER_MS, read_stories
 from epochfence.audit.times import offset_at
 from epochfence.errors import EpochfenceError, LogError
@@ -57,12 +58,21 @@ class CallsNeedingAPerson:
         """The stories by the id of the call that a person resolves."""
         self._changed: dict[str, int] = {}
         """call_id -> a time at which the call has a decision."""
-        self._new = NewDecisions(archive, {number: self._read_table(number) for number in archive.partitions})
+        self._new = NewDecisions(archive, {number: self._begin(number) for number in archive.partitions})
 
     @property
     def stories(self) -> list[Story]:
         """The call that has waited longest comes first."""
         return sorted(self._stories.values(), key=lambda story: story.changed_at_ms)
+
+    def _begin(self, number: int) -> int:
+        """Note the calls of a partition. Returns the offset from which on the decisions must be read."""
+        listed = read_listed_stories(self._archive, number) if isinstance(self._archive, ClusterArchive) else None
+        if listed is None:
+            return self._read_table(number)
+        self._stories |= {story.undo_call_id or story.call_id: story for story in listed.stories}
+        self._changed |= listed.unread
+        return listed.read_from
 
     def _read_table(self, number: int) -> int:
         """Note the table's calls. Returns the offset from which decisions may be newer than the table."""

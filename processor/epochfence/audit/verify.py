@@ -54,6 +54,7 @@ from epochfence.audit.verify_findings import (
     first_difference,
 )
 from epochfence.audit.verify_on_disk import FoldedCalls
+from epochfence.audit.verify_snapshots import SnapshotCheck
 from epochfence.audit.verify_table import TableCheck
 from epochfence.audit.verify_undo_order import UndoCall, UndoCalls, early_undos, second_undos
 from epochfence.errors import EpochfenceError, UsageError
@@ -510,6 +511,7 @@ class _PartitionProof:
         self._chain = RunningChain()
         self._outputs = OutputDecoder(archive.lookup)
         self._rules = CallRules(on_disk)
+        self._snapshots = SnapshotCheck()
         self._undos = UndoCalls(number, proof.undos)
         self._diverged: set[str] = set()
         """Calls and ledgers whose first difference was reported, by their keys in the table."""
@@ -571,6 +573,7 @@ class _PartitionProof:
                 self._begin_with(last, last.decision)
                 beginning = False
             elif last.decision.checkpoint is not None:
+                self._check_snapshot(run.decisions, last.decision.checkpoint)
                 told_before = self._proof.findings_by_kind[FindingKind.CHECKPOINT]
                 self._checkpoints.compare_topics(last, last.decision.checkpoint)
                 self._transaction(run.decisions, last.decision.checkpoint, told_before)
@@ -586,6 +589,11 @@ class _PartitionProof:
         self._proof.counts["inputs"] += self._inputs.taken
         self._end(extent, bool(tail), bounds.earliest)
         progress(self._number, size, size)
+
+    def _check_snapshot(self, transaction: list[LoggedDecision], checkpoint: Checkpoint) -> None:
+        fault = self._snapshots.fault_in(transaction, checkpoint)
+        if fault is not None:
+            self._report(FindingKind.SNAPSHOT, transaction[-1].offset, transaction[-1].decision, fault)
 
     def _head(self, extent: Extent) -> Head | None:
         before = extent.begins_after

@@ -111,6 +111,8 @@ class FindingKind(StrEnum):
     brokers' clocks differ. The log does not contradict itself."""
     TABLE = "TABLE"
     """`epoch-table` differs from the fold's result, or has a checkpoint that no decision has."""
+    SNAPSHOT = "SNAPSHOT"
+    """A snapshot of the unfinished calls is damaged, or differs from the decisions before it."""
     UNDONE_EARLY = "UNDONE_EARLY"
     """A rollback or an outer call began an undo before the undo of a later call was over, or the brokers' clocks
     differ. The log does not contradict itself."""
@@ -180,7 +182,7 @@ CLAIMS = (
         "every accepted answer was released by a decision committed before it",
         frozenset({_K.UNRELEASED_ACCEPTED, _K.ANSWERED_EARLY}),
     ),
-    ProofClaim("the epoch table is what the fold makes of the decisions", frozenset({_K.TABLE})),
+    ProofClaim("the epoch table is what the fold makes of the decisions", frozenset({_K.TABLE, _K.SNAPSHOT})),
     ProofClaim(
         "succeeded calls are taken back newest first, and none twice", frozenset({_K.UNDONE_EARLY, _K.UNDONE_TWICE})
     ),

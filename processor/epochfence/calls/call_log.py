@@ -146,6 +146,13 @@ class CallLog:
         return self.retention_ms != UNTIL_ARCHIVED_MS and self.has_ledgers
 
     @property
+    def is_expected_to_forget(self) -> bool:
+        """As `forgets_by_time`. Until a ledger has answered, it goes by the default of this kind of log."""
+        if self.retention_ms is None:
+            return getattr(self.connection, "forgets_by_default", True)
+        return self.forgets_by_time
+
+    @property
     def keep_for_open_work_ms(self) -> int:
         """The time beyond `retention_ms` for which a ledger must be kept if an undo may need it."""
         if not self.forgets_by_time:
@@ -355,7 +362,12 @@ class TypedLedger(Generic[EntryType]):
         """Add an entry. It is not accepted if the ledger is closed, or if its count is not `expect`."""
         if self._ledger.serves_open_work:
             keep_ms += self._calls.keep_for_open_work_ms
-        return await self._calls.append(self._ledger.name, entry.to_fields(), expect=expect, keep_ms=keep_ms)
+        if self._ledger.rests_ms and self._calls.is_expected_to_forget:
+            keep_ms = max(keep_ms, self._ledger.rests_ms)
+        head = await self._calls.append(self._ledger.name, entry.to_fields(), expect=expect, keep_ms=keep_ms)
+        if keep_ms < self._ledger.rests_ms and self._calls.forgets_by_time:  # this answer has corrected the guess
+            await self.head(keep_ms=self._ledger.rests_ms)
+        return head
 
     async def head(self, *, keep_ms: int = 0) -> LedgerHead | None:
         """The state of the ledger. With `keep_ms`, an existing ledger is remembered that much longer."""

@@ -1,6 +1,7 @@
 """Calls on one resource run one after another, in all processes.
 
-1. A call waits until the newest claim of each of its resources is over. It holds nothing while it waits.
+1. A call waits until the newest claim of each of its resources is over. It holds nothing while it waits. If
+   several processes wait, they queue (`resource_queue`).
 2. It opens, and appends its claim with the count that it has seen. If another call was first, it ends without an
    effect, and waits again.
 3. It reads the old state, and writes it into its `start` ledger. Only then the tool starts.
@@ -13,14 +14,19 @@ A claim names the claim `below` it: the newest one whose effect may stand. So st
 import asyncio
 import math
 from collections import Counter, OrderedDict
-from collections.abc import Collection, Mapping, Sequence
-from contextlib import aclosing
-from typing import NamedTuple
+from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
+from contextlib import aclosing, suppress
+from functools import partial
+from typing import Any, NamedTuple
 
 from epochfence.calls.call_log import CallLog, Standing, is_absent, is_over
+from epochfence.calls.resource_queue import Ticket, is_ticket_of_another, watch_queue
 from epochfence.calls.runs import Run
 from epochfence.calls.tools import PersonNeeded
+from epochfence.clients.call_run import next_now
+from epochfence.clients.connections.interface import Watch
 from epochfence.clients.outcomes import Committed, Escalated, Kept
+from epochfence.clients.round_trip import new_id
 from epochfence.errors import EpochfenceError
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import CallRef, Claim, ClaimPosition
@@ -30,6 +36,8 @@ from epochfence.system.asyncio_compat import timeout_at
 CHANGED_SINCE = "a later call has changed the resource"
 OUTER_STAYS = "its outer call has the same resource, and the effect of that call stays"
 _REMEMBERED = 10_000
+_CONTENDED_S = 5.0
+"""After a process has met another one at a resource, its calls take tickets for this time."""
 
 
 class BusyError(EpochfenceError):
@@ -56,6 +64,11 @@ class Resources:
         self._queues: dict[tuple[str, str], asyncio.Lock] = {}
         self._queued: Counter[tuple[str, str]] = Counter()
         self._succeeded: OrderedDict[tuple[str, int], None] = OrderedDict()
+        self._waiter = new_id()[:12]
+        """The name of this process in its tickets."""
+        self._contended_until_s: OrderedDict[str, float] = OrderedDict()
+        self._queue_watches: dict[str, Watch] = {}
+        """For the resources that calls of this process wait for. They show the tickets of other processes."""
 
     def note_success(self, state: Committed) -> None:
         """Remember that a call has succeeded, so that the next call on its resource need not ask the log about it."""
@@ -93,6 +106,33 @@ class Resources:
         self._queued[place] -= 1
         if not self._queued[place]:
             del self._queued[place], self._queues[place]
+            name, group = place
+            if not group and name in self._queue_watches:
+                self.update_contention(name)
+                self._queue_watches.pop(name).__exit__(None, None, None)
+
+    # ---- the queue of all processes ---------------------------------------------------------------------------------
+
+    def note_contention(self, name: str) -> None:
+        """Another process wants the resource too."""
+        self._contended_until_s[name] = asyncio.get_running_loop().time() + _CONTENDED_S
+        self._contended_until_s.move_to_end(name)
+        if len(self._contended_until_s) > _REMEMBERED:
+            self._contended_until_s.popitem(last=False)
+
+    def update_contention(self, name: str) -> bool:
+        """Look for tickets, and return whether a call must take one. Call this from the front of the local queue."""
+        if name not in self._queue_watches:
+            self._queue_watches[name] = watch_queue(self._calls, name).__enter__()
+        with suppress(EpochfenceError):  # the next request reports it
+            while (committed := next_now(self._queue_watches[name])) is not None:
+                if is_ticket_of_another(committed, self._waiter):
+                    self.note_contention(name)
+        return asyncio.get_running_loop().time() < self._contended_until_s.get(name, -math.inf)
+
+    def ticket(self, name: str, is_running: Callable[[str], bool]) -> Ticket:
+        """A ticket that has not joined its queue yet."""
+        return Ticket(self._calls, name, self._waiter, is_running)
 
     # ---- the ledger -------------------------------------------------------------------------------------------------
 
@@ -167,6 +207,7 @@ class Resources:
             position = positions[resource.name] = ClaimPosition(resource.top, tuple(under))
             claim = Claim(CallRef(run.call_id, run.incarnation), position, free_after_ms=free_after_ms)
             if not await self._enter(resource, claim, run.tool.quiet_ms):
+                self.note_contention(resource.name)
                 return None
         return positions
 
@@ -260,7 +301,17 @@ class Resources:
 class Turn:
     """The wait of one call for its resources. Call `leave` when the call has claimed them or has ended."""
 
-    def __init__(self, resources: Resources, names: Collection[str], outer: Run | None) -> None:
+    def __init__(
+        self,
+        resources: Resources,
+        names: Collection[str],
+        outer: Run | None,
+        is_running: Callable[[str], bool],
+        spawn: Callable[[Coroutine[Any, Any, None]], object],
+    ) -> None:
+        self._is_running = is_running
+        self._spawn = spawn
+        self._tickets: dict[str, Ticket] = {}
         self._resources = resources
         self._names = sorted(names)
         around = [] if outer is None else outer.chain
@@ -278,7 +329,7 @@ class Turn:
             self._joined.append(place)
         return True
 
-    async def take(self, until_s: float | None) -> list[Free] | None:
+    async def take(self, call_id: str, until_s: float | None) -> list[Free] | None:
         """Wait until each resource of the call is free, and return them. Raises BusyError at `until_s`.
 
         If `until_s` is None, this does not wait, and returns None if a resource is held.
@@ -288,14 +339,33 @@ class Turn:
                 return None
         free = []
         for name in self._names:
-            resource = await self._resources.free(name, self._own, until_s)
+            resource = await self._free(name, call_id, until_s)
             if resource is None:
                 self.leave()
                 return None
             free.append(resource)
         return free
 
+    async def _free(self, name: str, call_id: str, until_s: float | None) -> Free | None:
+        """Wait for one resource. The call takes a ticket only if the resource is held, or has been contended."""
+        until_free = partial(self._resources.free, name, self._own, until_s)
+        if self._group or name in self._tickets:
+            return await until_free()
+        free = None
+        if not self._resources.update_contention(name):
+            free = await self._resources.free(name, self._own, None)
+        if free is not None or until_s is None:
+            return free
+        ticket = self._tickets[name] = self._resources.ticket(name, self._is_running)
+        await ticket.wait(call_id, until_free, until_s)
+        if ticket.has_waited:
+            self._resources.note_contention(name)
+        return await until_free()
+
     def leave(self) -> None:
-        """Let the next call of this process go on."""
+        """Let the next call go on."""
+        while self._tickets:
+            _, ticket = self._tickets.popitem()
+            self._spawn(ticket.leave())
         while self._joined:
             self._resources.leave_queue(self._joined.pop())

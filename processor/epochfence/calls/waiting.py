@@ -28,9 +28,13 @@ class Waiting:
         self._unfinished = services.unfinished
         self._request = request
         self._until_current = services.until_current
-        self._turn = Turn(services.resources, request.resources, request.outer)
+        self._turn = Turn(services.resources, request.resources, request.outer, self._is_running, services.spawn)
         self.follows_an_undo = False
         """Whether an equal call was undone before this one."""
+
+    def _is_running(self, call_id: str) -> bool:
+        call = self._unfinished.calls.get(call_id)
+        return call is not None and call.given_up_ms is None
 
     def leave(self) -> None:
         """Let the next call of this process go on."""
@@ -44,7 +48,7 @@ class Waiting:
         if self._request.alone_on and not await self._wait_until_alone(call_id, until_s):
             return None
         if self._request.resources or self._request.alone_on:
-            return await self._turn.take(until_s)
+            return await self._turn.take(call_id, until_s)
         while (earlier := await self._equal_call_in_the_way(call_id)) is not None:
             if until_s is None:
                 return None

@@ -17,6 +17,7 @@ from epochfence.calls.rollback.by_an_operator import (
     Line,
     PersonsUndo,
 )
+from epochfence.calls.rollback.reports import limit_in_words
 from epochfence.cli._lines import Lines
 from epochfence.cli._log_options import log_options
 from epochfence.cli._options import BootstrapServers, Prefix
@@ -100,6 +101,8 @@ async def _undo(settings: Settings, chosen: Chosen, wait_s: float | None, as_jso
         else:
             await asked.choose_conversation(chosen.conversation, chosen.after, chosen.agent)
         lines = await asked.lines()
+        if (complete_since := await asked.complete_since()) is not None:
+            notify(limit_in_words(complete_since))
         if wait_s is None:
             for line in lines:
                 _print(out, line, as_json)

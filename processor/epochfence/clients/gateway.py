@@ -79,6 +79,7 @@ class ToolGateway(DispatchLoop):
         asyncio.run(main())
     """
 
+    skips_finished_calls = True
     answers_with = Result
 
     def __init__(
@@ -137,6 +138,10 @@ class ToolGateway(DispatchLoop):
             else:
                 self._unread[answer.event_id] = start, answer
         return await in_thread(self._starts.positions)
+
+    def _needs_finished_calls(self) -> bool:
+        """An answer of an earlier process is sent again unless its decision is read."""
+        return bool(self._unread)
 
     async def _settle_earlier_starts(self) -> None:
         """Send again the answers without a decision.

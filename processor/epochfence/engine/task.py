@@ -16,10 +16,12 @@ from epochfence.engine.closed_calls_on_disk import ClosedStore
 from epochfence.engine.fused.path import KNOWN_RULES, Answered, FusedPath
 from epochfence.engine.hot_path import is_compiled
 from epochfence.engine.merge import InputRecord, Merge
+from epochfence.engine.snapshots import SnapshotWriter
 from epochfence.engine.table_writing import Change, ChangedCall, Lacks, TableLag, changes_of, rows_of
 from epochfence.errors import ClusterError
-from epochfence.log.interface import Sink, TopicFacts
+from epochfence.log.interface import Sink, SnapshotSink, TopicFacts
 from epochfence.log.running_hash import RunningChain
+from epochfence.log.topics import needed_message_bytes
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.conventions.finishing import DoubtEnd, doubt_end_of
 from epochfence.protocol.decisions import Checkpoint, Decision, InputPosition, stated_topic_id
@@ -28,6 +30,7 @@ from epochfence.protocol.ledgers import is_about_ledger, is_ledger_key
 from epochfence.protocol.partition import Partition, TableChanges
 from epochfence.protocol.records import CallRecord
 from epochfence.protocol.seal import Head
+from epochfence.protocol.snapshot import mark_of
 from epochfence.wire.codec import (
     DecisionEncoder,
     EventDecoder,
@@ -75,6 +78,7 @@ class PartitionTask:
     """Decides partition `number` of the inputs. One thread owns it.
 
     `fused` says whether the fused path decides the records that it knows. By default it does if it is compiled.
+    With `snapshots`, its sink must be a SnapshotSink.
     """
 
     def __init__(
@@ -86,6 +90,7 @@ class PartitionTask:
         state: TaskState,
         *,
         fused: bool | None = None,
+        snapshots: SnapshotWriter | None = None,
     ) -> None:
         self.number = number
         self.merge = Merge(state.next_offsets)
@@ -95,9 +100,11 @@ class PartitionTask:
         self._encoder = DecisionEncoder(state.partition.rules_version)
         self._topic_bytes = [topic.encode() for topic in facts.input_topics]
         self._partition = state.partition
+        self._snapshots = snapshots
+        self._index = None if snapshots is None else snapshots.index
         self._fused: FusedPath | None = None
         if (is_compiled() if fused is None else fused) and state.partition.rules_version in KNOWN_RULES:
-            self._fused = FusedPath(number, facts, state.partition)
+            self._fused = FusedPath(number, facts, state.partition, self._index)
         self._chain = state.chain
         self._stored = state.stored
         self._partition.keep_closed_in(state.stored)
@@ -128,6 +135,13 @@ class PartitionTask:
         """Why the next record cannot be decided yet, or None."""
         self.calls = state.calls
         """The number of calls in the table after the last commit."""
+        self._unsealed_bytes = 0
+        """The size of the decisions since the last seal."""
+        self._restart_snapshots()
+
+    def _restart_snapshots(self) -> None:
+        if self._snapshots is not None:
+            self._snapshots.begin_at(self.seq, self.records)
 
     @property
     def records(self) -> Iterable[CallRecord]:
@@ -223,6 +237,8 @@ class PartitionTask:
         named = undecodable_call_id(record.key, record.value) if event is None else event.call_id
         decision = self._partition.decide(event, record.key, named, in_its_partition, at)
         self._fell_back += 1
+        if self._index is not None and (mark := mark_of(decision)):
+            self._index.note(self._partition.calls[decision.call_id], mark)
         if doubt_end := doubt_end_of(decision):
             self._doubts_ended.append(doubt_end)
         if decision.call_seq or not is_about_ledger(decision):
@@ -246,6 +262,7 @@ class PartitionTask:
         if self._held is not None:
             value = self._encoder.value(self._held, tail)
             self._bytes += len(value)
+            self._unsealed_bytes += len(value)
             sink.decision(self.number, self._held_key, value)
 
     def pass_over(self, number: int, to_offset: int, now_ms: int, sink: Sink) -> None:
@@ -291,8 +308,27 @@ class PartitionTask:
         self._ended = self._partition.end_transaction(now_ms, self._parameters)
         self._changes = changes_of(self._ended)
         self._sealed = self._checkpoint()
-        self._write_held(self._encoder.tail(now_ms, self._sealed), sink)
+        self._write_last(self._sealed, now_ms, sink)
         self._held = None
+
+    def _write_last(self, checkpoint: Checkpoint, now_ms: int, sink: Sink) -> None:
+        """Write the held decision with the checkpoint, and with a snapshot if one is due."""
+        assert self._held is not None
+        tail = self._encoder.tail(now_ms, checkpoint)
+        snapshot = None
+        if self._snapshots is not None:
+            self._snapshots.index.forget(self._ended.forgotten)
+            size = len(self._held_key) + len(self._held) + len(tail)
+            room_bytes = needed_message_bytes(checkpoint.max_body_bytes) * 7 // 8 - size
+            snapshot = self._snapshots.header_for(checkpoint, self._unsealed_bytes + size, room_bytes)
+        if snapshot is None:
+            self._write_held(tail, sink)
+        else:
+            assert isinstance(sink, SnapshotSink)
+            value = self._encoder.value(self._held, tail)
+            self._bytes += len(value)
+            sink.decision_with_snapshot(self.number, self._held_key, value, snapshot)
+        self._unsealed_bytes = 0
 
     def _checkpoint(self) -> Checkpoint:
         partition, facts = self._partition, self._facts
@@ -330,6 +366,7 @@ class PartitionTask:
     def undo(self) -> None:
         """Call this after an abort. It restores the state after the last commit; the inputs must be read again from
         there."""
+        has_decided = self.seq != self._committed_seq
         self._partition.undo()
         self._stored.undo()
         self._chain.undo()
@@ -338,6 +375,8 @@ class PartitionTask:
         self._sealed = None
         self._begin_transaction()
         self.merge.clear(self._next_offsets)
+        if has_decided:
+            self._restart_snapshots()
 
     def _begin_transaction(self) -> None:
         self._ended = TableChanges({}, [])

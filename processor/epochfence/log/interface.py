@@ -22,6 +22,22 @@ class LogRecord(NamedTuple):
     value: bytes | None
 
 
+SNAPSHOT_HEADER = "epochfence.snapshot"
+
+
+class RecordWithSnapshot(LogRecord):
+    """A record of `decisions` with a snapshot in its header (protocol, *Snapshots*)."""
+
+    snapshot: bytes
+
+
+def with_snapshot(record: LogRecord, snapshot: bytes) -> LogRecord:
+    """The record together with this header."""
+    carrier = RecordWithSnapshot(*record)
+    carrier.snapshot = snapshot
+    return carrier
+
+
 class Rows(NamedTuple):
     """The keys and values of committed records that follow each other. A missing key is empty."""
 
@@ -123,6 +139,14 @@ class Sink(Protocol):
 
     def table(self, partition: int, key: bytes, value: bytes | None) -> None:
         """Write to `epoch-table`. None deletes the key."""
+
+
+@runtime_checkable
+class SnapshotSink(Protocol):
+    """A sink whose records can have headers."""
+
+    def decision_with_snapshot(self, partition: int, key: bytes, value: bytes, snapshot: bytes) -> None:
+        """Append to `decisions`, with a snapshot in the header."""
 
 
 class TopicFacts(NamedTuple):

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator
 
-from epochfence.log.interface import Bounds, LogRecord, TopicFacts
+from epochfence.log.interface import Bounds, LogRecord, TopicFacts, with_snapshot
 from epochfence.wire.schemas import INPUT_TOPICS
 
 
@@ -32,6 +32,8 @@ class MemoryLog:
         """The high watermark of each topic."""
         self.pending: list[tuple[str, bytes, bytes | None]] = []
         """(topic, key, value) of each record in the open transaction."""
+        self._snapshots: dict[int, bytes] = {}
+        """The snapshots of the pending records, by their index."""
 
     def bounds(self, topic: str) -> Bounds:
         """The first offset and the high watermark. Nothing is ever deleted here."""
@@ -53,14 +55,22 @@ class MemoryLog:
         """Add a record of `decisions` to the open transaction."""
         self.pending.append((self._decisions, key, value))
 
+    def decision_with_snapshot(self, partition: int, key: bytes, value: bytes, snapshot: bytes) -> None:
+        """Add a record of `decisions` with a snapshot to the open transaction."""
+        self._snapshots[len(self.pending)] = snapshot
+        self.decision(partition, key, value)
+
     def table(self, partition: int, key: bytes, value: bytes | None) -> None:
         """Add a record of `epoch-table` to the open transaction. None deletes the key."""
         self.pending.append((self._table, key, value))
 
     def commit(self, timestamp_ms: int = 0) -> None:
         """Commit the transaction. Its records get the broker's timestamp `timestamp_ms`."""
-        for topic, key, value in self.pending:
-            self.topics[topic].append(LogRecord(self.ends[topic], timestamp_ms, key, value))
+        for index, (topic, key, value) in enumerate(self.pending):
+            record = LogRecord(self.ends[topic], timestamp_ms, key, value)
+            if index in self._snapshots:
+                record = with_snapshot(record, self._snapshots[index])
+            self.topics[topic].append(record)
             self.ends[topic] += 1
         self._write_markers()
 
@@ -74,3 +84,4 @@ class MemoryLog:
         for topic in {topic for topic, _, _ in self.pending}:
             self.ends[topic] += 1  # the control record
         self.pending = []
+        self._snapshots = {}

@@ -45,6 +45,7 @@ def alarm_json(story: Story) -> bytes:
     """The alarm or the all-clear as a line of JSON. It has no arguments and no answer."""
     # Chat programs show `text`, and take <…> in it for a mention or a link.
     fields = {"type": alarm_type(story), "text": alarm_text(story).replace("<", "&lt;"), **story.to_json()}
+    fields["dedup_key"] = story.dedup_key
     return json.dumps(fields, ensure_ascii=False).encode() + b"\n"
 
 
@@ -61,6 +62,7 @@ class Command:
         texts = {
             "TYPE": alarm_type(story),
             "ID": story.call_id,
+            "DEDUP_KEY": story.dedup_key,
             "TOOL": story.tool,
             "CONVERSATION": story.conversation or "",
             "CAUSE": story.cause,

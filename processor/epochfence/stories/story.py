@@ -1,5 +1,6 @@
 """The story of a call: its `CallView`, with the texts for a person."""
 
+from hashlib import sha256
 from typing import Any
 
 from epochfence.call_view import CallView
@@ -33,6 +34,11 @@ class Story(CallView):
     def command(self) -> str | None:
         """The first command for a person, or None if the call needs no person."""
         return first_command(self)
+
+    @property
+    def dedup_key(self) -> str:
+        """32 hex digits that all alerts of this call and their all-clear share, from any replica and from `watch`."""
+        return sha256((self.undo_call_id or self.call_id).encode()).hexdigest()[:32]
 
     def to_json(self, *, bodies: bool = False) -> dict[str, Any]:
         """The story as a flat object. Only with `bodies` does it have the arguments, the answer and the sentence."""

@@ -15,6 +15,7 @@ from epochfence.audit.verify_findings import Proof
 from epochfence.clients.connections.interface import Appended, Batch, ConnectionClosedError, Home
 from epochfence.clients.connections.log_reader import LogReader
 from epochfence.clients.reading.call_watches import CallWatch, Watches
+from epochfence.engine.snapshots import INTERVAL
 from epochfence.errors import ClusterError, LogError
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.log.interface import INPUT_MESSAGE_MAX_BYTES, PartitionHistory, TooLargeError
@@ -37,6 +38,7 @@ class MemoryCluster:
     """Topics and a processor in memory for one event loop. Use it with `epochfence.testing.run`.
 
     `watchdog_grace_ms` and `parameters` are settings of the processor. With a grace of None there is no watchdog.
+    `snapshot_interval` is the number of decisions between two snapshots of the open calls.
 
     Example:
 
@@ -63,13 +65,16 @@ class MemoryCluster:
         prefix: str = "test.",
         parameters: Parameters | None = None,
         watchdog_grace_ms: int | None = 30_000,
+        snapshot_interval: int = INTERVAL,
     ) -> None:
         self.prefix = prefix
         self.facts = memory_facts(prefix, partitions)
         self.partitions = all_partitions(self.facts)
         self.lookup: SchemaLookup = NoLookup()
         self.parameters = parameters = parameters or Parameters()
-        self._partitions = [MemoryPartition(n, self.facts, parameters, watchdog_grace_ms) for n in range(partitions)]
+        self._partitions = [
+            MemoryPartition(n, self.facts, parameters, watchdog_grace_ms, snapshot_interval) for n in range(partitions)
+        ]
         self._connections: dict[MemoryConnection, None] = {}  # not a set: every run tells them in one order
         self._reachable = True
         self._deciding = True
@@ -139,6 +144,21 @@ class MemoryCluster:
         return decisions[bisect_left(decisions, offset, key=lambda found: found.offset) :]
 
     # ---- for connections --------------------------------------------------------------------------------------------
+
+    def committed_ends(self) -> dict[int, int]:
+        """For each partition that has decisions, the offset after the last one."""
+        return {each.number: each.decisions[-1].offset + 1 for each in self._partitions if each.decisions}
+
+    def open_work(self, start: Mapping[int, int], tool_prefix: str) -> Batch:
+        """A first batch that ends at the newest snapshots."""
+        decisions = []
+        next_offsets = {}
+        for partition in self._partitions:
+            work = partition.open_work(start.get(partition.number, 0), tool_prefix)
+            if work is not None:
+                decisions += work.decisions
+                next_offsets[partition.number] = work.read_from
+        return Batch(decisions, next_offsets, caught_up=False)
 
     def now_ms(self) -> int:
         """The brokers' clock: the event loop's."""
@@ -267,6 +287,14 @@ class MemoryConnection(LogReader):
             await self._decided.wait()
             if self._closed:
                 raise ConnectionClosedError()
+
+    async def committed_ends(self) -> Mapping[int, int]:
+        """For each partition the offset after its last decision."""
+        return self._cluster.committed_ends()
+
+    async def open_work(self, start: Mapping[int, int], tool_prefix: str) -> Batch:
+        """A first batch that ends at the newest snapshots, with only the decisions about unfinished calls."""
+        return self._cluster.open_work(start, tool_prefix)
 
     async def decision(self, partition: int, seq: int) -> CommittedDecision:
         """The decision with this `seq`. Raises LogError if there is none."""

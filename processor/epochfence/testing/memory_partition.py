@@ -1,13 +1,16 @@
 """A partition of a log in memory, with the task that decides it and its watchdog."""
 
 from collections.abc import Iterable
+from concurrent.futures import Future
 
+from epochfence.engine.snapshots import INTERVAL, LostEntry, Restored, SnapshotWriter, read_entries
 from epochfence.engine.task import PartitionTask, TaskState
 from epochfence.engine.watchdog import Watchdog, timeout_of
 from epochfence.log.committed_decision import CommittedDecision
-from epochfence.log.interface import TopicFacts
+from epochfence.log.interface import Bounds, TopicFacts
 from epochfence.log.memory import MemoryLog
 from epochfence.log.running_hash import START, RunningChain
+from epochfence.log.snapshots import OpenWork, listed_work, newest_snapshot
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.events import Event, Timeout
 from epochfence.protocol.ledgers import is_ledger_key
@@ -22,16 +25,40 @@ _LIMIT = 1_000
 class MemoryPartition:
     """Partition `number` of the topics. With a grace of None there is no watchdog."""
 
-    def __init__(self, number: int, facts: TopicFacts, parameters: Parameters, grace_ms: int | None) -> None:
+    def __init__(
+        self,
+        number: int,
+        facts: TopicFacts,
+        parameters: Parameters,
+        grace_ms: int | None,
+        snapshot_interval: int = INTERVAL,
+    ) -> None:
         self.number = number
         self.log = MemoryLog(facts)
         self.decisions: list[CommittedDecision] = []
         self._facts = facts
         self._records: dict[str, CallRecord] = {}
         state = TaskState(Partition(parameters), RunningChain(START), [0] * len(INPUT_TOPICS))
-        self._task = PartitionTask(number, facts, parameters, event_decoders(NoLookup()), state)
+        snapshots = SnapshotWriter(self._restore, snapshot_interval)
+        self._task = PartitionTask(number, facts, parameters, event_decoders(NoLookup()), state, snapshots=snapshots)
         self._watchdog = None if grace_ms is None else Watchdog(grace_ms, (), 0.0)
         self._decoder = OutputDecoder(NoLookup())
+
+    def _restore(self, lost: list[LostEntry], until_seq: int) -> "Future[Restored]":
+        restored: Future[Restored] = Future()
+        restored.set_result(read_entries(self.log, self._facts.decisions_topic, self._decoder, lost, until_seq))
+        return restored
+
+    def open_work(self, start: int, tool_prefix: str) -> OpenWork | None:
+        """The work in the newest snapshot from the offset `start` on, or None."""
+        topic = self._facts.decisions_topic
+        found = newest_snapshot(self.log, topic, self._decoder, Bounds(start, self.log.ends[topic]))
+        if found is None:
+            return None
+        work = listed_work(found, lambda seqs: [self.decisions[seq - 1] for seq in seqs], tool_prefix)
+        if work is None or work.read_from <= start:
+            return None
+        return OpenWork([listed for listed in work.decisions if listed.offset >= start], work.read_from)
 
     def append(self, topic: str, event: Event, now_ms: int) -> int:
         """Write an event; `now_ms` is the broker's timestamp. Returns its offset."""

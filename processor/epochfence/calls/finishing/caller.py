@@ -9,6 +9,7 @@ import math
 from collections.abc import Coroutine
 from typing import Any
 
+from epochfence.call_view.progress import cancels
 from epochfence.calls.before_start import Prerequisites
 from epochfence.calls.call_log import Standing, is_over, known
 from epochfence.calls.finishing import rules
@@ -21,7 +22,6 @@ from epochfence.calls.finishing.rules import Doubt, NextAction
 from epochfence.calls.request import Outcome, Request, Services
 from epochfence.calls.resources import Free
 from epochfence.calls.runs import Phase, Run, RunEvent, RunningCall, effect_of
-from epochfence.calls.unfinished import cancels
 from epochfence.clients.call_run import next_now
 from epochfence.clients.call_state import CallHistory
 from epochfence.clients.handlers import NoEffect

@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import AsyncIterator, Collection
+from datetime import datetime
 from enum import Enum, StrEnum, auto
 from typing import NamedTuple
 
@@ -149,6 +150,10 @@ class PersonsUndo:
         self._act_for(min(agents, default="") if agent is None else agent and f"{agent}/")
         self._chosen = await self._rollbacks.choose(conversation, after)
         self._scope = await self._rollbacks.scope_of(self._chosen) or self._scope
+
+    async def complete_since(self) -> datetime | None:
+        """The time from which on the chosen conversation is known, if the log may have forgotten earlier calls."""
+        return None if self._chosen is None else await self._rollbacks.complete_since(self._chosen)
 
     async def is_asked_for(self) -> bool:
         """Whether a rollback of the chosen calls is open already."""

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable
 from dataclasses import dataclass, field
+from datetime import datetime
 from enum import Enum
 from typing import NamedTuple
 
@@ -59,6 +60,8 @@ class TakenBack:
 
     undone: list[Undone] = field(default_factory=list)
     not_undone: list[NotUndone] = field(default_factory=list)
+    complete_since: datetime | None = field(default=None, compare=False)
+    """For a rollback: the time of the conversation's first known call, if the log may have forgotten earlier ones."""
 
     def add(self, one: Undone | NotUndone | None) -> None:
         """Add the result of a call."""
@@ -68,7 +71,16 @@ class TakenBack:
             self.undone.append(one)
 
     def __str__(self) -> str:
-        return "\n".join(map(str, (*self.not_undone, *self.undone))) or "No call had an effect to undo."
+        lines = [*map(str, (*self.not_undone, *self.undone))] or ["No call had an effect to undo."]
+        if self.complete_since is not None:
+            lines.append(limit_in_words(self.complete_since))
+        return "\n".join(lines)
+
+
+def limit_in_words(complete_since: datetime) -> str:
+    """The line that says how far back a rollback reaches."""
+    since = f"{complete_since:%Y-%m-%d %H:%M:%S} UTC"
+    return f"This is complete from {since} on. If the conversation had earlier calls, the log has forgotten them."
 
 
 class UndoResult(NamedTuple):

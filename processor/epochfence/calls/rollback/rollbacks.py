@@ -6,7 +6,9 @@ A rollback is a call that is opened and cancelled at once. Its compensation does
 import asyncio
 import json
 from collections.abc import Iterable
+from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
+from datetime import UTC, datetime
 from typing import NamedTuple
 
 from epochfence.calls.call_log import ROLLBACK, CallLog, Numbered, read
@@ -21,7 +23,7 @@ from epochfence.clients.call_state import CallHistory
 from epochfence.clients.outcomes import Compensating
 from epochfence.clients.retries import retry
 from epochfence.clients.round_trip import end_tasks
-from epochfence.errors import UsageError, must_be
+from epochfence.errors import LogError, UsageError, must_be
 from epochfence.logger import Log
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import (
@@ -197,6 +199,22 @@ class Rollbacks:
         earlier = [rollback for rollback in _rollbacks_since_a_repetition(entries) if rollback != call_id]
         return Scope(ScopeKind.ROLLBACK, call_id, listed, chosen.asking, earlier)
 
+    async def complete_since(self, chosen: RollbackRange) -> datetime | None:
+        """The time of the conversation's first entry, if it may have had earlier ones that the range would cover.
+
+        A forgotten ledger leaves no trace. It can be ruled out only if the log was too young to have forgotten one.
+        """
+        if chosen.after_entry:
+            return None
+        ledger = self._calls.ledger(ledgers.conversation(chosen.conversation))
+        head = await ledger.require_head("a rollback")
+        begun_ms = min((numbered.at_ms for numbered in await ledger.entries(head)), default=head.now_ms)
+        with suppress(LogError):  # the beginning of the log is archived
+            oldest = await self._calls.connection.decision(head.partition, 1)
+            if begun_ms - oldest.decision.input.timestamp_ms < (self._calls.retention_ms or 0):
+                return None
+        return datetime.fromtimestamp(begun_ms / 1000, UTC)
+
     # ---- making it durable ------------------------------------------------------------------------------------------
 
     async def open_one_like(self, chosen: RollbackRange) -> Begun | None:
@@ -261,6 +279,7 @@ class Rollbacks:
             report = report_of((await self._ended(begun)).results)
             if has_older_plan and report.not_undone:
                 report = report_of((await self._ended(begun)).results)
+            report.complete_since = await retry(lambda: self.complete_since(chosen))
             return report
         finally:
             self._unfinished.leave(call_id)

@@ -151,6 +151,9 @@ class FileConnection(LogConnection):
     2. It looks for its unacknowledged events in the file. It sends an event again only if the event is not there.
     """
 
+    forgets_by_default = False
+    """Without a `retention_ms`, this log remembers each call until it is archived."""
+
     def __init__(self, settings: Settings, path: Path) -> None:
         super().__init__(settings.topic_prefix)
         self.error_messages = settings.error_messages

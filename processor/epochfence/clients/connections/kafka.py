@@ -3,9 +3,9 @@
 import asyncio
 import math
 import time
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Mapping
 from concurrent.futures import Future
-from contextlib import asynccontextmanager, suppress
+from contextlib import aclosing, asynccontextmanager, contextmanager, suppress
 from dataclasses import replace
 from typing import Any, TypeVar
 
@@ -13,12 +13,14 @@ from confluent_kafka import IsolationLevel, KafkaError, KafkaException, Message,
 from confluent_kafka.admin import OffsetSpec
 
 from epochfence.clients.connections.interface import Appended, Batch, ConnectionClosedError, Home, LogConnection
+from epochfence.clients.connections.kafka_feed import Feed
+from epochfence.clients.connections.log_reader import BatchPastVoid
 from epochfence.clients.reading.epoch_table import read_table
 from epochfence.clients.reading.group_reading import PositionsOf, SharedReading
 from epochfence.clients.retries import pauses_s
 from epochfence.errors import AccessError, ClusterError, EpochfenceError
 from epochfence.log.committed_decision import CommittedDecision, decision_of
-from epochfence.log.interface import look_back_from
+from epochfence.log.interface import CommittedRecord, look_back_from
 from epochfence.log.kafka.admin_requests import ANSWER_TIMEOUT_S, list_offsets, missing_right
 from epochfence.log.kafka.archive_location import noted_folder
 from epochfence.log.kafka.async_reader import CommittedReading
@@ -31,13 +33,13 @@ from epochfence.log.kafka.options import (
 )
 from epochfence.log.kafka.point_lookup import PointLookup
 from epochfence.log.kafka.producer import EventProducer
-from epochfence.log.kafka.reader import KafkaHistory
+from epochfence.log.kafka.reader import Fetched, KafkaHistory
 from epochfence.log.kafka.reconnect import close_admin
 from epochfence.log.kafka.rights_by_role import TOPIC, Right, in_words, missing_rights, refuse_without
 from epochfence.log.kafka.schemas import TopicSchemaLookup
 from epochfence.log.kafka.topic_facts import topic_facts
 from epochfence.log.recent_records import RecentRecords
-from epochfence.log.sealed_records import SealedRecords
+from epochfence.log.sealed_records import Sealed, SealedRecords
 from epochfence.log.topics import Role, topic_name
 from epochfence.logger import Log
 from epochfence.protocol.decisions import Checkpoint
@@ -47,7 +49,7 @@ from epochfence.protocol.records import CallRecord
 from epochfence.settings import Settings
 from epochfence.system.thread_pool import ThreadPool
 from epochfence.system.threads import in_thread
-from epochfence.wire.codec import OutputDecoder
+from epochfence.wire.codec import OutputDecoder, frame
 
 log = Log()
 
@@ -60,6 +62,8 @@ _GIVE_UP_S = 60.0
 _RIGHT_ASKED_EVERY_S = 2.0
 """Time after which the rights are asked for again, before a tool starts. A refused write also reports a missing
 right."""
+_READ_IN_FULL = 2_000
+"""So many offsets are read sooner than a snapshot is found."""
 _LATEST: OffsetSpec = OffsetSpec.latest()  # type: ignore[no-untyped-call]
 
 
@@ -106,11 +110,14 @@ class KafkaConnection(LogConnection):
         self._recent = RecentRecords(lambda record: decision_of(decisions, record, decoder))
         self._began = dict(self._positions)
         """Partition -> offset of `decisions` at which this connection began to follow."""
+        self._feeds: set[Feed] = set()
+        self._is_following = False
         self._looking_back: dict[int, asyncio.Task[None]] = {}
         self._unacknowledged: set[asyncio.Future[Appended]] = set()
         self._poller = ThreadPool(1, "epochfence-producer")
         # Lookups get their own thread. Many waiting lookups would otherwise fill the pool of the other threads.
         self._lookups = ThreadPool(1, "epochfence-lookup")
+        self._barriers = ThreadPool(1, "epochfence-barrier")
         self._tasks: list[asyncio.Task[None]] = []
         self._closing = False
         self._failure: Exception | None = None
@@ -153,6 +160,7 @@ class KafkaConnection(LogConnection):
 
     def _end_lookups(self) -> None:
         """Close the Kafka clients that the thread of the lookups uses. Call this in that thread."""
+        self._barriers.shutdown(wait=True)
         self._points.close()
         close_admin(self._admin)
 
@@ -299,7 +307,7 @@ class KafkaConnection(LogConnection):
     # ---- reading ------------------------------------------------------------------------------------------------
 
     async def _follow(self) -> None:
-        """Give the decisions of watched calls to their watches. Other decisions are not decoded.
+        """Give the decisions of watched calls to their watches. Others are not decoded. The feeds get all.
 
         If the cluster refuses, read on from the same place, without a time limit. The callers have their own time
         limits.
@@ -309,7 +317,8 @@ class KafkaConnection(LogConnection):
             while not self._closing:
                 reached = dict(self._positions)
                 try:
-                    await self._follow_from(self._positions)
+                    with self._feeding():
+                        await self._follow_from(self._positions)
                 except (ClusterError, AccessError, RuntimeError, MemoryError) as error:
                     # A RuntimeError: the machine has no thread for the reader.
                     log.warning("decisions cannot be read at the moment", why=str(error))
@@ -319,6 +328,16 @@ class KafkaConnection(LogConnection):
         except Exception as error:
             self._watches.fail(error)
             raise
+
+    @contextmanager
+    def _feeding(self) -> Iterator[None]:
+        """After the block, each reader goes on with a consumer of its own, and so meets the follower's error."""
+        try:
+            yield
+        finally:
+            self._is_following = False
+            for feed in self._feeds:
+                feed.break_off()
 
     async def _follow_from(self, positions: dict[int, int]) -> None:
         """Read decisions until the connection is closed.
@@ -337,31 +356,96 @@ class KafkaConnection(LogConnection):
                             self._watches.deliver(sealed.key, decision_of(topic, sealed, self._decoder))
                     positions[record.partition] = record.offset + 1
                 positions |= fetched.next_offsets
+                self._is_following |= bool(fetched.next_offsets)
+                for feed in self._feeds:
+                    feed.offer(fetched)
 
-    async def read(self, start: Mapping[int, int]) -> AsyncIterator[Batch]:
+    def read(self, start: Mapping[int, int]) -> AsyncIterator[Batch]:
         """Yield the decisions that count, in batches and without end.
 
         A partition that `start` lacks is read from its beginning.
         """
+        return self.read_about(start, "")
+
+    async def read_about(self, start: Mapping[int, int], tool_prefix: str) -> AsyncIterator[Batch]:
+        """As `read`, but it leaves out most decisions that are not about a tool with this prefix."""
         self._refuse_closed()
         begin, end = await in_thread(self._read_bounds)
         positions = {number: start.get(number, offset) for number, offset in begin.items()}
         behind = {number for number, offset in positions.items() if offset < end[number]}
-        config = reader_config(self._settings, self._bootstrap)
         topic = self._facts.decisions_topic
         decoder = OutputDecoder(self._lookup)
         sealed_records = SealedRecords(topic, decoder, positions)
         # If the first records are deleted, the position stays. Then the cluster reports that decisions are missing.
         read_from = {number: look_back_from(offset, begin[number]) for number, offset in positions.items()}
-        async with _closing(CommittedReading(config, topic, read_from)) as reading:
-            while True:
-                fetched = await reading.fetch()
+        async with aclosing(self._fetches(read_from, lambda: sealed_records.to_pause(positions))) as fetches:
+            async for fetched in fetches:
                 self._refuse_closed()
                 sealed = sealed_records.of(fetched)
-                reading.pause(sealed_records.to_pause(positions))
                 behind -= {number for number, offset in sealed.read_to.items() if offset >= end[number]}
-                decisions = [decision_of(topic, record, decoder) for record in sealed.records]
-                yield Batch(decisions, sealed.next_offsets, caught_up=not behind)
+                decisions = [decision_of(topic, record, decoder) for record in _about(sealed.records, tool_prefix)]
+                yield _batch(decisions, sealed, caught_up=not behind)
+
+    async def _fetches(self, start: dict[int, int], to_pause: Callable[[], set[int]]) -> AsyncGenerator[Fetched, None]:
+        """Fetch `decisions` from these offsets on, in the steps of kafka_feed.py."""
+        config = reader_config(self._settings, self._bootstrap)
+        reached: dict[int, int] = {}
+        feed = Feed()
+        self._feeds.add(feed)
+        try:
+            while True:
+                self._refuse_closed()
+                async with _closing(CommittedReading(config, self._facts.decisions_topic, start | reached)) as reading:
+                    while not feed.continues(reached):
+                        if feed.is_broken and self._is_following:
+                            feed.begin_at(self._positions)
+                        fetched = await reading.fetch()
+                        reached |= fetched.next_offsets
+                        yield fetched
+                        reading.pause(to_pause())
+                while not feed.is_broken:
+                    fetched = await feed.take(reached)
+                    reached |= fetched.next_offsets
+                    yield fetched
+        finally:
+            self._feeds.discard(feed)
+
+    async def skip_finished(self, start: Mapping[int, int]) -> Batch:
+        """A first batch that ends at the newest snapshots, with only the decisions about unfinished calls."""
+        return await self.open_work(start, "")
+
+    async def open_work(self, start: Mapping[int, int], tool_prefix: str) -> Batch:
+        """As `skip_finished`, but only for the tools whose names begin with the prefix."""
+        decisions: list[CommittedDecision] = []
+        next_offsets = {}
+        for number in range(self.partition_count):
+            position = start.get(number, 0)
+            if self._positions[number] - position <= _READ_IN_FULL:
+                continue
+            work = await self._in_lookup_thread(self._points.open_work, number, position, tool_prefix)
+            if work is not None:
+                decisions += work.decisions
+                next_offsets[number] = work.read_from
+        return Batch(decisions, next_offsets, caught_up=False)
+
+    async def committed_ends(self) -> Mapping[int, int]:
+        """For each partition the offset of the marker that has ended its last transaction.
+
+        A reader passes the marker itself only with a later fetch, which may wait for `fetch.wait.max.ms`.
+        """
+        self._refuse_closed()
+        stable = await self._loop.run_in_executor(self._barriers, self._read_last_stable_offsets)
+        return {number: offset - 1 for number, offset in stable.items()}
+
+    async def offsets_at(self, timestamp_ms: int) -> Mapping[int, int]:
+        """For each partition the offset of the first decision at this time or later."""
+        config = reader_config(self._settings, self._bootstrap)
+        topic = self._facts.decisions_topic
+        histories = {number: KafkaHistory(number, self._admin, config) for number in range(self.partition_count)}
+        return {
+            number: await self._in_lookup_thread(history.offset_at, topic, timestamp_ms)
+            for number, history in histories.items()
+        }
 
     async def archived_to(self) -> Mapping[int, int]:
         """For each partition the first offset of `decisions`, if the log has an archive. Otherwise empty."""
@@ -451,6 +535,34 @@ class KafkaConnection(LogConnection):
         """Read all partitions of the epoch table, and return the calls that are `wanted`. This blocks."""
         partitions = read_table(self._settings, self._bootstrap, wanted=wanted)
         return [record for partition in partitions for record in partition.calls()]
+
+
+def _about(records: list[CommittedRecord], tool_prefix: str) -> list[CommittedRecord]:
+    """The records that may be about a tool with this prefix, and the last one of each partition.
+
+    In the present schema, each decision about a call has the name of its tool.
+    """
+    if not tool_prefix:
+        return records
+    name = tool_prefix.encode()
+    schema = frame("decision")
+    last = {record.partition: record for record in records}
+    return [
+        record
+        for record in records
+        if not record.value
+        or name in record.value
+        or not record.value.startswith(schema)
+        or record is last[record.partition]
+    ]
+
+
+def _batch(decisions: list[CommittedDecision], sealed: Sealed, *, caught_up: bool) -> Batch:
+    if sealed.read_to.items() <= sealed.next_offsets.items():
+        return Batch(decisions, sealed.next_offsets, caught_up)
+    batch = BatchPastVoid(decisions, sealed.next_offsets, caught_up)
+    batch.passed = sealed.read_to
+    return batch
 
 
 @asynccontextmanager

@@ -14,6 +14,7 @@ from epochfence.protocol.invariants import broken_ledger_change, broken_record, 
 from epochfence.protocol.ledgers import PREFIX, key_in_table
 from epochfence.protocol.partition import Partition
 from epochfence.protocol.records import CallRecord, copy_record
+from epochfence.protocol.snapshot import UnfinishedIndex
 from epochfence.protocol.vocabulary import EventType, Reason, Verdict
 from epochfence.wire.codec import MAX_RECORD_BYTES
 from epochfence.wire.routing import murmur2_partition
@@ -30,7 +31,10 @@ _LEDGER_PREFIX: Final = PREFIX.encode()
 class FusedPath:
     """The fused path of partition `number`, whose rules must be among KNOWN_RULES."""
 
-    def __init__(self, number: int, facts: TopicFacts, partition: Partition) -> None:
+    def __init__(
+        self, number: int, facts: TopicFacts, partition: Partition, index: UnfinishedIndex | None = None
+    ) -> None:
+        self._index = index
         self._number = number
         self._partition_count = facts.partition_count
         self._partition = partition
@@ -109,6 +113,8 @@ class FusedPath:
             raise UnusualError
         decision = self._writer.about_call(at, key, self._event, case, after)
         self._partition.replace_call(before, after)
+        if self._index is not None:
+            self._index.note(after, after.seq)  # in each of these rows, `mark_of` gives the seq
         self._counts[case.number] += 1
         self._advance(at)
         return decision

@@ -51,7 +51,7 @@ from confluent_kafka import KafkaError, KafkaException, Producer, ThrottleEvent,
 from epochfence.engine.kafka.hang_guard import Overseer
 from epochfence.engine.kafka.pace import Pace
 from epochfence.errors import AccessError, ClusterError, EpochfenceError, FencedError, UsageError
-from epochfence.log.interface import TopicFacts
+from epochfence.log.interface import SNAPSHOT_HEADER, TopicFacts
 from epochfence.log.kafka.admin_requests import compression_advice, missing_right
 from epochfence.log.kafka.errors import RecordTooLargeError
 from epochfence.log.kafka.options import IDLE_MS, LIBRDKAFKA_LOGGER
@@ -178,8 +178,8 @@ class Transactions:
         self._is_begun = False
         """Whether the cluster may know of the transaction."""
         self._begun_at = self._ended_at = time.monotonic()
-        self._kept: list[tuple[str, int, bytes, bytes | None]] = []
-        """(topic, partition, key, value) of records that were not handed to the producer yet."""
+        self._kept: list[tuple[str, int, bytes, bytes | None, bytes]] = []
+        """(topic, partition, key, value, snapshot) of records that were not handed to the producer yet."""
         self._handed_over = 0
         self.place: Callable[[], tuple[list[TopicPartition], Any]] | None = None
         """Returns the current offsets of the inputs, and the membership in the group."""
@@ -298,9 +298,9 @@ class Transactions:
                 self._longest_ms = max(self._usual_ms, self._longest_ms // 4)
                 take_over = partial(self._take_over, "with a shorter timeout")
 
-    def produce(self, topic: str, partition: int, key: bytes, value: bytes | None) -> None:
+    def produce(self, topic: str, partition: int, key: bytes, value: bytes | None, snapshot: bytes = b"") -> None:
         """Write a record into the transaction. Raises TransactionAbortedError, or the errors of `commit`."""
-        size = len(key) + len(value or b"")
+        size = len(key) + len(value or b"") + len(snapshot)
         self.records += 1
         self.bytes += size
         if size > self._largest[0]:
@@ -308,9 +308,9 @@ class Transactions:
         if self.records > _LONG_RECORDS and not self._is_long:
             self._make_long()
         if self._is_begun:
-            self._hand_over(topic, partition, key, value)
+            self._hand_over(topic, partition, key, value, snapshot)
         else:
-            self._kept.append((topic, partition, key, value))
+            self._kept.append((topic, partition, key, value, snapshot))
             if len(self._kept) > _KEPT_MAX_RECORDS or self.bytes > _KEPT_MAX_BYTES:
                 self._begin()
                 offsets, group = ([], None) if self.place is None else self.place()
@@ -335,12 +335,12 @@ class Transactions:
         for record in kept:
             self._hand_over(*record)
 
-    def _hand_over(self, topic: str, partition: int, key: bytes, value: bytes | None) -> None:
+    def _hand_over(self, topic: str, partition: int, key: bytes, value: bytes | None, snapshot: bytes) -> None:
         try:
-            self._enqueue(topic, partition, key, value)
+            self._enqueue(topic, partition, key, value, snapshot)
         except KafkaException as error:
             if error.args[0].code() == KafkaError.MSG_SIZE_TOO_LARGE:
-                size = len(key) + len(value or b"")
+                size = len(key) + len(value or b"") + len(snapshot)
                 raise RecordTooLargeError(size, topic, partition) from None
             self._failed("produce", error)
         self._written_to.add(partition)
@@ -348,11 +348,14 @@ class Transactions:
         if self._handed_over % _POLL_EVERY == 0:
             self._poll()
 
-    def _enqueue(self, topic: str, partition: int, key: bytes, value: bytes | None) -> None:
+    def _enqueue(self, topic: str, partition: int, key: bytes, value: bytes | None, snapshot: bytes) -> None:
         deadline = 0.0
         while True:
             try:
-                self._producer.produce(topic, value, key, partition)
+                if snapshot:
+                    self._producer.produce(topic, value, key, partition, headers={SNAPSHOT_HEADER: snapshot})
+                else:
+                    self._producer.produce(topic, value, key, partition)
                 return
             except BufferError:
                 # The broker is slower than this process. Wait, so that the queue stays limited.
@@ -523,6 +526,9 @@ class ProducerSink:
 
     def decision(self, partition: int, key: bytes, value: bytes) -> None:
         self._transactions.produce(self._decisions, partition, key, value)
+
+    def decision_with_snapshot(self, partition: int, key: bytes, value: bytes, snapshot: bytes) -> None:
+        self._transactions.produce(self._decisions, partition, key, value, snapshot)
 
     def table(self, partition: int, key: bytes, value: bytes | None) -> None:
         self._transactions.produce(self._table, partition, key, value)

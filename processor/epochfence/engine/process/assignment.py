@@ -4,6 +4,7 @@ import ctypes
 import sys
 import time
 from collections.abc import Callable, Iterable, Iterator
+from functools import partial
 from typing import Any, NamedTuple
 
 from confluent_kafka import Consumer, KafkaException, TopicPartition
@@ -14,6 +15,7 @@ from epochfence.engine.kafka.ownership import owned_partitions
 from epochfence.engine.kafka.transactions import TransactionAbortedError, Transactions
 from epochfence.engine.process.metrics import Metrics
 from epochfence.engine.recovery_at_start import Recovery, TableRewrite
+from epochfence.engine.snapshots import BackgroundRestores, SnapshotWriter
 from epochfence.engine.table_writing import Change, table_row
 from epochfence.engine.task import PartitionTask
 from epochfence.errors import ClusterError, UsageError
@@ -88,6 +90,7 @@ class Restorer:
         stopping: Callable[[], bool],
         metrics: Metrics,
         stored_table: Callable[[int], StoredTable | None] = lambda number: None,
+        restores: BackgroundRestores | None = None,
     ) -> None:
         self._facts = facts
         self._parameters = parameters
@@ -102,6 +105,7 @@ class Restorer:
         self._goes_on_until_s = 0.0
         self._metrics = metrics
         self._stored_table = stored_table
+        self._restores = restores
         self._reported_at = 0.0
 
     def restore(self, assigned: list[TopicPartition]) -> dict[int, PartitionTask]:
@@ -207,7 +211,10 @@ class Restorer:
             stored=self._stored_table(number),
             named_seq=group.named_seq,
         ).run()
-        task = PartitionTask(number, self._facts, self._parameters, self._decoders, recovered.state)
+        snapshots = None if self._restores is None else SnapshotWriter(partial(self._restores.start, number))
+        task = PartitionTask(
+            number, self._facts, self._parameters, self._decoders, recovered.state, snapshots=snapshots
+        )
         if recovered.rewrite is not None:
             self._complete_table(task, recovered.rewrite)
         self._metrics.restored(number)

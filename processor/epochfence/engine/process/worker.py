@@ -40,6 +40,7 @@ from epochfence.engine.process.health import Health
 from epochfence.engine.process.metrics import Metrics
 from epochfence.engine.process.supervisor import Duty
 from epochfence.engine.process.watchdog_sender import open_watchdogs
+from epochfence.engine.snapshots import BackgroundRestores
 from epochfence.engine.table_writing import TABLE_QUIET_S, TablePace
 from epochfence.engine.task import PartitionTask
 from epochfence.errors import ClusterError, EpochfenceError, FencedError, LogError, UsageError
@@ -52,7 +53,7 @@ from epochfence.log.kafka.options import (
     processor_producer_config,
     reader_config,
 )
-from epochfence.log.kafka.reader import Stopped
+from epochfence.log.kafka.reader import KafkaHistory, Stopped
 from epochfence.log.kafka.reconnect import Hearing
 from epochfence.log.kafka.schemas import TopicSchemaLookup
 from epochfence.log.kafka.topic_facts import smallest_message_limit, topic_facts
@@ -232,6 +233,11 @@ class Worker:
         self._sink = ProducerSink(self._transactions, self._facts)
         self._lookup = TopicSchemaLookup(settings, bootstrap, admin)
         self._store = SlotStore(settings, slot, self._lookup)
+        self._snapshot_restores = BackgroundRestores(
+            lambda number, stop: KafkaHistory(number, admin, reader, stop),
+            self._facts.decisions_topic,
+            lambda: OutputDecoder(TopicSchemaLookup(settings, bootstrap, admin)),
+        )
         self._restorer = self._open_restorer(settings, admin, reader)
 
     def _open_restorer(self, settings: Settings, admin: AdminClient, reader: dict[str, Any]) -> Restorer:
@@ -247,6 +253,7 @@ class Worker:
             self._stopping,
             self._metrics,
             self._store.table,
+            self._snapshot_restores,
         )
 
     def run(self) -> None:
@@ -302,6 +309,7 @@ class Worker:
         revokes the partitions, and a revoke commits. So the tasks are dropped first.
         """
         self._tasks, self._doubtful, self._is_closing = {}, set(), True
+        self._snapshot_restores.stop()
         self._transactions.hurry(self._give_up_s)
         self._transactions.leave()
         with self._overseer.watching("leave the group", self._give_up_s + _LEAVE_S):
@@ -592,6 +600,7 @@ class Worker:
     def _drop_tasks(self, how: str) -> None:
         log.info("the partitions were given up", how=how, partitions=sorted(self._tasks))
         self._metrics.gone()
+        self._snapshot_restores.stop()
         self._membership.left()
         self._tasks, self._doubtful = {}, set()
         self._halts.forget()

@@ -6,6 +6,7 @@ from bisect import bisect_right, insort
 from collections import defaultdict, deque
 from collections.abc import Callable, Generator, Iterator
 from contextlib import closing
+from functools import partial
 from itertools import chain, count, takewhile
 from operator import attrgetter
 from typing import NamedTuple
@@ -18,8 +19,9 @@ from epochfence.log.interface import Bounds, CommittedRecord, TopicFacts
 from epochfence.log.kafka.admin_requests import ANSWER_TIMEOUT_S, no_answer
 from epochfence.log.kafka.first_connection import open_admin
 from epochfence.log.kafka.options import lookup_config
-from epochfence.log.kafka.reader import CommittedReader, KafkaHistory, committed_record
+from epochfence.log.kafka.reader import CommittedReader, KafkaHistory, Stopped, committed_record
 from epochfence.log.sealed_range import only_sealed
+from epochfence.log.snapshots import FoundSnapshot, OpenWork, listed_work, newest_snapshot
 from epochfence.protocol.decisions import Checkpoint
 from epochfence.protocol.events import ToolCall
 from epochfence.settings import Settings
@@ -29,6 +31,7 @@ from epochfence.wire.schemas import INPUT_TOPICS
 
 _POLL_S = 0.1
 _SCAN_S = 5.0
+_SNAPSHOT_S = 20.0
 _LAST_OFFSETS = 4_000
 _READ_ON = 60
 """Reading so many decisions takes less time than another guess."""
@@ -120,6 +123,58 @@ class PointLookup:
                     high = guess
         missing = f"has no decision with seq {seq}, or no checkpoint seals it yet"
         raise LogError(f"{topic}[{partition}] {missing}. `epochfence audit verify` shows more")
+
+    def decisions(self, partition: int, seqs: list[int]) -> list[CommittedDecision]:
+        """The decisions with these ascending `seq`. Neighbours share one read. Raises as `decision`."""
+        found: list[CommittedDecision] = []
+        while len(found) < len(seqs):
+            found.append(self.decision(partition, seqs[len(found)]))
+            with self._lock:
+                found += self._neighbours(found[-1], seqs[len(found) :])
+        return found
+
+    def _neighbours(self, known: CommittedDecision, seqs: list[int]) -> Iterator[CommittedDecision]:
+        """Read on from a decision, and yield those with these `seq`, as long as the next one is near."""
+        reached = known.decision.seq
+        with closing(self._sealed_records(known.partition, known.offset)) as records:
+            numbered = enumerate(records, reached)
+            for seq in seqs:
+                if not 0 < seq - reached <= _NEAR:
+                    return
+                record = next((record for number, record in numbered if number == seq), None)
+                committed = None if record is None else decision_of(self._facts.decisions_topic, record, self._decoder)
+                if committed is None or committed.decision.seq != seq:
+                    return
+                yield committed
+                reached = seq
+
+    def newest_snapshot(self, partition: int, start: int = 0) -> FoundSnapshot | None:
+        """The partition's newest snapshot from the offset `start` on, or None. Raises ClusterError."""
+        topic = self._facts.decisions_topic
+        with self._lock:
+            until_s = time.monotonic() + _SNAPSHOT_S
+            if topic not in self._readers:
+                self._readers[topic] = CommittedReader(self._config, topic)
+            history = KafkaHistory(
+                partition, self._admin, self._config, lambda: time.monotonic() > until_s, readers=self._readers
+            )
+            bounds = Bounds(max(start, history.bounds(topic).earliest), history.stable_end(topic))
+            try:
+                return newest_snapshot(history, topic, self._decoder, bounds)
+            except Stopped:
+                return None
+
+    def open_work(self, partition: int, start: int, tool_prefix: str) -> OpenWork | None:
+        """The work in the newest snapshot from the offset `start` on. None if the reader must read all from there."""
+        topic = self._facts.decisions_topic
+        found = self.newest_snapshot(partition, start)
+        if found is None:
+            return None
+        with self._lock:
+            first = self._first(topic, partition, start) if start and found.snapshot.entries else None
+        first_seq = 0 if first is None else decision_of(topic, first, self._decoder).decision.seq
+        work = listed_work(found, partial(self.decisions, partition), tool_prefix, first_seq)
+        return work if work is not None and work.read_from > start else None
 
     def _bounds(self, partition: int) -> Bounds:
         return KafkaHistory(partition, self._admin, self._config).bounds(self._facts.decisions_topic)

@@ -9,7 +9,7 @@ from confluent_kafka import IsolationLevel, KafkaError, Message, TopicPartition
 from confluent_kafka.admin import AdminClient, OffsetSpec
 
 from epochfence.errors import EpochfenceError, LogError
-from epochfence.log.interface import Bounds, CommittedRecord, LogRecord, Rows
+from epochfence.log.interface import SNAPSHOT_HEADER, Bounds, CommittedRecord, LogRecord, Rows, with_snapshot
 from epochfence.log.kafka.admin_requests import (
     ANSWER_TIMEOUT_S,
     as_person_reads,
@@ -190,11 +190,16 @@ class KafkaHistory:
 
     def read(self, topic: str, start: int, end: int) -> Iterator[LogRecord]:
         """The committed records from offset `start` to before `end`. This waits for open transactions there."""
+        is_decisions = topic.endswith("decisions")  # the headers of senders may be anything, and are not read
         with closing(self._batches(topic, start, end)) as batches:
             for messages in batches:
                 for message in messages:
                     fields = message.offset(), message.timestamp()[1], message.key(), message.value()
-                    yield _NEW_TUPLE(LogRecord, fields)
+                    record = _NEW_TUPLE(LogRecord, fields)
+                    headers: Any = message.headers() if is_decisions else None
+                    if headers and SNAPSHOT_HEADER in dict(headers):
+                        record = with_snapshot(record, dict(headers)[SNAPSHOT_HEADER] or b"")
+                    yield record
 
     def read_rows(self, topic: str, start: int, end: int) -> Iterator[Rows]:
         """Read the keys and values from `start` to before `end` in batches.

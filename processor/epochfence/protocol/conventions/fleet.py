@@ -35,10 +35,12 @@ class QueueJoined:
     """A call waits for the resource. The number of this entry is its ticket."""
 
     call_id: str
+    waiter: str
+    """A random name of its process."""
 
     def to_fields(self) -> dict[str, Any]:
         """The JSON object that is stored."""
-        return {"joins": self.call_id}
+        return {"joins": self.call_id, "waiter": self.waiter}
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,7 +60,7 @@ QueueEntry = QueueJoined | QueueLeft
 
 def _queue_entry(fields: Fields) -> QueueEntry:
     if "joins" in fields:
-        return QueueJoined(str(fields["joins"]))
+        return QueueJoined(str(fields["joins"]), fields["waiter"])
     return QueueLeft(int(fields["leaves"]), fields["had_turn"])
 
 

@@ -39,6 +39,8 @@ No request can shorten this time after the call has ended. So a longer one would
 """
 KEEP_WHILE_UNDONE_MS: Final = 30 * 24 * 3600 * 1000
 """An undo or a rollback that has begun keeps its ledgers this long, again and again, because a person may need days."""
+KEEP_CONVERSATION_MS: Final = 30 * 24 * 3600 * 1000
+"""A conversation may rest this long beyond `retention_ms`, and a rollback still knows each of its calls."""
 NOTHING_TO_UNDO: Final = 0
 """The note of a call that leaves no effect once it is closed. Any other note is the seq of a decision with its end."""
 
@@ -61,6 +63,8 @@ class Ledger(Generic[EntryType]):
     _from_fields: Callable[[Fields], EntryType]
     serves_open_work: bool = False
     """Whether an undo needs the entries. Each append then keeps the ledger for KEEP_WHILE_OPEN_MS more."""
+    rests_ms: int = 0
+    """Each append keeps the ledger at least this long, if the log forgets by time."""
 
     def parse(self, fields: Fields) -> EntryType | None:
         """The entry with these fields. None if another program has written something else."""
@@ -235,7 +239,7 @@ def _conversation_entry(fields: Fields) -> ConversationEntry:
 
 def conversation(name: str) -> Ledger[ConversationEntry]:
     """The ledger of a conversation. `name` may be its name or its label."""
-    return Ledger(f"conversation/{as_label(name)}", _conversation_entry)
+    return Ledger(f"conversation/{as_label(name)}", _conversation_entry, rests_ms=KEEP_CONVERSATION_MS)
 
 
 # ---- receipts -------------------------------------------------------------------------------------------------------

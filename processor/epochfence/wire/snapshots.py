@@ -1,0 +1,51 @@
+"""The bytes of a snapshot: JSON in zlib's format, whose checksum reveals damage (protocol, *Snapshots*)."""
+
+import json
+import zlib
+from typing import Any
+
+from epochfence.protocol.decisions import Checkpoint
+from epochfence.protocol.snapshot import Snapshot, SnapshotEntry
+from epochfence.wire.errors import DecodeError
+
+_FORMAT = 5
+_MAX_JSON_BYTES = 16 << 20
+
+
+def encode_snapshot(snapshot: Snapshot, checkpoint: Checkpoint) -> bytes:
+    """The header for the decision that has this checkpoint."""
+    fields = {
+        "format": _FORMAT,
+        "chain": checkpoint.chain.decisions.hex(),
+        "read_from": snapshot.read_from_seq,
+        "calls": [[entry.tool, entry.incarnation, entry.marks, entry.omitted] for entry in snapshot.entries],
+    }
+    return zlib.compress(json.dumps(fields, separators=(",", ":")).encode(), 1)
+
+
+def decode_snapshot(header: bytes, checkpoint: Checkpoint | None) -> Snapshot:
+    """The snapshot in the header of a decision with this checkpoint. Raises DecodeError."""
+    try:
+        unpacker = zlib.decompressobj()
+        text = unpacker.decompress(header, _MAX_JSON_BYTES)
+        fields = json.loads(text) if unpacker.eof else {}
+        origin = fields["format"], fields["chain"]
+        read_from_seq = fields["read_from"]
+        entries = [SnapshotEntry(*stored) for stored in fields["calls"]]
+    except (zlib.error, ValueError, KeyError, TypeError, RecursionError):
+        raise DecodeError("its bytes are damaged") from None
+    if checkpoint is None or origin != (_FORMAT, checkpoint.chain.decisions.hex()):
+        raise DecodeError("it belongs to another decision, or has an unknown format")
+    is_valid = _is_mark(read_from_seq, checkpoint.seq) and read_from_seq > 0
+    if not is_valid or not all(_is_valid(entry, checkpoint.seq) for entry in entries):
+        raise DecodeError("it has a value that is out of range")
+    return Snapshot(checkpoint.seq, read_from_seq, entries)
+
+
+def _is_valid(entry: SnapshotEntry, seq: int) -> bool:
+    types = [type(value) for value in (entry.tool, entry.incarnation, entry.marks, entry.omitted)]
+    return types == [str, int, list, int] and bool(entry.marks) and all(_is_mark(mark, seq) for mark in entry.marks)
+
+
+def _is_mark(value: Any, seq: int) -> bool:
+    return type(value) is int and 0 < abs(value) <= seq
