@@ -32,6 +32,7 @@ from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import CallRef, Claim, ClaimPosition
 from epochfence.protocol.conventions.relations import LINEAGE
 from epochfence.system.asyncio_compat import timeout_at
+from epochfence.system.bounded_dict import BoundedDict
 
 CHANGED_SINCE = "a later call has changed the resource"
 OUTER_STAYS = "its outer call has the same resource, and the effect of that call stays"
@@ -63,7 +64,7 @@ class Resources:
         self._calls = calls
         self._queues: dict[tuple[str, str], asyncio.Lock] = {}
         self._queued: Counter[tuple[str, str]] = Counter()
-        self._succeeded: OrderedDict[tuple[str, int], None] = OrderedDict()
+        self._succeeded: BoundedDict[tuple[str, int], None] = BoundedDict(_REMEMBERED)
         self._waiter = new_id()[:12]
         """The name of this process in its tickets."""
         self._contended_until_s: OrderedDict[str, float] = OrderedDict()
@@ -73,8 +74,6 @@ class Resources:
     def note_success(self, state: Committed) -> None:
         """Remember that a call has succeeded, so that the next call on its resource need not ask the log about it."""
         self._succeeded[state.call_id, state.incarnation] = None
-        if len(self._succeeded) > _REMEMBERED:
-            self._succeeded.popitem(last=False)
 
     # ---- the queue in this process ----------------------------------------------------------------------------------
 

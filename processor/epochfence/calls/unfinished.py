@@ -1,7 +1,7 @@
 """The calls of an agent's tools that are open or being undone, in whichever process, as the decisions show them."""
 
 import asyncio
-from collections import Counter, OrderedDict
+from collections import Counter
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import partial
@@ -18,6 +18,7 @@ from epochfence.protocol.conventions.ledgers import UndoTurn
 from epochfence.protocol.conventions.relations import is_undo
 from epochfence.protocol.decisions import Dispatch
 from epochfence.protocol.vocabulary import Action, Reason, Verdict
+from epochfence.system.bounded_dict import BoundedDict
 
 _SILENT = 10_000
 """The number of targets whose late answers are looked out for."""
@@ -96,7 +97,7 @@ class Unfinished:
         """For a tool that finishes here: the time of its newest call that was opened to be undone in doubt."""
         self._with_target: dict[Target, set[str]] = {}
         self._targets: dict[str, Target] = {}
-        self._silent: OrderedDict[Target, list[tuple[int, str]]] = OrderedDict()
+        self._silent: BoundedDict[Target, list[tuple[int, str]]] = BoundedDict(_SILENT)
         """The target of a call that was undone before its tool answered -> the newest equal calls, with their times."""
 
     def __iter__(self) -> Iterator[UnfinishedCall]:
@@ -186,10 +187,7 @@ class Unfinished:
             return
         target = target_of(call.tool, dispatch.arguments)
         if target is not None:
-            self._silent.setdefault(target, [])
-            self._silent.move_to_end(target)
-            if len(self._silent) > _SILENT:
-                self._silent.popitem(last=False)
+            self._silent[target] = self._silent.get(target, [])
 
     def _note_equal_call(self, call: UnfinishedCall, arguments: bytes | None, opened_ms: int) -> None:
         """Remember a call that has opened while an equal, undone call may still answer."""
