@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from epochfence.agents.fence import Fence
     from epochfence.agents.history.model_messages import FenceAwayError, NotDone, RepeatedCallWarning
     from epochfence.agents.identity.same_call import ToolChangedError
-    from epochfence.agents.scope.places import carry
+    from epochfence.agents.scope.call_sites import carry
     from epochfence.agents.tools import CallIdentity, FencedTool, Undo, fenced, is_refusal, this_call
     from epochfence.agents.values.answers import AnswerNotStoredError
 else:
@@ -20,7 +20,7 @@ else:
         "fence": "Fence",
         "identity.same_call": "ToolChangedError",
         "history.model_messages": "FenceAwayError NotDone RepeatedCallWarning",
-        "scope.places": "carry",
+        "scope.call_sites": "carry",
         "tools": "CallIdentity FencedTool Undo fenced is_refusal this_call",
         "values.answers": "AnswerNotStoredError",
     }

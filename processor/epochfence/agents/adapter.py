@@ -3,7 +3,7 @@
 from epochfence.agents.history.missed_calls import ListedCall, Missed, MissedCall
 from epochfence.agents.history.rules import MessageKind
 from epochfence.agents.history.turns import turn_of
-from epochfence.agents.scope.places import (
+from epochfence.agents.scope.call_sites import (
     CallIdentity,
     ErrorAnswer,
     ModelCall,

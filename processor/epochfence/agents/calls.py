@@ -7,8 +7,8 @@ from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import partial
 from typing import Any, NoReturn, TypeVar
 
-from epochfence.agents.core_access import Core
-from epochfence.agents.declared import NOT_SAID, Door, FencedTool
+from epochfence.agents.core_access import CoreHandle
+from epochfence.agents.declared import NOT_SAID, FencedTool, FenceInterface
 from epochfence.agents.history.model_messages import (
     FenceAwayError,
     NotDone,
@@ -19,9 +19,9 @@ from epochfence.agents.history.model_messages import (
 from epochfence.agents.identity.identities import identity_of, what_of
 from epochfence.agents.identity.keys import key_text
 from epochfence.agents.identity.same_call import ToolChangedError
-from epochfence.agents.scope import places
+from epochfence.agents.scope import call_sites
 from epochfence.agents.scope.awaiters import Waits, future_of_this_thread, is_forsaken, running_future
-from epochfence.agents.scope.hosts import warn_of_unknown_place
+from epochfence.agents.scope.hosts import warn_of_unknown_site
 from epochfence.agents.values.answers import CONVERTED, NOT_STORED, TOO_LARGE, AnswerNotStoredError, stored_answer
 from epochfence.agents.values.arguments import Given
 from epochfence.agents.values.conversion import (
@@ -76,8 +76,8 @@ class FencedCall:
 
     def __init__(
         self,
-        fence: Door,
-        core: Core,
+        fence: FenceInterface,
+        core: CoreHandle,
         tool: FencedTool,
         in_core: Tool,
         arguments: dict[str, Any],
@@ -89,23 +89,23 @@ class FencedCall:
         self._core = core
         self.tool = tool
         self._in_core = in_core
-        self._place = place = places.current()
-        self._asked = place.asked[-1] if place is not None and place.is_asked else None
+        self._site = site = call_sites.current()
+        self._asked = site.asked[-1] if site is not None and site.is_asked else None
         call = None
         if self._asked is not None:
             call = self._asked.call
         self.is_direct = call is not None and call.tool is not None and call.tool.name == tool.name
         self._model_call = call if self.is_direct else None
         self._asks: tuple[type, ...] = ()
-        if place is not None:
-            self._asks = tuple(kind for one in place.asked for kind in one.call.asks)
-        self._conversation = None if place is None else place.conversation()
+        if site is not None:
+            self._asks = tuple(kind for one in site.asked for kind in one.call.asks)
+        self._conversation = None if site is None else site.conversation()
         asked = None
         if self._model_call is not None:
             asked = self._model_call.arguments
         is_only = self.is_direct or owner is only_owner or tool.key is not None
         self._given = Given(tool, arguments, in_core.name, owner=owner, is_only_owner=is_only, asked=asked)
-        self._identity = identity_of(fence, self._given, place, self._model_call)
+        self._identity = identity_of(fence, self._given, site, self._model_call)
         self._loop = running_loop()
         self._started: Started | Ended | None = None
         """The request, and then its end. The request refers to this object, and such a cycle is costly to free."""
@@ -119,7 +119,7 @@ class FencedCall:
         self._run: Run | None = None
         self.not_done: NotDone | None = None
         self.is_abandoned = self.has_ended = False
-        self._transaction = place.transaction if place is not None and place.outer_fence is fence else None
+        self._transaction = site.transaction if site is not None and site.outer_fence is fence else None
         self._in_transaction: InnerCall | None = None
         self._of_thread = None if self._transaction is None else future_of_this_thread()
         self._waits = self._waits_of_block()
@@ -130,7 +130,7 @@ class FencedCall:
             self._key_id = ""
         if self._asked is not None:
             self._asked.inside.append(self)
-        warn_of_unknown_place(core, tool, place)
+        warn_of_unknown_site(core, tool, site)
 
     def _waits_of_block(self) -> Waits | None:
         """For a call that a transaction's block makes in another task or thread. A framework answers its own calls."""
@@ -198,7 +198,7 @@ class FencedCall:
 
     def _request(self, body: Callable[[RunningCall], Any], names: Any) -> Request:
         tool = self.tool
-        place = self._place
+        site = self._site
         given = self._given
         if self._asked is not None and self.is_direct and self._asked.has_failed:
             raise UsageError(f"{tool.name} was not started: its call has ended, because something gave up waiting")
@@ -218,13 +218,13 @@ class FencedCall:
         request.resources = {key_text(name, "resource", given.hidden_texts) for name in listed}
         request.labels = {str(name): str(value) for name, value in labels.items()}
         request.before = None if tool.before is None else self._read_before
-        if place is not None:
-            request.outer = place.outer if place.outer_fence is self._fence else None
-            if request.outer is not place.outer:
+        if site is not None:
+            request.outer = site.outer if site.outer_fence is self._fence else None
+            if request.outer is not site.outer:
                 tool.warn_once("this tool is called within a call of another fence, and is not undone with that call")
-            request.note = place.note_for(tool.name, is_direct=self.is_direct)
-            if place.asked:
-                request.undo_if_cancelled = place.asked[-1].call.undo_if_cancelled and not self._outlives_its_caller
+            request.note = site.note_for(tool.name, is_direct=self.is_direct)
+            if site.asked:
+                request.undo_if_cancelled = site.asked[-1].call.undo_if_cancelled and not self._outlives_its_caller
         return request
 
     @property
@@ -329,8 +329,8 @@ class FencedCall:
     def _ending(self) -> Iterator[None]:
         """Around the wait for the call. Converts the errors of a call that did not start, and notes a lost caller."""
         open_calls = None
-        if self._place is not None:
-            open_calls = self._place.undone_if_cancelled
+        if self._site is not None:
+            open_calls = self._site.undone_if_cancelled
         if open_calls is not None:
             open_calls.add(self._give_up_soon)
         try:
@@ -365,7 +365,7 @@ class FencedCall:
     def _abandon(self) -> None:
         """The caller has stopped waiting. Its transaction takes the call back, and so does `on_cancel="undo"`."""
         self.is_abandoned = True
-        if self._place is not None and self._place.undone_if_cancelled is not None:
+        if self._site is not None and self._site.undone_if_cancelled is not None:
             self._give_up_soon()
         if self._transaction is not None:
             # The call may have ended in the fence's event loop, with its answer on the way to this one.
@@ -391,7 +391,7 @@ class FencedCall:
             for run in call.run.chain:
                 run.has_unlogged = True
         is_new_run = call.run.is_later_run
-        return places.at(places.of_tool(self._fence, call, self.tool.name, self._place, is_new_run=is_new_run))
+        return call_sites.at(call_sites.of_tool(self._fence, call, self.tool.name, self._site, is_new_run=is_new_run))
 
     def body_of(self, args: tuple[Any, ...], named: dict[str, Any]) -> Callable[[RunningCall], Any]:
         """The body that calls the tool's function."""
@@ -475,8 +475,8 @@ class FencedCall:
         else:
             said = {}
         if isinstance(outcome, Committed) or "refused" in said:
-            if isinstance(outcome, Committed) and self._place is not None and self._place.step.repeats:
-                self._place.step.returned.add(what_of(self._given))
+            if isinstance(outcome, Committed) and self._site is not None and self._site.step.repeats:
+                self._site.step.returned.add(what_of(self._given))
             is_returned = self.returned is not NOT_SAID
             if isinstance(outcome, Committed):
                 is_returned = self._returned_payload is not None and outcome.payload in (

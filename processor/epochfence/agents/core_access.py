@@ -8,7 +8,7 @@ from typing import Any, TypeVar
 
 from epochfence.agents.history.model_messages import FenceAwayError
 from epochfence.agents.history.step_outcomes import StepOutcomes
-from epochfence.agents.scope import places
+from epochfence.agents.scope import call_sites
 from epochfence.calls import Calls
 from epochfence.clients.connections.interface import ConnectionClosedError, Home
 from epochfence.errors import ClusterError, MisplacedError
@@ -18,13 +18,13 @@ Value = TypeVar("Value")
 
 
 @dataclass(frozen=True)
-class Core:
+class CoreHandle:
     """The core of a fence, for callers in any thread and event loop of its process."""
 
     calls: Calls
     home: Home
     calls_outside: dict[object, Counter[str]] = field(default_factory=dict)
-    """For each open transaction: how often each tool was called outside of any place since its start."""
+    """For each open transaction: how often each tool was called outside of any site since its start."""
     callers_of_keys: Counter[str] = field(default_factory=Counter)
     """The number of callers that wait for each key."""
     steps: StepOutcomes = field(default_factory=StepOutcomes)
@@ -71,8 +71,8 @@ class Core:
 def _report_away(name: str, error: ClusterError | ConnectionClosedError) -> FenceAwayError:
     """Make the error for the caller, and note it for the model's calls around, because a sub-agent may hide it."""
     away = FenceAwayError(f"{name}: {'the fence is closed' if isinstance(error, ConnectionClosedError) else error}")
-    place = places.current()
-    if place is not None:
-        for asked in place.asked:
+    site = call_sites.current()
+    if site is not None:
+        for asked in site.asked:
             asked.away = asked.away or away
     return away

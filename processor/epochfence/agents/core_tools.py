@@ -7,7 +7,7 @@ from functools import partial
 from typing import Any
 
 from epochfence.agents.declared import FencedTool, Undo
-from epochfence.agents.scope import places
+from epochfence.agents.scope import call_sites
 from epochfence.agents.values.answers import TOO_LARGE, stored_finding
 from epochfence.agents.values.arguments import target_of
 from epochfence.agents.values.stored_arguments import UNLOGGED, StoredArguments
@@ -24,7 +24,7 @@ def tool_in_core(tool: FencedTool, agent: str) -> Tool:
 
     async def undo(effect: Effect) -> None:
         assert tool.undo is not None
-        places.IS_IN_UNDO.set(True)  # each try has a task of its own
+        call_sites.IS_IN_UNDO.set(True)  # each try has a task of its own
         answer = await _called(tool.undo, tool, effect)
         if inspect.isgenerator(answer) or inspect.isasyncgen(answer):
             raise UsageError("the undo has returned a generator, so nothing has run")

@@ -57,7 +57,7 @@ class Undo(HasUuid):
         return tool.undo_of(effect)
 
 
-class Door(Protocol):
+class FenceInterface(Protocol):
     """The part of a fence that the function of a tool calls."""
 
     def has(self, tool: "FencedTool") -> bool:
@@ -76,9 +76,9 @@ class Door(Protocol):
         """Call a plain function behind the fence."""
 
 
-OPEN_FENCES: list[Door] = []
+OPEN_FENCES: list[FenceInterface] = []
 
-STAND_INS: list[Door] = []
+STAND_INS: list[FenceInterface] = []
 """What a test has put in front of the open fences: see `epochfence.testing.unfenced`."""
 
 
@@ -92,7 +92,7 @@ class FencedTool:
     key: OfArguments | None
     no_effect: tuple[ErrorTest, ...]
     idempotent: bool
-    fences: list[Door] = field(default_factory=list, repr=False)
+    fences: list[FenceInterface] = field(default_factory=list, repr=False)
     """The open fences that have this tool, the newest last."""
     settle_ms: int = SETTLE_MS
     max_timeout_ms: int | None = None

@@ -33,10 +33,10 @@ from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary
 
 from epochfence.agents.adapter import CallIdentity, ModelCall
-from epochfence.agents.declared import Door
+from epochfence.agents.declared import FenceInterface
 from epochfence.agents.fence import Fence
 from epochfence.agents.history.model_messages import NotDone
-from epochfence.agents.scope import places
+from epochfence.agents.scope import call_sites
 from epochfence.errors import extra
 
 with extra("fastmcp"):
@@ -140,11 +140,11 @@ class FenceMiddleware(Middleware):
             )
 
 
-_TASKS: WeakKeyDictionary[object, places.Place] = WeakKeyDictionary()
-"""The place of each delivery of a background task."""
+_TASKS: WeakKeyDictionary[object, call_sites.CallSite] = WeakKeyDictionary()
+"""The site of each delivery of a background task."""
 
 
-def _place_of_task(fence: Door) -> places.Place | None:
+def _place_of_task(fence: FenceInterface) -> call_sites.CallSite | None:
     """No middleware runs in a worker. A task's id is the same in each delivery, and after each question."""
     tasks = sys.modules.get(_MODULE_OF_TASKS)
     if tasks is None or (task := tasks.get_task_context()) is None:
@@ -152,10 +152,10 @@ def _place_of_task(fence: Door) -> places.Place | None:
     delivery = sys.modules["docket.dependencies"].current_execution.get()
     identity = CallIdentity("mcp task", task.task_id, "task")
     call = ModelCall(lambda: identity, "", asks=(InputRequiredResult,), conversation=lambda: None)
-    return _TASKS.setdefault(delivery, places.of_model_call(fence, call))
+    return _TASKS.setdefault(delivery, call_sites.of_model_call(fence, call))
 
 
-places.FINDERS.append(_place_of_task)
+call_sites.SITE_FINDERS.append(_place_of_task)
 
 
 def _is_mounted(call: ModelCall, outer: ModelCall) -> bool:
@@ -172,13 +172,13 @@ def _inside(outer: _ServedCall, server: object, call: ModelCall, may_come_again:
 
     Version 0.2.0 gave it the identity of a client's own request, so only the first one of a request could run.
     """
-    place = _digest_of(call)
-    occurrence = outer.made[place]
-    outer.made[place] += 1
+    site = _digest_of(call)
+    occurrence = outer.made[site]
+    outer.made[site] += 1
     is_passed_on = server is not outer.server and not occurrence and _is_mounted(call, outer.call)
     if is_passed_on and not outer.is_inside:
         return call
-    identity = CallIdentity(outer.call.identity().call_id, place, "inside", occurrence)
+    identity = CallIdentity(outer.call.identity().call_id, site, "inside", occurrence)
     if may_come_again and not occurrence:
         released = [call.identity()]
     else:

@@ -1,4 +1,4 @@
-"""The fence of one process: the door from Python functions and agent frameworks to the core in `epochfence.calls`."""
+"""The fence of one process: it connects Python functions and agent frameworks to the core in `epochfence.calls`."""
 
 import asyncio
 import inspect
@@ -19,15 +19,15 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, TypeAlias, TypedDict, Unpack, cast
 
 from epochfence.agents.calls import FencedCall
-from epochfence.agents.core_access import Core
+from epochfence.agents.core_access import CoreHandle
 from epochfence.agents.core_tools import with_earlier_names
 from epochfence.agents.declared import NOT_SAID, OPEN_FENCES, FencedTool, tool_of
 from epochfence.agents.history import missed_calls
 from epochfence.agents.history.missed_calls import IsKnown, ListedCall, Missed, knows_all
 from epochfence.agents.history.model_messages import NotDone
-from epochfence.agents.scope import hosts, places
+from epochfence.agents.scope import call_sites, hosts
+from epochfence.agents.scope.call_sites import CallIdentity, ModelCall
 from epochfence.agents.scope.model_calls import answer_or_raise, undelivered
-from epochfence.agents.scope.places import CallIdentity, ModelCall
 from epochfence.agents.scope.transactions import TransactionBlock
 from epochfence.agents.whole_runs import WholeRuns
 from epochfence.calls import Calls, TakenBack
@@ -50,8 +50,8 @@ if TYPE_CHECKING:
 else:
     Settings = lazy_type("epochfence.settings", "Settings")
 
-WayToLog: TypeAlias = "Connection | AbstractAsyncContextManager[Connection] | Settings | str | None"
-PlaceOfJournal: TypeAlias = "Journal | str | os.PathLike[str] | None"
+ConnectionArgument: TypeAlias = "Connection | AbstractAsyncContextManager[Connection] | Settings | str | None"
+JournalArgument: TypeAlias = "Journal | str | os.PathLike[str] | None"
 
 _RECORDING_S = 3.0
 
@@ -59,8 +59,8 @@ _RECORDING_S = 3.0
 class Options(TypedDict, total=False):
     """The options of `Fence.open`."""
 
-    connection: WayToLog
-    journal: PlaceOfJournal
+    connection: ConnectionArgument
+    journal: JournalArgument
     name: str | None
     answer_timeout_ms: int
     wait_timeout_ms: int
@@ -90,7 +90,9 @@ class Fence(WholeRuns):
         assert not seats
     """
 
-    def __init__(self, core: Core, agent: str, tools: dict[str, FencedTool], owners: Mapping[str, object]) -> None:
+    def __init__(
+        self, core: CoreHandle, agent: str, tools: dict[str, FencedTool], owners: Mapping[str, object]
+    ) -> None:
         self.tools = tools
         """Name -> tool."""
         self._core = core
@@ -109,8 +111,8 @@ class Fence(WholeRuns):
         cls,
         tools: Iterable[Callable[..., Any]],
         *,
-        connection: WayToLog = None,
-        journal: PlaceOfJournal = None,
+        connection: ConnectionArgument = None,
+        journal: JournalArgument = None,
         name: str | None = None,
         answer_timeout_ms: int = 60_000,
         wait_timeout_ms: int = WAIT_TIMEOUT_MS,
@@ -144,7 +146,7 @@ class Fence(WholeRuns):
             calls = await stack.enter_async_context(opening)
             if any(tool.key is not None for tool in declared.values()):
                 await calls.say_how_long_keys_last()
-            fence = cls(Core(calls, Home()), agent, declared, owners)
+            fence = cls(CoreHandle(calls, Home()), agent, declared, owners)
             for fences in (OPEN_FENCES, *(tool.fences for tool in declared.values())):
                 fences.append(fence)
                 listed.callback(fences.remove, fence)
@@ -219,7 +221,7 @@ class Fence(WholeRuns):
         if repeats not in ("same", "new"):
             raise UsageError(f'repeats is {repeats!r:.60}: it must be "same" or "new"')
         identity = CallIdentity(scope, str(step), tool_call_id)
-        return places.in_step(self, identity, repeats=repeats == "same", undo_if_cancelled=on_cancel == "undo")
+        return call_sites.in_step(self, identity, repeats=repeats == "same", undo_if_cancelled=on_cancel == "undo")
 
     def transaction(self, name: str, *, timeout: float = 60, covers_reader: bool | None = None) -> TransactionBlock:
         """A block for `with` or `async with`. An exception, the deadline or a crash undoes its calls, newest first.
@@ -250,7 +252,7 @@ class Fence(WholeRuns):
         return self._core.wait_for(self._undo(call_id), "fence.undo_blocking")
 
     def _undo(self, call_id: str) -> Callable[[], Coroutine[Any, Any, TakenBack]]:
-        return partial(self._core.calls.undo, call_id, asking=places.tools_around(self))
+        return partial(self._core.calls.undo, call_id, asking=call_sites.tools_around(self))
 
     async def rollback(self, conversation: str, *, after: str | None = None, bookmark: str | None = None) -> TakenBack:
         """Undo the calls of a conversation, newest first: all, those `after` a call_id, or those after a bookmark.
@@ -269,7 +271,7 @@ class Fence(WholeRuns):
     def _rollback(
         self, conversation: str, after: str | None, bookmark: str | None
     ) -> Callable[[], Coroutine[Any, Any, TakenBack]]:
-        asking = places.tools_around(self)
+        asking = call_sites.tools_around(self)
         return partial(self._core.calls.rollback, conversation, after=after, bookmark=bookmark, asking=asking)
 
     async def calls_of(self, conversation: str) -> list[ListedCall]:
@@ -310,29 +312,29 @@ class Fence(WholeRuns):
         `handler` returns an ErrorAnswer if the framework reports a failure without raising. Raises NotDone with a text
         for the model. Raises FenceAwayError, also if a sub-agent has hidden it: then the run must stop.
         """
-        place = places.of_model_call(self, call)
+        site = call_sites.of_model_call(self, call)
         answer = None
         error = None
         try:
-            with places.at(place):
+            with call_sites.at(site):
                 answer = await handler()
         except Exception as raised:  # noqa: BLE001 - raised again by answer_or_raise
             error = raised
-        told = [await inside.take_back() for inside in undelivered(place.asked[-1], answer, error)]
-        return answer_or_raise(place.asked[-1], answer, error, told)
+        told = [await inside.take_back() for inside in undelivered(site.asked[-1], answer, error)]
+        return answer_or_raise(site.asked[-1], answer, error, told)
 
     def around_blocking(self, call: ModelCall, handler: Callable[[], Any]) -> Any:
         """`around` for a thread."""
-        place = places.of_model_call(self, call)
+        site = call_sites.of_model_call(self, call)
         answer = None
         error = None
         try:
-            with places.at(place):
+            with call_sites.at(site):
                 answer = handler()
         except Exception as raised:  # noqa: BLE001 - raised again by answer_or_raise
             error = raised
-        told = [inside.take_back_blocking() for inside in undelivered(place.asked[-1], answer, error)]
-        return answer_or_raise(place.asked[-1], answer, error, told)
+        told = [inside.take_back_blocking() for inside in undelivered(site.asked[-1], answer, error)]
+        return answer_or_raise(site.asked[-1], answer, error, told)
 
     async def missed(self, conversation: str, *, bookmark: str | None = None, is_known: IsKnown = knows_all) -> Missed:
         """The news that the model must get before it is asked again: lost calls, and calls that were taken back.
@@ -353,9 +355,11 @@ class Fence(WholeRuns):
         return partial(self._reader().for_program, conversation, bookmark, is_known, self._core.steps)
 
     def _reader(self) -> missed_calls.MissedCallsReader:
-        return missed_calls.MissedCallsReader(self._core.calls, self._by_name_in_log(), places.current(), self._agent)
+        return missed_calls.MissedCallsReader(
+            self._core.calls, self._by_name_in_log(), call_sites.current(), self._agent
+        )
 
-    # ---- for the function of a tool: see `Door` -------------------------------------------------------------------
+    # ---- for the function of a tool: see `FenceInterface` ------------------------------------------------------------
 
     def has(self, tool: FencedTool) -> bool:
         """Whether the fence has this tool. A tool that was defined again takes the place of the earlier one."""
@@ -384,7 +388,7 @@ class Fence(WholeRuns):
             hosts.warn_if_never_closed(tool)
         owner = arguments.pop("self", NOT_SAID)
         only_owner = self._owners.get(tool.name, NOT_SAID)
-        with places.found_for(self):
+        with call_sites.found_for(self):
             return FencedCall(
                 self, self._core, tool, self._in_core[tool.name], arguments, owner=owner, only_owner=only_owner
             )
@@ -412,7 +416,7 @@ class Fence(WholeRuns):
 # ---- opening --------------------------------------------------------------------------------------------------------
 
 
-async def _connected(way: WayToLog, stack: AsyncExitStack) -> Connection:
+async def _connected(way: ConnectionArgument, stack: AsyncExitStack) -> Connection:
     if hasattr(way, "append"):
         return cast(Connection, way)
     if isinstance(way, AbstractAsyncContextManager):

@@ -52,7 +52,7 @@ from epochfence.agents.history.langchain_messages import (
 )
 from epochfence.agents.history.model_messages import FenceAwayError, NotDone
 from epochfence.agents.restoring import BOOKMARK, Restore
-from epochfence.agents.scope import places
+from epochfence.agents.scope import call_sites
 from epochfence.calls.rollback import TakenBack
 from epochfence.errors import UsageError, extra
 
@@ -340,7 +340,7 @@ class _ToolRestarts(BaseCallbackHandler):
 
     run_inline = True
 
-    def __init__(self, tool_call_id: str | None, step: places.Step) -> None:
+    def __init__(self, tool_call_id: str | None, step: call_sites.Step) -> None:
         self._tool_call_id = tool_call_id
         self._step = step
         self._has_started = False
@@ -363,9 +363,9 @@ register_configure_hook(_TRIES, inheritable=False)
 
 @contextmanager
 def _counting_tries(request: ToolCallRequest) -> Iterator[None]:
-    place = places.current()
-    assert place is not None, "the fence is around this block"
-    token = _TRIES.set(_ToolRestarts(request.tool_call["id"], place.step))
+    site = call_sites.current()
+    assert site is not None, "the fence is around this block"
+    token = _TRIES.set(_ToolRestarts(request.tool_call["id"], site.step))
     try:
         yield
     finally:

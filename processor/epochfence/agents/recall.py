@@ -6,7 +6,7 @@ from typing import Any
 
 from epochfence.agents.fence import Fence
 from epochfence.agents.history import missed_calls
-from epochfence.agents.scope.places import current_conversation
+from epochfence.agents.scope.call_sites import current_conversation
 from epochfence.calls.conversations import with_undo_around
 
 RECALL = "recall_call"

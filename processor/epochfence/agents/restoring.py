@@ -19,7 +19,7 @@ from epochfence.agents.history.model_messages import FenceAwayError
 from epochfence.agents.history.rules import AskedCall
 from epochfence.agents.history.turns import Turn
 from epochfence.agents.recall import RECALL
-from epochfence.agents.scope.places import current_model_call
+from epochfence.agents.scope.call_sites import current_model_call
 from epochfence.calls import receipts
 from epochfence.calls.call_log import TRANSACTION, kind_of
 from epochfence.calls.rollback import NotUndone, TakenBack, UnknownConversationError

@@ -8,10 +8,19 @@ from functools import partial, wraps
 from typing import Any, TypeVar, overload
 
 from epochfence.agents import ready_made
-from epochfence.agents.declared import NOT_SAID, OPEN_FENCES, STAND_INS, Door, FencedTool, OfArguments, Undo, tool_of
+from epochfence.agents.declared import (
+    NOT_SAID,
+    OPEN_FENCES,
+    STAND_INS,
+    FencedTool,
+    FenceInterface,
+    OfArguments,
+    Undo,
+    tool_of,
+)
 from epochfence.agents.history.recorded_answer import RECORDED, Recorded
-from epochfence.agents.scope.places import CallIdentity, ErrorAnswer, current, this_call
-from epochfence.agents.whole_runs import ON_ITS_WAY, AnsweredWithError, StartedTwiceError
+from epochfence.agents.scope.call_sites import CallIdentity, ErrorAnswer, current, this_call
+from epochfence.agents.whole_runs import PENDING_EXECUTION, AnsweredWithError, StartedTwiceError
 from epochfence.calls.tools import SETTLE_MS, InDoubt, require_in_doubt
 from epochfence.clients.tool_errors.classification import is_refusal
 from epochfence.clients.tool_errors.declaration import NoEffectOption, error_tests
@@ -231,7 +240,7 @@ def _behind_the_fence(tool: FencedTool) -> Any:
 
         @wraps(function)
         async def call(*args: Any, **named: Any) -> Any:
-            run = ON_ITS_WAY.get()
+            run = PENDING_EXECUTION.get()
             if run is None or run.tool is not tool:
                 return await _fence_of(tool).call_function(tool, args, named)
             with run.started():
@@ -240,7 +249,7 @@ def _behind_the_fence(tool: FencedTool) -> Any:
 
         @wraps(function)
         def call(*args: Any, **named: Any) -> Any:
-            run = ON_ITS_WAY.get()
+            run = PENDING_EXECUTION.get()
             if run is None or run.tool is not tool:
                 return _fence_of(tool).call_plain_function(tool, args, named)
             with run.started():
@@ -250,11 +259,11 @@ def _behind_the_fence(tool: FencedTool) -> Any:
     return call
 
 
-def _fence_of(tool: FencedTool) -> Door | Recorded:
+def _fence_of(tool: FencedTool) -> FenceInterface | Recorded:
     if (recorded := RECORDED.get()) is not None and recorded.has(tool):
         return recorded
-    place = current()
-    of_place = () if place is None else (place.fence,)
+    site = current()
+    of_place = () if site is None else (site.fence,)
     for fence in (*of_place, *reversed(STAND_INS), *reversed(tool.fences), *reversed(OPEN_FENCES)):
         if fence.has(tool):
             return fence

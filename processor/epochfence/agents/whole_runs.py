@@ -14,13 +14,13 @@ from threading import Lock
 from typing import Any, cast
 
 from epochfence.agents.calls import FencedCall
-from epochfence.agents.core_access import Core
-from epochfence.agents.declared import NOT_SAID, Door, FencedTool
+from epochfence.agents.core_access import CoreHandle
+from epochfence.agents.declared import NOT_SAID, FencedTool, FenceInterface
 from epochfence.agents.history.model_messages import NotDone, no_effect
 from epochfence.agents.identity.identities import NoKeyError
-from epochfence.agents.scope import places
+from epochfence.agents.scope import call_sites
+from epochfence.agents.scope.call_sites import CallIdentity, ErrorAnswer, ModelCall
 from epochfence.agents.scope.model_calls import plain_answer
-from epochfence.agents.scope.places import CallIdentity, ErrorAnswer, ModelCall
 from epochfence.agents.values.answers import stored_answer
 from epochfence.agents.values.conversion import json_form
 from epochfence.agents.values.stored_errors import rebuilt_error, text_for_model
@@ -86,7 +86,7 @@ class Execution:
 
     @contextmanager
     def _by_framework(self, running: RunningCall | None) -> Iterator[None]:
-        self._running, token = running, ON_ITS_WAY.set(self)
+        self._running, token = running, PENDING_EXECUTION.set(self)
         try:
             yield
         except Exception as error:
@@ -95,7 +95,7 @@ class Execution:
                 raise
             raise meant from error
         finally:
-            ON_ITS_WAY.reset(token)
+            PENDING_EXECUTION.reset(token)
 
     @contextmanager
     def refused(self) -> Iterator[None]:
@@ -114,7 +114,7 @@ class Execution:
         if self._running is None or self._call is None:
             raise UsageError(f"{self.tool.name}: its key= cannot make a key from these arguments")
         ended = self._allow_start(self._running.call_id)
-        token = ON_ITS_WAY.set(None)
+        token = PENDING_EXECUTION.set(None)
         try:
             with self._call.inside(self._running):
                 yield
@@ -123,7 +123,7 @@ class Execution:
             self._in_doubt |= not (isinstance(error, self._asks) or self.tool.declared_errors.covers(error))
             raise
         finally:
-            ON_ITS_WAY.reset(token)
+            PENDING_EXECUTION.reset(token)
             ended.set_result(None)
 
     def _allow_start(self, call_id: str) -> "futures.Future[None]":
@@ -223,22 +223,22 @@ class Execution:
         raise self._call.failure(ended, cause) from cause
 
 
-ON_ITS_WAY: ContextVar[Execution | None] = ContextVar("epochfence_on_its_way", default=None)
+PENDING_EXECUTION: ContextVar[Execution | None] = ContextVar("epochfence_on_its_way", default=None)
 """The run whose framework is about to call the tool's function."""
 
 
 class WholeRuns(ABC):
     """The methods of `Fence` that only adapters of version 0.2.0 call."""
 
-    _core: Core
+    _core: CoreHandle
 
     @abstractmethod
     def _call(self, tool: FencedTool, arguments: dict[str, Any]) -> FencedCall:
-        """A call of a tool at the present place."""
+        """A call of a tool at the present site."""
 
     def unfenced_tool(self, identity: Callable[[], CallIdentity]) -> AbstractContextManager[None]:
         """A block around a framework's tool that is not fenced. Each fenced function in it is a call of its own."""
-        return places.at(places.of_model_call(cast(Door, self), ModelCall(identity, "")))
+        return call_sites.at(call_sites.of_model_call(cast(FenceInterface, self), ModelCall(identity, "")))
 
     async def run(
         self,
@@ -297,9 +297,9 @@ class WholeRuns(ABC):
         asks: tuple[type, ...],
         undo_if_cancelled: bool,
     ) -> AbstractContextManager[None]:
-        return places.at(
-            places.of_model_call(
-                cast(Door, self), ModelCall(identity, tool.name, "", arguments, tool, asks, undo_if_cancelled)
+        return call_sites.at(
+            call_sites.of_model_call(
+                cast(FenceInterface, self), ModelCall(identity, tool.name, "", arguments, tool, asks, undo_if_cancelled)
             )
         )
 

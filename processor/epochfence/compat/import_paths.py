@@ -217,7 +217,7 @@ MOVED = {
     "agents.context_parameters": "agents.values.context_parameters",
     "agents.missed_calls": "agents.history.missed_calls",
     "agents.model_messages": "agents.history.model_messages",
-    "agents.places": "agents.scope.places",
+    "agents.places": "agents.scope.call_sites",
     "agents.same_call": "agents.identity.same_call",
     "agents.transactions": "agents.scope.transactions",
     "calls.caretaker": "calls.recovery",

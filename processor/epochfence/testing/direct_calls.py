@@ -7,7 +7,7 @@ from contextlib import AbstractContextManager, contextmanager
 from typing import Any, cast
 
 from epochfence.agents.declared import STAND_INS, FencedTool
-from epochfence.agents.scope import places
+from epochfence.agents.scope import call_sites
 from epochfence.calls import RunningCall
 from epochfence.clients.token import FenceToken
 
@@ -62,8 +62,8 @@ class StandIn:
 
     def receiving(self, call: RunningCall | None = None) -> AbstractContextManager[None]:
         """In this block the calls of fenced tools come here, and `this_call()` is `call`."""
-        step = places.Step(lambda: places.CallIdentity("test", "direct", uuid.uuid4().hex), repeats=False)
-        return places.at(places.Place(self, step, lambda: None, running=call))
+        step = call_sites.Step(lambda: call_sites.CallIdentity("test", "direct", uuid.uuid4().hex), repeats=False)
+        return call_sites.at(call_sites.CallSite(self, step, lambda: None, running=call))
 
 
 @contextmanager

@@ -12,7 +12,7 @@ from unittest.mock import patch
 
 from epochfence.agents.declared import STAND_INS, FencedTool, Undo
 from epochfence.agents.fence import Fence, declared_tools
-from epochfence.agents.scope.places import this_call
+from epochfence.agents.scope.call_sites import this_call
 from epochfence.calls.tools import PersonNeeded
 from epochfence.clients.handlers import call_function
 from epochfence.errors import UsageError, must_be

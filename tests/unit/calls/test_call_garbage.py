@@ -7,7 +7,7 @@ from contextlib import contextmanager
 import pytest
 
 from epochfence.agents.calls import FencedCall
-from epochfence.agents.scope.places import CallIdentity, ModelCall, Step
+from epochfence.agents.scope.call_sites import CallIdentity, ModelCall, Step
 from epochfence.calls.call import Call
 from tests.support.logs.shop import scene
 

@@ -21,7 +21,7 @@ from epochfence.agents.history.missed_calls import MissedCall
 from epochfence.agents.history.rules import AskedCall, Message, MessageKind
 from epochfence.agents.history.turns import Turn, turn_of
 from epochfence.agents.restoring import BOOKMARK, History, Restored
-from epochfence.agents.scope.places import current_model_call
+from epochfence.agents.scope.call_sites import current_model_call
 from epochfence.errors import extra
 
 with extra("langchain"):

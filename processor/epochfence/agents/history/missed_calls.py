@@ -18,7 +18,7 @@ from epochfence.agents.history.model_messages import NotDone, end_of_call, given
 from epochfence.agents.history.rules import DO_NOT_REPEAT, new_ids, without_texts
 from epochfence.agents.history.step_outcomes import TOOL_CALL, StepOutcomes
 from epochfence.agents.history.turns import Turn, is_of_earlier_turn, receipt_for
-from epochfence.agents.scope.places import Place, short
+from epochfence.agents.scope.call_sites import CallSite, short
 from epochfence.calls import TAKEN_BACK, Calls, receipts
 from epochfence.calls.call_log import is_absent, read
 from epochfence.calls.conversations import IsLost, Seen, Unseen, entries_before
@@ -124,19 +124,19 @@ class ListedCall(NamedTuple):
 
 @dataclass(frozen=True)
 class MissedCallsReader:
-    """Reads a conversation for the agent that runs at `place`. `tools`: by their names in the log."""
+    """Reads a conversation for the agent that runs at `site`. `tools`: by their names in the log."""
 
     calls: Calls
     tools: Mapping[str, FencedTool]
-    place: Place | None
+    site: CallSite | None
     agent: str
 
     async def for_program(
         self, conversation: str, bookmark: str | None, is_known: IsKnown, steps: StepOutcomes
     ) -> Missed:
         """The answer of `Fence.missed`, which includes the calls of steps. Run it in the fence's event loop."""
-        if self.place is not None and self.place.asked:
-            return await self._for_sub_agent(self.place, bookmark, is_known)
+        if self.site is not None and self.site.asked:
+            return await self._for_sub_agent(self.site, bookmark, is_known)
         is_lost_by_model = _test_for_lost([], is_known, ())
         has_answer = None if is_known is knows_all else cache(is_known)
         covered = []
@@ -159,8 +159,8 @@ class MissedCallsReader:
         self, conversation: str, bookmark: str | None, is_known: IsKnown, turn: Turn | None
     ) -> Missed:
         """The calls of a model that its history lacks, by the rules of `turns`. Run it in the fence's event loop."""
-        if self.place is not None and self.place.asked:
-            return await self._for_sub_agent(self.place, bookmark, is_known)
+        if self.site is not None and self.site.asked:
+            return await self._for_sub_agent(self.site, bookmark, is_known)
         is_lost = _test_for_lost([], is_known, ())
         receipt = None
         if turn is not None and turn.answered and bookmark is None:
@@ -184,16 +184,16 @@ class MissedCallsReader:
                 earlier.add(seen.call.call_id)
         return _with_earlier(await self._in_words(conversation, unseen), earlier)
 
-    async def _for_sub_agent(self, place: Place, bookmark: str | None, is_known: IsKnown) -> Missed:
+    async def _for_sub_agent(self, site: CallSite, bookmark: str | None, is_known: IsKnown) -> Missed:
         """A sub-agent belongs to the outer conversation, and its run lies within one turn."""
-        conversation = place.conversation()
+        conversation = site.conversation()
         if conversation is None:
             return Missed(bookmark)
-        is_lost = _test_for_lost(place.path, is_known, place.asked[-1].nested)
-        return await self._in_words(conversation, await self._unseen(conversation, bookmark, is_lost), place.path)
+        is_lost = _test_for_lost(site.path, is_known, site.asked[-1].nested)
+        return await self._in_words(conversation, await self._unseen(conversation, bookmark, is_lost), site.path)
 
     async def _unseen(self, conversation: str, bookmark: str | None, is_lost: IsLost) -> Unseen:
-        return await self.calls.unseen(conversation, bookmark, is_lost, self.place and self.place.outer)
+        return await self.calls.unseen(conversation, bookmark, is_lost, self.site and self.site.outer)
 
     async def _match_answers_before(self, bookmark: str | None, conversation: str, is_lost: IsLost) -> None:
         """Let the older calls claim their answers. Models reuse ids, so a lost call could otherwise take one."""
@@ -320,11 +320,11 @@ def _test_for_lost(around: Path, is_known: IsKnown, of_this_try: Container[str])
         path = entry.get("path", [])
         if len(path) <= depth or path[:depth] != around or entry["inside"] > depth:
             return False
-        place, tool_call_id, name = path[depth]
-        model_call = place or entry["call"]
+        site, tool_call_id, name = path[depth]
+        model_call = site or entry["call"]
         if model_call not in known:
             is_restored = any(is_known(new_id, name) for new_id in new_ids(entry["call"]))
-            known[model_call] = is_restored or is_known(tool_call_id, name) or place in of_this_try
+            known[model_call] = is_restored or is_known(tool_call_id, name) or site in of_this_try
         return not known[model_call]
 
     return is_lost

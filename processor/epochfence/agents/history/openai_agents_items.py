@@ -20,7 +20,7 @@ from epochfence.agents.history.provider_messages import ResponsesFormat, text_it
 from epochfence.agents.history.rules import AskedCall, MessageKind
 from epochfence.agents.history.turns import Turn, turn_of
 from epochfence.agents.restoring import History, Restore, Restored
-from epochfence.agents.scope.places import current_model_call
+from epochfence.agents.scope.call_sites import current_model_call
 from epochfence.clients.ledgers import EntryTooLargeError
 from epochfence.errors import extra
 from epochfence.protocol.conventions import ledgers

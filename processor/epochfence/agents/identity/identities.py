@@ -1,17 +1,17 @@
-"""The identity of a call of a fenced function: its key, its model's call, or its place in a step."""
+"""The identity of a call of a fenced function: its key, its model's call, or its position in a step."""
 
 import sys
 import warnings
 from contextlib import suppress
 from typing import Any
 
-from epochfence.agents.declared import NOT_SAID, Door, OfArguments
+from epochfence.agents.declared import NOT_SAID, FenceInterface, OfArguments
 from epochfence.agents.history.model_messages import RepeatedCallWarning
 from epochfence.agents.identity.keys import SECRET, earlier_key_texts, key_text
 from epochfence.agents.identity.method_objects import is_by_texts, texts_of
 from epochfence.agents.identity.same_call import Comparison
-from epochfence.agents.scope import places
-from epochfence.agents.scope.places import ModelCall, Place
+from epochfence.agents.scope import call_sites
+from epochfence.agents.scope.call_sites import CallSite, ModelCall
 from epochfence.agents.values.arguments import Given, Values
 from epochfence.agents.values.stored_arguments import OBJECT, StoredArguments
 from epochfence.calls import Identity, Key
@@ -25,26 +25,26 @@ class NoKeyError(UsageError):
     """The function `key` of a tool cannot make a key from the arguments."""
 
 
-def identity_of(fence: Door, given: Given, place: Place | None, model_call: ModelCall | None) -> Identity:
+def identity_of(fence: FenceInterface, given: Given, site: CallSite | None, model_call: ModelCall | None) -> Identity:
     """Raises UsageError if the call has no identity. `model_call`: the model's call that is this call, if any."""
     tool = given.tool
     if tool.key is not None:
-        return _by_key(fence, given, tool.key, place, model_call)
-    if place is None and places.IS_IN_UNDO.get():
+        return _by_key(fence, given, tool.key, site, model_call)
+    if site is None and call_sites.IS_IN_UNDO.get():
         raise UsageError(
             f"{tool.name} is fenced, and an undo must not call it, because each run of an undo must reach the "
             "backend. Move its work into a function without @fenced, and call that from both"
         )
     comparison = Comparison(given, [fence.in_log(name) for name in tool.was], fence.lacks_tool)
     try:
-        if place is None:
+        if site is None:
             raise UsageError(
                 "call it within fence.step(…), or give the fence to the agent that calls it. A thread that a step "
                 "starts needs epochfence.agents.carry(function)"
             )
         if model_call is None:
-            return _in_step(fence, given, place.step, comparison)
-        return _of_model(given, place, model_call, comparison)
+            return _in_step(fence, given, site.step, comparison)
+        return _of_model(given, site, model_call, comparison)
     except UsageError as error:
         raise UsageError(
             f"{tool.name} is fenced, and the call has no identity: {error}. A tool with a key needs nothing "
@@ -57,10 +57,10 @@ def what_of(given: Given) -> str:
     return f"{given.tool.name} {given.what}"
 
 
-def _of_model(given: Given, place: Place, call: ModelCall, comparison: Comparison) -> Identity:
-    call_id = place.salted(call.identity()).call_id
+def _of_model(given: Given, site: CallSite, call: ModelCall, comparison: Comparison) -> Identity:
+    call_id = site.salted(call.identity()).call_id
     earlier = []
-    if call.earlier is not None and not place.salt:
+    if call.earlier is not None and not site.salt:
         earlier = [identity.call_id for identity in call.earlier()]
     changed_id = None
     if not call.refuse_changes:
@@ -70,7 +70,7 @@ def _of_model(given: Given, place: Place, call: ModelCall, comparison: Compariso
     )
 
 
-def _in_step(fence: Door, given: Given, step: places.Step, comparison: Comparison) -> Identity:
+def _in_step(fence: FenceInterface, given: Given, step: call_sites.Step, comparison: Comparison) -> Identity:
     slots = step.slots(fence)
     what = what_of(given)
     if step.repeats and given.owner is not NOT_SAID:
@@ -107,13 +107,15 @@ def _level_of_caller() -> int:
 # ---- keys -----------------------------------------------------------------------------------------------------------
 
 
-def _by_key(fence: Door, given: Given, key_of: OfArguments, place: Place | None, call: ModelCall | None) -> Key:
+def _by_key(
+    fence: FenceInterface, given: Given, key_of: OfArguments, site: CallSite | None, call: ModelCall | None
+) -> Key:
     earlier_names = [fence.in_log(name) for name in given.tool.was]
     ids, legacy_ids = _ids_by_format(given, key_of, earlier_names, call)
     step = ""
-    if place is not None and call is None:
+    if site is not None and call is None:
         with suppress(UsageError):
-            slots = place.step.slots(fence)
+            slots = site.step.slots(fence)
             slots.keyed_calls += 1
             step = slots.name
     return Key(ids[0], earlier=ids[1:], step=step, legacy=legacy_ids, is_legacy=_is_older_than_0_4_0)

@@ -11,9 +11,9 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 
-from epochfence.agents.core_access import Core
+from epochfence.agents.core_access import CoreHandle
 from epochfence.agents.declared import FencedTool
-from epochfence.agents.scope.places import IS_IN_UNDO, Place
+from epochfence.agents.scope.call_sites import IS_IN_UNDO, CallSite
 from epochfence.calls.call_log import TRANSACTION, kind_of
 
 _THREADS_OF_PYTHON = ("ThreadPoolExecutor", "asyncio_", "Thread-")
@@ -43,11 +43,11 @@ class UndeclaredScope:
 _UNDECLARED: ContextVar[tuple[UndeclaredScope, ...]] = ContextVar("epochfence_undeclared_scopes", default=())
 
 
-def warn_of_unknown_place(core: Core, tool: FencedTool, place: Place | None) -> None:
+def warn_of_unknown_site(core: CoreHandle, tool: FencedTool, site: CallSite | None) -> None:
     """Warn once if a call may belong to another transaction or tool than the fence takes it for."""
-    _warn_of_undeclared_scopes(tool, place)
-    if place is not None:
-        block = place.blocks[-1].block if place.blocks else None
+    _warn_of_undeclared_scopes(tool, site)
+    if site is not None:
+        block = site.blocks[-1].block if site.blocks else None
         if block is not None and not block.is_declared and block.is_at_a_yield():
             tool.warn_once(
                 "this tool is called while a generator waits within a step or a transaction. The call joins that block",
@@ -70,9 +70,9 @@ def warn_of_unknown_place(core: Core, tool: FencedTool, place: Place | None) -> 
         )
 
 
-def _warn_of_undeclared_scopes(tool: FencedTool, place: Place | None) -> None:
+def _warn_of_undeclared_scopes(tool: FencedTool, site: CallSite | None) -> None:
     for scope in _UNDECLARED.get():
-        outer_runs = () if place is None or place.outer is None else place.outer.chain
+        outer_runs = () if site is None or site.outer is None else site.outer.chain
         if scope.is_open and all(run.call_id != scope.call_id for run in outer_runs):
             scope.calls_of_reader[tool.name] += 1
             tool.warn_once(
@@ -81,7 +81,7 @@ def _warn_of_undeclared_scopes(tool: FencedTool, place: Place | None) -> None:
             )
 
 
-def _may_work_for_a_tool(core: Core, tool: FencedTool) -> bool:
+def _may_work_for_a_tool(core: CoreHandle, tool: FencedTool) -> bool:
     if not threading.current_thread().name.startswith(_THREADS_OF_PYTHON):
         return False
     runs = [run for run in list(core.calls.unfinished.runs.values()) if kind_of(run.call_id) != TRANSACTION]

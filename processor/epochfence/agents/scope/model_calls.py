@@ -3,7 +3,7 @@
 from typing import Any
 
 from epochfence.agents.history.model_messages import NotDone
-from epochfence.agents.scope.places import Asked, CallInside, ErrorAnswer
+from epochfence.agents.scope.call_sites import EnclosedCall, ErrorAnswer, RunningModelCall
 
 
 def plain_answer(answer: Any) -> Any:
@@ -13,7 +13,7 @@ def plain_answer(answer: Any) -> Any:
     return answer
 
 
-def undelivered(asked: Asked, answer: Any, error: Exception | None) -> list[CallInside]:
+def undelivered(asked: RunningModelCall, answer: Any, error: Exception | None) -> list[EnclosedCall]:
     """The calls whose answers the model will not get: the framework has stopped waiting, or has failed afterwards."""
     if asked.away is not None or isinstance(error, asked.call.asks):
         return []
@@ -25,7 +25,7 @@ def undelivered(asked: Asked, answer: Any, error: Exception | None) -> list[Call
     return [call for call in (*direct, *others) if call.not_done is None]
 
 
-def answer_or_raise(asked: Asked, answer: Any, error: Exception | None, told: list[NotDone | None]) -> Any:
+def answer_or_raise(asked: RunningModelCall, answer: Any, error: Exception | None, told: list[NotDone | None]) -> Any:
     """The framework's answer, unless a fenced call within has ended without one. `told` is about the undelivered."""
     if asked.away is not None:
         raise asked.away

@@ -5,10 +5,10 @@ from collections import Counter
 from functools import partial
 from types import FrameType, TracebackType
 
-from epochfence.agents.core_access import Core
-from epochfence.agents.declared import Door
+from epochfence.agents.core_access import CoreHandle
+from epochfence.agents.declared import FenceInterface
 from epochfence.agents.history.model_messages import FenceAwayError, given_up, no_effect
-from epochfence.agents.scope import places
+from epochfence.agents.scope import call_sites
 from epochfence.agents.scope.awaiters import running_future
 from epochfence.agents.scope.blocks import Block, frame_of_block
 from epochfence.agents.scope.hosts import STATE_THE_SCOPE, UndeclaredScope
@@ -29,13 +29,15 @@ class TransactionBlock:
     `call_id` is the transaction's id, after its start.
     """
 
-    def __init__(self, fence: Door, core: Core, name: str, timeout_ms: int, covers_reader: bool | None = None) -> None:
+    def __init__(
+        self, fence: FenceInterface, core: CoreHandle, name: str, timeout_ms: int, covers_reader: bool | None = None
+    ) -> None:
         self._fence = fence
         self._core = core
         self._name = name
         self._label = f"the transaction {name}"
         self._transaction = core.calls.transaction(name, timeout_ms)
-        self._opened: places.OpenBlock | None = None
+        self._opened: call_sites.OpenBlock | None = None
         self._covers_reader = covers_reader
         self._undeclared: UndeclaredScope | None = None
         self._error_at_start = id(sys.exception())
@@ -47,13 +49,13 @@ class TransactionBlock:
 
     async def __aenter__(self) -> "TransactionBlock":
         frame = self._frame_of_block(sys._getframe(1))
-        around = places.around_new_block()
+        around = call_sites.around_new_block()
         await self._core.do(partial(self._begin, around), self._label)
         return self._enter(around, frame)
 
     def __enter__(self) -> "TransactionBlock":
         frame = self._frame_of_block(sys._getframe(1))
-        around = places.around_new_block()
+        around = call_sites.around_new_block()
         self._core.wait_for(partial(self._begin, around), "fence.transaction")
         return self._enter(around, frame)
 
@@ -63,7 +65,7 @@ class TransactionBlock:
         self._is_used = True
         return frame_of_block(caller, self._label, covers_reader=self._covers_reader)
 
-    async def _begin(self, around: places.Place | None) -> None:
+    async def _begin(self, around: call_sites.CallSite | None) -> None:
         try:
             if around is None:
                 ended = await self._transaction.begin(None, None)
@@ -72,21 +74,21 @@ class TransactionBlock:
                 if around.outer_fence is self._fence:
                     outer = around.outer
                     self._transaction.enclosing = around.transaction
-                step, occurrence = around.step.place_of_transaction(self._fence, self._name)
+                step, occurrence = around.step.position_of_transaction(self._fence, self._name)
                 ended = await self._transaction.begin(around.conversation(), outer, step, occurrence)
         except (BusyError, OuterCallEndedError) as error:
             raise no_effect(self._label, None, str(error)) from None
         if ended is not None:
             self._raise_unless_committed(ended)
 
-    def _enter(self, around: places.Place | None, frame: FrameType) -> "TransactionBlock":
+    def _enter(self, around: call_sites.CallSite | None, frame: FrameType) -> "TransactionBlock":
         assert self._transaction.outer is not None
         self.call_id = self._transaction.outer.call_id
         self._transaction.future_of_block = running_future()
-        place = places.of_transaction(self._fence, self._transaction, around)
+        site = call_sites.of_transaction(self._fence, self._transaction, around)
         holds_reader = self._covers_reader is True
         block = Block(frame, holds_reader=holds_reader, is_declared=holds_reader)
-        self._opened = places.OpenBlock(place, around, block)
+        self._opened = call_sites.OpenBlock(site, around, block)
         if block.generator is not None and self._covers_reader is None:
             self._undeclared = UndeclaredScope(self.call_id)
         self._core.calls_outside[self] = self._calls_outside

@@ -15,7 +15,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
-from epochfence.agents.scope import places
+from epochfence.agents.scope import call_sites
 from epochfence.protocol.conventions.remarks import without_credentials
 from epochfence.stories.probe_report import ProbeCheck, ProbeFinding, ProbeResults
 from epochfence.system.backoff import backoffs
@@ -149,7 +149,7 @@ class ProbeSession:
         """Run a user's function outside of any step. Its error fails the check, and a hang stops the probe."""
 
         async def outside() -> Value:
-            places.CURRENT.set(None)
+            call_sites.CURRENT.set(None)
             try:
                 return await work()
             except (Exception, SystemExit, asyncio.CancelledError) as error:

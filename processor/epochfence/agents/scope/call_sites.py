@@ -1,6 +1,6 @@
-"""Tracks the place where a fenced function is called: a step, a model's tool call, a tool, or a transaction.
+"""Tracks the call site of a fenced function: a step, a model's tool call, a tool, or a transaction.
 
-Places are nested, and the context knows the innermost. It gives a call its identity, conversation and outer call.
+Sites are nested, and the context knows the innermost. It gives a call its identity, conversation and outer call.
 """
 
 import inspect
@@ -14,7 +14,7 @@ from functools import wraps
 from hashlib import sha256
 from typing import Any, NamedTuple, Protocol, TypeVar, cast
 
-from epochfence.agents.declared import Door, FencedTool
+from epochfence.agents.declared import FencedTool, FenceInterface
 from epochfence.agents.history.model_messages import FenceAwayError, NotDone
 from epochfence.agents.history.step_outcomes import TOOL_CALL
 from epochfence.agents.history.turns import Turn
@@ -31,7 +31,7 @@ Function = TypeVar("Function", bound=Callable[..., Any])
 
 @dataclass(frozen=True)
 class CallIdentity:
-    """The place where the model has asked for a call.
+    """Identifies a tool call of a model.
 
     `scope`: the conversation or run. `step`: the model's message. `tool_call_id`: from the model. `ordinal`: the number
     of the call among those with the same tool_call_id in the message.
@@ -88,20 +88,20 @@ class ErrorAnswer:
 
 
 def short(text: str) -> str:
-    """A short name for a place, for the entries of a conversation."""
+    """A short name for a site, for the entries of a conversation."""
     return sha256(text.encode()).hexdigest()[:16]
 
 
 class Step:
-    """The calls of one try of a block. `place` gives the identity of its first call.
+    """The calls of one try of a block. `identity` gives the identity of its first call.
 
     With `repeats`, an equal call is a repetition. Otherwise it is a call of its own.
     """
 
-    def __init__(self, place: Callable[[], CallIdentity], *, repeats: bool) -> None:
-        self._place = place
+    def __init__(self, identity: Callable[[], CallIdentity], *, repeats: bool) -> None:
+        self._identity = identity
         self.repeats = repeats
-        self._slots: dict[Door, Slots] = {}
+        self._slots: dict[FenceInterface, Slots] = {}
         self._transactions: dict[str, int] = {}
         self.returned: set[str] = set()
         """The calls that have returned an answer."""
@@ -113,16 +113,16 @@ class Step:
         self._slots.clear()
         self._transactions.clear()
 
-    def place_of_transaction(self, fence: Door, name: str) -> tuple[str, int]:
+    def position_of_transaction(self, fence: FenceInterface, name: str) -> tuple[str, int]:
         """The name of the step, and the number of earlier transactions in it that had this name and are other ones."""
         earlier = self._transactions.get(name, 0)
         self._transactions[name] = earlier + (not self.repeats)
         return self.slots(fence).name, earlier
 
-    def slots(self, fence: Door) -> Slots:
+    def slots(self, fence: FenceInterface) -> Slots:
         """The slots of the step in the log of a fence. Raises UsageError if the step has no identity."""
         if fence not in self._slots:
-            first = self._place()
+            first = self._identity()
             if first.ordinal:
                 first_id = replace(first, ordinal=0).call_id
             else:
@@ -137,7 +137,7 @@ class Step:
         return self._slots[fence]
 
 
-class CallInside(Protocol):
+class EnclosedCall(Protocol):
     """A fenced call that was made directly within a model's tool call."""
 
     is_direct: bool
@@ -153,11 +153,11 @@ class CallInside(Protocol):
 
 
 @dataclass(eq=False)
-class Asked:
+class RunningModelCall:
     """A model's tool call while its framework runs it."""
 
     call: ModelCall
-    inside: list[CallInside] = field(default_factory=list)
+    inside: list[EnclosedCall] = field(default_factory=list)
     away: FenceAwayError | None = None
     has_failed: bool = False
     """The framework has ended the call with an error. Its tool may not start any more."""
@@ -165,26 +165,26 @@ class Asked:
     """The short names of the calls that its sub-agents have made in this try. No crash has lost these."""
 
 
-class Place(NamedTuple):
+class CallSite(NamedTuple):
     """The facts that a call gets from the blocks, tools and model's calls around it.
 
-    - `asked`: the model's calls around the place, outermost first. `is_asked`: the last of them is the place itself.
+    - `asked`: the model's calls around the site, outermost first. `is_asked`: the last of them is the site itself.
     - `outer`: the run of the tool or transaction around it, and `outer_fence` the fence of that.
     - `running`: the fenced tool around it. It began within `running_depth` calls of a model.
     - `salt`: separates the calls of a new run from those of an earlier run that was undone.
     - `transaction`: the transaction whose run is `outer`.
-    - `blocks`: the steps and transactions around the place, within its tool, outermost first.
+    - `blocks`: the steps and transactions around the site, within its tool, outermost first.
     - `undone_if_cancelled`: within a step with `on_cancel="undo"`, a function for each open call that gives it up.
     - `tool_call_id`: that of the innermost `fence.step`.
     """
 
-    fence: Door
+    fence: FenceInterface
     step: Step
     conversation: Callable[[], str | None]
-    asked: tuple[Asked, ...] = ()
+    asked: tuple[RunningModelCall, ...] = ()
     is_asked: bool = False
     outer: Run | None = None
-    outer_fence: Door | None = None
+    outer_fence: FenceInterface | None = None
     running: RunningCall | None = None
     running_depth: int = 0
     salt: str = ""
@@ -212,7 +212,7 @@ class Place(NamedTuple):
 
     @property
     def path(self) -> list[list[str]]:
-        """For each model's call around the place: its short name, its tool_call_id and its tool's name."""
+        """For each model's call around the site: its short name, its tool_call_id and its tool's name."""
         path = []
         for asked in self.asked:
             name = ""
@@ -222,38 +222,38 @@ class Place(NamedTuple):
         return path
 
 
-CURRENT: ContextVar[Place | None] = ContextVar("epochfence_place", default=None)
+CURRENT: ContextVar[CallSite | None] = ContextVar("epochfence_place", default=None)
 
 IS_IN_UNDO: ContextVar[bool] = ContextVar("epochfence_undo", default=False)
 
-FINDERS: list[Callable[[Door], Place | None]] = []
-"""Each gives the place of a function that a framework calls outside of every hook, such as in a worker, or None."""
+SITE_FINDERS: list[Callable[[FenceInterface], CallSite | None]] = []
+"""Each gives the site of a function that a framework calls outside of every hook, such as in a worker, or None."""
 
 
-class _At:
-    def __init__(self, place: Place) -> None:
-        self._place = place
+class _EnteredSite:
+    def __init__(self, site: CallSite) -> None:
+        self._site = site
 
     def __enter__(self) -> None:
-        self._token = CURRENT.set(self._place)
+        self._token = CURRENT.set(self._site)
 
     def __exit__(self, *_: object) -> None:
         CURRENT.reset(self._token)
 
 
-def at(place: Place) -> AbstractContextManager[None]:
-    """Make a place the innermost for a block."""
-    return _At(place)
+def at(site: CallSite) -> AbstractContextManager[None]:
+    """Make a site the innermost for a block."""
+    return _EnteredSite(site)
 
 
 class OpenBlock:
-    """A step or a transaction, which is the innermost place from now until `close`. `around` is the place outside."""
+    """A step or a transaction, which is the innermost site from now until `close`. `around` is the site outside."""
 
-    def __init__(self, place: Place, around: Place | None, block: Block) -> None:
+    def __init__(self, site: CallSite, around: CallSite | None, block: Block) -> None:
         self.block = block
         self.around = around
-        self.place: Place | None = place._replace(blocks=(*place.blocks, self))
-        self._token = CURRENT.set(self.place)
+        self.site: CallSite | None = site._replace(blocks=(*site.blocks, self))
+        self._token = CURRENT.set(self.site)
         if self.block.generator is not None:
             _IN_GENERATORS.append(self)
 
@@ -270,43 +270,43 @@ class OpenBlock:
         if self.block.generator is not None:
             _IN_GENERATORS.remove(self)
         self.block.end(is_in_its_context=is_in_its_context)
-        self.place = None  # it refers to this object, and a cycle is costly to free
+        self.site = None  # it refers to this object, and a cycle is costly to free
 
 
 _IN_GENERATORS: list[OpenBlock] = []
 """The open blocks of generators, oldest first."""
 
 
-def current() -> Place | None:
-    """The innermost place of the running code."""
-    place = CURRENT.get()
+def current() -> CallSite | None:
+    """The innermost site of the running code."""
+    site = CURRENT.get()
     if _IN_GENERATORS:
-        place = _of_running_generator(place)
-    for opened in () if place is None else place.blocks:
+        site = _of_running_generator(site)
+    for opened in () if site is None else site.blocks:
         if opened.block.is_left():
             return opened.around
-    return place
+    return site
 
 
-def _of_running_generator(place: Place | None) -> Place | None:
+def _of_running_generator(site: CallSite | None) -> CallSite | None:
     """A generator may be resumed in another context, as a streaming response is. It is still within its block."""
     newest_first = _IN_GENERATORS[::-1]
     for frame in stack_from(sys._getframe()):
         for opened in newest_first:
             if opened.block.generator is frame:
-                if place is not None and opened in place.blocks:
-                    return place
-                return opened.place
-    return place
+                if site is not None and opened in site.blocks:
+                    return site
+                return opened.site
+    return site
 
 
-def around_new_block() -> Place | None:
-    """The place around a block that begins now. A task may outlive the committed transaction that has started it."""
-    place = current()
-    for opened in () if place is None else place.blocks:
+def around_new_block() -> CallSite | None:
+    """The site around a block that begins now. A task may outlive the committed transaction that has started it."""
+    site = current()
+    for opened in () if site is None else site.blocks:
         if opened.block.has_ended_well:
             return opened.around
-    return place
+    return site
 
 
 def carry(function: Function) -> Function:
@@ -333,49 +333,51 @@ def carry(function: Function) -> Function:
     found = current()
     if found is None:
         raise UsageError("carry() was called outside of any step, transaction or fenced tool, and has nothing to carry")
-    place = found._replace(blocks=())
+    site = found._replace(blocks=())
 
     @wraps(function)
     async def awaited(*args: Any, **named: Any) -> Any:
-        with at(place):
+        with at(site):
             return await function(*args, **named)
 
     @wraps(function)
     def plain(*args: Any, **named: Any) -> Any:
-        with at(place):
+        with at(site):
             return function(*args, **named)
 
     return cast(Function, awaited if inspect.iscoroutinefunction(function) else plain)
 
 
-def found_for(fence: Door) -> AbstractContextManager[None]:
-    """Outside of any place, a block in the one that FINDERS know."""
+def found_for(fence: FenceInterface) -> AbstractContextManager[None]:
+    """Outside of any site, a block in the one that SITE_FINDERS know."""
     found = None
     if not current():
-        found = next(filter(None, (find(fence) for find in FINDERS)), None)
+        found = next(filter(None, (find(fence) for find in SITE_FINDERS)), None)
     if found is None:
         return nullcontext()
     return at(found)
 
 
 def _within(
-    around: Place | None, fence: Door, step: Step, conversation: Callable[[], str | None], **changed: Any
-) -> Place:
+    around: CallSite | None, fence: FenceInterface, step: Step, conversation: Callable[[], str | None], **changed: Any
+) -> CallSite:
     if around is None:
-        return Place(fence, step, conversation, **changed)
+        return CallSite(fence, step, conversation, **changed)
     changed.setdefault("is_asked", False)
     return around._replace(fence=fence, step=step, conversation=conversation, **changed)
 
 
 @contextmanager
-def in_step(fence: Door, identity: CallIdentity, *, repeats: bool, undo_if_cancelled: bool = False) -> Iterator[None]:
+def in_step(
+    fence: FenceInterface, identity: CallIdentity, *, repeats: bool, undo_if_cancelled: bool = False
+) -> Iterator[None]:
     """The block of `fence.step`."""
     around = around_new_block()
     if around is None:
         first = identity
     else:
         first = around.salted(identity)
-    place = _within(
+    site = _within(
         around,
         fence,
         Step(lambda: first, repeats=repeats),
@@ -384,8 +386,8 @@ def in_step(fence: Door, identity: CallIdentity, *, repeats: bool, undo_if_cance
     )
     open_calls: set[Callable[[], None]] = set()
     if undo_if_cancelled:
-        place = place._replace(undone_if_cancelled=open_calls)
-    opened = OpenBlock(place, around, Block(frame_of_block(sys._getframe(), "the step"), holds_reader=True))
+        site = site._replace(undone_if_cancelled=open_calls)
+    opened = OpenBlock(site, around, Block(frame_of_block(sys._getframe(), "the step"), holds_reader=True))
     try:
         yield
     except (CancelledError, KeyboardInterrupt):
@@ -396,8 +398,8 @@ def in_step(fence: Door, identity: CallIdentity, *, repeats: bool, undo_if_cance
         opened.close()
 
 
-def of_model_call(fence: Door, call: ModelCall) -> Place:
-    """The place within a model's tool call. A sub-agent belongs to the conversation of the outermost."""
+def of_model_call(fence: FenceInterface, call: ModelCall) -> CallSite:
+    """The site within a model's tool call. A sub-agent belongs to the conversation of the outermost."""
     around = around_new_block()
     outside = () if around is None else around.asked
 
@@ -420,63 +422,65 @@ def of_model_call(fence: Door, call: ModelCall) -> Place:
     else:
         inherited = conversation
     step = Step(beside, repeats=False)
-    place = _within(around, fence, step, inherited, asked=(*outside, Asked(call)), is_asked=True, blocks=())
+    site = _within(around, fence, step, inherited, asked=(*outside, RunningModelCall(call)), is_asked=True, blocks=())
     if outside:
-        outside[-1].nested.add(place.path[-1][0])
-    return place
+        outside[-1].nested.add(site.path[-1][0])
+    return site
 
 
-def of_tool(fence: Door, call: RunningCall, name: str, around: Place | None, *, is_new_run: bool) -> Place:
-    """The place within a fenced tool. `is_new_run`: an earlier run had the same inner calls."""
+def of_tool(
+    fence: FenceInterface, call: RunningCall, name: str, around: CallSite | None, *, is_new_run: bool
+) -> CallSite:
+    """The site within a fenced tool. `is_new_run`: an earlier run had the same inner calls."""
     conversation = None
     if around is not None:
         conversation = around.conversation()
-    place = _of_outer_call(fence, call.run, name, conversation, around, is_new_run=is_new_run)
-    return place._replace(running=call, running_depth=len(place.asked), transaction=None, blocks=())
+    site = _of_outer_call(fence, call.run, name, conversation, around, is_new_run=is_new_run)
+    return site._replace(running=call, running_depth=len(site.asked), transaction=None, blocks=())
 
 
-def of_transaction(fence: Door, transaction: Transaction, around: Place | None) -> Place:
-    """The place within a transaction that has begun."""
+def of_transaction(fence: FenceInterface, transaction: Transaction, around: CallSite | None) -> CallSite:
+    """The site within a transaction that has begun."""
     run = transaction.outer
     assert run is not None
     conversation = (None if around is None else around.conversation()) or transaction.name
-    place = _of_outer_call(fence, run, "transaction", conversation, around, is_new_run=transaction.number > 0)
-    return place._replace(transaction=transaction)
+    site = _of_outer_call(fence, run, "transaction", conversation, around, is_new_run=transaction.number > 0)
+    return site._replace(transaction=transaction)
 
 
 def _of_outer_call(
-    fence: Door, run: Run, name: str, conversation: str | None, around: Place | None, *, is_new_run: bool
-) -> Place:
+    fence: FenceInterface, run: Run, name: str, conversation: str | None, around: CallSite | None, *, is_new_run: bool
+) -> CallSite:
     step = Step(lambda: CallIdentity(run.lineage.call_id, name, "inside"), repeats=False)
-    place = _within(around, fence, step, lambda: conversation, outer=run, outer_fence=fence)
+    site = _within(around, fence, step, lambda: conversation, outer=run, outer_fence=fence)
     if is_new_run:
-        return place._replace(salt=short(str(run.lineage)))
-    return place
+        return site._replace(salt=short(str(run.lineage)))
+    return site
 
 
-def tools_around(fence: Door) -> list[str]:
+def tools_around(fence: FenceInterface) -> list[str]:
     """The call_ids of the fence's tools within which this is called."""
-    place = current()
-    if place is None or place.outer is None or place.outer_fence is not fence:
+    site = current()
+    if site is None or site.outer is None or site.outer_fence is not fence:
         chain = []
     else:
-        chain = place.outer.chain
+        chain = site.outer.chain
     return [run.call_id for run in chain if kind_of(run.call_id) != TRANSACTION]
 
 
 def current_conversation() -> str | None:
     """The conversation of the step, the model's tool call or the transaction in which this is called."""
-    place = current()
-    if place is None:
+    site = current()
+    if site is None:
         return None
-    return place.conversation()
+    return site.conversation()
 
 
 def current_model_call() -> ModelCall | None:
     """The model's tool call within which this is called, or None."""
-    place = current()
-    if place is not None and place.asked:
-        return place.asked[-1].call
+    site = current()
+    if site is not None and site.asked:
+        return site.asked[-1].call
     return None
 
 
@@ -485,7 +489,7 @@ def this_call() -> RunningCall:
 
     `this_call().heartbeat()` starts the timeout anew, if the tool has a `max_timeout`.
     """
-    place = current()
-    if place is None or place.running is None:
+    site = current()
+    if site is None or site.running is None:
         raise UsageError("this_call() is for the function of a fenced tool, while the fence runs it")
-    return place.running
+    return site.running
