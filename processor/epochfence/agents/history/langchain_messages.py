@@ -7,7 +7,6 @@ A middleware cannot call the hooks of another one. So a restored answer takes th
 3. The model's node runs again. It moves the answers that belong in place, adds the note, and asks the model.
 """
 
-from collections import OrderedDict
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from functools import lru_cache
@@ -23,6 +22,7 @@ from epochfence.agents.history.turns import Turn, turn_of
 from epochfence.agents.restoring import BOOKMARK, History, Restored
 from epochfence.agents.scope.call_sites import current_model_call
 from epochfence.errors import extra
+from epochfence.system.bounded_dict import BoundedDict
 
 with extra("langchain"):
     from langchain_core.messages import (
@@ -47,7 +47,7 @@ call_id as `success` if it has an answer."""
 
 _MOST_AGENTS = 1024
 
-_ON_THEIR_WAY: "WeakKeyDictionary[Fence, OrderedDict[object, dict[str, MissedCall]]]" = WeakKeyDictionary()
+_ON_THEIR_WAY: "WeakKeyDictionary[Fence, BoundedDict[object, dict[str, MissedCall]]]" = WeakKeyDictionary()
 """For each agent between the steps 1 and 3, the calls of its carrier by their tool_call_ids. The graph's state must not
 have their answers before the hooks have run."""
 
@@ -61,7 +61,7 @@ class ModelNodeRun:
     def __init__(self, fence: Fence, state: Any, config: RunnableConfig, tools: Collection[str] | None) -> None:
         self._stored = convert_to_messages(messages_of(state))
         self._config = config
-        self._on_their_way = _ON_THEIR_WAY.setdefault(fence, OrderedDict())
+        self._on_their_way = _ON_THEIR_WAY.setdefault(fence, BoundedDict(_MOST_AGENTS))
         self._agent = _agent_of(config)
         self._refused: list[BaseMessage] = []
         """The restored messages that the provider has refused."""
@@ -92,8 +92,6 @@ class ModelNodeRun:
             return None
         calls = _by_turn(calls)[0]
         self._on_their_way[self._agent] = sent | {call.tool_call_id: call for call in calls}
-        if len(self._on_their_way) > _MOST_AGENTS:
-            self._on_their_way.popitem(last=False)
         return _carrier_of(calls, self.found.in_place)
 
     def completed(self, messages: Sequence[Any]) -> list[Any]:
@@ -163,7 +161,7 @@ def is_carried(state: Any, tool_call_id: str | None) -> bool:
 
 def carried_call(fence: Fence, config: RunnableConfig, tool_call_id: str | None) -> MissedCall | None:
     """Step 2: the call with its answer. None if another process has made the carrier."""
-    return _ON_THEIR_WAY.get(fence, OrderedDict()).get(_agent_of(config), {}).get(tool_call_id or "")
+    return _ON_THEIR_WAY.get(fence, BoundedDict(0)).get(_agent_of(config), {}).get(tool_call_id or "")
 
 
 def _by_turn(calls: Sequence[MissedCall]) -> list[list[MissedCall]]:

@@ -6,7 +6,6 @@ itself: in the run's session, or else in a ledger of the log. Each request puts 
 
 import hashlib
 import json
-from collections import OrderedDict
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, TypeAlias
@@ -25,6 +24,7 @@ from epochfence.clients.ledgers import EntryTooLargeError
 from epochfence.errors import extra
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import Addition
+from epochfence.system.bounded_dict import BoundedDict
 
 with extra("openai-agents"):
     from agents import ItemHelpers, Session, ToolOutputGuardrailData
@@ -55,7 +55,7 @@ class _ModelRequest:
     turn: Turn | None = None
 
 
-_NEWEST: "WeakKeyDictionary[Fence, OrderedDict[object, _ModelRequest]]" = WeakKeyDictionary()
+_NEWEST: "WeakKeyDictionary[Fence, BoundedDict[object, _ModelRequest]]" = WeakKeyDictionary()
 """The newest request of each conversation and sub-agent. An item of this framework has no room for a bookmark."""
 
 
@@ -74,7 +74,7 @@ class RequestRestorer:
             self._sub_agent = outer.identity().call_id
         self._session = session if outer is None else None
         self._digests = _digests_of(self._items, self._sub_agent)
-        self._newest = _NEWEST.setdefault(fence, OrderedDict())
+        self._newest = _NEWEST.setdefault(fence, BoundedDict(_MOST_REMEMBERED))
         self.turn = _turn_of(self._items)
         self._bookmark: str | None = None
 
@@ -219,9 +219,6 @@ class RequestRestorer:
             _newest_user_text(self._items),
             self.turn,
         )
-        self._newest.move_to_end(key)
-        if len(self._newest) > _MOST_REMEMBERED:
-            self._newest.popitem(last=False)
 
 
 # ---- additions ------------------------------------------------------------------------------------------------------
