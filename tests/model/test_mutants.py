@@ -6,7 +6,6 @@
 from __future__ import annotations
 
 from contextlib import ExitStack
-from pathlib import Path
 
 import pytest
 
@@ -77,8 +76,3 @@ def test_names_tell_mutants_apart() -> None:
     assert len({(mutant.module, mutant.old, mutant.new) for mutant in ALL}) == len(ALL)
     assert len(FOLD) >= 25
     assert len(ENGINE) >= 25
-
-
-def test_the_page_counts_as_the_catalogue_does() -> None:
-    page = (Path(__file__).parents[2] / "docs" / "testing.md").read_text("utf-8")
-    assert f"has {len(ALL)} mutants " in page

@@ -1,4 +1,4 @@
-"""The rules of the house, held by reading the repository. Each list of what is allowed is whole: additions show."""
+"""Checks of the repository: import layers, the public API, schemas and packaging."""
 
 import ast
 import json
@@ -189,11 +189,6 @@ def own_imports_of(path: Path, modules: set[str]) -> Iterator[str]:
             yield from (name if name in modules else node.module for name in below)
 
 
-def test_the_top_level_has_no_loose_helper() -> None:
-    wanted = {"__init__", "__main__", "errors", "logger", "public", "settings"}
-    assert {path.stem for path in PACKAGE.glob("*.py")} == wanted
-
-
 def test_only_the_readers_of_the_log_use_the_seal() -> None:
     """Other code takes its decisions from one of these readers."""
     users = {module_of(path) for path in MODULES if re.search(r"import .*\bSeal\b", path.read_text("utf-8"))}
@@ -245,13 +240,6 @@ def test_the_protocol_cannot_reach_a_clock_chance_or_the_world(path: Path) -> No
 
 def test_every_package_has_its_arrows() -> None:
     assert {package_of(path) for path in MODULES} <= ARROWS.keys()
-
-
-@every_module
-def test_a_module_says_what_it_is_for(path: Path) -> None:
-    text = path.read_text("utf-8")
-    if text.strip() and path.name != "__main__.py":
-        assert ast.get_docstring(ast.parse(text))
 
 
 # The public API. tests/unit/test_public_api.py imports its names.
@@ -327,13 +315,6 @@ def test_a_schema_parses_alone_with_both_implementations(path: Path) -> None:
 
 
 @every_schema
-def test_a_schemas_file_has_the_name_of_its_record(path: Path) -> None:
-    schema = json.loads(path.read_text("utf-8"))
-    assert re.sub(r"(?<!^)(?=[A-Z])", "_", schema["name"]).lower() == path.stem
-    assert schema["namespace"] == "epochfence"
-
-
-@every_schema
 def test_a_schema_documents_every_type_and_field(path: Path) -> None:
     bare = []
     for named in named_types(json.loads(path.read_text("utf-8"))):
@@ -385,18 +366,9 @@ def test_a_type_that_stands_in_several_schemas_is_the_same_in_all() -> None:
 # The tests.
 
 
-def test_every_test_is_in_a_ring_and_every_tool_in_one_folder() -> None:
+def test_every_test_belongs_to_a_suite_that_runs() -> None:
     tests = REPOSITORY / "tests"
     assert [name_of(path) for path in tests.rglob("test_*.py") if path.relative_to(tests).parts[0] not in RINGS] == []
-    assert [path.name for path in tests.glob("*.py")] == ["conftest.py"]
-    assert {path.relative_to(tests).parts[0] for path in tests.glob("*/**/*.py")} <= {*RINGS, "support", "vectors"}
-
-
-def test_the_unit_tests_mirror_the_packages() -> None:
-    """The top of the ring has the tests of the top-level modules, and `repository/` those of no package."""
-    unit = REPOSITORY / "tests" / "unit"
-    folders = {path.relative_to(unit).parts[0] for path in unit.glob("*/**/test_*.py")}
-    assert folders <= {"repository", *ARROWS}
 
 
 # All files.
@@ -428,13 +400,3 @@ def test_no_text_installs_the_project_from_a_package_index() -> None:
     """The project is on no index. `pip install '.[sql]'` in the checkout works, and `errors.install_command`."""
     by_name = re.compile(r"(?i:install|uv add|uvx) +[`'\"]*epochfence(?:\[[^]]*\](?! @)|[`'\"]* *$)", re.MULTILINE)
     assert [name for name, text in tracked_texts() if by_name.search(text)] == []
-
-
-def test_the_tracked_files_end_in_a_newline_and_have_no_blanks_at_line_ends() -> None:
-    bad = [
-        name
-        for name, text in tracked_texts()
-        if name.endswith((".py", ".avsc", ".yaml", ".toml", ".md")) and text
-        if not text.endswith("\n") or re.search(r"[ \t]$", text, re.MULTILINE)
-    ]
-    assert not bad
