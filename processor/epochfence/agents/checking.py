@@ -110,14 +110,18 @@ def check_tools(
 
     Example:
 
-        from epochfence.agents import Fence, fenced
+        from epochfence.agents import Fence, fenced, this_call
         from epochfence.agents.checking import check_tools
 
-        @fenced(undo=print, name="grant")
-        def released(user: str, level: str) -> None: ...
+        grants = {}
 
-        @fenced(undo=print)
-        def grant(user: str, role: str) -> None: ...
+        @fenced(undo=lambda undo: grants.pop(undo.uuid, None), name="grant")
+        def released(user: str, level: str) -> None:
+            grants[this_call().uuid] = user, level
+
+        @fenced(undo=lambda undo: grants.pop(undo.uuid, None))
+        def grant(user: str, role: str) -> None:
+            grants[this_call().uuid] = user, role
 
         with Fence.start([released]) as fence, fence.step("chat", step=1, tool_call_id="a"):
             released("kim", "admin")

@@ -74,13 +74,13 @@ class Fence(WholeRuns):
 
     Example:
 
-        from epochfence import Fence, fenced
+        from epochfence.agents import Fence, fenced, this_call
 
-        seats = set()
+        seats = {}
 
-        @fenced(undo=lambda undo: seats.discard(undo.args["seat"]))
+        @fenced(undo=lambda undo: seats.pop(undo.uuid, None))
         def book(seat: int) -> str:
-            seats.add(seat)
+            seats[this_call().uuid] = seat
             return "booked"
 
         with Fence.start([book]) as fence:

@@ -100,14 +100,14 @@ class Calls:
         from epochfence.calls import Calls, Identity, Request, Tool
         from epochfence.clients import connect
 
-        seats = set()
+        seats = {}
 
         async def reserve(call):
-            seats.add(call.arguments)
+            seats[call.uuid] = call.arguments
             return b"reserved"
 
         async def release(effect):
-            seats.discard(effect.arguments)
+            seats.pop(effect.run.uuid, None)
 
         async def main():
             tool = Tool("reserve", release, timeout_ms=5_000)

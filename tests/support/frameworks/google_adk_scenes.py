@@ -24,11 +24,12 @@ from langchain.agents import create_agent
 from langchain_mcp_adapters.client import MultiServerMCPClient
 from mcp import StdioServerParameters
 
-from epochfence.agents import Fence, fenced
+from epochfence.agents import Fence, fenced, this_call
 from epochfence.agents.google_adk import FencePlugin
 from epochfence.agents.langchain import FenceMiddleware
 from epochfence.agents.take_back import take_back_tool
 from epochfence.errors import UsageError
+from epochfence.testing import probe_blocking
 from epochfence.testing.adapter_scenes import SCENES, Ask, Script, play
 from tests.support.frameworks import on_langchain
 from tests.support.frameworks.conversation import Seats, books, in_a_fence
@@ -317,6 +318,19 @@ def test_a_question_to_a_person_is_neither_the_answer_of_a_key_nor_an_effect(kin
         await driver.run(fence, agent, Part(function_response=reply))
         report = await fence.rollback(driver.conversation)
         assert (len(seats.starts), len(report.undone)) == (is_confirmed, is_confirmed)
+
+
+def test_the_probe_takes_a_tool_object() -> None:
+    rooms = {}
+
+    def book(room: int, tool_context) -> str:
+        rooms[this_call().uuid] = room, tool_context.state["guest"]
+        return "booked"
+
+    for undo, is_right in [(lambda undo: rooms.pop(undo.uuid, None), True), (lambda undo: rooms.clear(), False)]:
+        tool = fenced(undo=undo)(FunctionTool(book))
+        report = probe_blocking(tool, {"room": 1}, observe=lambda: rooms, context={"guest": 7})
+        assert report.ok is is_right, report
 
 
 def test_the_example_of_the_page_for_adk(tmp_path) -> None:

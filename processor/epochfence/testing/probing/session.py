@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from epochfence.agents.scope import call_sites
+from epochfence.errors import PortableError
 from epochfence.protocol.conventions.remarks import without_credentials
 from epochfence.stories.probe_report import ProbeCheck, ProbeFinding, ProbeResults
 from epochfence.system.backoff import backoffs
@@ -36,7 +37,7 @@ _POLLS_IN_A_WAIT = 20
 
 
 @dataclass(eq=False)
-class CheckFailedError(Exception):
+class CheckFailedError(PortableError):
     """The present check has failed. Without a `fix`, the check's usual one applies, followed by `hint`."""
 
     problem: str
@@ -46,7 +47,7 @@ class CheckFailedError(Exception):
     hint: str = ""
 
 
-class ProbeStoppedError(Exception):
+class ProbeStoppedError(PortableError):
     """A function hangs, or `observe` or `reset` is broken. No later check could be trusted."""
 
     def __init__(self, problem: str, fix: str) -> None:
