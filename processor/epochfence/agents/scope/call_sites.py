@@ -317,13 +317,13 @@ def carry(function: Function) -> Function:
     Example:
 
         from concurrent.futures import ThreadPoolExecutor
-        from epochfence.agents import Fence, carry, fenced
+        from epochfence.agents import Fence, carry, fenced, this_call
 
-        shipped = set()
+        shipped = {}
 
-        @fenced(undo=lambda undo: shipped.discard(undo.args["parcel"]))
+        @fenced(undo=lambda undo: shipped.pop(undo.uuid, None))
         def ship(parcel: str) -> None:
-            shipped.add(parcel)
+            shipped[this_call().uuid] = parcel
 
         with Fence.start([ship]) as fence, fence.transaction("order-5"), ThreadPoolExecutor() as pool:
             list(pool.map(carry(ship), ["box 1", "box 2"]))

@@ -1,0 +1,139 @@
+"""Each undo and lookup of the README, the manual, the docstrings and examples/agents passes the probe.
+
+The programs are found by a search, so a new example is probed too. The recipes and the tutorial have their own tests.
+"""
+
+import ast
+import inspect
+import os
+import sqlite3
+import subprocess
+import sys
+from contextlib import closing
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from epochfence.agents.declared import tool_of
+from epochfence.testing import probe_blocking
+from tests.support.processes.docstring_examples import example_in
+from tests.support.processes.tutorial import README, blocks, section
+from tests.support.processes.verbs import ROOT
+
+PAGE = (ROOT / "docs" / "test-your-tools.md").read_text("utf-8")
+TESTED_ELSEWHERE = ("recipes.md", "choosing.md", "tutorial.md")
+VALUES = {int: 14, str: "A2"}
+
+
+def texts():
+    for path in (ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))):
+        if path.name not in TESTED_ELSEWHERE:
+            yield from ((path, block) for block in blocks(path.read_text("utf-8"), "python"))
+    for path in sorted((ROOT / "examples" / "agents").glob("*.py")):
+        yield path, path.read_text("utf-8")
+    for path in sorted((ROOT / "processor").rglob("*.py")):
+        for docstring in path.read_text("utf-8").split('"""')[1::2]:
+            yield path, example_in(docstring) or ""
+
+
+def is_definition(node):
+    """Whether a statement sets up the tools or their backend, and runs no fence and no framework."""
+    text = ast.unparse(node)
+    if isinstance(node, ast.Import | ast.ImportFrom):
+        return text.split()[1] in ("epochfence", "epochfence.agents", "warehouse", *sys.stdlib_module_names)
+    if isinstance(node, ast.Assign | ast.AnnAssign):
+        return not isinstance(node.value, ast.Call) or ast.unparse(node.value.func) in (
+            "set",
+            "Path",
+            "sqlite3.connect",
+        )
+    if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
+        return node.returns is None or "@fenced" in text or ": Undo" in text
+    return isinstance(node, ast.Expr) and "CREATE TABLE" in text
+
+
+def rows_of(database):
+    return [line for line in database.iterdump() if line.startswith("INSERT")]
+
+
+def state_of(names):
+    values = [value for name, value in names.items() if not name.startswith("__")]
+    state = [value for value in values if isinstance(value, dict | list | set)]
+    state += [rows_of(value) for value in values if isinstance(value, sqlite3.Connection)]
+    state += [sorted(value.glob("*")) for value in values if isinstance(value, Path)]
+    for path in Path().glob("*.db"):
+        with closing(sqlite3.connect(path)) as database:
+            state.append(rows_of(database))
+    return state
+
+
+@pytest.mark.parametrize(
+    "program",
+    [
+        pytest.param(text, id=path.name)
+        for path, text in texts()
+        if "@fenced(" in text.replace("@fenced(undo=None)", "")
+    ],
+)
+def test_a_published_tool_passes_the_probe(program, tmp_path, monkeypatch):
+    parcels = {}
+    warehouse = SimpleNamespace(
+        send=lambda key, parcel, depot="north": parcels.update({(key, depot): parcel}),
+        cancel=lambda key, depot="north": parcels.pop((key, depot), None),
+    )
+    monkeypatch.setitem(sys.modules, "warehouse", warehouse)
+    monkeypatch.chdir(tmp_path)
+    names = {"parcels": parcels}
+    exec("\n".join(map(ast.unparse, filter(is_definition, ast.parse(program).body))), names)
+
+    tools = [value for value in names.values() if inspect.isfunction(value) and tool_of(value)]
+    assert tools
+    for tool in tools:
+        arguments = {name: VALUES[one.annotation] for name, one in inspect.signature(tool).parameters.items()}
+        report = probe_blocking(tool, arguments, observe=lambda: state_of(names))
+        assert report.ok, report
+
+
+def test_the_example_for_choosing_is_a_recipe():
+    (program,) = blocks((ROOT / "docs" / "choosing.md").read_text("utf-8"), "python")
+    assert program in (ROOT / "examples" / "recipes" / "rest_api.py").read_text("utf-8")
+
+
+def test_the_probe_of_the_readme_runs():
+    program, probing = blocks(section(README, "In an agent"), "python")
+    names = {}
+    exec(program.replace("asyncio.run(main())", probing), names)
+    assert names["report"].ok
+
+
+def pytest_on_the_page(folder, page, *options):
+    for program in blocks(page, "python"):
+        (folder / program.splitlines()[0].removeprefix("# ")).write_text(program, "utf-8")
+    variables = os.environ | {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+    command = [sys.executable, "-m", "pytest", *options]
+    return subprocess.run(command, cwd=folder, env=variables, capture_output=True, text=True, timeout=120).stdout
+
+
+def test_the_tests_of_the_page_pass_also_if_the_whole_suite_is_unfenced(tmp_path):
+    assert "= 3 passed" in pytest_on_the_page(tmp_path, PAGE, "-o", "usefixtures=unfenced_tools")
+
+
+def test_pytest_prints_the_finding_that_the_page_shows(tmp_path):
+    wrong = PAGE.replace('call = ?", [undo.uuid]', 'seat = ?", [undo.args["seat"]]')
+    printed = pytest_on_the_page(tmp_path, wrong)
+    assert "1 failed, 2 passed" in printed
+    for line in blocks(PAGE, "text")[0].splitlines():
+        assert line in printed
+
+
+def test_a_program_ends_although_its_probed_undo_still_hangs():
+    program = """
+import threading
+from epochfence.agents import fenced
+from epochfence.testing import probe_blocking
+rows = []
+tool = fenced(undo=lambda undo: threading.Event().wait())(lambda: rows.append(1))
+print(probe_blocking(tool, {}, observe=rows.copy, limit=1))
+"""
+    assert "the undo hangs" in subprocess.check_output([sys.executable, "-c", program], text=True, timeout=60)
