@@ -24,7 +24,7 @@ from bench.harness import machine
 from bench.harness.backlog import WrongRunError
 from bench.harness.contestants import Contestant, kafka_streams, ours, pass_through
 from bench.harness.processes import running
-from bench.harness.report import Cell, count, steady, table
+from bench.harness.report import Cell, count, figure, table
 from bench.harness.stage import Stage, broker, new_stage
 from epochfence.log.kafka.options import reader_config, waiting_sender_config
 from epochfence.log.topics import topic_name
@@ -200,6 +200,8 @@ def render(measured: Measured) -> str:
     rows = []
     for (rate, name), found in measured.items():
         p50, p99 = _times(found)
+        if p50 is None and p99 is None:
+            continue
         bare = _times(measured.get((rate, pass_through().name)) or measured[RATES[0], pass_through().name])[0]
         rows.append([rate, name, p50, p99, p50 / bare if isinstance(p50, float) and isinstance(bare, float) else None])
     rows.sort(key=lambda row: RATES.index(row[0]) if row[0] in RATES else len(RATES))
@@ -209,4 +211,4 @@ def render(measured: Measured) -> str:
 def _times(rounds: list[dict[str, float] | None]) -> list[Cell]:
     if not any(rounds):
         return ["does not keep up", None]
-    return [steady(one[name] if one else None for one in rounds) for name in ("p50", "p99")]
+    return [figure(one[name] if one else None for one in rounds) for name in ("p50", "p99")]

@@ -279,3 +279,12 @@ def test_a_section_is_written_between_its_markers_and_nowhere_else(
 )
 def test_a_broker_is_warm_when_its_transactions_stop_getting_faster(middles, is_steady):
     assert latency.is_steady(middles) is is_steady
+
+
+def test_noisy_latency_is_a_range_and_a_row_without_figures_is_left_out() -> None:
+    fast = {"p50": 5.0, "p99": 50.0}
+    slow = {"p50": 10.0, "p99": 90.0}
+    measured = {(100, "pass-through"): [fast, fast], (100, "noisy"): [fast, slow], (100, "incomplete"): [fast, None]}
+    table = latency.render(measured)
+    assert "| noisy | 5.0 to 10 | 50 to 90 |" in table
+    assert "incomplete" not in table
