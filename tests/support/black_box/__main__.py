@@ -19,6 +19,7 @@ def main() -> int:
         print(scenario.plan, *scenario.trace, *scenario.faults, sep="\n")
         return int(bool(scenario.faults))
     gc.freeze()  # the collector need not visit the imported modules
+    gc.set_threshold(50_000)
     kinds = Counter()
     failed = 0
     alerted = 0

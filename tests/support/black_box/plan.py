@@ -8,6 +8,8 @@ from typing import NamedTuple
 TIMEOUT_S = 6
 SETTLE_S = 3
 MAX_TIMEOUT_S = 12
+_TURNS = [*[(1,), (2,), (2, 1)] * 4, (1, 1), (1, 1), (3,), (2, 2), (3, 2, 1)]
+"""The number of turns of each conversation."""
 
 
 class Options(NamedTuple):
@@ -76,8 +78,8 @@ class Plan:
         self.tools = [COMBINATIONS[seed % len(COMBINATIONS)], *chance.choices(COMBINATIONS, k=2)]
         self.jobs = []
         self.conversations = {
-            name: [self._turn(number) for number in range(chance.choice([1, 1, 2, 2, 2, 3]))]
-            for name in ("a", "b", "c")[: chance.choice([1, 1, 2, 2, 2, 2, 3])]
+            name: [self._turn(number) for number in range(turns)]
+            for name, turns in zip("abc", chance.choice(_TURNS), strict=False)
         }
         self.crashes = [
             [self._crash() for _ in range(0 if self.is_calm else chance.choice([0, 0, 1, 2]))] for _ in "12"
