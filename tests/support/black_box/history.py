@@ -34,6 +34,13 @@ class History:
         assert meanings, f"an unknown sentence: {sentence}"
         self.beliefs[call_id] = meanings[0]
 
+    def read_outcome(self, outcome):
+        """Read a record, a NotDone, or None for a refusal."""
+        if isinstance(outcome, dict):
+            self.read(outcome["call"], "it was done")
+        elif outcome is not None and outcome.outcome is not None:
+            self.read(outcome.outcome.call_id, str(outcome))
+
     def read_missed(self, missed):
         self.bookmark = missed.bookmark
         for call in missed.calls:

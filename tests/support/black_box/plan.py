@@ -56,7 +56,7 @@ class Turn:
     is_redelivered: bool = True
     """Whether the turn runs again after a crash or a cancellation. Otherwise it is abandoned."""
     asks_again: bool = False
-    """Whether the model makes an equal call if the fence's message allows that."""
+    """Whether the model makes an equal call after a failure."""
 
 
 class Crash(NamedTuple):
@@ -84,6 +84,11 @@ class Plan:
         self.crashes = [
             [self._crash() for _ in range(0 if self.is_calm else chance.choice([0, 0, 1, 2]))] for _ in "12"
         ]
+        self.stores_each_outcome = chance.random() < 0.5
+        """Otherwise a history gets the outcomes at the end of a turn, and gives `is_known` to `fence.missed`."""
+        self.is_parallel = chance.random() < 0.3
+        self.is_impatient = chance.random() < 0.5
+        """Whether the model also asks again if the fence's message forbids it."""
 
     def _job(self, tool):
         chance = self._chance

@@ -16,7 +16,7 @@ from epochfence.calls import UnknownConversationError
 from epochfence.clients.attention import with_all_clear
 from epochfence.testing import MemoryCluster
 from tests.support.black_box.backend import Backend
-from tests.support.black_box.history import ABSENT, DONE, History
+from tests.support.black_box.history import DONE, History
 from tests.support.black_box.judge import Judge
 from tests.support.black_box.plan import Plan, Turn
 from tests.support.black_box.replica import Replica
@@ -84,7 +84,7 @@ class Scenario:
                         await asyncio.gather(*(self._catch_up(history, 0) for history in self._histories))
                 for history in self._histories:
                     history.held -= self._undone_by_id
-                alerts = set(self.alerts.values())
+                alerts = await self._escalated_calls()
                 self.faults += Judge(self._backend.records, self._histories, alerts, self._outers).faults()
         except TimeoutError:
             self._fault("hang", "a conversation still waits")
@@ -127,6 +127,19 @@ class Scenario:
     async def _close_alert(self, story):
         self._note(f"all-clear for {story.call_id}")
         self.alerts.pop(story.call_id, None)
+
+    async def _escalated_calls(self):
+        """The calls with an open alert, and the calls within them."""
+        escalated = set(self.alerts.values())
+
+        async def add_inner_calls(replica):
+            calls = [call for name in self.plan.conversations for call in await replica.fence.calls_of(name)]
+            while inner := {call.call_id for call in calls if call.outer in escalated} - escalated:
+                escalated.update(inner)
+
+        while escalated and not await self._on_replica(0, add_inner_calls):
+            pass
+        return escalated
 
     async def _on_replica(self, slot, work, cancel_after_s=None):
         """Run `work(replica)`, on the other replica if this one is down. Returns False if it was cut off."""
@@ -181,13 +194,14 @@ class Scenario:
             return tool_call_id in history.answered
 
         async def ask(replica):
-            history.read_missed(await replica.fence.missed(history.name, bookmark=history.bookmark, is_known=is_known))
+            options = {} if self.plan.stores_each_outcome else {"is_known": is_known}
+            history.read_missed(await replica.fence.missed(history.name, bookmark=history.bookmark, **options))
 
         while not await self._on_replica(slot, ask):
             pass
 
     async def _handle(self, history, step, turn, may_repeat, replica):
-        """One delivery of a turn. The history gets its outcomes only if it runs to its end."""
+        """One delivery of a turn."""
         self._note(f"{history.name} begins turn {step} ({turn.kind} {turn.jobs}) on {replica.machine.name}")
         if not turn.jobs:
             await self._roll_back(history, turn, replica.fence)
@@ -195,31 +209,37 @@ class Scenario:
         outcomes = {}
         with replica.fence.step(history.name, step=step, tool_call_id=f"t{step}", on_cancel=turn.on_cancel):
             if turn.kind == "step":
-                await self._call_all(replica, turn.jobs, outcomes)
+                await self._call_all(replica, history, turn.jobs, outcomes)
             else:
                 with suppress(NotDone, AbortError):
                     async with replica.fence.transaction("saga", timeout=40):
-                        await self._call_all(replica, turn.jobs, outcomes)
+                        await self._call_all(replica, history, turn.jobs, outcomes)
                         if turn.kind == "failing transaction":
                             raise AbortError
                     history.held.update(one["call"] for one in outcomes.values() if isinstance(one, dict))
         history.answered.add(f"t{step}")
         for job, outcome in outcomes.items():
-            if isinstance(outcome, dict):
-                history.read(outcome["call"], "it was done")
-            elif self.plan.is_calm:
+            if not self.plan.stores_each_outcome:
+                history.read_outcome(outcome)
+            if self.plan.is_calm and not isinstance(outcome, dict):
                 self._fault("failed without a fault", f"job {job}: {outcome}")
-            elif outcome is not None and outcome.outcome is not None:
-                history.read(outcome.outcome.call_id, str(outcome))
-                if outcome.is_under_way or history.beliefs[outcome.outcome.call_id] == ABSENT:
-                    may_repeat.append(job)
+            if isinstance(outcome, NotDone) and (outcome.is_under_way or self.plan.is_impatient):
+                may_repeat.append(job)
 
-    async def _call_all(self, replica, jobs, outcomes):
-        for job in jobs:
+    async def _call_all(self, replica, history, jobs, outcomes):
+        async def call(job):
             try:
                 outcomes[job] = await replica.call(job)
             except NotDone as error:
                 outcomes[job] = error
+            if self.plan.stores_each_outcome:
+                history.read_outcome(outcomes[job])
+
+        if self.plan.is_parallel:
+            await asyncio.gather(*map(call, jobs))
+            return
+        for job in jobs:
+            await call(job)
 
     async def _roll_back(self, history, turn, fence):
         done = [call_id for call_id, belief in history.beliefs.items() if belief == DONE]
