@@ -125,7 +125,7 @@ bench-check: compiled ## Compare a short run with bench/expected.json: some minu
 kills: setup ## Kill gateways, compensators and the processor of a log in a file before each of their lines: half an hour
 	@EPOCHFENCE_KILL_EVERY=1 $(BIN)/python -m pytest -q --timeout 1800 tests/system/test_client_kills.py tests/system/test_file_kills.py tests/integration/test_finishing_kills.py
 
-explore: setup ## Explore more orders of events than `make test-all`: about 40 minutes
+explore: setup ## Explore more orders of events than `make test-all`: about an hour
 	@for orphans in REPORT COMPENSATE; do \
 	  $(BIN)/epochfence explore --orphans $$orphans; \
 	  $(BIN)/epochfence explore --orphans $$orphans --epochs 4 --deliveries 1; \
@@ -138,6 +138,7 @@ explore: setup ## Explore more orders of events than `make test-all`: about 40 m
 	@$(BIN)/epochfence explore --seal
 	@$(BIN)/python -m tests.support.replicas
 	@$(BIN)/python -m tests.support.replicas.finishing
+	@$(BIN)/python -m tests.support.black_box
 
 seeds: setup ## Simulate whole runs with random faults: 5,000 runs in some minutes (SEEDS=100)
 	@$(BIN)/python -m tests.support.seeded --seeds $(or $(SEEDS),5000)

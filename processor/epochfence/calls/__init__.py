@@ -1,4 +1,4 @@
-"""One fenced call, for every door: its identity, its resources, its undo, and its conversation.
+"""One fenced call, for agents and the proxy: its identity, its resources, its undo, and its conversation.
 
 `epochfence.agents` and the MCP proxy only translate to it. A planner's program can use `Calls` itself: see
 docs/clients/planner.md.

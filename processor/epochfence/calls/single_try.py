@@ -134,7 +134,7 @@ class SingleTry:
         unfinished = self._services.unfinished
         while True:
             reading = await retry(ledger.read)
-            due_ms = rules.takeover_ms(reading.tries)
+            due_ms = rules.takeover_ms(reading.tries, age_ms=self._calls.now_ms() - self._opening.occurred_at_ms)
             if due_ms is None or self.run.call_id in unfinished.runs or not self._calls.has_ledgers:
                 return
             left_ms = rules.deadline_ms(reading.tries, self.run.tool.settle_ms) - self._calls.now_ms()

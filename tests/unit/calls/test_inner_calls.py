@@ -111,3 +111,13 @@ async def test_an_outer_tool_goes_on_only_after_the_last_undo_on_its_resource(sh
     await shipped(shop, has_undo=True, lands=4)
     await asyncio.sleep(60)
     assert (shop.changed, shop.for_a_person()) == ({"a": 100}, [])
+
+
+@scene
+async def test_a_conversation_is_told_the_end_of_a_failed_call_in_its_transaction(shop):
+    fence, add = await shop.replica()
+    async with fence.transaction("trip"):
+        with pytest.raises(NotDone, match="You will be told"):
+            await add("a", lands=1)
+    await asyncio.sleep(60)
+    assert "no effect of it stands" in (await fence.missed("trip")).text

@@ -121,3 +121,21 @@ async def test_the_caller_that_took_over_holds_the_call(shop):
     assert payments.paid
     await fence.rollback("autumn")
     assert not payments.paid
+
+
+@scene
+async def test_a_long_try_keeps_its_lease_with_few_entries(shop):
+    payments = Payments(takes(900), timeout=1_000)
+    fences = [await shop.open(payments.pay) for _ in range(2)]
+    assert await asyncio.gather(*(shop.ask(fence, payments.pay, 7) for fence in fences)) == ["paid"] * 2
+    assert len(payments.starts) == 1
+    assert len(shop.cluster.decisions(ledgers=True)) < 300
+
+
+@scene
+async def test_no_try_begins_when_the_backend_may_have_forgotten_the_key(shop):
+    payments = Payments(takes(999), takes(1), timeout=24 * 3_600 + 60)
+    await dies_in_first_try(shop, payments, 1)
+    await asyncio.sleep(24 * 3_600)
+    assert await shop.ask(await shop.open(payments.pay), payments.pay, 7) == "paid"
+    assert payments.undos  # the key has run anew, after the undo of its first run

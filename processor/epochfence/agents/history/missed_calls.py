@@ -20,7 +20,7 @@ from epochfence.agents.history.step_outcomes import TOOL_CALL, StepOutcomes
 from epochfence.agents.history.turns import Turn, is_of_earlier_turn, receipt_for
 from epochfence.agents.scope.call_sites import CallSite, short
 from epochfence.calls import TAKEN_BACK, Calls, receipts
-from epochfence.calls.call_log import is_absent, read
+from epochfence.calls.call_log import TRANSACTION, is_absent, kind_of, read
 from epochfence.calls.conversations import IsLost, Seen, Unseen, entries_before
 from epochfence.calls.rollback import first_entries
 from epochfence.clients.outcomes import Committed, Compensated, Compensating, Escalated, Kept
@@ -294,7 +294,7 @@ def _concerns_model(end: Seen, depth: int) -> bool:
         return True
     if "inside" in end.entry:
         return bool(end.entry["inside"] <= depth)
-    return "outer" not in end.entry
+    return "outer" not in end.entry or kind_of(end.entry["outer"]) == TRANSACTION
 
 
 def _of_end(seen: Seen, unseen: Unseen) -> Callable[[str], str]:

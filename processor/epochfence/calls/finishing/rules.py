@@ -156,9 +156,9 @@ def lease_ms(timeout_ms: int, *, finishes: bool) -> int:
     return min(max(timeout_ms // _LEASES_IN_A_TIMEOUT, 100), _TAKEOVER_LEASE_MS)
 
 
-def takeover_ms(tries: Tries) -> int | None:
+def takeover_ms(tries: Tries, *, age_ms: int) -> int | None:
     """Rule 6: the time from which a repetition may begin the next try. None if no try may begin any more."""
-    return tries.runs_until_ms if tries.ending is None else None
+    return tries.runs_until_ms if tries.ending is None and age_ms < KEY_LIFETIME_MS else None
 
 
 def deadline_ms(tries: Tries, settle_ms: int) -> int:

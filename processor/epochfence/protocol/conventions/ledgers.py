@@ -129,7 +129,7 @@ class CallRequested:
     first_run: str | None = None
     """The call_id of the call's first run, if this is a later run."""
     note: Fields = field(default_factory=dict)
-    """The fields that a door has added."""
+    """The fields that an adapter or the proxy has added."""
     target: str | None = None
     """For a finishing call without a key: a digest that is equal for equal calls of the tool."""
 
@@ -190,7 +190,7 @@ class CallAwaited:
     agent: str
     outer: str | None = None
     note: Fields = field(default_factory=dict)
-    """The fields that a door has added to the request."""
+    """The fields that an adapter or the proxy has added to the request."""
     expects_person: bool = False
     """Whether the caller has read that a person was asked, or may be asked."""
 
@@ -207,7 +207,7 @@ class CallTold:
     call_id: str
     agent: str
     note: Fields | None
-    """The door's fields of the request that gets the end as its answer. None if a later turn tells the end."""
+    """The `note` of the request that gets the end as its answer. None if a later turn tells the end."""
 
     def to_fields(self) -> dict[str, Any]:
         """The JSON object that is stored."""

@@ -1,0 +1,45 @@
+"""A slice of tests/support/black_box. `python -m tests.support.black_box --show SEED` prints a failure."""
+
+from unittest import mock
+
+import pytest
+
+from tests.support.black_box.backend import Backend
+from tests.support.black_box.history import History
+from tests.support.black_box.plan import COMBINATIONS, Plan
+from tests.support.black_box.play import play
+
+
+@pytest.mark.parametrize("first", range(0, 200, 20))
+def test_the_backend_holds_what_the_conversations_were_told(first):
+    assert {seed: faults for seed in range(first, first + 20) if (faults := play(seed).faults)} == {}
+
+
+def test_consecutive_seeds_call_a_tool_with_every_combination_of_options():
+    plans = map(Plan, range(5_000))
+    assert {plan.tools[job.tool] for plan in plans for job in plan.jobs} == set(COMBINATIONS)
+
+
+def test_a_seed_is_the_same_each_time():
+    assert play(2).trace == play(2).trace
+
+
+async def undoes_nothing(*_):
+    pass
+
+
+async def undoes_everything(backend, *_):
+    backend.rows.clear()
+
+
+@pytest.mark.parametrize(
+    ("fault", "kind"),
+    [
+        (mock.patch.object(Backend, "undo", undoes_nothing), "ghost write"),
+        (mock.patch.object(Backend, "undo", undoes_everything), "told done, but missing"),
+        (mock.patch.object(History, "read_missed", return_value=None), "outcome never told"),
+    ],
+)
+def test_the_judge_notices(fault, kind):
+    with fault:
+        assert any(kind in dict(play(seed).faults) for seed in range(100))
