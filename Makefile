@@ -88,7 +88,7 @@ $(GOOGLE_ADK)/.installed: $(INSTALLED) $(LOCK_OF_ADK)
 	@EPOCHFENCE_COMPILE=0 $(PINNED_FOR_ADK) $(INSTALL_FOR_ADK) --editable '.[fastmcp,google-adk,langchain,mcp]' --requirement constraints/google-adk.in
 	@touch $@
 
-compiled: $(COMPILED)/.made ## Compile the hot path to machine code: a minute
+compiled: $(COMPILED)/.made ## Compile the hot path with mypyc: a minute
 
 $(COMPILED)/.made: $(INSTALLED) hatch_build.py $(shell find processor schemas topics -name '*.py' -o -name '*.avsc' -o -name '*.yaml')
 	@echo "compiling the hot path into $(COMPILED)"
@@ -99,7 +99,7 @@ $(COMPILED)/.made: $(INSTALLED) hatch_build.py $(shell find processor schemas to
 demo: $(PROGRAM) ## Show the ghost write on a real broker, without the fence and with it, and verify the log
 	@$(BIN)/epochfence demo
 
-docs: $(DOCS)/.installed ## Build the manual and the reference of the API as a site in build/site; a dead link fails
+docs: $(DOCS)/.installed ## Build the manual and the API reference as a site in build/site; a dead link fails
 	@PATH="$(abspath $(DOCS))/bin:$$PATH" NO_MKDOCS_2_WARNING=1 python -m docs.site build/site
 	@echo "to read it: $(PYTHON) -m http.server --bind 127.0.0.1 --directory build/site"
 
@@ -113,19 +113,19 @@ $(DOCS)/.installed: pyproject.toml $(LOCK)
 test: check $(if $(RINGS),compiled) ## Run lint, types, the quick tests, and one run on a file and on a broker: under five minutes
 	@$(BIN)/python -m tests.support.runner.rings $(or $(RINGS),quick)
 
-test-all: compiled google-adk ## Run the tests that `make test` leaves out: about half an hour
+test-all: compiled google-adk ## Run the slow test suites, which `make test` leaves out: about half an hour
 	@$(BIN)/python -m tests.support.runner.rings $(or $(RINGS),rest)
 
 bench: compiled ## Measure throughput, latency and scale, and write docs/performance.md: an hour (SECTIONS='file mcp': only these)
 	@PYTHONPATH=$(COMPILED) $(BIN)/python -m bench --write $(SECTIONS)
 
-bench-check: compiled ## Compare a short run with bench/expected.json: some minutes
+bench-check: compiled ## Check for performance regressions against bench/expected.json: a few minutes
 	@PYTHONPATH=$(COMPILED) $(BIN)/python -m bench.check
 
-kills: setup ## Kill gateways, compensators and the processor of a log in a file before each of their lines: half an hour
+kills: setup ## Crash-test gateways, compensators and the file processor at every line: half an hour
 	@EPOCHFENCE_KILL_EVERY=1 $(BIN)/python -m pytest -q --timeout 1800 tests/system/test_client_kills.py tests/system/test_file_kills.py tests/integration/test_finishing_kills.py
 
-explore: setup ## Explore more orders of events than `make test-all`: about an hour
+explore: setup ## Model-check with larger bounds than `make test-all`: about an hour
 	@for orphans in REPORT COMPENSATE; do \
 	  $(BIN)/epochfence explore --orphans $$orphans; \
 	  $(BIN)/epochfence explore --orphans $$orphans --epochs 4 --deliveries 1; \
@@ -140,29 +140,29 @@ explore: setup ## Explore more orders of events than `make test-all`: about an h
 	@$(BIN)/python -m tests.support.replicas.finishing
 	@$(BIN)/python -m tests.support.black_box
 
-seeds: setup ## Simulate whole runs with random faults: 5,000 runs in some minutes (SEEDS=100)
+seeds: setup ## Run the deterministic simulation with fault injection: 5,000 seeds in a few minutes (SEEDS=100)
 	@$(BIN)/python -m tests.support.seeded --seeds $(or $(SEEDS),5000)
 
-coverage: setup ## Name the branches of protocol/ that no quick test reaches: a minute
+coverage: setup ## List the branches of protocol/ that no quick test reaches: a minute
 	@$(BIN)/python -m tests.support.runner.branches
 
-mutation: setup ## Change protocol/ in many small ways and see that a test fails each time: ten minutes or more
+mutation: setup ## Mutation-test protocol/: ten minutes or more
 	@$(BIN)/python -m tests.support.runner.mutation
 
-chaos: compiled ## Test every fault on real brokers, and write the table in tests/support/chaos/README.md: three hours (FAULTS='leader cut' or FAULTS=--stale: only these)
+chaos: compiled ## Run the chaos tests on real brokers, and write the table in tests/support/chaos/README.md: three hours (FAULTS='leader cut' or FAULTS=--stale: only these)
 	@EPOCHFENCE_TEST_PACKAGE=$(abspath $(COMPILED)) $(BIN)/python -m tests.support.chaos --write $(FAULTS)
 	@$(if $(FAULTS),,$(MAKE) --no-print-directory chaos-conversations)
 
-chaos-conversations: setup ## Hold 7,000 conversations of agent frameworks under faults, and compare the shop with what the models read: an hour
+chaos-conversations: setup ## Run 7,000 agent conversations under faults, and compare the backend with what the models read: an hour
 	@$(BIN)/python -m tests.support.chaos.conversations --write
 
-chaos-mutants: setup ## Show that the judge of `make chaos` finds faults: some minutes
+chaos-mutants: setup ## Check that the oracle of `make chaos` catches injected bugs: a few minutes
 	@$(BIN)/python -m tests.support.chaos.mutants --write
 
-chaos-backlog: compiled ## Work off a long backlog and measure the memory (EVENTS=10000000)
+chaos-backlog: compiled ## Drain a large backlog and measure memory (EVENTS=10000000)
 	@EPOCHFENCE_TEST_PACKAGE=$(abspath $(COMPILED)) $(BIN)/python -m tests.support.chaos.backlog --write --events $(or $(EVENTS),10000000)
 
-check: setup ## Run lint and types
+check: setup ## Run the linter and the type checker
 	@$(BIN)/ruff check .
 	@$(BIN)/ruff format --check .
 	@$(BIN)/mypy
