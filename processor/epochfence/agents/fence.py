@@ -29,13 +29,15 @@ from epochfence.agents.scope import call_sites, hosts
 from epochfence.agents.scope.call_sites import CallIdentity, ModelCall
 from epochfence.agents.scope.model_calls import answer_or_raise, undelivered
 from epochfence.agents.scope.transactions import TransactionBlock
+from epochfence.agents.values.answers import is_convertible
+from epochfence.agents.values.conversion import annotation_of
 from epochfence.agents.whole_runs import WholeRuns
 from epochfence.calls import Calls, TakenBack
 from epochfence.calls.core import WAIT_TIMEOUT_MS
 from epochfence.calls.labels import is_of_agent
 from epochfence.clients.attention import AttentionFunction
 from epochfence.clients.blocking import event_loop
-from epochfence.clients.bodies import must_be_functions
+from epochfence.clients.bodies import refuse_without_body
 from epochfence.clients.connections.interface import Connection, Home
 from epochfence.clients.connections.opening import connect
 from epochfence.clients.journal.file import FileJournal
@@ -456,5 +458,8 @@ def declared_tools(tools: Iterable[Callable[..., Any]]) -> tuple[dict[str, Fence
         tool.require_undo()
         if inspect.ismethod(given):
             owners.setdefault(tool.name, []).append(given.__self__)
-    must_be_functions({name: tool.function for name, tool in by_name.items()})
+    for name, tool in by_name.items():
+        is_generator = inspect.isgeneratorfunction(tool.function) or inspect.isasyncgenfunction(tool.function)
+        if is_generator or not is_convertible(annotation_of(tool.function, "return")):
+            refuse_without_body(tool.function, f"the function of {name}")
     return by_name, {name: objects[0] for name, objects in owners.items() if len(objects) == 1}
