@@ -5,6 +5,7 @@ import sys
 from collections import Counter
 
 from tests.support.replicas.explore import STOPS, explore, play
+from tests.support.replicas.machines import SECONDS
 from tests.support.replicas.scenes import SCENES
 
 
@@ -12,16 +13,17 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("scenes", nargs="*", metavar="SCENE", help=", ".join(SCENES))
     parser.add_argument("--stop", choices=STOPS)
+    parser.add_argument("--second", choices=SECONDS, default="current", help="the kind of the second replica")
     parser.add_argument("--at", type=int, help="the number of the request, from 0; -1 for none")
     parser.add_argument("--every", type=int, default=1, help="stop only before every n-th request")
     options = parser.parse_args()
     if options.at is not None:
-        played = play(options.scenes[0], options.stop, None if options.at < 0 else options.at)
+        played = play(options.scenes[0], options.stop, None if options.at < 0 else options.at, options.second)
         print("\n".join([*played.story, str(played)]))
         return int(not played.keeps_the_promise)
     verdicts, broken = Counter(), 0
     for name in options.scenes or SCENES:
-        for played in explore(name, [options.stop] if options.stop else STOPS, options.every):
+        for played in explore(name, [options.stop] if options.stop else STOPS, options.every, options.second):
             verdicts[played.stop or "no fault", played.verdict] += 1
             if not played.keeps_the_promise:
                 broken += 1

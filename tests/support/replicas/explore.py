@@ -21,6 +21,7 @@ from tests.support.replicas.agent import Agent
 from tests.support.replicas.machines import Machine, MachinesLoop, RightsOfEachMachine, outside
 from tests.support.replicas.scenes import SCENES, Told
 from tests.support.replicas.shop import Shop
+from tests.support.replicas.snapshots import snapshot_faults
 
 STOPS = {"crash": None, "pause": 2.0, "long pause": 90.0}
 """A pause of 2 s lets every request land within timeout + settle. A long pause breaks that condition of the promise."""
@@ -63,15 +64,15 @@ class Played:
         return f"{self.scene} --stop '{self.stop}' --at {self.at} (before {self.before}): {self.verdict}: {said}"
 
 
-def explore(name, stops=tuple(STOPS), every=1) -> Iterator[Played]:
+def explore(name, stops=tuple(STOPS), every=1, second="current") -> Iterator[Played]:
     """The run without a fault, then one for each kind of stop before each request, or each `every`-th."""
-    yield (calm := play(name))
+    yield (calm := play(name, second=second))
     for number, stop in enumerate(stops):
         for at in range(number % every, len(calm.requests), every):
-            yield play(name, stop, at)
+            yield play(name, stop, at, second)
 
 
-def play(name, stop=None, at=None) -> Played:
+def play(name, stop=None, at=None, second="current") -> Played:
     """The same for the same arguments."""
     logs = structlog.get_config()
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.CRITICAL))
@@ -81,17 +82,19 @@ def play(name, stop=None, at=None) -> Played:
             mock.patch.object(call_run, "ABANDONED", RightsOfEachMachine()),
             asyncio.Runner(loop_factory=MachinesLoop) as runner,
         ):
-            return runner.run(_Run(name, stop, at).play())
+            return runner.run(_Run(name, stop, at, second).play())
     finally:
         structlog.configure(**logs)
 
 
 class _Run:
-    def __init__(self, name, stop, at):
+    def __init__(self, name, stop, at, second):
+        self._is_new = second == "new"
+        interval = 1 if self._is_new else 1_000
         self._name, self._stop, self._at, self._scene = name, stop, at, SCENES[name]
-        self._cluster = MemoryCluster(2, parameters=Parameters(self._scene.retention_ms))
+        self._cluster = MemoryCluster(2, parameters=Parameters(self._scene.retention_ms), snapshot_interval=interval)
         self._shop, self._told = Shop(self._scene.moods), Told()
-        self._first, self._second = Machine("first", at, STOPS.get(stop)), Machine("second")
+        self._first, self._second = Machine("first", at, STOPS.get(stop)), Machine("second", lags=second == "lagging")
         self._errors, self._story = [], []
         self._ends = asyncio.Event()
 
@@ -100,14 +103,19 @@ class _Run:
         loop.set_exception_handler(lambda _, said: self._errors.append(f"{said['message']}: {said.get('exception')!r}"))
         async with self._cluster.connect() as connection:
             clock = outside(self._move_stream_time(Ledgers(connection, "clock")))
-            mine, other = await self._open(first), await self._open(second)
+            mine = await self._open(first)
+            other = None if self._is_new and self._scene.beside is None else await self._open(second)
             callers = [first.start(self._call(self._scene.first, mine, first))]
             if self._scene.beside is not None:
                 callers.append(second.start(self._call(self._scene.beside, other, second)))
             stopped = outside(first.stopped.wait())
             await asyncio.wait([callers[0], stopped], timeout=_LONGEST_S, return_when=asyncio.FIRST_COMPLETED)
-            if not callers[0].done():
+            if is_cut_off := not callers[0].done():
                 await asyncio.sleep(_RETRY_AFTER_S)
+            if self._is_new:
+                second = Machine("new")
+                other = await self._open(second)
+            if is_cut_off:
                 callers.append(second.start(self._call(self._scene.first, other, second)))
             _, waiting = await asyncio.wait(callers[self._stop == "crash" :] or callers, timeout=self._patience_s())
             await asyncio.sleep(_REST_S)
@@ -160,6 +168,7 @@ class _Run:
             *(f"{item} has {items[item]} effects" for item in self._scene.once if items[item] > 1),
             *["a caller still waits"] * waiting,
             *self._errors,
+            *(snapshot_faults(self._cluster) if self._is_new else ()),
             *map(str, self._cluster.prove().findings if self._stop in (None, "crash") else ()),
         ]
         records = self._cluster.records()

@@ -28,6 +28,7 @@ from epochfence.clients import call_run
 from epochfence.testing import MemoryCluster
 from tests.support.logs.http_errors import raise_status
 from tests.support.replicas.machines import Machine, MachinesLoop, RightsOfEachMachine, outside
+from tests.support.replicas.snapshots import snapshot_faults
 
 TIMEOUT_S, SETTLE_S, LAG_S = 3, 8, 3
 _LANDS_S = 5
@@ -189,12 +190,13 @@ class Played:
 
 
 class _Run:
-    def __init__(self, scene, stop, at):
+    def __init__(self, scene, stop, at, second):
+        self._is_new = second == "new"
         self._scene, self._stop, self._at = scene, stop, at
-        self.cluster = MemoryCluster(2)
+        self.cluster = MemoryCluster(2, snapshot_interval=1 if self._is_new else 1_000)
         self._backend = Backend(scene)
         self._conversation = Conversation()
-        self._first, self._second = Machine("first", at, STOPS.get(stop)), Machine("second")
+        self._first, self._second = Machine("first", at, STOPS.get(stop)), Machine("second", lags=second == "lagging")
         self._errors, self._alarms = [], set()
         self._rolled_back_s = None
         self._ends = asyncio.Event()
@@ -202,7 +204,9 @@ class _Run:
     async def play(self):
         loop = asyncio.get_running_loop()
         loop.set_exception_handler(lambda _, said: self._errors.append(f"{said['message']}: {said.get('exception')!r}"))
-        mine, other = await self._open(self._first), await self._open(self._second)
+        mine = await self._open(self._first)
+        starts_later = self._is_new and not self._scene.plot.startswith("rolls back")
+        other = None if starts_later else await self._open(self._second)
         waits = [self._first.start(self._converse(*mine))]
         if self._scene.plot.startswith("rolls back"):
             waits.append(self._second.start(self._roll_back(other[0])))
@@ -210,8 +214,10 @@ class _Run:
             await asyncio.wait([waits[0], outside(self._first.stopped.wait())], return_when=asyncio.FIRST_COMPLETED)
             if not waits[0].done():
                 await asyncio.sleep(1)
+                other = other or await self._open(self._second)
                 waits[0] = self._second.start(self._converse(*other))
         _, waiting = await asyncio.wait(waits, timeout=10 * _REST_S)
+        other = other or await self._open(self._second)
         await asyncio.sleep(_REST_S)
         await self._second.start(self._read_news(other[0]))
         played = self._judged(len(waiting))
@@ -297,6 +303,7 @@ class _Run:
         wrong = [fault for fault, holds in checks.items() if not holds]
         wrong += [f"{record.call_id} is not over" for record in records if not record.closed and not record.may_stand]
         wrong += [*self._errors, *map(str, self.cluster.prove().findings if self._stop != "pause" else ())]
+        wrong += snapshot_faults(self.cluster) if self._is_new else []
         is_wanted = not conversation.is_cancelled
         counts = is_wanted and backend.made > 1, is_wanted and belief != "done", len(self._alarms)
         return Played(scene, self._stop, self._at, list(self._first.requests), wrong, *counts, conversation.texts)
@@ -312,7 +319,7 @@ async def _ask(fence, send, turn):
             return "refused"
 
 
-def play(scene, stop=None, at=None) -> Played:
+def play(scene, stop=None, at=None, second="current") -> Played:
     """The same for the same arguments."""
     logs = structlog.get_config()
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.CRITICAL))
@@ -322,20 +329,20 @@ def play(scene, stop=None, at=None) -> Played:
             mock.patch.object(call_run, "ABANDONED", RightsOfEachMachine()),
             asyncio.Runner(loop_factory=MachinesLoop) as runner,
         ):
-            return runner.run(_Run(scene, stop, at).play())
+            return runner.run(_Run(scene, stop, at, second).play())
     finally:
         structlog.configure(**logs)
 
 
-def explore(some_scenes, every=1) -> Iterator[Played]:
+def explore(some_scenes, every=1, second="current") -> Iterator[Played]:
     """Each scene without a stop, and with each stop before each `every`-th request. The scenes take turns."""
     number = 0
     for scene in some_scenes:
-        yield (calm := play(scene))
+        yield (calm := play(scene, second=second))
         for at, stop in product(range(len(calm.requests)), STOPS):
             number += 1
             if number % every == 0:
-                yield play(scene, stop, at)
+                yield play(scene, stop, at, second)
 
 
 def main() -> int:

@@ -10,13 +10,17 @@ from epochfence.protocol.ledgers import is_request
 from epochfence.testing import VirtualTimeLoop
 
 NETWORK_S = 0.005
+SECONDS = ("current", "lagging", "new")
+"""The kinds of a second replica. A new one starts from a snapshot, at the moment when it is needed."""
+VIEW_LAG_S = 0.7
 _MACHINE = contextvars.ContextVar("_MACHINE", default=None)
 
 
 class Machine:
     """A process. Before its request number `stops_at` it stands still for `stops_for_s`; None is a crash."""
 
-    def __init__(self, name, stops_at=None, stops_for_s=None):
+    def __init__(self, name, stops_at=None, stops_for_s=None, *, lags=False):
+        self._lags = lags
         self.name, self.requests = name, []
         self.stopped = asyncio.Event()
         self._stops_at, self._stops_for_s = stops_at, stops_for_s
@@ -56,7 +60,21 @@ class Machine:
         async with cluster.connect() as connection:
             append = connection.append
             connection.append = lambda event: self.request(_in_words(event), lambda: append(event))
+            if self._lags:
+                let_lag(connection, VIEW_LAG_S)
             yield connection
+
+
+def let_lag(connection, seconds):
+    """Delay each batch of the connection's readers. The answers to its own requests still come at once."""
+    read = connection.read
+
+    async def lagging(start):
+        async for batch in read(start):
+            await asyncio.sleep(seconds)
+            yield batch
+
+    connection.read = lagging
 
 
 def _in_words(event):

@@ -22,6 +22,7 @@ class Told:
     effects: set = field(default_factory=set)
     taken_back: set = field(default_factory=set)
     """Items that a rollback has reported as undone."""
+    has_first_answer: asyncio.Event = field(default_factory=asyncio.Event)
 
 
 @dataclass(frozen=True)
@@ -128,6 +129,21 @@ async def after_forgetting(agent, told):
     await insisting("change", "order", "gift", "later")(agent, told)
 
 
+async def asks_once(agent, told):
+    await asyncio.sleep(1)
+    with suppress(NotDone):
+        told.effects.update(await agent.call("ada", 0, "book", "seat", "seat"))
+    told.has_first_answer.set()
+
+
+async def retries_elsewhere(agent, told):
+    """The model has read that its call was not done, and its retry reaches the other replica."""
+    await told.has_first_answer.wait()
+    if not told.effects:
+        with suppress(NotDone):
+            told.effects.update(await agent.call("ada", 1, "book", "seat", "seat"))
+
+
 _BOOK, _CHANGE = insisting("book", "seat", "seat"), insisting("change", "order", "address")
 _RIVAL = insisting("change", "order", "gift", "bob", after_s=0.5)
 _RACER = insisting("change", "order", "gift", "bob")
@@ -139,6 +155,7 @@ SCENES = {
     "plain": Scene(_BOOK),
     "plain-slow": Scene(_BOOK, {"seat": ["slow"]}),
     "plain-lost": Scene(_BOOK, {"seat": ["lost"]}),
+    "retry-elsewhere": Scene(asks_once, {"seat": ["lost"]}, retries_elsewhere),
     "resource-race": Scene(_CHANGE, {}, _RACER),
     "resource-slow": Scene(_CHANGE, {"address": ["slow"]}, _RIVAL),
     "resource-lost": Scene(_CHANGE, {"address": ["lost"]}, _RIVAL),

@@ -1,0 +1,262 @@
+"""Several replicas of one agent on the log in memory."""
+
+import asyncio
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+
+import pytest
+
+from epochfence.agents import Fence, FenceAwayError, NotDone, fenced, this_call
+from epochfence.calls.call_log import CallLog
+from epochfence.clients.attention import with_all_clear
+from epochfence.clients.ledgers import Ledgers
+from epochfence.protocol.conventions import fleet
+from epochfence.protocol.events import Result
+from epochfence.protocol.vocabulary import Outcome, Verdict
+from epochfence.testing import MemoryCluster, run
+from tests.support.replicas.machines import let_lag
+from tests.support.replicas.snapshots import snapshot_faults
+
+DAY_S = 86_400
+
+
+def now():
+    return asyncio.get_running_loop().time()
+
+
+@asynccontextmanager
+async def replicas(cluster, count, new_tool, lag_s=0, **options):
+    async with AsyncExitStack() as stack:
+        opened = []
+        for _ in range(count):
+            tool = new_tool()
+            connection = await stack.enter_async_context(cluster.connect())
+            if lag_s:
+                let_lag(connection, lag_s)
+            opened.append((await stack.enter_async_context(Fence.open([tool], connection=connection, **options)), tool))
+        yield opened
+
+
+async def call(replica, item, conversation=None):
+    fence, tool = replica
+    with fence.step(conversation or f"chat {item}", step=item, tool_call_id="a"), suppress(NotDone):
+        return await tool(item)
+
+
+async def pass_time(cluster, seconds):
+    """The log's time moves only with events."""
+    await asyncio.sleep(seconds)
+    async with cluster.connect() as connection:
+        for _ in range(3):
+            await Ledgers(connection, "clock").head("clock")
+
+
+class Shop:
+    def __init__(self, *, down_until_s=0, takes_s=0.01, **options):
+        self.down_until_s, self.takes_s, self._options = down_until_s, takes_s, {"settle": 0, **options}
+        self.items, self.undos, self.running, self.most_running = [], [], 0, 0
+
+    def tool(self):
+        async def release(undo):
+            await asyncio.sleep(0.01)
+            self.undos.append(now())
+            if now() < self.down_until_s:
+                raise ConnectionError
+            self.items = [item for item in self.items if item != undo.args["item"]]
+
+        @fenced(undo=release, **self._options)
+        async def book(item: int) -> str:
+            self.call_id = this_call().call_id
+            self.items.append(item)
+            self.running += 1
+            self.most_running = max(self.most_running, self.running)
+            await asyncio.sleep(self.takes_s)
+            self.running -= 1
+            if now() < self.down_until_s:
+                raise ConnectionError
+            return "booked"
+
+        return book
+
+
+# ---- a stale view ---------------------------------------------------------------------------------------------------
+
+
+def test_a_replica_that_cannot_catch_up_starts_no_tool():
+    async def scene():
+        async with replicas(MemoryCluster(1), 1, shop.tool, lag_s=500) as (replica,):
+            with pytest.raises(FenceAwayError):
+                await call(replica, 1)
+
+    shop = Shop()
+    run(scene())
+    assert shop.items == []
+
+
+def test_a_late_answer_does_not_undo_an_equal_call_that_the_snapshot_has_skipped():
+    async def scene():
+        async with cluster.connect() as connection:
+            async with replicas(cluster, 1, shop.tool) as (replica,):
+                await call(replica, 1)
+                given_up = cluster.decisions(shop.call_id)[0].decision
+                await asyncio.sleep(60)
+            shop.takes_s = 0
+            await pass_time(cluster, 1)
+            async with replicas(cluster, 1, shop.tool) as (replica,):
+                assert await call(replica, 1, "another chat") == "booked"
+            await pass_time(cluster, 1)
+            async with replicas(cluster, 1, shop.tool, on_attention=alert):
+                token = 1, given_up.incarnation
+                answer = "late", Outcome.SUCCESS, b'{"returned":"booked"}'
+                await connection.append(Result("e", given_up.call_id, *token, *answer, "agent", cluster.now_ms()))
+                await asyncio.sleep(60)
+
+    async def alert(story):
+        causes.append(story.cause)
+
+    cluster, shop, causes = MemoryCluster(1, snapshot_interval=1), Shop(takes_s=5, timeout=1), []
+    run(scene())
+    assert shop.items == [1]
+    assert "an equal call was made since" in causes[0]
+
+
+# ---- an outage ------------------------------------------------------------------------------------------------------
+
+
+def outage(count, seconds=100, on_alert=None):
+    """Returns the shop after the outage, and the dedup_key of each alert and all-clear."""
+    cluster, shop, alerts, all_clears = MemoryCluster(1, snapshot_interval=20), Shop(down_until_s=seconds), [], []
+
+    async def alert(story):
+        if on_alert:
+            await on_alert()
+        alerts.append(story.dedup_key)
+
+    async def all_clear(story):
+        all_clears.append(story.dedup_key)
+
+    async def scene():
+        async with replicas(cluster, count, shop.tool, on_attention=with_all_clear(alert, all_clear)) as opened:
+            await asyncio.gather(*(call(opened[item % count], item) for item in range(2)))
+            await asyncio.sleep(seconds + 400)
+
+    run(scene())
+    assert shop.items == []
+    assert list(snapshot_faults(cluster)) == []
+    assert cluster.prove().holds
+    return shop, sorted(alerts), sorted(all_clears)
+
+
+def test_four_replicas_retry_and_alert_like_one():
+    alone, keys, _ = outage(1)
+    together, alerts, all_clears = outage(4)
+    assert len(set(keys)) == 2
+    assert alerts == all_clears == keys
+    assert len(together.undos) == len(alone.undos)
+    assert together.undos[-1] == pytest.approx(alone.undos[-1], abs=1)
+
+
+def test_an_alert_that_fails_or_is_slow_is_sent_once():
+    moods = ["fails", "slow", "fails"]
+
+    async def receiver():
+        mood = moods.pop() if moods else "quick"
+        if mood == "fails":
+            raise OSError
+        await asyncio.sleep(40 if mood == "slow" else 0)
+
+    _, alerts, all_clears = outage(3, 200, receiver)
+    assert len(alerts) == 2
+    assert alerts == all_clears
+
+
+def test_snapshots_keep_the_backoff_of_an_undo_that_fails_for_an_hour():
+    shop, alerts, _ = outage(1, 3_600)
+    assert len(alerts) == 2
+    assert shop.undos[-1] - shop.undos[-3] == pytest.approx(300, abs=1)
+
+
+# ---- a contended resource -------------------------------------------------------------------------------------------
+
+
+def contend(count, takes_s, at_once):
+    """Returns the numbers of decisions and of opened calls, and the time, for 32 calls."""
+    cluster, shop = MemoryCluster(2), Shop(takes_s=takes_s, resource=lambda args: "stock")
+
+    async def calls_of(replica, items):
+        if at_once:
+            return await asyncio.gather(*(call(replica, item) for item in items))
+        return [await call(replica, item) for item in items]
+
+    async def scene():
+        async with replicas(cluster, count, shop.tool) as opened:
+            await asyncio.gather(*(calls_of(replica, range(n, 32, count)) for n, replica in enumerate(opened)))
+            return now()
+
+    took_s = run(scene())
+    assert (sorted(shop.items), shop.most_running) == (list(range(32)), 1)
+    decisions = cluster.decisions(ledgers=True)
+    return len(decisions), sum(found.decision.verdict is Verdict.OPEN for found in decisions), took_s
+
+
+@pytest.mark.parametrize(("takes_s", "at_once"), [(0.01, True), (3, True), (0.01, False)])
+def test_the_waiters_of_eight_replicas_queue(takes_s, at_once):
+    alone, _, alone_s = contend(1, takes_s, at_once=True)
+    decisions, opened, took_s = contend(8, takes_s, at_once)
+    assert decisions <= 2 * alone
+    assert opened <= 32 + 8
+    assert took_s < alone_s + 0.5
+
+
+def test_the_tickets_of_dead_replicas_delay_one_call_by_a_bounded_time():
+    async def scene():
+        async with cluster.connect() as connection, replicas(cluster, 2, shop.tool) as opened:
+            await call(opened[0], 9)
+            claims = next(one for one in cluster.decisions(ledgers=True) if "/resource/" in one.decision.call_id)
+            name = claims.decision.call_id.partition("/resource/")[2]
+            for number in range(100):
+                await (
+                    CallLog(connection, "dead", 1_000)
+                    .ledger(fleet.queue(name))
+                    .append(fleet.QueueJoined("x", str(number)))
+                )
+            await asyncio.gather(*(call(opened[item % 2], item) for item in range(6)))
+            return now()
+
+    cluster, shop = MemoryCluster(1), Shop(resource=lambda args: "stock")
+    assert 1 < run(scene()) < 11
+    assert (len(shop.items), shop.most_running) == (7, 1)
+
+
+# ---- a resumed conversation -----------------------------------------------------------------------------------------
+
+
+def resumed_after(days):
+    cluster, shop = MemoryCluster(1), Shop()
+
+    async def scene():
+        async with replicas(cluster, 1, shop.tool) as (replica,):
+            await call(replica, 1, "trip")
+            await pass_time(cluster, days * DAY_S)
+            resumed_ms = cluster.now_ms()
+            await call(replica, 2, "trip")
+            return await replica[0].rollback("trip"), shop.items, resumed_ms
+
+    return run(scene())
+
+
+def test_a_conversation_within_the_retention_is_rolled_back_whole():
+    report, items, _ = resumed_after(0.5)
+    assert (items, report.not_undone, report.complete_since) == ([], [], None)
+
+
+def test_a_rollback_after_30_days_names_the_call_that_stays():
+    report, items, _ = resumed_after(30)
+    assert items == [1]
+    assert [left.call_id for left in report.not_undone] == ["step/trip/1/a/0"]
+
+
+def test_a_rollback_beyond_the_memory_says_from_when_it_is_complete():
+    report, items, resumed_ms = resumed_after(32)
+    assert items == [1]
+    assert report.complete_since.timestamp() == pytest.approx(resumed_ms / 1000, abs=1)
+    assert "the log has forgotten them" in str(report)
