@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable
 from functools import partial
 
-from bench.calls import file_log, mcp_latency, release_comparison, rollback
+from bench.calls import file_log, fleet, mcp_latency, release_comparison, rollback
 from bench.calls.durable import compare
 from bench.harness import earlier_release, java_program, report, stage
 from bench.harness.workload import HUGE, LARGE, SMALL
@@ -28,6 +28,7 @@ SECTIONS: dict[str, Callable[[int, bool], str | None]] = {
     "huge": partial(throughput.section, HUGE),
     "latency": latency.section,
     "scale": scale.section,
+    "fleet": fleet.section,
     "file": file_log.section,
     "durable": compare.section,
     "mcp": mcp_latency.section,

@@ -39,10 +39,10 @@ def test_the_explorer_notices_a_call_that_starts_on_a_stale_view():
 
 
 def test_the_explorer_notices_a_snapshot_without_a_middle_decision():
-    def without_failures(decision):
+    def without_lost_answers(decision):
         return 0 if decision.event is EventType.RESULT and decision.dispatch else mark_of(decision)
 
     if not task.__file__.endswith(".py"):
         pytest.skip("compiled code cannot be patched")
-    with mock.patch.object(task, "mark_of", without_failures):
+    with mock.patch.object(task, "mark_of", without_lost_answers):
         assert any("a start from the snapshot" in fault for fault in play("plain-lost", second="new").wrong)

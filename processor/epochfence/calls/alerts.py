@@ -12,7 +12,6 @@ from contextlib import suppress
 from dataclasses import replace
 from enum import Enum, auto
 
-from epochfence.call_view import State, state_after
 from epochfence.calls.call_log import CallLog, Numbered, TypedLedger
 from epochfence.errors import EpochfenceError
 from epochfence.log.committed_decision import CommittedDecision
@@ -34,10 +33,13 @@ class AlertStep(Enum):
 
 
 def next_step(alert: AlertDelivery, newest: Numbered[AlertDelivery] | None, began_ms: int, now_ms: int) -> AlertStep:
-    """The step of a replica that began at `began_ms`, by the newest entry of the ledger."""
+    """The step of a replica that began at `began_ms`, by the newest entry of the ledger.
+
+    A later message replaces an earlier one, so a replica that lags sends no alert after its all-clear.
+    """
     if newest is None or newest.at_ms <= began_ms:
         return AlertStep.SEND
-    if (newest.entry.epoch, newest.entry.is_all_clear) != (alert.epoch, alert.is_all_clear):
+    if newest.entry.seq < alert.seq:
         return AlertStep.SEND
     if newest.entry.is_sent:
         return AlertStep.SKIP
@@ -55,7 +57,7 @@ class SharedAlerts:
         """Send the alert, unless another replica has. Returns False while another one is sending it."""
         decision = cause.decision
         ledger = self._calls.ledger(fleet.alerts(CallRef(decision.call_id, decision.incarnation or 0)))
-        alert = AlertDelivery(decision.live_epoch, is_all_clear=state_after(decision) is not State.NEEDS_A_PERSON)
+        alert = AlertDelivery(decision.seq)
         step = await self._claim(ledger, alert)
         if step is not AlertStep.SEND:
             return step is AlertStep.SKIP

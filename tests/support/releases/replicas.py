@@ -49,6 +49,14 @@ def slow(item: str) -> str:
     time.sleep(9)
     return "done"
 
+def refuse(undo):
+    from epochfence.calls.tools import PersonNeeded
+    raise PersonNeeded("it is final")
+
+@fenced(undo=refuse)
+def seal(item: str) -> str:
+    return "sealed"
+
 def in_step(conversation, tool, item):
     with fence.step(conversation, step=1, tool_call_id="a"):
         return tool(item)
@@ -57,7 +65,7 @@ def in_transaction(name, tool, item):
     with fence.transaction(name):
         return tool(item)
 
-with Fence.start([book, visa, lost, slow]) as fence:
+with Fence.start([book, visa, lost, slow, seal]) as fence:
     print("ready", flush=True)
     for line in sys.stdin:
         try:

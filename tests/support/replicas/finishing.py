@@ -27,7 +27,7 @@ from epochfence.calls import UnknownConversationError
 from epochfence.clients import call_run
 from epochfence.testing import MemoryCluster
 from tests.support.logs.http_errors import raise_status
-from tests.support.replicas.machines import Machine, MachinesLoop, RightsOfEachMachine, outside
+from tests.support.replicas.machines import SECONDS, Machine, MachinesLoop, RightsOfEachMachine, outside
 from tests.support.replicas.snapshots import snapshot_faults
 
 TIMEOUT_S, SETTLE_S, LAG_S = 3, 8, 3
@@ -349,9 +349,12 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("words", nargs="*", help="only scenes whose names have all these words")
     parser.add_argument("--every", type=int, default=1, help="take only every n-th stop; an odd number")
+    parser.add_argument("--second", choices=SECONDS, default="current", help="the kind of the second replica")
     options = parser.parse_args()
     table = {}
-    for played in explore([one for one in scenes() if all(word in str(one) for word in options.words)], options.every):
+    for played in explore(
+        [one for one in scenes() if all(word in str(one) for word in options.words)], options.every, options.second
+    ):
         row = table.setdefault((played.scene.mode, played.scene.means), Counter())
         row.update(runs=1, wrong=bool(played.wrong), twice=played.made_twice, undone=played.left_undone)
         row.update(alarms=bool(played.alarms) and not played.scene.plot.startswith("rolls back"))

@@ -6,7 +6,8 @@ from contextlib import AsyncExitStack, asynccontextmanager, suppress
 import pytest
 
 from epochfence.agents import Fence, FenceAwayError, NotDone, fenced, this_call
-from epochfence.calls.call_log import CallLog
+from epochfence.calls.alerts import AlertStep, next_step
+from epochfence.calls.call_log import CallLog, Numbered
 from epochfence.clients.attention import with_all_clear
 from epochfence.clients.ledgers import Ledgers
 from epochfence.protocol.conventions import fleet
@@ -167,6 +168,21 @@ def test_an_alert_that_fails_or_is_slow_is_sent_once():
     _, alerts, all_clears = outage(3, 200, receiver)
     assert len(alerts) == 2
     assert alerts == all_clears
+
+
+@pytest.mark.parametrize(
+    ("newest", "began_ms", "step"),
+    [
+        (fleet.AlertDelivery(9, is_sent=True), 0, AlertStep.SKIP),
+        (fleet.AlertDelivery(3, is_sent=True), 0, AlertStep.SEND),
+        (fleet.AlertDelivery(5, is_sent=True), 150, AlertStep.SEND),
+        (fleet.AlertDelivery(5, lease_ms=101), 0, AlertStep.WAIT),
+        (fleet.AlertDelivery(5, lease_ms=100), 0, AlertStep.SEND),
+    ],
+    ids=["its all-clear is sent", "an earlier alert", "a new replica", "another is sending", "the sender has died"],
+)
+def test_which_replica_sends_an_alert(newest, began_ms, step):
+    assert next_step(fleet.AlertDelivery(5), Numbered(1, 100, newest), began_ms, 200) is step
 
 
 def test_snapshots_keep_the_backoff_of_an_undo_that_fails_for_an_hour():

@@ -195,6 +195,7 @@ def test_only_the_readers_of_the_log_use_the_seal() -> None:
     assert {module.removeprefix("epochfence.") for module in users} == {
         "log.sealed_records",  # follows several partitions
         "log.sealed_range",  # reads a range of one partition
+        "log.snapshots",  # searches backwards for the last snapshot that counts
         "replay.sealed_runs",  # decodes each decision, and also gives the void ones
         "engine.recovery_at_start",  # searches backwards for the last checkpoint
         "clients.faust",  # Faust fetches the records

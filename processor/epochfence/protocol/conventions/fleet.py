@@ -8,21 +8,20 @@ from epochfence.protocol.conventions.ledgers import CallRef, Fields, Ledger
 
 @dataclass(frozen=True, slots=True)
 class AlertDelivery:
-    """The state of the alert, or of the all-clear, that a call has caused in an epoch."""
+    """The state of the alert, or of the all-clear, that the decision `seq` has caused."""
 
-    epoch: int
-    is_all_clear: bool
+    seq: int
     lease_ms: int = 0
     """A replica is sending it, for at most this time after the entry."""
     is_sent: bool = False
 
     def to_fields(self) -> dict[str, Any]:
         """The JSON object that is stored."""
-        return {"epoch": self.epoch, "all_clear": self.is_all_clear, "lease_ms": self.lease_ms, "sent": self.is_sent}
+        return {"seq": self.seq, "lease_ms": self.lease_ms, "sent": self.is_sent}
 
 
 def _alert_delivery(fields: Fields) -> AlertDelivery:
-    return AlertDelivery(fields["epoch"], fields["all_clear"], int(fields["lease_ms"]), fields["sent"])
+    return AlertDelivery(int(fields["seq"]), int(fields["lease_ms"]), fields["sent"])
 
 
 def alerts(call: CallRef) -> Ledger[AlertDelivery]:

@@ -1,0 +1,164 @@
+"""Snapshots and the shared reader on a real broker, also beside a processor and a replica of 0.4.0."""
+
+import asyncio
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+
+import pytest
+
+from epochfence.audit import calls_needing_a_person
+from epochfence.audit.archive import ClusterArchive
+from epochfence.audit.calls_needing_a_person import CallsNeedingAPerson
+from epochfence.audit.verify import prove
+from epochfence.clients import Compensator, MemoryJournal, Planner, ToolGateway, connect
+from epochfence.clients.connections import kafka_feed
+from epochfence.settings import load_settings
+from tests.support.releases.earlier_version import environment_of, unpack_commit
+from tests.support.releases.replicas import Fleet, check_a_key_is_held, check_a_step_is_shared
+from tests.support.servers.corner import Corner, until
+
+VERSION_0_4_0 = "fecc13e"
+
+
+@pytest.fixture
+def corner(cluster, prefix, tmp_path):
+    with Corner(cluster, prefix, tmp_path, partitions=1).apply() as corner:
+        yield corner
+
+
+def settings_of(corner):
+    return load_settings(bootstrap_servers=corner.bootstrap, topic_prefix=corner.prefix)
+
+
+def start(corner, package=None):
+    processor = corner.processor()
+    if package is not None:
+        processor.environment = lambda: environment_of(package)
+    processor.start()
+    processor.wait_ready()
+    return processor
+
+
+def newest_snapshot(corner):
+    with closing(ClusterArchive(settings_of(corner), corner.bootstrap).open_point_lookup()) as points:
+        return points.newest_snapshot(0)
+
+
+def add_history(corner):
+    """Other traffic, up to a snapshot that lies well behind all earlier decisions."""
+    goal = corner.end("decisions", 0) + 2_500
+
+    def has_snapshot():
+        decided = corner.decided()
+        corner.send_nothing(700)
+        corner.wait_decided(decided + 700)
+        found = newest_snapshot(corner)
+        return found is not None and found.offset > goal
+
+    until(has_snapshot, "a snapshot", 120)
+
+
+def test_open_work_of_0_4_0_is_found_from_a_snapshot(corner, tmp_path, monkeypatch):
+    package = unpack_commit(VERSION_0_4_0, tmp_path / "old")
+    where = {"EPOCHFENCE_BOOTSTRAP_SERVERS": corner.bootstrap, "EPOCHFENCE_TOPIC_PREFIX": corner.prefix}
+
+    async def leave_work():
+        async with connect(settings_of(corner)) as connection, Planner(connection, "agent") as planner:
+            await planner.open("ship", "parcel", timeout_ms=3_600_000)
+            await planner.give_up(await planner.open("reserve", "seat", runner="agent", timeout_ms=3_600_000))
+
+    async def do_work():
+        done = asyncio.Queue()
+
+        async def note(run):
+            done.put_nowait(run.arguments)
+            return b"done"
+
+        async with (
+            connect(settings_of(corner)) as connection,
+            ToolGateway(connection, {"ship": note}, journal=MemoryJournal()) as gateway,
+            Compensator(connection, {"reserve": note}, journal=MemoryJournal()) as compensator,
+            asyncio.timeout(60),
+        ):
+            assert {await done.get(), await done.get()} == {b"parcel", b"seat"}
+            assert (gateway.has_skipped, compensator.has_skipped) == (True, True)
+
+    def waiting_calls():
+        waiting = CallsNeedingAPerson(ClusterArchive(settings_of(corner), corner.bootstrap))
+        waiting.refresh()
+        return [story.to_json(bodies=True) for story in waiting.stories]
+
+    with Fleet(tmp_path, **where) as fleet, ThreadPoolExecutor() as pool:
+        processor = start(corner, package)
+        new, old = pool.map(fleet.start, [None, package])
+        check_a_step_is_shared(fleet, new, old, "chat")
+        assert old.ask("in_step('stuck', seal, 'deed')") == "sealed"
+        assert "not undone" in old.ask("fence.rollback_blocking('stuck')")
+        asyncio.run(leave_work())
+        for _ in range(2):  # the first start reads the log of 0.4.0, and the second its own snapshot
+            processor.stop()
+            processor = start(corner)
+            add_history(corner)
+        assert {entry.tool for entry in newest_snapshot(corner).snapshot.entries} == {"seal", "ship", "reserve"}
+        asyncio.run(do_work())
+        check_a_key_is_held(fleet, old, fleet.start(), "trip")
+        processor.stop()
+        start(corner, package)
+        check_a_step_is_shared(fleet, old, new, "later chat")
+
+    with monkeypatch.context() as patched:
+        patched.delattr(calls_needing_a_person, "unfinished_calls")
+        patched.delattr(calls_needing_a_person, "read_stories")
+        from_snapshot = waiting_calls()
+    monkeypatch.setattr(calls_needing_a_person, "read_listed_stories", lambda *_: None)
+    assert [story["tool"] for story in from_snapshot] == ["seal"]
+    assert from_snapshot == waiting_calls()
+    assert prove(ClusterArchive(settings_of(corner), corner.bootstrap), at_rest=False).findings == []
+
+
+def test_a_slow_reader_gets_each_decision_once(corner, monkeypatch):
+    """It falls out of the follower's feed again and again."""
+    monkeypatch.setattr(kafka_feed, "_MAX_BYTES", 1_000)
+    start(corner)
+
+    async def read():
+        seqs, sent = [], 0
+        async with connect(settings_of(corner)) as connection, asyncio.timeout(120):
+            planner = Planner(connection, "agent")
+            async for batch in connection.read({}):
+                seqs += [committed.decision.seq for committed in batch.decisions]
+                if len(seqs) >= 28:
+                    break
+                if not batch.decisions and len(seqs) == sent:
+                    for _ in range(6 if sent % 7 else 1):
+                        sent += 1
+                        await planner.cancel(f"call {sent}")
+        return seqs
+
+    assert asyncio.run(read()) == list(range(1, 29))
+
+
+def test_records_that_do_not_count_at_the_end_of_the_log_block_no_call(corner):
+    start(corner)
+    producer = corner.transactional("other")
+
+    async def scene():
+        async with (
+            connect(settings_of(corner)) as connection,
+            Compensator(connection, {}, journal=MemoryJournal()) as compensator,
+            asyncio.timeout(60),
+        ):
+            await Planner(connection, "agent").cancel("call")
+            await compensator.until_current()
+            ((last,),) = corner.read("decisions")
+            for end_transaction in (producer.abort_transaction, producer.commit_transaction):
+                producer.begin_transaction()
+                producer.produce(f"{corner.prefix}decisions", last.value, last.key, 0)
+                producer.flush()
+                await compensator.until_current()
+                end_transaction()
+                until(lambda: corner.end("decisions", 0) == corner.end("decisions", 0, committed=True), "its marker")
+                await compensator.until_current()
+            return await connection.committed_ends()
+
+    assert asyncio.run(scene()) == {0: 5}
