@@ -10,6 +10,24 @@ groups:
           summary: "{{ $value }} calls of {{ $labels.tool }} need a person. An effect may stand."
           command: epochfence audit find --outcome needs-a-person
 
+      - alert: EpochfenceInputsRejected
+        expr: sum by (job, reason) (increase(epochfence_rejected_inputs_total[10m])) > 0
+        labels: {severity: page}
+        annotations:
+          summary: "A sender is misconfigured: its events are rejected as {{ $labels.reason }}. An effect may stand."
+          description: >-
+            The command names the sender and the fix. MISROUTED: partitioner=murmur2_random. UNDECODABLE:
+            schema_registry_url. OVERSIZED: max_body_bytes. EXPIRED: occurred_at_ms. MALFORMED and others: the fields.
+          command: epochfence audit rejected --since 1h
+
+      - alert: EpochfenceRecordsInExtraPartitions
+        expr: max by (job) (epochfence_extra_partition_records) > 0
+        labels: {severity: page}
+        annotations:
+          summary: Events lie in partitions beyond the log's pinned count, and are never decided.
+          description: The sender must set the partition itself. The alert ends when these records are deleted.
+          command: epochfence audit rejected
+
       - alert: EpochfenceUndosFail
         expr: sum by (job) (increase(epochfence_decisions_total{reason="COMPENSATION_FAILED"}[10m])) > 10
         labels: {severity: ticket}

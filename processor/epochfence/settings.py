@@ -79,6 +79,8 @@ class Settings(BaseSettings):
     """End epochs that stay open too long. Then each call ends, even if its planner has died."""
     watchdog_grace_ms: int = Field(default=30_000, ge=100)
     """The watchdog ends an epoch this long after the call's timeout. It also waits this long between tries."""
+    refuse_copied_events: bool = True
+    """Do not start on a new log whose events look like a mirrored copy. Turn it off only for hand-written events."""
     store_directory: Path | None = None
     """Directory for closed calls, if they do not fit into memory. Needs `pip install '.[store]'` in the checkout."""
     metrics_address: str = Field(default="127.0.0.1:9464", pattern=_ADDRESS)

@@ -48,6 +48,7 @@ def export(
     directory: Path,
     asked: RequestedRange | None = None,
     progress: Progress = lambda partition, topic, records: None,
+    on_unknown_schema: Callable[[str], None] = lambda name: None,
 ) -> Manifest:
     """Write the topics, or a part of them, into a new or empty directory.
 
@@ -68,7 +69,7 @@ def export(
         numbers = list(archive.partitions)
     else:
         numbers = [asked.partition]
-    lookup = _NotingLookup(archive.lookup)
+    lookup = _NotingLookup(archive.lookup, on_unknown_schema)
     try:
         _make_empty(directory)
         files = _ExportWriters(directory, lookup, progress)
@@ -106,16 +107,22 @@ def _make_empty(directory: Path) -> None:
 class _NotingLookup:
     """Keeps the registry's answers, because an export must be readable without the registry."""
 
-    def __init__(self, lookup: SchemaLookup) -> None:
+    def __init__(self, lookup: SchemaLookup, on_unknown: Callable[[str], None]) -> None:
+        self._on_unknown = on_unknown
         self._lookup = lookup
         self.registered: dict[str, str] = {}
 
     def by_fingerprint(self, fingerprint: bytes) -> str | None:
-        return self._lookup.by_fingerprint(fingerprint)
+        text = self._lookup.by_fingerprint(fingerprint)
+        if text is None:
+            self._on_unknown(f"fingerprint {fingerprint.hex()}")
+        return text
 
     def by_registry_id(self, schema_id: int) -> str | None:
         text = self._lookup.by_registry_id(schema_id)
-        if text is not None:
+        if text is None:
+            self._on_unknown(f"registry id {schema_id}")
+        else:
             self.registered[str(schema_id)] = text
         return text
 

@@ -321,7 +321,7 @@ class LogWithArchive:
     """An `Archive` that reads the archived records of a log, and then the records that the log still has."""
 
     def __init__(self, log: Archive, folder: ArchiveFolder) -> None:
-        self._log = log
+        self.log = log
         self._folder = folder
         self.prefix = log.prefix
         self.facts = log.facts
@@ -333,9 +333,9 @@ class LogWithArchive:
     def partition(self, number: int) -> PartitionHistory:
         """The records of one partition, in the folder and in the log."""
         old = _Segments(self._folder, number)
-        own = self._log.partition(number)
+        own = self.log.partition(number)
         if isinstance(own, FileHistory):
-            return _JoinedFile(old, own, self._log)
+            return _JoinedFile(old, own, self.log)
         assert isinstance(own, KafkaHistory)
         return _JoinedCluster(old, own, self.facts)
 

@@ -105,18 +105,18 @@ def _read(archive: Archive, call_ids: Collection[str], since_ms: int | None) -> 
         keys.setdefault(partition_of(key, archive.facts.partition_count), set()).add(key)
     stories: list[Story] = []
     for number in keys.keys() & archive.partitions.keys():
-        decisions = list(_decisions(archive, number, keys[number], since_ms))
+        decisions = list(decisions_with_keys(archive, number, keys[number], since_ms))
         begun = {decision.incarnation for decision in decisions if decision.call_seq == 1}
         earlier = {decided.incarnation for decided in decisions if decided.incarnation is not None} - begun
         if earlier and since_ms is not None:
             known = {(decision.call_id, decision.incarnation) for decision in decisions}
-            again = _decisions(archive, number, keys[number], _opened_ms(archive, number, min(earlier)))
+            again = decisions_with_keys(archive, number, keys[number], _opened_ms(archive, number, min(earlier)))
             decisions = [decision for decision in again if (decision.call_id, decision.incarnation) in known]
         stories += stories_in(with_events(archive, number, decisions))
     return [story for story in stories if story.has_state]
 
 
-def _decisions(archive: Archive, number: int, keys: set[bytes], since_ms: int | None) -> Iterator[Decision]:
+def decisions_with_keys(archive: Archive, number: int, keys: set[bytes], since_ms: int | None) -> Iterator[Decision]:
     """The decisions of a partition that have one of these keys, from a time on."""
     history = archive.partition(number)
     topic = archive.facts.decisions_topic

@@ -10,11 +10,14 @@ from rich.console import Console
 
 from epochfence.audit.export import export as export_topics
 from epochfence.audit.export_manifest import Manifest, RequestedRange
+from epochfence.audit.import_targets import import_advice
 from epochfence.audit.render.report_sections import asked_for
 from epochfence.cli import _log_options
+from epochfence.cli._audit_rejected import warn_of_stray_records
 from epochfence.cli._lines import Lines
 from epochfence.cli._log_options import Since, Until
 from epochfence.cli._options import BootstrapServers, OnePartition, Prefix
+from epochfence.cli._streams import notify
 from epochfence.errors import UsageError
 from epochfence.log.topics import DECISIONS
 
@@ -44,6 +47,8 @@ def export(
 
     The other verbs of `audit` read these files with --from DIR, and then need no cluster. The files contain arguments
     and payloads: protect them like the topics. A processor may be running.
+
+    Standard error says whether `epochfence import` can restore the export, and where.
     """
     if partition is None and (from_offset is not None or to_offset is not None):
         raise UsageError("--from-offset and --to-offset need --partition")
@@ -57,13 +62,19 @@ def export(
         from_offset=from_offset,
         to_offset=to_offset,
     )
+    archive = _log_options.open_archive(bootstrap_servers, prefix, None)
+    unknown_schemas: set[str] = set()
     with _progress() as progress:
-        manifest = export_topics(_log_options.open_archive(bootstrap_servers, prefix, None), directory, asked, progress)
+        manifest = export_topics(archive, directory, asked, progress, unknown_schemas.add)
     lines = Lines()
     if not any(file.records for file in manifest.files if file.topic == DECISIONS):
         lines.text(f"nothing was decided in this range{asked_for(times)}")
     for line in _summary(directory, manifest):
         lines.text(line)
+    lines.flush()
+    for advice in import_advice(directory, manifest, unknown_schemas):
+        notify(advice)
+    warn_of_stray_records(archive)
 
 
 def _summary(directory: Path, manifest: Manifest) -> Iterator[str]:

@@ -12,6 +12,7 @@ from epochfence.audit.stories import read_conversation
 from epochfence.audit.times import ALL_TIME, TimeRange
 from epochfence.call_view.states import state_named
 from epochfence.cli import _log_options
+from epochfence.cli._audit_rejected import warn_of_rejected_successes
 from epochfence.cli._log_options import FromDir, Since, Until, log_options, time_range
 from epochfence.cli._options import BootstrapServers, OutcomeOption, Prefix, ToolOption
 from epochfence.cli._print_stories import print_stories
@@ -77,6 +78,8 @@ def find(
         notify(f"{result.within_words:,} more with the text inside a longer word or number: --anywhere includes them")
     if result.calls > len(result.stories):
         notify(f"these are the newest {len(result.stories):,} of {result.calls:,} calls: --limit prints more")
+    call_ids = {story.call_id for story in result.stories}
+    warn_of_rejected_successes(archive, log_options(bootstrap_servers, prefix), call_ids)
     _end(archive, within, result.stories, "no call fits")
 
 
@@ -100,6 +103,7 @@ def conversation(
     archive = _log_options.open_archive(bootstrap_servers, prefix, from_dir)
     stories = read_conversation(archive, name, within)
     print_stories(stories, log_options(bootstrap_servers, prefix), as_json=as_json, conversation=False)
+    warn_of_rejected_successes(archive, log_options(bootstrap_servers, prefix), {story.call_id for story in stories})
     _end(archive, within, stories, f"there is no call of the conversation {name!r:.300}", _FIND_INSTEAD)
 
 

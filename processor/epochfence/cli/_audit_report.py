@@ -8,18 +8,23 @@ import typer
 from rich.table import Table
 
 from epochfence.audit.archive import Archive
+from epochfence.audit.rejected_inputs import ranges_in, strays_of
+from epochfence.audit.rejected_successes import Rejections, read_rejections
 from epochfence.audit.render.report import write_pages
 from epochfence.audit.report import (
+    Report,
     make_report,
 )
+from epochfence.audit.times import TimeRange
 from epochfence.cli import _log_options
-from epochfence.cli._lines import Lines
+from epochfence.cli._lines import Lines, to_copy
 from epochfence.cli._log_options import FromDir, Since, Until, log_options, time_range
 from epochfence.cli._options import BootstrapServers, NoBodies, OnePartition, Prefix
 from epochfence.cli._print_report import report_parts
 from epochfence.cli._streams import notify
 from epochfence.errors import UsageError
 from epochfence.stories.commands import shell_word
+from epochfence.stories.rejections import SENDER_FAULTS
 from epochfence.system.clock import wall_clock_ms
 
 
@@ -74,21 +79,36 @@ def report(
     made = make_report(archive, _chosen(archive, partition), within, now_ms=now_ms)
     lines = Lines()
     log = log_options(bootstrap_servers, prefix)
+    rejections = _rejections(archive, made, within)
+    warnings = [warning for _, warning in rejections.warnings(log)] + list(map(str, rejections.groups.values()))
     if html_file is not None:
-        count = write_pages(archive, made, html_file, timelines, log, bodies=not no_bodies)
+        count = write_pages(archive, made, html_file, timelines, log, bodies=not no_bodies, warnings=warnings)
         notify(f"wrote {html_file}, and the timelines of {count} calls")
     elif as_json:
-        lines.json(json.dumps(made.to_json(), ensure_ascii=False).encode() + b"\n")
+        more = {"rejected_inputs": rejections.to_json()} if rejections.groups else {}
+        lines.json(json.dumps(made.to_json() | more, ensure_ascii=False).encode() + b"\n")
     else:
         if from_dir is None:
             source = log
         else:
             source = f"--from {shell_word(str(from_dir))}"
+        for warning in warnings:
+            lines.text(to_copy(warning))
         for part in report_parts(made, source, log, calls=calls):
             if isinstance(part, Table):
                 lines.table(part)
             else:
                 lines.text(part)
+
+
+def _rejections(archive: Archive, made: Report, within: TimeRange) -> Rejections:
+    """The inputs of misconfigured senders. Decisions are read again only if the report has counted some."""
+    has_faults = any(reason in SENDER_FAULTS for _, reason in made.decided)
+    if not has_faults and not strays_of(archive):
+        return Rejections()
+    skipped = archive.partitions.keys() - set(made.partitions if has_faults else ())
+    ranges = ranges_in(archive, within)
+    return read_rejections(archive, {place: bounds for place, bounds in ranges.items() if place[1] not in skipped})
 
 
 def _chosen(archive: Archive, partition: int | None) -> list[int]:

@@ -11,6 +11,7 @@ from epochfence.audit.render.timeline import page
 from epochfence.audit.timeline import read_timeline, reads_all
 from epochfence.audit.times import ALL_TIME
 from epochfence.cli import _log_options
+from epochfence.cli._audit_rejected import warn_of_rejected_successes
 from epochfence.cli._lines import Lines
 from epochfence.cli._log_options import FromDir, Since, Until, log_options, time_range
 from epochfence.cli._options import BootstrapServers, NoBodies, Prefix
@@ -80,6 +81,7 @@ def timeline(
         for line in timeline_lines(history):
             lines.text(line)
     lines.flush()
+    warn_of_rejected_successes(archive, log_options(bootstrap_servers, prefix), {call_id})
     if history.broken is not None:
         raise EpochfenceError(
             f"the log lacks decisions about call {call_id!r}: {history.broken}. `epochfence audit verify` shows more"

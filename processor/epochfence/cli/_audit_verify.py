@@ -13,6 +13,7 @@ from rich.progress import BarColumn, Progress, TaskProgressColumn, TextColumn, T
 from epochfence.audit.verify import prove, prove_in
 from epochfence.audit.verify_findings import CLAIMS, Finding, FindingKind, Proof
 from epochfence.cli import _log_options
+from epochfence.cli._audit_rejected import warn_of_rejected_successes, warn_of_stray_records
 from epochfence.cli._lines import Lines
 from epochfence.cli._log_options import FromDir
 from epochfence.cli._options import BootstrapServers, OnePartition, Prefix
@@ -67,6 +68,8 @@ def verify(
         else:
             spare_the_collector()
             proof = prove(archive, numbers, at_rest=False, progress=progress)
+    warn_of_stray_records(archive)
+    warn_of_rejected_successes(archive, _log_options.log_options(bootstrap_servers, prefix))
     report(proof, as_json)
 
 

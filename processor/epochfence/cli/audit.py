@@ -2,7 +2,15 @@
 
 import typer
 
-from epochfence.cli import _audit_export, _audit_find, _audit_report, _audit_timeline, _audit_verify, _audit_what_if
+from epochfence.cli import (
+    _audit_export,
+    _audit_find,
+    _audit_rejected,
+    _audit_report,
+    _audit_timeline,
+    _audit_verify,
+    _audit_what_if,
+)
 
 
 def register(app: typer.Typer) -> None:
@@ -12,6 +20,7 @@ def register(app: typer.Typer) -> None:
     _audit_verify.register(audit)
     _audit_timeline.register(audit)
     _audit_report.register(audit)
+    _audit_rejected.register(audit)
     _audit_what_if.register(audit)
     _audit_export.register(audit)
     app.add_typer(audit, name="audit")

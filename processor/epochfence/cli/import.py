@@ -54,6 +54,8 @@ def import_export(
         typer.echo(f"{source.running_calls:,} calls were running. The processor ends them, like overdue ones.")
     if cluster is not None:
         typer.echo("Start the processor, and wait until it is ready, before you start a client.")
+        if source.manifest.registry_schemas:
+            typer.echo("Its schema registry must have the ids and schemas that manifest.json of the export lists.")
         if source.retention_ms > settings.retention_ms:
             typer.echo(
                 f"The processor will forget the calls and keys that are older than its retention_ms, which is "

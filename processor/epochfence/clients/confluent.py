@@ -39,6 +39,14 @@ from epochfence.wire.jsonl import LineError, read_event
 from epochfence.wire.routing import key_of, partition_of
 from epochfence.wire.schemas import EVENT_SCHEMAS, INPUT_TOPICS, TOPIC_OF_EVENT
 
+_REBALANCING = (
+    KafkaError.REBALANCE_IN_PROGRESS,
+    KafkaError.ILLEGAL_GENERATION,
+    KafkaError.UNKNOWN_MEMBER_ID,
+    KafkaError.STALE_MEMBER_EPOCH,
+    KafkaError._ASSIGNMENT_LOST,
+)
+
 
 def producer_config(settings: Settings | None = None) -> dict[str, Any]:
     """The config of a `Producer` of events: brokers, `[kafka]`, murmur2, idempotence and `acks=all`."""
@@ -204,11 +212,20 @@ class SealedConsumer:
         """The offsets after all that `poll` has returned, for `Producer.send_offsets_to_transaction`."""
         return [TopicPartition(self._topic, number, offset) for number, offset in self._next_offsets.items()]
 
-    def commit(self) -> None:
-        """Commit `offsets()` for the group, and wait for the answer. Raises KafkaException."""
+    def commit(self) -> bool:
+        """Commit `offsets()` for the group, and wait for the answer. Raises KafkaException.
+
+        Returns False if a rebalance has prevented the commit. The decisions may then be delivered again.
+        """
         offsets = self.offsets()
-        if offsets:
-            self._consumer.commit(offsets=offsets, asynchronous=False)
+        try:
+            if offsets:
+                self._consumer.commit(offsets=offsets, asynchronous=False)
+        except KafkaException as error:
+            if error.args[0].code() not in _REBALANCING:
+                raise
+            return False
+        return True
 
     def _forget(self, consumer: Consumer, partitions: list[TopicPartition]) -> None:
         for place in partitions:

@@ -18,7 +18,7 @@ from confluent_kafka.admin import AdminClient
 from epochfence.engine.hot_path import hot_path
 from epochfence.engine.kafka.ownership import owned_partitions
 from epochfence.engine.process.status_server import address
-from epochfence.errors import UsageError
+from epochfence.errors import LogError, UsageError
 from epochfence.log.file.database import TOPICS, LogFile
 from epochfence.log.file.file_system_checks import refuse_unfit
 from epochfence.log.file.paths import address_of, is_file, path_of
@@ -45,6 +45,7 @@ from epochfence.operations.doctor_open_transactions import (
     examine_transactions,
     open_transactions,
 )
+from epochfence.operations.doctor_rejected_inputs import examine_rejected_inputs
 from epochfence.operations.doctor_waiting_calls import examine_waiting_calls
 from epochfence.operations.processors_group import (
     InputPlace,
@@ -87,7 +88,10 @@ def examine(settings: Settings, bootstrap: str, *, whole_file: bool = False) -> 
     if not has_coordinators:
         return examination
     try:
-        facts = topic_facts(admin, reader_config(settings, bootstrap), settings.topic_prefix)
+        facts = topic_facts(admin, reader_config(settings, bootstrap), settings.topic_prefix, refuse_copy=True)
+    except LogError as error:
+        examination.add([Diagnosis(Severity.CRITICAL, DiagnosisKind.COPY, "topics", str(error))])
+        return examination
     except UsageError:  # missing topics or partitions are already a finding, and prevent the rest
         if is_fit:
             sentence = "its brokers show no obstacle for a processor. The other checks need the topics"
@@ -136,6 +140,7 @@ def _examine_twice(
     slots = {slot_of(member) for member in described.members}
     examination.add(_not_ready(settings, slots))
     examination.add(examine_waiting_calls(settings, bootstrap, wall_clock_ms()))
+    examination.add(examine_rejected_inputs(settings, bootstrap, wall_clock_ms()))
 
 
 def _lag_json(place: InputPlace, offsets: Offsets) -> dict[str, Any]:
@@ -252,6 +257,7 @@ def _examine_file(settings: Settings, path: Path, examination: Examination, whol
             examination.add([Diagnosis(Severity.CRITICAL, DiagnosisKind.FILE, str(path), sentence)])
             return
     examination.add(examine_waiting_calls(settings, address_of(path), wall_clock_ms()))
+    examination.add(examine_rejected_inputs(settings, address_of(path), wall_clock_ms()))
 
 
 def _place(path: Path, free_bytes: int) -> Iterator[Diagnosis]:

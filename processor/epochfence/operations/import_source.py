@@ -12,8 +12,10 @@ from epochfence.audit.archive import lacking, read_sealed
 from epochfence.audit.erasure import NOT_RECOMPUTED
 from epochfence.audit.export_manifest import read_manifest
 from epochfence.audit.export_reading import DirectoryArchive
+from epochfence.audit.import_targets import why_not_into_kafka
 from epochfence.audit.verify import prove
 from epochfence.errors import LogError, UsageError
+from epochfence.log.file.history import REGISTRY_KEY
 from epochfence.log.interface import LogRecord, TopicFacts
 from epochfence.log.topics import DECISIONS, EPOCH_TABLE, SCHEMAS
 from epochfence.protocol.decisions import Checkpoint, Decision
@@ -21,7 +23,6 @@ from epochfence.protocol.events import Timeout
 from epochfence.protocol.vocabulary import Cause, Status
 from epochfence.wire.codec import CHECKPOINT_KEY, FRAME_BYTES, OutputDecoder, encode_checkpoint, encode_event
 from epochfence.wire.own_codecs import checkpoint_encoders
-from epochfence.wire.schemas import INPUT_TOPICS
 
 Progress = Callable[[str], None]
 """Gets the present step in words."""
@@ -54,6 +55,7 @@ class ImportSource:
         if proof.contradiction is not None:
             raise LogError(f"{directory} is damaged: {proof.contradiction}. Nothing was written")
         self._refuse_a_part(directory, [part for part in proof.unverified if NOT_RECOMPUTED not in part])
+        self.why_not_into_kafka = why_not_into_kafka(self._archive, self.manifest)
         self.calls = proof.counts["calls"]
         self.retention_ms = 0
         """The longest retention that the old log had at its end."""
@@ -116,9 +118,13 @@ class ImportSource:
             yield from self._timeouts[number]
 
     def schemas(self) -> dict[bytes, bytes]:
-        """The schemas of all writers, by their keys."""
+        """The schemas of all writers, by their keys. Those of a registry are in the manifest."""
         newest = {record.key: record.value for record in self._records(SCHEMAS, 0, self.facts)}
-        return {key: value for key, value in newest.items() if key is not None and value is not None}
+        return {
+            key: value
+            for key, value in newest.items()
+            if key and value is not None and not key.startswith(REGISTRY_KEY)
+        }
 
     def _decision(self, value: bytes, facts: TopicFacts) -> bytes:
         """The bytes of a decision, with the topic ids of the new log in its checkpoint."""
@@ -129,11 +135,6 @@ class ImportSource:
         if encode is None or not value.endswith(encode(checkpoint)):
             raise UsageError("the export has decisions in a form that this version cannot write: use a newer one")
         return value.removesuffix(encode(checkpoint)) + encode(_moved(checkpoint, facts))
-
-    def topic_with_gaps(self) -> str | None:
-        """An input in which not every offset has a record, because a sender has used transactions."""
-        files = (file for file in self.manifest.files if file.topic in INPUT_TOPICS)
-        return next((f"{file.topic}[{file.partition}]" for file in files if file.records != file.next_offset), None)
 
 
 def _moved(checkpoint: Checkpoint, facts: TopicFacts) -> Checkpoint:

@@ -2,29 +2,30 @@
 
 1. The topics of events and `decisions` get the timestamp type CreateTime, so that each record keeps its time. A
    processor does not start on such topics, and so it never sees half of an import.
-2. The records are written without transactions, so that each one gets its old offset. The decisions come first:
+2. Each record is written at its old offset (import_writer.py). The decisions come first:
    without their events a processor refuses them, also if it does not check the settings of topics.
 3. The topics get the type LogAppendTime again.
 
 After a kill, a new import finds the type CreateTime. It compares the topics with the export, and writes the rest.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterator
 from itertools import islice
 
-from confluent_kafka import KafkaError, Message, Producer
 from confluent_kafka.admin import AlterConfigOpType, ConfigEntry, ConfigResource, ResourceType
 
-from epochfence.errors import ClusterError, UsageError
+from epochfence.audit.import_targets import offsets_without_record
+from epochfence.errors import UsageError
 from epochfence.log.interface import LogRecord
-from epochfence.log.kafka.admin_requests import ANSWER_TIMEOUT_S, as_person_reads, ask, no_answer, wait
+from epochfence.log.kafka.admin_requests import ANSWER_TIMEOUT_S, ask, wait
 from epochfence.log.kafka.first_connection import open_admin
-from epochfence.log.kafka.options import import_config, open_client, reader_config
+from epochfence.log.kafka.options import reader_config
 from epochfence.log.kafka.propagation import wait_for_every_broker
 from epochfence.log.kafka.reader import KafkaHistory
 from epochfence.log.kafka.topic_facts import topic_facts
 from epochfence.log.topics import DECISIONS, EPOCH_TABLE, INPUT_TOPICS, SCHEMAS
 from epochfence.operations.import_source import ImportSource
+from epochfence.operations.import_writer import ImportWriter, WriteStep, write_steps
 from epochfence.operations.processors_group import has_members
 from epochfence.settings import Settings
 
@@ -77,15 +78,15 @@ class ClusterImport:
         self._refuse_misfit(source)
         self._refuse_processors()  # again, because the export was verified meanwhile
         numbers = range(self._facts.partition_count)
-        written = {(topic, n): self._already_there(source, topic, n) for topic in _TIMED for n in numbers}
+        has_gaps = offsets_without_record(source.manifest) > 0
+        writer = ImportWriter(self._settings, self._bootstrap, self._admin, has_gaps=has_gaps)
+        steps = {topic: {n: self._steps_left(source, topic, n) for n in numbers} for topic in _TIMED}
         self._set_type("CreateTime")
-        producer = open_client(Producer, import_config(self._settings, self._bootstrap))
-        schemas = (LogRecord(0, 0, key, value) for key, value in source.schemas().items())
-        self._write(producer, SCHEMAS, 0, schemas)
-        for (topic, number), count in written.items():
-            self._write(producer, topic, number, islice(source.records(topic, number, self._facts), count, None))
+        writer.append(self._prefix + SCHEMAS, 0, (LogRecord(0, 0, *pair) for pair in source.schemas().items()))
+        for topic, of_partitions in steps.items():
+            writer.run_steps(self._prefix + topic, of_partitions)
         for number in numbers:  # a second copy of the table changes nothing
-            self._write(producer, EPOCH_TABLE, number, source.records(EPOCH_TABLE, number, self._facts))
+            writer.append(self._prefix + EPOCH_TABLE, number, source.records(EPOCH_TABLE, number, self._facts))
         self._set_type("LogAppendTime")
 
     def _refuse_misfit(self, source: ImportSource) -> None:
@@ -95,25 +96,22 @@ class ClusterImport:
                 f"the export has {count} partitions, and the topics have {self._facts.partition_count}: create them "
                 f"with `epochfence topics apply --partitions {count}`. Nothing was written"
             )
-        if (topic := source.topic_with_gaps()) is not None:
-            raise UsageError(
-                f"{topic} of the export has offsets without a record, which a cluster cannot repeat: import it into a "
-                "file. Nothing was written"
-            )
+        if source.why_not_into_kafka is not None:
+            raise UsageError(f"{source.why_not_into_kafka}: import the export into a file. Nothing was written")
 
-    def _already_there(self, source: ImportSource, topic: str, number: int) -> int:
-        """The number of records that an earlier try has written. Raises UsageError for any other record."""
+    def _steps_left(self, source: ImportSource, topic: str, number: int) -> Iterator[WriteStep]:
+        """The steps after the records that an earlier try has written. Raises UsageError for any other record."""
         history = self._histories[number]
         name = self._prefix + topic
         end = history.bounds(name).high_watermark
+        wanted = source.records(topic, number, self._facts)
         count = 0
-        for there, wanted in zip(history.read(name, 0, end), source.records(topic, number, self._facts), strict=False):
-            if there != wanted:
-                break
+        for there in history.read(name, 0, end):
+            if there != next(wanted, None):
+                raise self._not_empty(topic)
             count += 1
-        if count != end:
-            raise self._not_empty(topic)
-        return count
+        # A new reading, so that the files of all topics are not open at once.
+        return write_steps(islice(source.records(topic, number, self._facts), count, None), end)
 
     def _set_type(self, value: str) -> None:
         names = [self._prefix + topic for topic in _TIMED]
@@ -123,36 +121,3 @@ class ClusterImport:
             wait(f"set {_TYPE} of {topic.name}", future, f"ALTER_CONFIGS on the topic {topic.name}")
         brokers = ask("list the brokers", lambda: self._admin.list_topics(names[0], ANSWER_TIMEOUT_S)).brokers
         wait_for_every_broker(self._admin, list(brokers), {name: {_TYPE: value} for name in names})
-
-    def _write(self, producer: Producer, topic: str, number: int, records: Iterable[LogRecord]) -> None:
-        """Write records, and check that the events and decisions get their old offsets and times."""
-        name = self._prefix + topic
-        failures = list[Exception]()
-
-        def send(record: LogRecord) -> None:
-            def delivered(error: KafkaError | None, message: Message) -> None:
-                if error is not None:
-                    failures.append(as_person_reads(f"write to {name}", error, f"WRITE on the topic {name}"))
-                elif topic in _TIMED and (message.offset(), message.timestamp()[1]) != record[:2]:
-                    why = f"{name}[{number}]@{record.offset} got another offset or time: another program writes there"
-                    failures.append(ClusterError(f"{why}. Delete the topics, and import again"))
-
-            time_ms = record.timestamp_ms if topic in _TIMED else 0
-            producer.produce(name, record.value, record.key, number, on_delivery=delivered, timestamp=time_ms)
-
-        for record in records:
-            while not failures:
-                try:
-                    ask(f"write to {name}", lambda record=record: send(record))  # type: ignore[misc]
-                    break
-                except BufferError:
-                    producer.poll(0.1)
-            producer.poll(0)
-            if failures:
-                producer.purge()  # so that no later record takes the offset of the failed one
-                raise failures[0]
-        unanswered = producer.flush(_FLUSH_S)
-        if failures:
-            raise failures[0]
-        if unanswered:
-            raise no_answer(f"write to {name}", f"{unanswered} records not acknowledged")

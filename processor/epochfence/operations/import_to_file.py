@@ -10,6 +10,7 @@ from typing import cast
 from epochfence.engine.file.table import input_ends, table_row
 from epochfence.errors import UsageError
 from epochfence.log.file.database import SCHEMAS, TOPICS, LogFile, Row, errors_named
+from epochfence.log.file.history import REGISTRY_KEY
 from epochfence.log.file.records import ALL, PACKED_TOPICS
 from epochfence.log.interface import LogRecord
 from epochfence.log.topics import DECISIONS, EPOCH_TABLE
@@ -34,8 +35,6 @@ def refuse_used_file(path: Path) -> None:
 
 def import_to_file(source: ImportSource, path: Path) -> None:
     """Raises UsageError if the log is in use or not empty, and the errors of LogFile."""
-    if source.manifest.registry_schemas:
-        raise UsageError("the export has events that need a schema registry, and a file has none: import into Kafka")
     unfinished = path.with_name(f"{path.name}-importing")
     with alone_with(path), errors_named(path):
         refuse_used_file(path)
@@ -63,6 +62,9 @@ def _refuse_side_files(path: Path) -> None:
 def _write_schemas(source: ImportSource, log: LogFile) -> None:
     there = {key for _, _, key, _ in log.rows(SCHEMAS, 0, 0, ALL)}
     missing = [pair for pair in source.schemas().items() if pair[0] not in there]
+    missing += [
+        (REGISTRY_KEY + name.encode(), text.encode()) for name, text in source.manifest.registry_schemas.items()
+    ]
     with log.transaction():
         log.append(SCHEMAS, 0, [(offset, wall_clock_ms(), *pair) for offset, pair in enumerate(missing, len(there))])
 

@@ -103,6 +103,7 @@ SCENARIOS: dict[str, Entry] = {
     "new-address": Entry("broker: comes back under another address", maintenance_faults.new_addresses),
     "all-down": Entry("cluster: `kill -9` of all brokers", maintenance_faults.all_brokers_killed),
     "reassigned": Entry("cluster: partitions move to other brokers", maintenance_faults.partitions_move),
+    "more-partitions": Entry("cluster: partitions are added", maintenance_faults.partitions_are_added),
     "rights": Entry("cluster: rights taken away and given back", life_faults.rights_taken),
     "quota": Entry("cluster: a producer quota of 64 KiB/s, and a backlog", company_faults.a_quota),
     "silent-drop": Entry(

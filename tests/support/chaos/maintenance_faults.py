@@ -5,6 +5,8 @@ import random
 import time
 
 from epochfence.audit import TimeRange, open_cluster, read_decisions
+from epochfence.clients import Committed, blocking
+from epochfence.log.topics import CALL_TOPICS
 from epochfence.settings import load_settings
 from tests.support.chaos.brokers import faked_clock
 from tests.support.chaos.stage import PARTITIONS, Stage
@@ -103,3 +105,20 @@ def partitions_move(stage: Stage) -> str:
                 stage.brokers.keep_copies(topic, number, [node for node in stage.brokers.nodes if node != leader])
             users.work_again()
     return users.told
+
+
+def partitions_are_added(stage: Stage) -> str:
+    """First one topic grows, and then all. Each time a processor joins, and a new client repeats the finished calls."""
+    settings = load_settings(bootstrap_servers=stage.brokers.bootstrap_servers, topic_prefix=stage.corner.prefix)
+    repeated = 0
+    with at_work(stage) as users:
+        for names, count in ((["tool-calls"], PARTITIONS + 1), ([*CALL_TOPICS, "schemas"], 2 * PARTITIONS)):
+            for name in names:
+                stage.corner.add_partitions(name, count)
+            stage.processor(slot=f"after-{count}")
+            users.work_again()
+            with blocking.connect(settings) as connection, blocking.Planner(connection) as planner:
+                for call_id in sorted(users.committed.copy())[:20]:
+                    assert isinstance(planner.call("quick", call_id=call_id, timeout_ms=600_000), Committed)
+                    repeated += 1
+    return f"none of {repeated} repeated calls ran again; {users.told}"

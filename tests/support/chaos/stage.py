@@ -23,8 +23,9 @@ from epochfence.protocol.events import Event
 from epochfence.settings import load_settings
 from tests.support.chaos.brokers import Brokers
 from tests.support.chaos.proxy import Proxy
-from tests.support.independent.checker import Report, check
+from tests.support.independent.checker import Report, check_log
 from tests.support.independent.codec import Codec
+from tests.support.independent.log import read_log
 from tests.support.logs.load import Load, pouring
 from tests.support.processes.processor_process import RunningProcessor
 from tests.support.programs.held_processor import HeldProcessor
@@ -238,7 +239,11 @@ class Stage:
         for keeper in self.keepers:
             keeper.release()
         self.corner.stop_all()
-        return check(self.corner.bootstrap, self.corner.prefix)
+        log = read_log(self.corner.bootstrap, self.corner.prefix)
+        for name, partitions in log.topics.items():
+            assert not any(partitions[PARTITIONS:]), f"{name} has records beyond the pinned count"
+            del partitions[PARTITIONS:]
+        return check_log(log)
 
     def let_go(self) -> None:
         """However it ended: no fault any more, and nobody is started again."""

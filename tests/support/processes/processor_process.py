@@ -91,8 +91,8 @@ class RunningProcessor:
         return command_line("run")
 
     def environment(self) -> dict[str, str]:
-        """The variables that it is started with."""
-        return environment()
+        """The variables that it is started with. Loads send answers before the first start, also wrong ones."""
+        return environment() | {"EPOCHFENCE_REFUSE_COPIED_EVENTS": "false"}
 
     def wait_ready(self, timeout_s: float = 60.0, *, times: int = 1) -> list[int]:
         """Wait until this start has said `ready` so many times, and return the partitions that it named last.

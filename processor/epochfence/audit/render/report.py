@@ -1,7 +1,7 @@
 """Makes an incident report as one page, with links from its calls to their timelines."""
 
 import os
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from hashlib import sha256
 from pathlib import Path
 from urllib.parse import quote
@@ -24,7 +24,7 @@ Links = Mapping[str, str]
 """call_id -> address of its timeline, escaped for an attribute."""
 
 
-def report_page(report: Report, links: Links, log_options: str = "") -> str:
+def report_page(report: Report, links: Links, log_options: str = "", warnings: Sequence[str] = ()) -> str:
     """The page in UTF-8. `log_options` go into its commands."""
     buckets = list(report.over_time)
     return make_page(
@@ -32,6 +32,7 @@ def report_page(report: Report, links: Links, log_options: str = "") -> str:
         report=report,
         sections=report_sections(report, SHOWN, log_options),
         links=links,
+        warnings=warnings,
         outcome_charts=list(outcome_charts(report.outcomes_over_time, report.over_time.width_ms)),
         charts=list(charts(report, buckets)),
         verdicts=VERDICTS,
@@ -53,12 +54,14 @@ def write_pages(
     log_options: str = "",
     *,
     bodies: bool = True,
+    warnings: Sequence[str] = (),
 ) -> int:
     """Write the report to `file`, and the timelines into a directory, by default beside it.
 
     Returns the number of timelines. A timeline has the range of the report. If the report is about calls from before,
     it has everything before too. Raises UsageError if a file cannot be written, and the errors of `read_timeline`.
     `log_options` go into the commands. Without `bodies`, the timelines have no arguments and no answers.
+    `warnings` stand at the top of the report.
     """
     directory = timelines or file.with_name(f"{file.stem}-timelines")
     links = dict[str, str]()
@@ -70,7 +73,7 @@ def write_pages(
                 name = file_name(call_id)
                 (directory / name).write_text(page(timeline.shown(log_options, bodies=bodies)), "utf-8")
                 links[call_id] = quote(os.path.relpath(directory / name, file.parent).replace(os.sep, "/"))
-        file.write_text(report_page(report, links, log_options), "utf-8")
+        file.write_text(report_page(report, links, log_options, warnings), "utf-8")
     except OSError as error:
         raise UsageError(f"cannot write {error.filename or file}: {error.strerror}") from None
     return len(links)

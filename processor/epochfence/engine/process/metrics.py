@@ -22,6 +22,7 @@ from epochfence.engine.process.health import Health
 from epochfence.engine.task import CommitResult, PartitionTask
 from epochfence.protocol.conventions.finishing import DoubtEnd
 from epochfence.protocol.vocabulary import RULES_VERSION, Reason
+from epochfence.stories.rejections import SENDER_FAULTS
 from epochfence.system.clock import wall_clock_ms
 from epochfence.text.printable import printable
 
@@ -58,6 +59,9 @@ class Metrics(Collector):
         self.health = health
         self._lock = threading.Lock()
         self._decided: Counter[tuple[str, str]] = Counter()
+        self._rejected = Counter[str](dict.fromkeys(SENDER_FAULTS, 0))
+        """Each reason begins at 0, because Prometheus sees no increase in the first sample of a series."""
+        self.stray_offsets = 0
         self._double_compensations = 0
         self._orphaned_effects = 0
         self._doubts_ended = Counter(dict.fromkeys(DoubtEnd, 0))
@@ -112,6 +116,11 @@ class Metrics(Collector):
         """The partition was restored again after an abort."""
         self._counts_of[task.number] = CallCounts(task.records)
 
+    def has_partition(self, number: int) -> bool:
+        """Whether the partition is assigned to this worker."""
+        with self._lock:
+            return number in self._restore
+
     def gone(self) -> None:
         """The worker has no partitions any more."""
         self.assigned([])
@@ -122,6 +131,8 @@ class Metrics(Collector):
         with self._lock:
             self._fell_back += committed.fell_back
             self._doubts_ended.update(committed.doubts_ended)
+            for kind, count in committed.rejected.items():
+                self._rejected[kind.reason] += count
             for (verdict, reason, orphaned_effect), count in committed.decided.items():
                 self._decided[verdict, reason] += count
                 self._orphaned_effects += count if orphaned_effect else 0
@@ -218,6 +229,8 @@ class Metrics(Collector):
         for number, so in halted.items():
             is_halted.add_metric([str(number)], int(so))
         yield is_halted
+        text = "Offsets in partitions beyond the pinned count, which no processor reads."
+        yield GaugeMetricFamily("epochfence_extra_partition_records", text, self.stray_offsets)
         yield GaugeMetricFamily(
             "epochfence_loop_age_seconds", "Time since the last round of the worker's loop.", self.health.since_turn_s
         )
@@ -241,6 +254,11 @@ class Metrics(Collector):
         for labels, count in sorted(self._decided.items()):
             decided.add_metric(labels, count)
         yield decided
+        text = "Committed rejections that mean a misconfigured sender."
+        rejected = CounterMetricFamily("epochfence_rejected_inputs", text, labels=("reason",))
+        for reason, count in self._rejected.items():
+            rejected.add_metric([reason], count)
+        yield rejected
         text = "Calls in doubt whose effect stays: finished or kept by a fence, or kept by a person."
         doubts = CounterMetricFamily("epochfence_doubts_ended", text, labels=("how",))
         for how, count in self._doubts_ended.items():

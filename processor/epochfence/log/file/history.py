@@ -7,6 +7,9 @@ from epochfence.log.file.database import SCHEMAS, LogFile
 from epochfence.log.interface import Bounds, LogRecord
 from epochfence.wire.fingerprint import fingerprint_key, is_under_its_key
 
+REGISTRY_KEY = b"registry id "
+"""With an id after it, the key in `schemas` of a registry's schema."""
+
 
 class FileHistory:
     """The records of partition `number` in a file, with searches by time, key and content. For the thread of its
@@ -59,6 +62,7 @@ class FileSchemaLookup:
     def __init__(self, path: Path) -> None:
         self._path = path
         self._known: dict[str, str] = {}
+        self._registered: dict[int, str] = {}
 
     def by_fingerprint(self, fingerprint: bytes) -> str | None:
         """The JSON text of the schema, or None."""
@@ -72,5 +76,9 @@ class FileSchemaLookup:
         return self._known.get(key)
 
     def by_registry_id(self, schema_id: int) -> str | None:
-        """None, because a log in a file has no registry."""
-        return None
+        """The schema that an import has brought from the registry of a cluster, or None."""
+        if schema_id not in self._registered:
+            with LogFile(self._path) as log:
+                for _, _, _, value in log.of_key(SCHEMAS, 0, REGISTRY_KEY + str(schema_id).encode()):
+                    self._registered[schema_id] = value.decode("utf-8", "replace")
+        return self._registered.get(schema_id)

@@ -219,6 +219,17 @@ def import_config(settings: Settings, bootstrap: str) -> dict[str, Any]:
     }
 
 
+def import_gap_config(settings: Settings, bootstrap: str) -> dict[str, Any]:
+    """The producer with which an import repeats senders' transactions. Raises the errors of `sender_config`."""
+    return {
+        **sender_config(settings, bootstrap),
+        "message.max.bytes": OUTPUT_MESSAGE_MAX_BYTES,
+        "transactional.id": f"{settings.topic_prefix}import",
+        # As for the processor: the coordinator is often still busy with the last transaction.
+        "retry.backoff.ms": 2,
+    }
+
+
 def waiting_sender_config(settings: Settings, bootstrap: str) -> dict[str, Any]:
     """An idempotent producer of a client that waits for the decision about each event.
 

@@ -1,0 +1,87 @@
+"""`epochfence audit rejected`: lists the inputs of misconfigured senders. Other subcommands of `audit` warn of them."""
+
+import json
+from collections.abc import Collection
+from contextlib import suppress
+from typing import Annotated
+
+import typer
+
+from epochfence.audit.archive import Archive
+from epochfence.audit.rejected_inputs import named, newest_of, ranges_in, strays_of
+from epochfence.audit.rejected_successes import EffectState, read_rejections
+from epochfence.cli import _log_options
+from epochfence.cli._lines import Lines, to_copy
+from epochfence.cli._log_options import FromDir, Since, Until, log_options, time_range
+from epochfence.cli._options import BootstrapServers, Prefix
+from epochfence.cli._streams import notify
+from epochfence.errors import LogError, UsageError
+from epochfence.wire.jsonl import to_json
+
+_OFFSETS_FOR_A_WARNING = 5_000
+
+
+def register(audit: typer.Typer) -> None:
+    """Add the subcommand to `audit`."""
+    audit.command(epilog="Example: epochfence audit rejected --since 2h")(rejected)
+
+
+def rejected(
+    since: Since = None,
+    until: Until = None,
+    as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object.")] = False,
+    results: Annotated[
+        bool,
+        typer.Option("--results", help="Print the results whose effect may stand, with payloads, as input for `send`."),
+    ] = False,
+    from_dir: FromDir = None,
+    bootstrap_servers: BootstrapServers = None,
+    prefix: Prefix = None,
+) -> None:
+    """List the inputs of misconfigured senders, with the fix, and each call whose success was rejected.
+
+    These are inputs with reasons such as MISROUTED or UNDECODABLE, and records in partitions beyond the log's pinned
+    count. Late and duplicate answers are normal, and are not listed.
+
+    If the effect of a rejected success may stand, the exit code is 1, except with --results.
+    """
+    if as_json and results:
+        raise UsageError("choose one of --json and --results")
+    within = time_range(since, until)
+    archive = _log_options.open_archive(bootstrap_servers, prefix, from_dir)
+    found = read_rejections(archive, ranges_in(archive, within))
+    lines = Lines()
+    if results:
+        for success in found.successes:
+            if success.state is EffectState.MAY_STAND:
+                lines.json(json.dumps({"type": "result", **to_json(success.result)}).encode() + b"\n")
+        return
+    warnings = [warning for _, warning in found.warnings(log_options(bootstrap_servers, prefix))]
+    if as_json:
+        lines.json(json.dumps(found.to_json()).encode() + b"\n")
+    else:
+        calls = [f"  {each.state:<12}  {named([each.result.call_id])}" for each in found.successes]
+        heading = ["The effects of rejected successes:"] if calls else []
+        for line in [*map(str, found.groups.values()), *heading, *calls, *warnings] or ["no input was rejected"]:
+            lines.text(to_copy(line))
+    lines.flush()
+    raise typer.Exit(code=1 if warnings else 0)
+
+
+def warn_of_rejected_successes(archive: Archive, options: str, call_ids: Collection[str] | None = None) -> None:
+    """Name recently rejected successes on standard error, because the outcome of their calls may be wrong."""
+    with suppress(LogError, UsageError):  # the subcommand itself reports damage and newer rules
+        found = read_rejections(archive, newest_of(ranges_in(archive), _OFFSETS_FOR_A_WARNING), call_ids)
+        for state, warning in found.warnings(options):
+            if state is EffectState.MAY_STAND:
+                notify(warning)
+
+
+def warn_of_stray_records(archive: Archive) -> None:
+    """Name the extra partitions with records on standard error."""
+    places = ", ".join(f"{stray.topic}[{stray.partition}]" for stray in strays_of(archive))
+    if places:
+        notify(
+            f"the records in {places} are left out, because the log has only {archive.facts.partition_count} "
+            "partitions: `epochfence audit rejected` lists them"
+        )

@@ -1,0 +1,52 @@
+"""Logs the inputs of misconfigured senders: the first of a kind at once, and then one line a minute with a count."""
+
+import time
+from collections.abc import Callable, Mapping
+
+from epochfence.logger import Log
+from epochfence.stories.rejections import RejectionKind, count_rejections
+
+log = Log()
+
+INTERVAL_S = 60.0
+
+
+class RejectionLog:
+    """The rate limit of one thread."""
+
+    def __init__(self, partition_count: int, clock: Callable[[], float] = time.monotonic) -> None:
+        self._partition_count = partition_count
+        self._clock = clock
+        self._unlogged: dict[RejectionKind, int] = {}
+        """It also has the kinds that were logged within the interval, with 0."""
+        self._quiet_until_s: dict[RejectionKind, float] = {}
+
+    def add(self, rejected: Mapping[RejectionKind, int]) -> None:
+        """Count committed rejections, and write the lines that are due."""
+        for kind, count in rejected.items():
+            count_rejections(self._unlogged, kind, count)
+        self.write_due()
+
+    def write_due(self) -> None:
+        """Write a line for each kind whose interval is over."""
+        if not self._unlogged:
+            return
+        now_s = self._clock()
+        for kind, count in list(self._unlogged.items()):
+            if now_s < self._quiet_until_s.get(kind, now_s):
+                continue
+            if count == 0:
+                del self._unlogged[kind]
+                del self._quiet_until_s[kind]
+                continue
+            log.warning(
+                "inputs are rejected",
+                reason=kind.reason,
+                topic=kind.topic,
+                sender=kind.sender or "not known",
+                records=count,
+                fix=kind.fix(self._partition_count),
+                see="epochfence audit rejected",
+            )
+            self._unlogged[kind] = 0
+            self._quiet_until_s[kind] = now_s + INTERVAL_S

@@ -1,0 +1,50 @@
+"""Finds misconfigured senders, and the calls whose successes they have lost."""
+
+import time
+from collections.abc import Iterator
+
+from epochfence.audit.archive import archive_of
+from epochfence.audit.rejected_inputs import newest_of, ranges_in
+from epochfence.audit.rejected_successes import EffectState, read_rejections
+from epochfence.errors import LogError
+from epochfence.log.choice import options_of
+from epochfence.log.kafka.reader import Stopped
+from epochfence.log.topics import DECISIONS, topic_name
+from epochfence.operations.doctor_findings import Diagnosis, DiagnosisKind, Severity
+from epochfence.settings import Settings
+
+RECENT_MS = 3_600_000
+"""A sender without a rejection for this long counts as corrected."""
+_OFFSETS = 25_000
+_LOOK_S = 20.0
+
+
+def examine_rejected_inputs(settings: Settings, address: str, now_ms: int) -> Iterator[Diagnosis]:
+    """Examine the newest decisions of each partition, and the extra partitions. Raises ClusterError."""
+    topic = topic_name(settings.topic_prefix, DECISIONS)
+    deadline_s = time.monotonic() + _LOOK_S
+    sentence = "not all of it was searched for rejected inputs: `epochfence audit rejected` does that"
+    in_part = Diagnosis(Severity.NOTE, DiagnosisKind.NOT_EXAMINED, topic, sentence)
+    try:
+        archive = archive_of(settings, address, lambda: time.monotonic() > deadline_s)
+        whole = ranges_in(archive)
+        newest = newest_of(whole, _OFFSETS)
+        found = read_rejections(archive, newest)
+    except (LogError, Stopped):
+        yield in_part
+        return
+    if newest != whole or not found.is_complete:
+        yield in_part
+    for group in found.groups.values():
+        is_recent = now_ms - group.newest.timestamp_ms < RECENT_MS
+        severity = Severity.WARNING if is_recent else Severity.NOTE
+        yield Diagnosis(severity, DiagnosisKind.REJECTED_INPUTS, group.kind.topic, str(group))
+    # No command closes the case of an unknown call, so it must not keep `doctor` failing for ever.
+    severities = {
+        EffectState.MAY_STAND: Severity.CRITICAL,
+        EffectState.NOT_CHECKED: Severity.WARNING,
+        EffectState.NO_CALL: Severity.NOTE,
+    }
+    results = topic_name(settings.topic_prefix, "results")
+    for state, warning in found.warnings(options_of(settings, address)):
+        yield Diagnosis(severities[state], DiagnosisKind.REJECTED_SUCCESSES, results, warning)

@@ -1,0 +1,165 @@
+"""Writes the records of an import to a topic, each at its old offset.
+
+A sender's transactions leave offsets without a record. Transactions of our own repeat these gaps:
+
+- One offset: the record before it is committed in a transaction, whose marker takes the offset.
+- More: an aborted transaction fills all but the last with empty records, and its marker takes the last.
+
+The partitions of a topic share these transactions, because each one takes several round trips.
+"""
+
+import time
+from collections.abc import Iterable, Iterator, Mapping
+from enum import Enum, auto
+from functools import partial
+from itertools import chain, pairwise
+from typing import NamedTuple
+
+from confluent_kafka import IsolationLevel, KafkaError, Message, Producer, TopicPartition
+from confluent_kafka.admin import AdminClient, OffsetSpec
+
+from epochfence.errors import ClusterError, UsageError
+from epochfence.log.interface import LogRecord
+from epochfence.log.kafka.admin_requests import as_person_reads, ask, list_offsets, no_answer
+from epochfence.log.kafka.options import import_config, import_gap_config, open_client
+from epochfence.settings import Settings
+
+_TIMEOUT_S = 120.0
+_MARKER_POLL_S = 0.002
+_LATEST: OffsetSpec = OffsetSpec.latest()  # type: ignore[no-untyped-call]
+
+
+class WriteMode(Enum):
+    """How a step writes."""
+
+    PLAIN = auto()
+    COMMITTED = auto()
+    ABORTED = auto()
+
+
+class WriteStep(NamedTuple):
+    """Writes `record` at each of `offsets`. In a transaction, the marker takes the offset after them."""
+
+    mode: WriteMode
+    record: LogRecord
+    offsets: range
+
+
+def write_steps(records: Iterable[LogRecord], end: int) -> Iterator[WriteStep]:
+    """The steps that append these records to a partition with this end offset. Raises UsageError if none can."""
+    for record, following in pairwise(chain(records, [None])):
+        assert record is not None
+        gap = record.offset - end
+        if gap < 0 or gap == 1:
+            raise UsageError(
+                f"a record cannot get its offset {record.offset}, because its partition ends at {end}: an import was "
+                "stopped inside a transaction. Delete the topics, create them again, and import again"
+            )
+        if gap:
+            yield WriteStep(WriteMode.ABORTED, record._replace(key=None, value=None), range(end, record.offset - 1))
+        end = record.offset + 1
+        if following is not None and following.offset == end + 1:
+            yield WriteStep(WriteMode.COMMITTED, record, range(record.offset, end))
+            end += 1
+        else:
+            yield WriteStep(WriteMode.PLAIN, record, range(record.offset, end))
+
+
+class ImportWriter:
+    """With `has_gaps` it takes a transactional id, which also ends the open transaction of a killed import.
+
+    Raises ClusterError, or UsageError for a missing ACL.
+    """
+
+    def __init__(self, settings: Settings, bootstrap: str, admin: AdminClient, *, has_gaps: bool) -> None:
+        self._admin = admin
+        self._failures: list[Exception] = []
+        self._plain = open_client(Producer, import_config(settings, bootstrap))
+        self._transactional: Producer | None = None
+        if has_gaps:
+            config = import_gap_config(settings, bootstrap)
+            self._transactional = open_client(Producer, config)
+            needs = f"WRITE on the transactional id {config['transactional.id']}"
+            ask("begin transactions", partial(self._transactional.init_transactions, _TIMEOUT_S), needs)
+
+    def append(self, topic: str, number: int, records: Iterable[LogRecord]) -> None:
+        """Write records whose offsets and times do not matter."""
+        for record in records:
+            self._send(self._plain, topic, number, record._replace(timestamp_ms=0), None)
+        self._flush(self._plain, topic)
+
+    def run_steps(self, topic: str, steps: Mapping[int, Iterator[WriteStep]]) -> None:
+        """Carry out the steps of each partition."""
+        while steps:
+            reached = {number: self._write_until_gap(topic, number, rest) for number, rest in steps.items()}
+            self._flush(self._plain, topic)
+            at_gap = {number: step for number, step in reached.items() if step is not None}
+            for mode in (WriteMode.COMMITTED, WriteMode.ABORTED):
+                shared = {number: step for number, step in at_gap.items() if step.mode is mode}
+                if shared:
+                    self._transact(topic, mode, shared)
+            steps = {number: steps[number] for number in at_gap}
+
+    def _write_until_gap(self, topic: str, number: int, steps: Iterator[WriteStep]) -> WriteStep | None:
+        """Returns the first step that needs a transaction, or None at the end."""
+        for step in steps:
+            if step.mode is not WriteMode.PLAIN:
+                return step
+            self._send(self._plain, topic, number, step.record, step.offsets.start)
+        return None
+
+    def _transact(self, topic: str, mode: WriteMode, steps: Mapping[int, WriteStep]) -> None:
+        producer = self._transactional
+        assert producer is not None, "the manifest has shown the gaps"
+        ask(f"write to {topic}", producer.begin_transaction)
+        for number, step in steps.items():
+            for offset in step.offsets:
+                self._send(producer, topic, number, step.record, offset)
+        self._flush(producer, topic)  # an abort would drop the records that are not sent yet
+        end = producer.commit_transaction if mode is WriteMode.COMMITTED else producer.abort_transaction
+        ask(f"write to {topic}", partial(end, _TIMEOUT_S))
+        self._wait_for_markers(topic, steps)
+
+    def _wait_for_markers(self, topic: str, steps: Mapping[int, WriteStep]) -> None:
+        """The coordinator answers before it writes the markers, so the next plain record could overtake them."""
+        asked = {TopicPartition(topic, number): _LATEST for number in steps}
+        deadline_s = time.monotonic() + _TIMEOUT_S
+        while time.monotonic() < deadline_s:
+            ends = list_offsets(f"ask for the offsets of {topic}", self._admin, asked, IsolationLevel.READ_UNCOMMITTED)
+            if all(end > steps[place.partition].offsets.stop for place, end in ends.items()):
+                return
+            time.sleep(_MARKER_POLL_S)
+        raise no_answer(f"write to {topic}", "a transaction marker was not written")
+
+    def _send(self, producer: Producer, topic: str, number: int, record: LogRecord, offset: int | None) -> None:
+        """With an `offset`, check that the record gets it, and keeps its time."""
+
+        def delivered(error: KafkaError | None, message: Message) -> None:
+            if error is not None:
+                self._failures.append(as_person_reads(f"write to {topic}", error, f"WRITE on the topic {topic}"))
+            elif offset is not None and (message.offset(), message.timestamp()[1]) != (offset, record.timestamp_ms):
+                why = f"{topic}[{number}]@{offset} got another offset or time: another program writes there"
+                self._failures.append(ClusterError(f"{why}. Delete the topics, and import again"))
+
+        def produce() -> None:
+            producer.produce(
+                topic, record.value, record.key, number, on_delivery=delivered, timestamp=record.timestamp_ms
+            )
+
+        while not self._failures:
+            try:
+                ask(f"write to {topic}", produce)
+                break
+            except BufferError:
+                producer.poll(0.1)
+        producer.poll(0)
+        if self._failures:
+            producer.purge()  # so that no later record takes the offset of the failed one
+            raise self._failures[0]
+
+    def _flush(self, producer: Producer, topic: str) -> None:
+        unanswered = producer.flush(_TIMEOUT_S)
+        if self._failures:
+            raise self._failures[0]
+        if unanswered:
+            raise no_answer(f"write to {topic}", f"{unanswered} records not acknowledged")

@@ -1,0 +1,80 @@
+"""Follows the inputs of misconfigured senders for `watch`. Each kind raises one alarm an hour while it goes on."""
+
+import time
+from dataclasses import dataclass
+from typing import Any
+
+from epochfence.audit.archive import Archive
+from epochfence.audit.rejected_inputs import RejectionGroup, add_to_groups, ranges_in, read_rejected
+from epochfence.log.interface import Bounds
+from epochfence.stories.rejections import RejectionKind
+from epochfence.system.clock import wall_clock_ms
+
+_HOUR_MS = 3_600_000
+_REMEMBERED_MS = 24 * _HOUR_MS
+_OFFSETS_AT_START = 5_000
+_LOOK_EVERY_S = 3.0
+
+
+@dataclass
+class RejectionAlarm:
+    """Has the fields of a `Story` that a receiver of alarms uses."""
+
+    group: RejectionGroup
+    log_options: str = ""
+    tool: str = ""
+    conversation: None = None
+
+    @property
+    def hour_ms(self) -> int:
+        """The beginning of the hour of the newest rejection."""
+        return self.group.newest.timestamp_ms // _HOUR_MS * _HOUR_MS
+
+    @property
+    def call_id(self) -> str:
+        """One of the calls, if any is known."""
+        return next(reversed(self.group.call_ids), "")
+
+    @property
+    def cause(self) -> str:
+        """The reason, the sender and the fix."""
+        return f"{self.group}."
+
+    @property
+    def command(self) -> str:
+        """The command that lists the calls."""
+        return f"epochfence audit rejected {self.log_options}".strip()
+
+    def __str__(self) -> str:
+        return f"Inputs are rejected. {self.cause} To list the calls: {self.command}"
+
+    def to_json(self) -> dict[str, Any]:
+        """The alarm as JSON data."""
+        shared = {name: getattr(self, name) for name in ("call_id", "tool", "conversation", "cause", "command")}
+        return shared | self.group.to_json()
+
+
+class RejectionWatch:
+    """For the thread of its archive. A start looks at the newest offsets of each partition."""
+
+    def __init__(self, archive: Archive) -> None:
+        self._archive = archive
+        self._positions: dict[tuple[str, int], int] = {}
+        self._groups: dict[RejectionKind, RejectionGroup] = {}
+        self._next_look_s = 0.0
+
+    def refresh(self) -> list[RejectionAlarm]:
+        """Read on if that is due. Returns an alarm for each kind of the last day. Raises ClusterError."""
+        if time.monotonic() >= self._next_look_s:
+            self._read_on()
+            self._next_look_s = time.monotonic() + _LOOK_EVERY_S
+        oldest_ms = wall_clock_ms() - _REMEMBERED_MS
+        self._groups = {kind: group for kind, group in self._groups.items() if group.newest.timestamp_ms > oldest_ms}
+        return [RejectionAlarm(group) for group in self._groups.values()]
+
+    def _read_on(self) -> None:
+        for place, (earliest, end) in ranges_in(self._archive).items():
+            start = max(earliest, self._positions.get(place, end - _OFFSETS_AT_START))
+            for rejected in read_rejected(self._archive, {place: Bounds(start, end)}):
+                add_to_groups(self._groups, rejected, self._archive.facts.partition_count)
+            self._positions[place] = end

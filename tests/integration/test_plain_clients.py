@@ -1,0 +1,192 @@
+"""Plain confluent-kafka: the pages' programs, the seal, and a producer that is set up wrongly."""
+
+import asyncio
+import json
+import sqlite3
+import subprocess
+import sys
+from contextlib import closing, suppress
+from dataclasses import replace
+
+import pytest
+from confluent_kafka import Consumer, Producer
+
+from epochfence.agents import Fence, NotDone, fenced, this_call
+from epochfence.calls import PersonNeeded
+from epochfence.clients import Compensator, MemoryJournal, Planner, connect
+from epochfence.clients.confluent import SealedConsumer, consumer_config
+from epochfence.errors import LogError
+from epochfence.settings import load_settings
+from epochfence.wire.codec import NoLookup, OutputDecoder, encode_body, encode_event, frame
+from tests.support.logs import builders
+from tests.support.logs.memory_archive import DECISIONS, MemoryArchive
+from tests.support.processes import tutorial
+from tests.support.processes.verbs import ROOT, environment, run_verb
+from tests.support.servers.corner import Corner, until
+from tests.support.servers.fenced import fence
+from tests.support.servers.topic_changes import create_topic
+
+pytestmark = pytest.mark.integration
+
+
+@pytest.fixture(scope="module")
+def log(cluster, tmp_path_factory):
+    with fence(cluster, tmp_path_factory.mktemp("plain")) as running:
+        yield running
+
+
+def programs_of(page, log):
+    text = (ROOT / "docs" / "clients" / page).read_text("utf-8")
+    return [tutorial.with_prefix(program, log.corner.prefix) for program in tutorial.blocks(text, "python")]
+
+
+def test_the_page_produces_an_event_and_consumes_its_decision(log, monkeypatch):
+    for name, value in log.variables.items():
+        monkeypatch.setenv(name, value)
+    page = {}
+    for program in programs_of("confluent-kafka.md", log):
+        exec(program, page)
+
+    def handle(decision):
+        if decision.call_id == "order-7":
+            raise InterruptedError(decision.dispatch.arguments.decode())
+
+    with pytest.raises(InterruptedError, match='{"order":7}'):
+        page["consume"](handle)
+
+
+def test_the_pages_view_equals_the_backend(log, tmp_path):
+    backend = {}
+
+    class DeclinedError(Exception):
+        pass
+
+    def cancel(undo):
+        if undo.args["name"] == "kept":
+            raise PersonNeeded("it has been delivered")
+        backend.pop(undo.args["name"], None)
+
+    @fenced(undo=cancel, no_effect=DeclinedError, timeout=30, settle=0)
+    async def order(name: str) -> str:
+        if name == "declined":
+            raise DeclinedError
+        backend[name] = this_call().call_id
+        if name in ("undone", "kept"):
+            raise ConnectionResetError
+        return "ordered"
+
+    def publish():
+        assert run_verb("publish", "--once", "--state", str(tmp_path / "state"), *log.options).returncode == 0
+
+    async def scene():
+        async with connect(log.settings) as connection, Fence.open([order], connection=connection) as agent:
+            for name in ("good", "declined", "undone", "kept", "rolled back"):
+                with agent.step(name, step=1, tool_call_id="a"), suppress(NotDone, DeclinedError):
+                    await order(name)
+            await asyncio.to_thread(publish)
+            log.corner.add_partitions("outcomes", 7)
+            await agent.rollback("rolled back")
+
+    asyncio.run(scene())
+    kept = run_verb("resolve", backend["kept"], "--keep", *log.options)
+    assert kept.returncode == 0, kept.stderr
+    publish()
+    assert backend.keys() == {"good", "kept"}
+    assert not any(log.corner.end("outcomes", number) for number in range(4, 7)), "a key stays in its partition"
+
+    def column(query):
+        with closing(sqlite3.connect(tmp_path / "view.db")) as database, suppress(sqlite3.OperationalError):
+            return sorted(row[0] for row in database.execute(query))
+
+    command = [sys.executable, "-c", programs_of("decisions.md", log)[0]]
+    with subprocess.Popen(command, cwd=tmp_path, env=environment() | log.variables) as view:
+        try:
+            outcomes = ["done", "failed", "kept", "undone", "undone"]
+            until(lambda: column("SELECT outcome FROM calls WHERE tool = 'order'") == outcomes, "all is read", 60)
+        finally:
+            view.kill()
+    assert column("SELECT call_id FROM orders") == sorted(backend.values())
+
+
+def test_misrouted_successes_are_named_everywhere_and_can_be_undone(log):
+    seats, tokens = set(), {}
+    wrong_partitions = {log.corner.call_id_in(0, "misrouted"): 1, "stray": 4}
+
+    async def release(run):
+        tokens[run.call_id] = run.token
+        seats.discard(run.call_id)
+
+    def book_late_and_ask_everyone():
+        log.corner.add_partitions("results", 5)
+        producer = Producer({"bootstrap.servers": log.corner.bootstrap})
+        for call_id, partition in wrong_partitions.items():
+            seats.add(call_id)
+            late = builders.result(1, call_id=call_id, incarnation=tokens[call_id].incarnation, source="slow-gateway")
+            producer.produce(log.corner.prefix + "results", encode_event(late), call_id, partition)
+        assert producer.flush(30) == 0
+        words = ("MISROUTED", "EXTRA_PARTITION", "slow-gateway", "partitioner=murmur2_random")
+        until(lambda: all(word in log.processor.stderr.read_text() for word in words), "the processor logs both")
+        doctor = run_verb("doctor", *log.options)
+        assert doctor.returncode == 1
+        assert f"was rejected for {', '.join(wrong_partitions)}." in doctor.stdout.decode()
+        for said in (doctor.stdout, run_verb("watch", "--once", *log.options).stdout):
+            assert [word for word in words if word.encode() not in said] == []
+            assert builders.HELD not in said
+        results = run_verb("audit", "rejected", "--results", *log.options).stdout
+        assert run_verb("send", *log.options, stdin=results).returncode == 0
+        until(lambda: not seats, "the ghost writes are undone")
+
+    async def scene():
+        async with (
+            connect(log.settings) as connection,
+            Compensator(connection, {"book": release}, journal=MemoryJournal()),
+        ):
+            async with Planner(connection, "agent") as planner:
+                for call_id in wrong_partitions:
+                    await planner.call("book", call_id=call_id, timeout_ms=500)
+                    await planner.settled(call_id, within_ms=30_000)
+            await asyncio.to_thread(book_late_and_ask_everyone)
+
+    asyncio.run(scene())
+    after = run_verb("audit", "rejected", "--json", *log.options)
+    assert (after.returncode, [each["effect"] for each in json.loads(after.stdout)["successes"]]) == (
+        0,
+        ["covered"] * 2,
+    )
+
+
+@pytest.mark.parametrize(
+    "more", [{}, {"partition.assignment.strategy": "cooperative-sticky"}, {"group.protocol": "consumer"}], ids=str
+)
+def test_a_group_skips_void_decisions_right_after_its_offset_and_stops_at_a_loss(cluster, prefix, tmp_path, more):
+    archive = MemoryArchive()
+    for number in range(5):
+        archive.say(builders.call(call_id=f"{number}a"), builders.call(call_id=f"{number}b"))
+    values = [record.value for record in archive.topics[DECISIONS]]
+    unsealed = replace(OutputDecoder(NoLookup()).decision(values[2]), call_id="void")
+    void = [values[3], frame("decision") + encode_body("decision", unsealed)]  # the end of a run, and a beginning
+    create_topic(Corner(cluster, prefix, tmp_path).admin, prefix + "decisions")
+    producer = Producer({"bootstrap.servers": cluster.bootstrap_servers})
+    for value in (*values[:2], *void, *values[2:4], *values[6:]):
+        producer.produce(prefix + "decisions", value)
+    assert producer.flush(30) == 0
+    settings = load_settings(bootstrap_servers=cluster.bootstrap_servers, topic_prefix=prefix)
+    for expected in (["0a", "0b"], ["1a", "1b"]):
+        with closing(Consumer(consumer_config(prefix, settings) | more)) as consumer:
+            decisions = SealedConsumer(consumer, settings)
+            assert [committed.decision.call_id for committed in decisions.poll(60)] == expected
+            assert decisions.commit()
+            for _ in range(2 * ("1a" in expected)):
+                with pytest.raises(LogError, match="seq 5 is missing"):
+                    decisions.poll(60)
+
+
+def test_a_commit_after_the_group_has_moved_on_is_no_error(log):
+    log.corner.send(builders.timeout(1, call_id="for the slow consumer"))
+    slow = {"session.timeout.ms": 6_000, "max.poll.interval.ms": 6_000}
+    config = consumer_config(log.corner.prefix + "slow", log.settings)
+    with closing(Consumer(config | slow)) as first, closing(Consumer(config)) as second:
+        decisions = SealedConsumer(first, log.settings)
+        assert decisions.poll(60)
+        assert SealedConsumer(second, log.settings).poll(60)
+        assert decisions.commit() is False
