@@ -48,7 +48,7 @@ def ours(workers: int, commit_interval_ms: int | None = None, *, interpreted: bo
         return [sys.executable, "-m", "epochfence", "run", *options]
 
     name = f"epochfence, {count(workers, 'worker')}{', interpreted' if interpreted else ''}"
-    environment = {}
+    environment = {"EPOCHFENCE_REFUSE_COPIED_EVENTS": "false"}  # a backlog has answers before any decision
     if commit_interval_ms is not None:
         name += f", commits every {commit_interval_ms} ms"
         environment["EPOCHFENCE_COMMIT_INTERVAL_MS"] = str(commit_interval_ms)

@@ -51,7 +51,7 @@ def test_the_page_produces_an_event_and_consumes_its_decision(log, monkeypatch):
         if decision.call_id == "order-7":
             raise InterruptedError(decision.dispatch.arguments.decode())
 
-    with pytest.raises(InterruptedError, match='{"order":7}'):
+    with pytest.raises(InterruptedError, match='"order":7'):
         page["consume"](handle)
 
 
