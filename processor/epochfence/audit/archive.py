@@ -19,6 +19,7 @@ from epochfence.log.file.history import FileHistory, FileSchemaLookup
 from epochfence.log.file.paths import is_file, path_of
 from epochfence.log.interface import Bounds, LogRecord, PartitionHistory, SearchableHistory, TopicFacts
 from epochfence.log.kafka.archive_location import noted_folder
+from epochfence.log.kafka.extra_partitions import StrayRecords, stray_records
 from epochfence.log.kafka.first_connection import open_admin
 from epochfence.log.kafka.options import reader_config
 from epochfence.log.kafka.point_lookup import PointLookup
@@ -97,6 +98,10 @@ class ClusterArchive:
     def open_point_lookup(self) -> PointLookup:
         """A reader of single decisions. The caller closes it."""
         return PointLookup(self._settings, self._bootstrap, self.facts, self.lookup, self._admin)
+
+    def stray_records(self) -> list[StrayRecords]:
+        """The partitions of the inputs beyond the pinned count that are not empty. `partition` can read them."""
+        return stray_records(self._admin, self.facts)
 
     @property
     def archive_folder(self) -> Path | None:

@@ -14,8 +14,8 @@ from epochfence.cli._streams import Loss, end_if_reader_left, notify, output_los
 from epochfence.engine.process.supervisor import StopFlag
 from epochfence.errors import ClusterError, EpochfenceError, UsageError
 from epochfence.operations.alarms import Alarms
-from epochfence.operations.receivers import Command, Receiver, Webhook, alarm_json, alarm_text
-from epochfence.stories import Story
+from epochfence.operations.receivers import AlarmSubject, Command, Receiver, Webhook, alarm_json, alarm_text
+from epochfence.operations.rejection_alarms import RejectionWatch
 
 _LOOK_EVERY_S = 0.5
 
@@ -63,6 +63,9 @@ def watch(
     An all-clear goes the same ways. Its field `type` and the variable `CALL_TYPE` are `all_clear`, and those of an
     alarm are `attention`. With --state, a call that has ended while no watcher ran gets its all-clear too.
 
+    A misconfigured sender raises an alarm of the type `rejected_inputs`, with the reason, the sender and the fix. It is
+    repeated once an hour while the rejections go on.
+
     With --once, the exit code is 1 if a call could not be told.
     """
     if all_clear and once and state is None:
@@ -78,15 +81,18 @@ def watch(
     stopping = StopFlag()
     options = log_options_for_any_folder(bootstrap_servers, prefix)
 
-    def print_line(story: Story) -> None:
+    def print_line(story: AlarmSubject) -> None:
         if as_json:
             lines.json(alarm_json(story))
         else:
             lines.text(to_copy(alarm_text(story)))
         lines.flush()
 
-    waiting = CallsNeedingAPerson(open_cluster(bootstrap_servers, prefix))
-    alarms = Alarms(waiting, [print_line, *receivers], state, notify, all_clear=all_clear)
+    archive = open_cluster(bootstrap_servers, prefix)
+    waiting = CallsNeedingAPerson(archive)
+    alarms = Alarms(
+        waiting, [print_line, *receivers], state, notify, all_clear=all_clear, rejections=RejectionWatch(archive)
+    )
     if once:
         untold = alarms.tell(options, stopping)
         if untold:

@@ -31,6 +31,7 @@ from epochfence.protocol.partition import Partition, TableChanges
 from epochfence.protocol.records import CallRecord
 from epochfence.protocol.seal import Head
 from epochfence.protocol.snapshot import mark_of
+from epochfence.stories.rejections import RejectionKind, count_rejections, is_sender_fault, rejection_kind
 from epochfence.wire.codec import (
     DecisionEncoder,
     EventDecoder,
@@ -50,6 +51,8 @@ class CommitResult(NamedTuple):
     """How many of its records the fold has decided, and not the fused path."""
     doubts_ended: list[DoubtEnd]
     """An item for each decision that has ended a doubt."""
+    rejected: dict[RejectionKind, int]
+    """How many inputs of misconfigured senders it has rejected."""
 
 
 @dataclass(slots=True)
@@ -131,6 +134,7 @@ class PartitionTask:
         """The decisions of the open transaction, counted by kind."""
         self._fell_back = 0
         self._doubts_ended: list[DoubtEnd] = []
+        self._rejected: dict[RejectionKind, int] = {}
         self.blocked_by: ClusterError | None = None
         """Why the next record cannot be decided yet, or None."""
         self.calls = state.calls
@@ -239,6 +243,8 @@ class PartitionTask:
         self._fell_back += 1
         if self._index is not None and (mark := mark_of(decision)):
             self._index.note(self._partition.calls[decision.call_id], mark)
+        if is_sender_fault(decision):
+            count_rejections(self._rejected, rejection_kind(decision.reason, at.topic, event))
         if doubt_end := doubt_end_of(decision):
             self._doubts_ended.append(doubt_end)
         if decision.call_seq or not is_about_ledger(decision):
@@ -351,7 +357,7 @@ class PartitionTask:
             self._table_seq, self._bytes = self.seq, 0
         elif self._sealed is not None:
             self._lag.add(self._changes)
-        committed = CommitResult(self._ended, self._decided, self._fell_back, self._doubts_ended)
+        committed = CommitResult(self._ended, self._decided, self._fell_back, self._doubts_ended, self._rejected)
         self._begin_transaction()
         if self._sealed is not None:
             self._stored.commit()  # before the partition drops closed calls from memory
@@ -384,6 +390,7 @@ class PartitionTask:
         self._decided = {}
         self._fell_back = 0
         self._doubts_ended = []
+        self._rejected = {}
         if self._fused is not None:
             self._fused.move_counts_to({})  # an error may have interrupted `decide`
 

@@ -15,7 +15,8 @@ from typing import NamedTuple
 
 from epochfence.audit.calls_needing_a_person import CallsNeedingAPerson
 from epochfence.errors import UsageError
-from epochfence.operations.receivers import NotTakenError, Receiver
+from epochfence.operations.receivers import AlarmSubject, NotTakenError, Receiver
+from epochfence.operations.rejection_alarms import RejectionAlarm, RejectionWatch
 from epochfence.protocol.conventions.relations import undo_id
 from epochfence.stories import Story
 from epochfence.system.backoff import backoff
@@ -23,6 +24,8 @@ from epochfence.system.files import replace_file
 
 _RETRY_FIRST_S = 1.0
 _RETRY_MAX_S = 60.0
+_NO_CALL = "\0"
+"""Begins the name of an alarm about a sender, which has no all-clear. No call_id begins with it."""
 _FAILURES_IN_A_ROW = 3
 """After this many a receiver counts as away, and the other calls wait for its next turn."""
 
@@ -37,6 +40,10 @@ class _Alarm(NamedTuple):
     @classmethod
     def of(cls, story: Story) -> "_Alarm":
         return cls(story.incarnation, story.changed_at_ms, story.call_id)
+
+    @classmethod
+    def of_rejections(cls, rejections: RejectionAlarm) -> "_Alarm":
+        return cls(None, rejections.hour_ms, _NO_CALL + " ".join(rejections.group.kind))
 
     @classmethod
     def parse(cls, text: str) -> "_Alarm":
@@ -66,19 +73,22 @@ class _ReceiverQueue:
     def __init__(self, receiver: Receiver, memory: _AlarmState) -> None:
         self.receiver = receiver
         self.told = set(memory.told)
-        self.uncleared = {alarm.call: alarm for alarm in memory.told | memory.uncleared}
+        known = memory.told | memory.uncleared
+        self.uncleared = {alarm.call: alarm for alarm in known if not alarm.call_id.startswith(_NO_CALL)}
         self.failed: dict[_Alarm, float] = {}
         """When each message was last refused. It is tried after the others, so that it cannot hold them up."""
         self.failed_rounds = 0
         self.next_at_s = 0.0
 
-    def due(self, waiting: Mapping[_Alarm, Story], ended: Mapping[_Alarm, Story]) -> dict[_Alarm, Story]:
+    def due(self, waiting: Mapping[_Alarm, AlarmSubject], ended: Mapping[_Alarm, Story]) -> dict[_Alarm, AlarmSubject]:
         """The messages that the receiver has not taken. All-clears come first, because a later call may have the id."""
         all_clears = {alarm: ended[alarm] for alarm in self.uncleared.values() if alarm in ended}
         return all_clears | {alarm: story for alarm, story in waiting.items() if alarm not in self.told}
 
-    def note_taken(self, alarm: _Alarm, story: Story) -> None:
-        if story.state.is_open:
+    def note_taken(self, alarm: _Alarm, story: AlarmSubject) -> None:
+        if isinstance(story, RejectionAlarm):
+            self.told.add(alarm)
+        elif story.state.is_open:
             self.told.add(alarm)
             self.uncleared[alarm.call] = alarm
         else:
@@ -100,7 +110,9 @@ class Alarms:
         notify: Callable[[str], None],
         *,
         all_clear: bool = False,
+        rejections: RejectionWatch | None = None,
     ) -> None:
+        self._rejections = rejections
         self._waiting = waiting
         self._file = state_file
         self._notify = notify
@@ -118,7 +130,9 @@ class Alarms:
     def tell(self, log_options: str = "", stopping: Callable[[], bool] = lambda: False) -> int:
         """Read the new decisions, and tell the calls that are due. Returns the number of calls that are not told."""
         self._waiting.refresh(self._look_again_at)
-        waiting = {_Alarm.of(story): story for story in self._waiting.stories}
+        waiting: dict[_Alarm, AlarmSubject] = {_Alarm.of(story): story for story in self._waiting.stories}
+        if self._rejections is not None:
+            waiting |= {_Alarm.of_rejections(each): each for each in self._rejections.refresh()}
         if self._gives_all_clear:
             self._find_ended(waiting)
         for story in (*waiting.values(), *self._ended.values()):
@@ -141,7 +155,7 @@ class Alarms:
         """A call or its undo has a new decision, so its alarms may have ended."""
         self._seen_open -= {alarm for alarm in self._seen_open if call_id in (alarm.call_id, undo_id(alarm.call_id))}
 
-    def _find_ended(self, waiting: Mapping[_Alarm, Story]) -> None:
+    def _find_ended(self, waiting: Mapping[_Alarm, AlarmSubject]) -> None:
         """Read what has become of the calls that had an alarm and do not wait any more."""
         still_waiting = {alarm.call for alarm in waiting}
         left = {alarm for alarm in self._uncleared() if alarm.call not in still_waiting}
@@ -167,7 +181,7 @@ class Alarms:
         for queue in self._queues:
             queue.uncleared.pop(alarm.call, None)
 
-    def _give(self, queue: _ReceiverQueue, due: Mapping[_Alarm, Story], stopping: Callable[[], bool]) -> None:
+    def _give(self, queue: _ReceiverQueue, due: Mapping[_Alarm, AlarmSubject], stopping: Callable[[], bool]) -> None:
         """Give the due messages to one receiver. After a failure, its pause until the next turn doubles."""
         queue.failed = {alarm: at_s for alarm, at_s in queue.failed.items() if alarm in due}
         in_a_row = 0

@@ -13,13 +13,15 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from epochfence.errors import EpochfenceError, UsageError
+from epochfence.operations.rejection_alarms import RejectionAlarm
 from epochfence.stories import Story
 from epochfence.text.printable import printable
 
 RECEIVER_S = 30.0
 """The longest time for a command or a webhook."""
 
-Receiver = Callable[[Story], None]
+AlarmSubject = Story | RejectionAlarm
+Receiver = Callable[[AlarmSubject], None]
 """A function that passes a story on to its destination. It raises NotTakenError if that fails."""
 
 
@@ -27,21 +29,23 @@ class NotTakenError(EpochfenceError):
     """A receiver has not taken an alarm. The message has no address, because a webhook's address is its password."""
 
 
-def alarm_type(story: Story) -> str:
-    """`attention` for an alarm, and `all_clear` for a call that has ended since its alarm."""
+def alarm_type(story: AlarmSubject) -> str:
+    """`attention` for a call, `all_clear` for a call that has ended since its alarm, or `rejected_inputs`."""
+    if isinstance(story, RejectionAlarm):
+        return "rejected_inputs"
     if story.state.is_open:
         return "attention"
     return "all_clear"
 
 
-def alarm_text(story: Story) -> str:
+def alarm_text(story: AlarmSubject) -> str:
     """The alarm or the all-clear in one line."""
-    if story.state.is_open:
+    if alarm_type(story) != "all_clear":
         return str(story)
     return f"All clear. {story}"
 
 
-def alarm_json(story: Story) -> bytes:
+def alarm_json(story: AlarmSubject) -> bytes:
     """The alarm or the all-clear as a line of JSON. It has no arguments and no answer."""
     # Chat programs show `text`, and take <…> in it for a mention or a link.
     fields = {"type": alarm_type(story), "text": alarm_text(story).replace("<", "&lt;"), **story.to_json()}
@@ -57,7 +61,7 @@ class Command:
             raise UsageError("the command for alarms is empty")
         self._command = command
 
-    def __call__(self, story: Story) -> None:
+    def __call__(self, story: AlarmSubject) -> None:
         """Run the command for a call. Raises NotTakenError unless it ends with 0 in time."""
         texts = {
             "TYPE": alarm_type(story),
@@ -108,7 +112,7 @@ class Webhook:
         self._url = url
         self._opener = urllib.request.build_opener(_NoRedirect)
 
-    def __call__(self, story: Story) -> None:
+    def __call__(self, story: AlarmSubject) -> None:
         """Post a call. Raises NotTakenError."""
         headers = {"Content-Type": "application/json", "User-Agent": "epochfence"}
         try:

@@ -6,6 +6,7 @@ from functools import partial
 
 from epochfence.engine.file.table import FileTable, input_ends
 from epochfence.engine.recovery_at_start import Recovery
+from epochfence.engine.rejection_log import RejectionLog
 from epochfence.engine.task import CommitResult, PartitionTask
 from epochfence.engine.watchdog import Watchdog, timeout_of
 from epochfence.errors import ClusterError
@@ -35,6 +36,7 @@ class FilePartition:
         self.number = number
         self._log = log
         self._now_ms = 0
+        self._rejections = RejectionLog(log.facts.partition_count)
         self._listener: Callable[[int, CommitResult], None] | None = None
         self._rows: tuple[list[Row], ...] = tuple([] for _ in INPUT_TOPICS)
         self._decisions: list[DecisionRecord] = []
@@ -112,6 +114,7 @@ class FilePartition:
         self._decisions_end += len(self._decisions)
         self._clear()
         committed = self._task.committed()
+        self._rejections.add(committed.rejected)
         ended = committed.ended
         if self._listener is not None:
             self._listener(self.number, committed)

@@ -38,8 +38,10 @@ from epochfence.engine.kafka.transactions import ProducerSink, TransactionAborte
 from epochfence.engine.process.assignment import Restorer, group_offsets
 from epochfence.engine.process.health import Health
 from epochfence.engine.process.metrics import Metrics
+from epochfence.engine.process.stray_watch import StrayWatch
 from epochfence.engine.process.supervisor import Duty
 from epochfence.engine.process.watchdog_sender import open_watchdogs
+from epochfence.engine.rejection_log import RejectionLog
 from epochfence.engine.snapshots import BackgroundRestores
 from epochfence.engine.table_writing import TABLE_QUIET_S, TablePace
 from epochfence.engine.task import PartitionTask
@@ -238,6 +240,8 @@ class Worker:
             self._facts.decisions_topic,
             lambda: OutputDecoder(TopicSchemaLookup(settings, bootstrap, admin)),
         )
+        self._rejections = RejectionLog(self._facts.partition_count)
+        self._stray_watch = StrayWatch(admin, self._facts, metrics)
         self._restorer = self._open_restorer(settings, admin, reader)
 
     def _open_restorer(self, settings: Settings, admin: AdminClient, reader: dict[str, Any]) -> Restorer:
@@ -260,6 +264,7 @@ class Worker:
         """Work until it must stop, then commit and leave the group. Raises EpochfenceError if the process must end."""
         try:
             self._overseer.start()
+            self._stray_watch.start()
             self._transactions.start()
             log.info("joining", slot=self._slot, partitions=self._facts.partition_count, hot_path=hot_path())
             self._consumer.subscribe(
@@ -309,6 +314,7 @@ class Worker:
         revokes the partitions, and a revoke commits. So the tasks are dropped first.
         """
         self._tasks, self._doubtful, self._is_closing = {}, set(), True
+        self._stray_watch.stop()
         self._snapshot_restores.stop()
         self._transactions.hurry(self._give_up_s)
         self._transactions.leave()
@@ -330,6 +336,7 @@ class Worker:
             if self._watchdogs is not None:
                 self._metrics.watchdog_asked(self._watchdogs.look(self._tasks))
             if self._metrics.is_look_due():
+                self._rejections.write_due()
                 self._metrics.look(self._tasks, self._fetcher.decided_to(self._tasks))
         except TransactionAbortedError as error:
             self._take_back(str(error))
@@ -443,6 +450,7 @@ class Worker:
         for task in tasks:
             committed = task.committed()
             self._metrics.committed(task.number, committed)
+            self._rejections.add(committed.rejected)
             if self._watchdogs is not None:
                 self._watchdogs.committed(task.number, committed.ended)
         self._aborts_in_a_row = 0
