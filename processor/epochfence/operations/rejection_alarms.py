@@ -2,6 +2,7 @@
 
 import time
 from dataclasses import dataclass
+from hashlib import sha256
 from typing import Any
 
 from epochfence.audit.archive import Archive
@@ -29,6 +30,11 @@ class RejectionAlarm:
     def hour_ms(self) -> int:
         """The beginning of the hour of the newest rejection."""
         return self.group.newest.timestamp_ms // _HOUR_MS * _HOUR_MS
+
+    @property
+    def dedup_key(self) -> str:
+        """32 hex digits that all alarms of this kind share."""
+        return sha256("\0".join(self.group.kind).encode()).hexdigest()[:32]
 
     @property
     def call_id(self) -> str:
