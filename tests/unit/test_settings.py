@@ -57,7 +57,7 @@ def test_every_variable_of_this_repository_and_of_a_container_cluster_is_known(
     assert len(named) > 10
     for name in (*named, "EPOCHFENCE_SERVICE_HOST", "EPOCHFENCE_PORT_9464_TCP_ADDR", "EPOCHFENCE_KAFKA_PORT"):
         monkeypatch.delenv(name, raising=False)
-        if name.removeprefix("EPOCHFENCE_") not in ("CONFIG", "KAFKA", "LOG", "WATCHDOG"):
+        if name.removeprefix("EPOCHFENCE_") not in ("CONFIG", "KAFKA", "LOG", "REFUSE_COPIED_EVENTS", "WATCHDOG"):
             monkeypatch.setenv(name, "10000")
     for name in ("METRICS_ADDRESS", "COMMIT_INTERVAL_MS"):
         monkeypatch.delenv(f"EPOCHFENCE_{name}", raising=False)

@@ -27,7 +27,7 @@ def why_not_into_kafka(archive: Archive, manifest: Manifest) -> str | None:
 
 
 def import_advice(directory: Path, manifest: Manifest, unknown_schemas: Collection[str]) -> Iterator[str]:
-    """Lines about a new export. `unknown_schemas` are the writers' schemas that it has not found."""
+    """A line for each obstacle. `unknown_schemas` are the writers' schemas that it has not found."""
     archive = DirectoryArchive(directory)
     missing = lacking(archive, archive.partitions) or list(_missing_records(manifest))
     if missing:
@@ -44,7 +44,6 @@ def import_advice(directory: Path, manifest: Manifest, unknown_schemas: Collecti
     if obstacle is not None:
         yield f"This export can be imported only into a file: {obstacle}."
         return
-    yield "If it verifies, this export can be imported into Kafka or into a file."
     if gaps := offsets_without_record(manifest):
         yield f"An import into Kafka is slower, because it must repeat {gaps:,} offsets of senders' transactions."
     if manifest.registry_schemas:

@@ -62,49 +62,61 @@ def reported_success(rejected: RejectedInput) -> RejectedSuccess | None:
     return RejectedSuccess(rejected, result)
 
 
-def judged(success: RejectedSuccess, decisions: Sequence[Decision]) -> RejectedSuccess:
-    """The success with its state. `decisions` are those with its call_id in the call's own partition, in order."""
-    result = success.result
-    at = success.rejected.at
-    of_call = [decision for decision in decisions if decision.incarnation is not None]
-    if not of_call:
-        return success._replace(state=EffectState.NO_CALL)
-    newest = of_call[-1].incarnation
-    assert newest is not None
-    if all(decision.incarnation != result.incarnation for decision in of_call):
-        result = replace(result, incarnation=newest)
-    own = [decision for decision in of_call if decision.incarnation == result.incarnation]
-    is_forgotten = any(decision.reason is Reason.UNKNOWN_CALL and decision.seq > own[-1].seq for decision in decisions)
-    was_folded = any(_has_folded(decision, success) for decision in own)
-    if (
-        own[-1].committed_outcome is Outcome.SUCCESS
-        or own[-1].status is Status.INFLIGHT
-        or was_folded
-        or _newest_undo_ms(own) > at.timestamp_ms
-    ):
-        state = EffectState.COVERED
-    elif is_forgotten or result.incarnation != newest:
-        state = EffectState.NO_CALL
-    else:
-        state = EffectState.MAY_STAND
-    return RejectedSuccess(success.rejected, result, state)
+@dataclass
+class _Incarnation:
+    """What the fold has decided about one incarnation of a call."""
 
+    last: Decision
+    is_forgotten: bool = False
+    result_offsets: set[int] = field(default_factory=set)
+    results: set[tuple[str | None, Outcome | None]] = field(default_factory=set)
+    """The execution_id and outcome of each Result that the call's record has taken notice of."""
+    undo_began_ms: dict[str, int] = field(default_factory=dict)
+    """When each compensation key was first dispatched. A compensator may skip a later dispatch of that key."""
 
-def _has_folded(decision: Decision, success: RejectedSuccess) -> bool:
-    """Whether the call's record has taken notice of this Result, or of a copy of it."""
-    if decision.event is not EventType.RESULT or decision.reason is Reason.WRONG_INCARNATION:
-        return False
-    is_copy = decision.execution_id == success.result.execution_id and decision.outcome is success.result.outcome
-    return is_copy or decision.input == success.rejected.at
-
-
-def _newest_undo_ms(decisions: Iterable[Decision]) -> int:
-    """When the newest compensation key was first dispatched. A compensator may skip a later dispatch of that key."""
-    first_ms: dict[str, int] = {}
-    for decision in decisions:
+    def take(self, decision: Decision) -> None:
+        self.last = decision
+        if decision.event is EventType.RESULT and decision.reason is not Reason.WRONG_INCARNATION:
+            self.result_offsets.add(decision.input.offset)
+            self.results.add((decision.execution_id, decision.outcome))
         if decision.dispatch is not None and decision.dispatch.action is Action.COMPENSATE:
-            first_ms.setdefault(decision.dispatch.idempotency_key, decision.input.timestamp_ms)
-    return max(first_ms.values(), default=0)
+            self.undo_began_ms.setdefault(decision.dispatch.idempotency_key, decision.input.timestamp_ms)
+
+    def covers(self, success: RejectedSuccess) -> bool:
+        at = success.rejected.at
+        if self.last.committed_outcome is Outcome.SUCCESS or self.last.status is Status.INFLIGHT:
+            return True
+        if at.partition == self.last.input.partition and at.offset in self.result_offsets:
+            return True
+        if (success.result.execution_id, success.result.outcome) in self.results:
+            return True
+        return max(self.undo_began_ms.values(), default=0) > at.timestamp_ms
+
+
+def _incarnations(decisions: Iterable[Decision]) -> dict[int, _Incarnation]:
+    """The incarnations of a call_id, oldest first, from its decisions in its own partition."""
+    found: dict[int, _Incarnation] = {}
+    for decision in decisions:
+        if decision.call_seq == 1 or decision.reason is Reason.UNKNOWN_CALL:
+            for earlier in found.values():
+                earlier.is_forgotten = True
+        if decision.incarnation is not None:
+            found.setdefault(decision.incarnation, _Incarnation(decision)).take(decision)
+    return found
+
+
+def _judged(success: RejectedSuccess, incarnations: dict[int, _Incarnation] | None) -> RejectedSuccess:
+    """The success with its state. A Result that names none of the incarnations is taken for one about the newest."""
+    if incarnations is None:
+        return success
+    if not incarnations:
+        return success._replace(state=EffectState.NO_CALL)
+    if success.result.incarnation not in incarnations:
+        success = success._replace(result=replace(success.result, incarnation=max(incarnations)))
+    call = incarnations[success.result.incarnation]
+    if call.covers(success):
+        return success._replace(state=EffectState.COVERED)
+    return success._replace(state=EffectState.NO_CALL if call.is_forgotten else EffectState.MAY_STAND)
 
 
 @dataclass
@@ -152,10 +164,8 @@ def read_rejections(archive: Archive, ranges: Ranges, call_ids: Collection[str] 
                 if success := reported_success(rejected):
                     found.successes.append(success)
         decisions = _decisions_about(archive, found.successes)
-        found.successes = [
-            judged(success, decisions[success.result.call_id]) if success.result.call_id in decisions else success
-            for success in found.successes
-        ]
+        calls = {call_id: _incarnations(of_call) for call_id, of_call in decisions.items()}
+        found.successes = [_judged(success, calls.get(success.result.call_id)) for success in found.successes]
         found.is_complete = True
     return found
 

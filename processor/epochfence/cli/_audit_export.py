@@ -48,7 +48,7 @@ def export(
     The other verbs of `audit` read these files with --from DIR, and then need no cluster. The files contain arguments
     and payloads: protect them like the topics. A processor may be running.
 
-    Standard error says whether `epochfence import` can restore the export, and where.
+    If `epochfence import` will not be able to restore the export, standard error says so.
     """
     if partition is None and (from_offset is not None or to_offset is not None):
         raise UsageError("--from-offset and --to-offset need --partition")

@@ -81,7 +81,8 @@ def timeline(
         for line in timeline_lines(history):
             lines.text(line)
     lines.flush()
-    warn_of_rejected_successes(archive, log_options(bootstrap_servers, prefix), {call_id})
+    if within.until_ms is None:
+        warn_of_rejected_successes(archive, log_options(bootstrap_servers, prefix), {call_id})
     if history.broken is not None:
         raise EpochfenceError(
             f"the log lacks decisions about call {call_id!r}: {history.broken}. `epochfence audit verify` shows more"

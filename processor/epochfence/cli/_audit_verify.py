@@ -68,8 +68,9 @@ def verify(
         else:
             spare_the_collector()
             proof = prove(archive, numbers, at_rest=False, progress=progress)
-    warn_of_stray_records(archive)
-    warn_of_rejected_successes(archive, _log_options.log_options(bootstrap_servers, prefix))
+    if proof.contradiction is None:
+        warn_of_stray_records(archive)
+        warn_of_rejected_successes(archive, _log_options.log_options(bootstrap_servers, prefix))
     report(proof, as_json)
 
 
