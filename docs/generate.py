@@ -2,8 +2,8 @@
 
 - docs/protocol.md: the table of the fold, and the lists of verdicts, statuses and reasons.
 - docs/simulator.md: the options that a promise needs.
-- docs/deploy.md: the settings, and the rights of each role from topics/*.yaml.
-- docs/cli.md: the verbs, from their help texts.
+- docs/deploy.md: the settings, and the ACLs of each role from topics/*.yaml.
+- docs/cli.md: the subcommands, from their help texts.
 
 python -m docs.generate            rewrites the pages
 python -m docs.generate --check    changes nothing; the exit code is 1 if a page is out of date
@@ -73,7 +73,7 @@ def options_for(promise: Promise) -> str:
 
 def rights() -> str:
     """A row for each role: what it runs, the topics by operation, and its other rights."""
-    lines = ["| role | runs | READ | WRITE | besides |", "|---|---|---|---|---|"]
+    lines = ["| role | runs | READ | WRITE | other ACLs |", "|---|---|---|---|---|"]
     return "\n".join([*lines, *(f"| {' | '.join(rights_cells(role))} |" for role in ROLES)])
 
 

@@ -56,45 +56,45 @@ class Settings(BaseSettings):
     )
 
     bootstrap_servers: str | None = None
-    """Address of the cluster: `host:port`, or several with commas. Unset: the local broker, else a file."""
+    """Comma-separated `host:port` list of Kafka brokers. Unset: the local broker, else a file."""
     log: str | None = Field(default=None, pattern=r"^file:.")
-    """A log in a file of this machine instead of a cluster: `file:agent.epochfence`."""
+    """A local file log instead of Kafka, such as `file:agent.epochfence`."""
     topic_prefix: str = "epochfence."
-    """First part of the name of every topic, group and transactional id."""
+    """Namespace for all topics, consumer groups and transactional ids."""
     slot: str = Field(default="main", pattern=r"^[A-Za-z0-9._-]{1,64}$")
-    """Name of this processor. Two processors must not have the same name."""
+    """Unique, stable name of this processor. It determines its transactional ids and static group membership."""
     retention_ms: int = Field(default=86_400_000, ge=1)
-    """Time until the processor forgets a closed call, and rejects a late ToolCall. Unset on a file: no limit."""
+    """Deduplication window: the TTL of a closed call, and a ToolCall's maximum age. Unset on a file: no limit."""
     max_body_bytes: int = Field(default=262_144, ge=1, le=1_000_000)
-    """Largest size of the arguments or the payload of an event."""
+    """Maximum size of an event's arguments or payload."""
     rules_version: int = Field(default=RULES_VERSION, ge=1, le=RULES_VERSION)
     """Version of the protocol's rules. Set an older version only during an upgrade."""
     commit_interval_ms: int = Field(default=100, ge=1, le=5_000)
-    """Longest time from the first decision of a transaction to its commit, unless the worker has a backlog."""
+    """Maximum time from a transaction's first decision to its commit, except under a backlog."""
     transaction_timeout_ms: int = Field(default=10_000, ge=2_000, le=900_000)
-    """The cluster ends the transaction of a stopped processor after this time."""
+    """Time after which Kafka aborts a stalled processor's transaction."""
     session_timeout_ms: int = Field(default=10_000, ge=6_000, le=1_800_000)
-    """The cluster gives the partitions of a stopped processor to other processors after this time."""
+    """Time after which an unresponsive processor's partitions are rebalanced to others."""
     watchdog: bool = True
-    """End epochs that stay open too long. Then each call ends, even if its planner has died."""
+    """Time out overdue epochs, so that calls end even if their planner has crashed."""
     watchdog_grace_ms: int = Field(default=30_000, ge=100)
-    """The watchdog ends an epoch this long after the call's timeout. It also waits this long between tries."""
+    """Grace period after a call's timeout before the watchdog acts. Also its retry interval."""
     refuse_copied_events: bool = True
     """Do not start on a new log whose events look like a mirrored copy. Turn it off only for hand-written events."""
     store_directory: Path | None = None
-    """Directory for closed calls, if they do not fit into memory. Needs `pip install '.[store]'` in the checkout."""
+    """On-disk state store for closed calls that do not fit in memory. Needs the `store` extra."""
     metrics_address: str = Field(default="127.0.0.1:9464", pattern=_ADDRESS)
     """`host:port` of /metrics, /ready and /live. Worker K uses the port + K, port 0 is any free port. Empty: off."""
     error_messages: bool = True
-    """A client writes the message of a tool's or an undo's error into the log. False: only the class of the error."""
+    """Store the messages of tool and undo errors in the log. False: only the exception class."""
     schema_registry_url: str | None = None
-    """Schema registry, for events in Confluent's format. Needs `pip install '.[registry]'` in the checkout."""
+    """Schema registry for events in Confluent's wire format. Needs the `registry` extra."""
     skip_topic_settings: list[str] | str = Field(default_factory=list)
     """Topic settings that the cluster refuses or ignores, such as `segment.ms`. `topics` does not set them."""
     token_provider: str | None = Field(default=None, pattern=r"^[\w.]+:[\w.]+$")
     """`module:function` that returns a token for SASL OAUTHBEARER, such as one of Amazon MSK."""
     kafka: dict[str, Any] = Field(default_factory=dict, repr=False)  # a password may be in it
-    """librdkafka properties for every client, such as TLS and users. Properties of the protocol cannot be set."""
+    """librdkafka properties for every client, such as TLS and SASL. Those that the protocol relies on are fixed."""
 
     @classmethod
     def settings_customise_sources(

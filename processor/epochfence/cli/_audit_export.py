@@ -23,7 +23,7 @@ from epochfence.log.topics import DECISIONS
 
 
 def register(audit: typer.Typer) -> None:
-    """Add the verb to `audit`."""
+    """Add the subcommand to `audit`."""
     audit.command(epilog="Example: epochfence audit export incident-7 --since 2026-12-01T10:00:00Z --partition 2")(
         export
     )
@@ -45,8 +45,8 @@ def export(
 ) -> None:
     """Copy the log, or a range of it, into Avro files.
 
-    The other verbs of `audit` read these files with --from DIR, and then need no cluster. The files contain arguments
-    and payloads: protect them like the topics. A processor may be running.
+    The other `audit` subcommands read these files offline with --from DIR. They contain arguments and payloads, so
+    protect them like the topics. Processors can keep running.
 
     If `epochfence import` will not be able to restore the export, standard error says so.
     """

@@ -33,7 +33,7 @@ def register(audit: typer.Typer) -> None:
 
 def find(
     text: Annotated[
-        str | None, typer.Argument(metavar="TEXT", help="The number of an order, an address, a trace id, an error.")
+        str | None, typer.Argument(metavar="TEXT", help="An order number, address, trace id or error message.")
     ] = None,
     since: Since = None,
     until: Until = None,
@@ -41,7 +41,7 @@ def find(
     outcome: OutcomeOption = None,
     unanswered: Annotated[
         bool,
-        typer.Option("--unanswered", help="Only calls whose tool has not said how it ended, and no person has closed."),
+        typer.Option("--unanswered", help="Only calls that got no result and that no operator has closed."),
     ] = False,
     anywhere: Annotated[bool, typer.Option("--anywhere", help="Also find TEXT inside longer words.")] = False,
     limit: Annotated[
@@ -55,13 +55,13 @@ def find(
         bool, typer.Option("--finished", help="Only calls that were in doubt, and that a fence has finished or kept.")
     ] = False,
 ) -> None:
-    """Find calls by a text, and say what became of each.
+    """Search for calls and show their outcomes.
 
-    The command looks in ids, labels, arguments, answers and errors, also of calls that the processor has forgotten.
-    Upper and lower case are equal. If TEXT is a whole word in some calls, only these are printed: 4711 does not find
-    14711 then. `order 4711` also finds `"order": 4711`. Without TEXT, the options alone choose the calls.
+    The search is case-insensitive, and covers ids, labels, arguments, results and errors, including those of expired
+    calls. Whole-word matches take precedence, so 4711 then does not find 14711. `order 4711` also matches `"order":
+    4711`. Without TEXT, only the options filter.
 
-    If no call fits, the exit code is 1.
+    Exits with 1 if nothing matches.
     """
     wanted = Wanted(tool, None if outcome is None else state_named(outcome), unanswered, finished)
     within = time_range(since, until)
@@ -92,12 +92,11 @@ def conversation(
     bootstrap_servers: BootstrapServers = None,
     prefix: Prefix = None,
 ) -> None:
-    """Print the calls of a conversation in order, and what became of each.
+    """List a conversation's calls in order, with their outcomes.
 
-    The list has keyed and inner calls too, and calls that the processor has forgotten. A keyed call is listed in each
-    conversation that has asked for it. Versions before 0.3.0 did not record the conversation of a keyed call.
+    Includes inner calls and expired calls. A keyed call is listed in every conversation that requested it.
 
-    If the conversation has no call, the exit code is 1.
+    Exits with 1 if the conversation has no calls.
     """
     within = time_range(since, until)
     archive = _log_options.open_archive(bootstrap_servers, prefix, from_dir)

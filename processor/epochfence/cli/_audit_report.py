@@ -29,7 +29,7 @@ from epochfence.system.clock import wall_clock_ms
 
 
 def register(audit: typer.Typer) -> None:
-    """Add the verb to `audit`."""
+    """Add the subcommand to `audit`."""
     audit.command(epilog="Example: epochfence audit report --since 2026-12-01T10:00:00Z --html incident.html")(report)
 
 
@@ -40,7 +40,7 @@ def report(
     as_json: Annotated[bool, typer.Option("--json", help="Print the whole report as one JSON object.")] = False,
     html_file: Annotated[
         Path | None,
-        typer.Option("--html", metavar="FILE", help="Write one HTML page. It loads nothing from a network."),
+        typer.Option("--html", metavar="FILE", help="Write a self-contained HTML page."),
     ] = None,
     timelines: Annotated[
         Path | None,
@@ -56,16 +56,15 @@ def report(
     ] = False,
     no_bodies: NoBodies = False,
 ) -> None:
-    """Print an incident report: what was decided in a range of time, what went wrong, and which calls to look at.
+    """Print an incident report for a time range, or for the whole log.
 
-    The first lines count the calls with an effect that may still stand, by tool, with the command for them. A table
-    counts each call once, by tool and outcome. Groups say why calls were not simply done, and name an example.
-    The last part has the protocol's numbers: decisions over time, late results, and the ghost writes of a planner
-    without epochs.
+    The report counts unresolved effects by tool, with the command that resolves them, and all calls by tool and
+    outcome. It groups failures by cause, with an example of each. Protocol statistics follow: decisions over time, late
+    results, and the ghost writes that would have occurred without epochs.
 
-    The report shows no arguments and no answers. The pages of single calls, which --html writes too, show them.
+    Arguments and results appear only in the per-call pages that --html writes.
 
-    Without --since and --until the report is about the whole log.
+    Set the range with --since and --until.
     """
     if as_json and html_file is not None:
         raise UsageError("choose one of --json and --html")

@@ -22,7 +22,7 @@ from epochfence.wire.routing import key_of
 
 
 def register(audit: typer.Typer) -> None:
-    """Add the verb to `audit`."""
+    """Add the subcommand to `audit`."""
     audit.command(epilog="Example: epochfence audit timeline 7 --html call-7.html")(timeline)
 
 
@@ -34,7 +34,7 @@ def timeline(
     as_mermaid: Annotated[bool, typer.Option("--mermaid", help="Print a Mermaid sequence diagram.")] = False,
     html_file: Annotated[
         Path | None,
-        typer.Option("--html", metavar="FILE", help="Write one HTML page. It loads nothing from a network."),
+        typer.Option("--html", metavar="FILE", help="Write a self-contained HTML page."),
     ] = None,
     since: Since = None,
     until: Until = None,
@@ -43,12 +43,12 @@ def timeline(
     prefix: Prefix = None,
     no_bodies: NoBodies = False,
 ) -> None:
-    """Say what became of one call, then print its events in order: the sender, the epoch, the decision and its reason.
+    """Show one call's outcome and its events: sender, epoch, decision and reason.
 
-    The first lines have the story in a few sentences, the arguments, the answer, and the commands for a call that needs
-    a person. --mermaid has only the events. The name of a sender is the one that it gave itself.
+    A summary comes first, with the arguments, the result and, for an escalated call, the commands that resolve it.
+    --mermaid shows only the events. Sender names are self-reported.
 
-    If there is no decision about the call, or one is missing, the exit code is 1.
+    Exits with 1 if the call is unknown or one of its decisions is missing.
     """
     if sum((as_json, as_mermaid, html_file is not None)) > 1:
         raise UsageError("choose one of --json, --mermaid and --html")

@@ -26,7 +26,7 @@ _NOTHING = "there is no decision to verify"
 
 
 def register(audit: typer.Typer) -> None:
-    """Add the verb to `audit`."""
+    """Add the subcommand to `audit`."""
     audit.command(epilog="Example: epochfence audit verify --json | jq .holds")(verify)
 
 
@@ -40,18 +40,17 @@ def verify(
     bootstrap_servers: BootstrapServers = None,
     prefix: Prefix = None,
 ) -> None:
-    """Prove that the log is complete and unchanged. The command only reads, and a processor may be running.
+    """Verify that the log is complete and unaltered. Read-only; processors can keep running.
 
-    It decides every event again with the protocol's rules, and compares the result with the decision in the log. It
-    also checks the sequence numbers, the hash chain, the checkpoints (the ends of transactions) and the
-    topic `epoch-table`.
+    Replays every event and compares the result with the stored decision. Also checks sequence numbers, the hash chain,
+    checkpoints and `epoch-table`.
 
     Exit codes:
 
     - 0: everything is verified. Events that are not decided yet are counted.
     - 1: a part could not be verified, or a sender answered before it had read its dispatch. The output says which.
     - 2: topics are missing, or the log needs a newer version of this program.
-    - 4: the log contradicts itself. Standard error names the first place.
+    - 4: the log is inconsistent. Standard error names the first place.
     """
     archive = _log_options.open_archive(bootstrap_servers, prefix, from_dir)
     if partition is not None and partition not in archive.partitions:

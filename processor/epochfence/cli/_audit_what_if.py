@@ -34,14 +34,14 @@ from epochfence.wire.routing import key_of
 
 
 def register(audit: typer.Typer) -> None:
-    """Add the verb to `audit`."""
+    """Add the subcommand to `audit`."""
     audit.command("what-if", epilog="Example: epochfence audit what-if --without results:0:17")(what_if_verb)
 
 
 Symbol = TypeVar("Symbol", Policy, Orphans)
 Without = Annotated[
     list[str] | None,
-    typer.Option(metavar="TOPIC:PARTITION:OFFSET", help="Leave this event out. You can repeat the option."),
+    typer.Option(metavar="TOPIC:PARTITION:OFFSET", help="Leave this event out. Repeatable."),
 ]
 Moved = Annotated[
     str | None,
@@ -69,7 +69,7 @@ def what_if_verb(
     bootstrap_servers: BootstrapServers = None,
     prefix: Prefix = None,
 ) -> None:
-    """Decide the events of the log again with one change, and print the decisions that would be different.
+    """Replay the log with one change, and print the decisions that would differ.
 
     Give exactly one change. The events stay the same: the result cannot show how tools and planners would have reacted
     to other decisions.
@@ -79,7 +79,7 @@ def what_if_verb(
     - 0: the comparison is complete.
     - 1: --call names a call whose decisions are missing or cannot be repeated.
     - 2: no change or several changes were given, or the log has no decision about the event that you name.
-    - 4: the log contradicts itself: see `audit verify`.
+    - 4: the log is inconsistent: see `audit verify`.
     """
     options = (policy, orphans, max_epochs, retention_ms, without or None, move)
     if last_writer + sum(option is not None for option in options) != 1:

@@ -15,20 +15,19 @@ BootstrapServers = Annotated[
     str | None,
     typer.Option(
         metavar="HOST:PORT",
-        help="Address of the cluster. Default: the setting `bootstrap_servers`, "
-        "else the local broker of `broker start`, else a file.",
+        help="Kafka bootstrap servers. Default: the setting `bootstrap_servers`, else the local broker, else a file.",
     ),
 ]
 LogFile = Annotated[
     str | None,
     typer.Option(
         metavar="file:PATH",
-        help="Use a log in a file of this machine instead of a cluster. Default: the setting `log`.",
+        help="Use a local file log instead of Kafka. Default: the setting `log`.",
     ),
 ]
 Prefix = Annotated[
     str | None,
-    typer.Option(metavar="PREFIX", help="First part of every topic name. Default: the setting `topic_prefix`."),
+    typer.Option(metavar="PREFIX", help="Topic name prefix. Default: the setting `topic_prefix`."),
 ]
 ToolOption = Annotated[
     str | None,
@@ -42,7 +41,5 @@ OutcomeOption = Annotated[
         help="Only calls that are running, done, failed, being-undone, undone, kept or needs-a-person.",
     ),
 ]
-NoBodies = Annotated[
-    bool, typer.Option("--no-bodies", help="Leave arguments and answers out of the text and the pages, to share them.")
-]
+NoBodies = Annotated[bool, typer.Option("--no-bodies", help="Redact arguments and results, for sharing.")]
 OnePartition = Annotated[int | None, typer.Option(min=0, metavar="N", help="Read only this partition.")]

@@ -26,16 +26,16 @@ _NEARLY_MS = 3_600_000
 
 
 def register(app: typer.Typer) -> None:
-    """Add the verb to the command line."""
+    """Add the subcommand to the command line."""
     app.command("archive", epilog="Example: epochfence archive old-calls --older-than 90d --apply")(archive)
 
 
 def archive(
-    directory: Annotated[Path, typer.Argument(metavar="DIR", help="The archive. Name the same folder each time.")],
+    directory: Annotated[Path, typer.Argument(metavar="DIR", help="Archive directory. Use the same one each time.")],
     older_than: Annotated[
         str, typer.Option(metavar="AGE", help="Archive the calls that ended before this age, such as 90d. At least 1d.")
     ],
-    apply: Annotated[bool, typer.Option("--apply", help="Archive. Without it, the command only shows what.")] = False,
+    apply: Annotated[bool, typer.Option("--apply", help="Archive the calls. The default is a dry run.")] = False,
     without_bodies: Annotated[
         bool,
         typer.Option(
@@ -47,7 +47,7 @@ def archive(
         list[Path] | None,
         typer.Option(
             metavar="FILE",
-            help="With --without-bodies: also write this journal again without old answers. You can repeat the option.",
+            help="With --without-bodies: also erase old results from this journal. Repeatable.",
         ),
     ] = None,
     trust_clock: Annotated[
@@ -56,9 +56,9 @@ def archive(
     bootstrap_servers: BootstrapServers = None,
     prefix: Prefix = None,
 ) -> None:
-    """Move old calls from the log into a folder. The log forgets them and their keys, and becomes smaller.
+    """Move old calls to an archive directory to shrink the log. Their keys no longer deduplicate.
 
-    The log may be in use. You can stop the command at any moment, and run it again. `audit` still finds the calls.
+    Runs online, and is safe to interrupt and rerun. `audit` still finds the calls.
 
     Exit codes:
 

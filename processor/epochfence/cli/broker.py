@@ -28,7 +28,7 @@ Json = Annotated[bool, typer.Option("--json", help="Print one JSON object.")]
 
 
 def register(app: typer.Typer) -> None:
-    """Add the verb to the command line."""
+    """Add the subcommand to the command line."""
     app.add_typer(broker, name="broker")
 
 
@@ -40,19 +40,16 @@ def start(
         bool | None,
         typer.Option(
             "--secure/--no-secure",
-            help="Use TLS, with one user for each role and only the rights that the role needs. Default: as at the "
-            "last start.",
+            help="Enable TLS, with one user per role and least-privilege ACLs. Default: as at the last start.",
             show_default=False,
         ),
     ] = None,
 ) -> None:
     """Start a single-node Apache Kafka on 127.0.0.1, and wait until it is ready.
 
-    The broker needs Java 17 or newer. The first start also needs Maven, which downloads Kafka. The broker goes on
-    running after this command has ended.
+    The broker runs in the background and needs Java 17 or newer. The first start also needs Maven, to download Kafka.
 
-    With --secure, the command writes one settings file for each role, and one for the user `superuser`, who has every
-    right. Give one of these files to the other verbs with --config.
+    --secure writes a settings file for each role and for `superuser`. Pass one to other subcommands with --config.
     """
     local = LocalBroker(directory)
     running = local.start(progress=lambda line: typer.echo(f"{line} ...", err=True), secure=secure, users=tuple(ROLES))
@@ -73,7 +70,7 @@ def stop(directory: Directory = None, as_json: Json = False) -> None:
 
 @broker.command(epilog="Example: epochfence broker status --json")
 def status(directory: Directory = None, as_json: Json = False) -> None:
-    """Print whether the local broker runs, and its address. If it does not run, the exit code is 3."""
+    """Print the local broker's status and address. Exits with 3 if it is not running."""
     local = LocalBroker(directory)
     running = local.status()
     if running is not None:

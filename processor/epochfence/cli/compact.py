@@ -13,14 +13,14 @@ from epochfence.text.printable import printable
 
 
 def register(app: typer.Typer) -> None:
-    """Add the verb to the command line."""
+    """Add the subcommand to the command line."""
     app.command("compact", epilog="Example: epochfence compact --log file:agent.epochfence")(compact)
 
 
 def compact(bootstrap_servers: BootstrapServers = None, prefix: Prefix = None) -> None:
-    """Make a log in a file of version 0.2.0 small. Every record stays. Version 0.2.0 cannot open the file afterwards.
+    """Migrate a 0.2.0 file log to the compact format. No record is lost, but 0.2.0 can no longer open it.
 
-    End the programs that use the log first. You can stop the command at any moment, and run it again.
+    Stop the programs that use the log first. Safe to interrupt and rerun.
     """
     settings = load_settings(bootstrap_servers=bootstrap_servers, topic_prefix=prefix)
     address = find_log(settings)

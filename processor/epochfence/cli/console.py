@@ -22,28 +22,26 @@ _ADDRESS = re.compile(r"(?:([A-Za-z0-9.-]+):|\[([0-9a-fA-F:.]+)\]:)?([0-9]{1,5})
 
 
 def register(app: typer.Typer) -> None:
-    """Add the verb to the command line."""
+    """Add the subcommand to the command line."""
     app.command("console", epilog="Example: epochfence console --last 7d")(console)
 
 
 def console(
     listen: Annotated[
-        str, typer.Option(metavar="HOST:PORT", help="Address of the pages. Port 0 is any free port.")
+        str, typer.Option(metavar="HOST:PORT", help="Listen address. Port 0 picks a free port.")
     ] = "127.0.0.1:9470",
-    last: Annotated[
-        str, typer.Option(metavar="DURATION", help="The first page counts the calls of this time.")
-    ] = "24h",
+    last: Annotated[str, typer.Option(metavar="DURATION", help="Time window for the overview's counts.")] = "24h",
     bootstrap_servers: BootstrapServers = None,
     prefix: Prefix = None,
 ) -> None:
-    """Serve pages with the calls that need a person, counts by tool, a search, conversations and timelines.
+    """Serve a web dashboard: escalated calls, counts by tool, search, conversations and timelines.
 
-    The pages only read, and load nothing from elsewhere. The command needs the package's extra `console`. It
-    prints its address when it is ready, and runs until Ctrl-C or SIGTERM.
+    The dashboard is read-only and self-contained, and needs the `console` extra. It prints its address when ready, and
+    runs until Ctrl-C or SIGTERM.
 
-    The pages show arguments and answers. Without a token, each user of this machine can read them. On an address that
-    other machines can reach, the command needs a token in `EPOCHFENCE_CONSOLE_TOKEN`. The browser asks for it as a
-    password. The console has no TLS, so use a tunnel or a proxy.
+    It shows arguments and results, which any local user can read unless you set `EPOCHFENCE_CONSOLE_TOKEN`. That token
+    is required on a non-loopback address, and the browser prompts for it as a password. There is no TLS, so use a
+    tunnel or a reverse proxy.
     """
     try:
         from epochfence.console.server import Console

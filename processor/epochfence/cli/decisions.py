@@ -42,7 +42,7 @@ _TIME = 23
 
 
 def register(app: typer.Typer) -> None:
-    """Add the verb to the command line."""
+    """Add the subcommand to the command line."""
     app.command("decisions", epilog="Example: epochfence decisions --call 7 --follow")(decisions)
 
 
@@ -51,7 +51,7 @@ def decisions(
         str | None, typer.Option(metavar="CALL_ID", help="Print the decisions about this call only.")
     ] = None,
     follow: Annotated[
-        bool, typer.Option("--follow", help="Wait for new decisions until Ctrl-C, SIGTERM or the reader's end.")
+        bool, typer.Option("--follow", help="Tail the log until Ctrl-C, SIGTERM or a closed pipe.")
     ] = False,
     from_beginning: Annotated[
         bool,
@@ -79,14 +79,12 @@ def decisions(
         ),
     ] = None,
 ) -> None:
-    """Print the committed decisions, from the first to the newest.
+    """Print the committed decisions, oldest first.
 
-    Each line begins with the partition and the sequence number. It shows the call, the event with its epoch, and the
-    verdict with its reason. Then it shows the live epoch and the status of the call after the decision.
-    The next column shows the dispatch: run the tool, or undo it. For a commit, it shows the length of the payload. The
-    line ends with the time in UTC, and with the call's outcome in people's words if the decision sets it.
+    The columns are partition, sequence number, call, event and epoch, verdict and reason, the resulting live epoch and
+    status, the dispatch (or a commit's payload size), UTC time, and the outcome if the decision sets one.
 
-    The lines are in the order of the broker's clock. Within a partition they are in the order of the sequence numbers.
+    Lines are merged by broker timestamp, and keep sequence order within a partition.
     """
     if not from_beginning and not follow:
         raise UsageError("--from-now needs --follow")

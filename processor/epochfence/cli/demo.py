@@ -11,7 +11,7 @@ from epochfence.settings import load_settings
 
 
 def register(app: typer.Typer) -> None:
-    """Add the verb to the command line."""
+    """Add the subcommand to the command line."""
     app.command("demo", epilog="Example: epochfence demo --keep")(demo)
 
 
@@ -24,8 +24,8 @@ def demo(
 
     A ghost write is a late success that overwrites the result of a compensation.
 
-    The demo uses the cluster of the settings. If they name none, it uses the local broker; without Java and Maven it
-    uses Docker. At the end it stops every process that it started, and deletes its topics.
+    Uses the configured cluster, else the local broker, else Docker if Java and Maven are missing. Afterwards it stops
+    the processes that it started and deletes its topics.
 
     Exit codes:
 

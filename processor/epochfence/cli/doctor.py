@@ -15,7 +15,7 @@ from epochfence.text.printable import printable, printable_json
 
 
 def register(app: typer.Typer) -> None:
-    """Add the verb to the command line."""
+    """Add the subcommand to the command line."""
     app.command("doctor", epilog="Example: epochfence doctor --json")(doctor)
 
 
@@ -24,15 +24,15 @@ def doctor(
     prefix: Prefix = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print findings and numbers as one JSON object.")] = False,
     whole_file: Annotated[
-        bool, typer.Option("--whole-file", help="Search a log in a file for damage, also if it has more than 100 MiB.")
+        bool, typer.Option("--whole-file", help="Check a file log's integrity even if it exceeds 100 MiB.")
     ] = False,
 ) -> None:
-    """Look for problems of the cluster, the topics, the processor and the calls. Print each with what to do about it.
+    """Diagnose the cluster, topics, processor and calls, and suggest remedies.
 
-    The worst problem comes first. The command only reads, and takes some seconds. If it finds a problem, the exit code
-    is 1. A NOTE names a check that could not be made, or a fact such as a quota. It is not a problem.
+    Read-only. Prints the most severe finding first, and exits with 1 if there is a problem. A NOTE is informational,
+    such as a skipped check or a quota.
 
-    Before the topics exist, it checks whether the cluster offers all that the processor needs.
+    Before the topics exist, it checks that the cluster meets the processor's requirements.
     """
     settings = load_settings(bootstrap_servers=bootstrap_servers, topic_prefix=prefix)
     examination = examine(settings, find_log(settings), whole_file=whole_file)

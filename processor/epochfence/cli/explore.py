@@ -19,7 +19,7 @@ _PROMISES = "; ".join(f"{promise}: {text}" for promise, text in WHAT_IS_PROMISED
 
 
 def register(app: typer.Typer) -> None:
-    """Add the verb to the command line."""
+    """Add the subcommand to the command line."""
     app.command("explore", epilog="Example: epochfence explore --break final --trace counterexample.jsonl")(explore)
 
 
@@ -73,11 +73,10 @@ def explore(
     ] = False,
     context: typer.Context = None,  # type: ignore[assignment]  # Typer gives it, and only --seal needs it
 ) -> None:
-    """Try every order in which the events of one call can arrive, up to a limit, and check the protocol's properties.
+    """Model-check the protocol: explore every interleaving of one call's events, up to a bound.
 
-    Events may be late, arrive twice or never arrive. If a property breaks, the command prints the shortest
-    counterexample, and the exit code is 1. With --break this is the expected result. The exit code is also 1 if a
-    complete run never reaches a rule of the protocol that it should reach.
+    Events may be delayed, duplicated or lost. If a property is violated, as expected with --break, it prints the
+    shortest counterexample and exits with 1. It also exits with 1 if a complete run misses a rule that it should reach.
 
     Some counterexamples contradict only the outside world: the log says "released", and the seat is taken. `simulate`
     finds no error in such a trace, because it sees only the log.

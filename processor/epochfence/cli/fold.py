@@ -42,7 +42,7 @@ _EXAMPLE = '{"type":"tool_call","call_id":"7","tool":"reserve","timeout_ms":1000
 
 
 def register(app: typer.Typer) -> None:
-    """Add the verb to the command line."""
+    """Add the subcommand to the command line."""
     app.command("fold", epilog=f"Example: echo '{_EXAMPLE}' | epochfence fold")(fold)
 
 
@@ -51,11 +51,10 @@ def fold(
 ) -> None:
     """Read events from standard input, and print the decision on each. No broker is needed.
 
-    Each line holds one event as a JSON object. The number of the line, from 0, is the offset of the event. The field
-    `timestamp_ms` is the time at which the broker received it.
+    Input is JSON Lines. An event's offset is its zero-based line number, and `timestamp_ms` is its broker timestamp.
 
-    A line that is no event gets the decision REJECT UNDECODABLE. Standard error names the line and the cause, and the
-    exit code is 1 at the end. Standard error also names events that are rejected because of a wrong value.
+    An invalid line is decided as REJECT UNDECODABLE, and the final exit code is 1. Standard error explains such lines,
+    and events rejected for an invalid value.
     """
     options = {"retention_ms": retention_ms, "max_body_bytes": max_body_bytes, "rules_version": rules_version}
     lines = LineFold(parameters_in_force(options))

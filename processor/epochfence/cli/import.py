@@ -17,7 +17,7 @@ from epochfence.text.printable import printable
 
 
 def register(app: typer.Typer) -> None:
-    """Add the verb to the command line."""
+    """Add the subcommand to the command line."""
     app.command("import", epilog="Example: epochfence import backup --log file:restored.epochfence")(import_export)
 
 
@@ -26,10 +26,10 @@ def import_export(
     bootstrap_servers: BootstrapServers = None,
     prefix: Prefix = None,
 ) -> None:
-    """Bring the export of a whole log into a new file, or into empty topics.
+    """Restore a full export into a new file or empty topics.
 
-    No processor and no client may run. The command verifies the export before it writes anything. If it was stopped,
-    run it again.
+    Stop all processors and clients first. The export is verified before anything is written. Safe to rerun after an
+    interruption.
 
     Exit codes:
 

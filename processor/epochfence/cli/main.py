@@ -25,7 +25,7 @@ from epochfence.text.input import CONFIG_VARIABLE, at_home
 from epochfence.text.printable import printable
 
 GROUPS = {
-    "See what the calls did": ("table", "audit", "console", "watch"),
+    "Inspect calls": ("table", "audit", "console", "watch"),
     "Act on calls": ("resolve", "undo"),
     "Fence an MCP server": ("mcp",),
     "Set up and check the system": ("doctor", "broker", "topics", "run"),

@@ -82,14 +82,14 @@ def serve(
     ] = None,
     public_url: Annotated[
         str | None,
-        typer.Option(metavar="URL", help="With --listen: the URL that clients use, if a proxy stands in front."),
+        typer.Option(metavar="URL", help="With --listen: the public URL, if behind a reverse proxy."),
     ] = None,
     allow_origin: Annotated[
         list[str] | None,
         typer.Option(metavar="ORIGIN", help="With --listen: also accept requests with this Origin. Repeatable."),
     ] = None,
 ) -> None:
-    """Stand between an MCP client and its server. The word `serve` may be left out.
+    """Proxy an MCP server and fence its tools. `serve` is the default subcommand.
 
     An MCP client starts this command in place of the server. Standard input and output belong to the protocol. Calls of
     fenced tools go through the log; every other message passes through unchanged.
@@ -148,7 +148,7 @@ def check(
     """Compare the tools of a server with the config, and draft the missing config entries.
 
     The command starts the server and asks for its tools. It calls none of them. An undo in the draft is active
-    only if `mcp probe` has shown it right. Until then it is a guess, and stands there as a comment.
+    only if `mcp probe` has verified it. Until then it is a guess, and stands there as a comment.
 
     Exit codes:
 
@@ -173,8 +173,8 @@ def check(
 def login(target: Target) -> None:
     """Sign in to a server behind a URL with OAuth.
 
-    The command opens a browser, and waits up to five minutes. It stores the tokens in a file that only you can read.
-    The other commands use them and renew them.
+    Opens a browser and waits up to five minutes. Tokens are stored in a file that only you can read, and are refreshed
+    automatically.
 
     Exit codes:
 
@@ -205,7 +205,7 @@ def status(
     ] = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print one line of JSON for each config.")] = False,
 ) -> None:
-    """Show the calls of fenced tools that are not over, and the machine that made each.
+    """Show unfinished fenced calls, and the host that made each.
 
     `epochfence resolve` closes an escalated call.
 

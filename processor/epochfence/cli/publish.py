@@ -23,7 +23,7 @@ class RecordFormat(StrEnum):
 
 
 def register(app: typer.Typer) -> None:
-    """Add the verb to the command line."""
+    """Add the subcommand to the command line."""
     app.command("publish", epilog="Example: epochfence publish --answers")(publish)
 
 
@@ -41,17 +41,17 @@ def publish(
         Path | None,
         typer.Option(
             metavar="FILE",
-            help="File in which the command remembers its work. Default: a file in ~/.local/state/epochfence/publish.",
+            help="State file. Default: a file in ~/.local/state/epochfence/publish.",
         ),
     ] = None,
-    once: Annotated[bool, typer.Option("--once", help="End when all that is decided now is published.")] = False,
+    once: Annotated[bool, typer.Option("--once", help="Exit after catching up with the log.")] = False,
     bootstrap_servers: BootstrapServers = None,
     prefix: Prefix = None,
 ) -> None:
     """Write a record to the topic `outcomes` for each call that has ended or changed, until SIGTERM or Ctrl-C.
 
-    The key is the call_id, and the newest record of a key is the present outcome of the call. After a crash the
-    command continues, and may repeat a record. It creates the topic if it is missing.
+    Records are keyed by call_id, and the latest one is the call's current outcome. Delivery is at least once, and
+    resumes after a crash. The topic is created if missing.
     """
     configure_logs()
     settings = load_settings(bootstrap_servers=bootstrap_servers, topic_prefix=prefix)

@@ -16,20 +16,18 @@ from epochfence.text.printable import printable
 
 
 def register(app: typer.Typer) -> None:
-    """Add the verb to the command line."""
+    """Add the subcommand to the command line."""
     app.command("repair", epilog="Example: epochfence repair --partition 2 --apply")(repair)
 
 
 def repair(
-    apply: Annotated[
-        bool, typer.Option("--apply", help="Make the repair. Without it, the command only shows it.")
-    ] = False,
+    apply: Annotated[bool, typer.Option("--apply", help="Make the repair. The default is a dry run.")] = False,
     partition: Annotated[int | None, typer.Option(min=0, metavar="N", help="Repair only this partition.")] = None,
     bootstrap_servers: BootstrapServers = None,
     prefix: Prefix = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print each partition as one line of JSON.")] = False,
 ) -> None:
-    """Show why the processor does not start on a partition, and how to repair it. With --apply, make the repair.
+    """Diagnose a partition on which the processor cannot start, and repair it with --apply.
 
     Stop every processor before you use --apply.
 

@@ -58,7 +58,7 @@ class _CallSelection(NamedTuple):
 
 
 def register(app: typer.Typer) -> None:
-    """Add the verb to the command line."""
+    """Add the subcommand to the command line."""
     app.command("resolve", epilog="Example: epochfence resolve --tool charge --since 2h --apply")(resolve)
 
 
@@ -70,7 +70,7 @@ def resolve(
     since: Since = None,
     until: Until = None,
     apply: Annotated[
-        bool, typer.Option("--apply", help="Resolve the chosen calls. Without it, the command only prints them.")
+        bool, typer.Option("--apply", help="Resolve the selected calls. The default is a dry run.")
     ] = False,
     done: Annotated[
         bool, typer.Option("--done", help="Record that there is no effect, or that you have undone it yourself.")
@@ -85,15 +85,15 @@ def resolve(
         str | None, typer.Option(metavar="TEXT", help="With --keep or --done: the reason, for later readers.")
     ] = None,
 ) -> None:
-    """Close calls that need a person: undo them again, or record that the effect is gone or stays.
+    """Resolve escalated calls (`needs a person`): retry the undo, or record that the effect is gone or stays.
 
-    Name one call, or choose calls by tool and time. With CALL_ID, the command sends the undo again and does not wait
-    for it. Without CALL_ID, it needs --apply and waits for the undos. It stops after 10 seconds without an answer.
+    With CALL_ID, it dispatches the undo and returns without waiting for it. Selecting calls by tool and time needs
+    --apply, and waits for the undos. It times out after 10 seconds without a response.
 
     --since and --until look at the time when the last epoch of a call began, or when its late success arrived.
 
-    For an undo, the agent or a compensator for the tool must be running. --done and --keep need neither. They record
-    the name of your user with the note.
+    A retry needs a running agent or compensator for the tool. --done and --keep do not, and record your user name with
+    the note.
 
     Exit codes:
 

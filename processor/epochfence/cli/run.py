@@ -21,7 +21,7 @@ from epochfence.system.gc_tuning import spare_the_collector
 
 
 def register(app: typer.Typer) -> None:
-    """Add the verb to the command line."""
+    """Add the subcommand to the command line."""
     app.command("run", epilog="Example: epochfence run --slot blue --workers 2")(run)
 
 
@@ -30,7 +30,7 @@ def run(
         str | None,
         typer.Option(
             metavar="NAME",
-            help="Name of this processor. Two processors must not have the same name. Default: the setting `slot`.",
+            help="Unique, stable name of this processor. Default: the setting `slot`.",
         ),
     ] = None,
     workers: Annotated[
@@ -55,10 +55,10 @@ def run(
 ) -> None:
     """Run the processor: it reads every event and writes one decision for each, until SIGTERM or Ctrl-C.
 
-    Each time a worker has received its partitions, it prints `ready slot=NAME-0 partitions=0,1,2,3` on standard output.
-    Logs go to standard error, one JSON object for each line. They hold no arguments and no payloads.
+    After each partition assignment, a worker prints `ready slot=NAME-0 partitions=0,1,2,3` on standard output. Logs are
+    JSON lines on standard error, without arguments or payloads.
 
-    With a log in a file, the command ignores --workers. It serves metrics only if you give it an address.
+    With a file log, --workers is ignored, and metrics are served only if an address is set.
     """
     output_loss(Loss.IS_IGNORED)  # the processor goes on if the reader of its output has ended
     configure_logs()

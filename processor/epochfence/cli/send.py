@@ -19,7 +19,7 @@ _EXAMPLE = '{"type":"tool_call","call_id":"7","tool":"reserve","timeout_ms":1000
 
 
 def register(app: typer.Typer) -> None:
-    """Add the verb to the command line."""
+    """Add the subcommand to the command line."""
     app.command("send", epilog=f"Example: echo '{_EXAMPLE}' | epochfence send")(send)
 
 
@@ -31,20 +31,18 @@ def send(
         typer.Option("--json", help="Print line, topic, partition and offset of each event as one line of JSON."),
     ] = False,
 ) -> None:
-    """Read events from standard input, one JSON object on each line, and write them to their topics.
+    """Produce events from JSON Lines on standard input.
 
-    The command waits until the cluster has acknowledged every event. The events of one call are written in the order
-    of their lines. On Kafka a running processor may still swap two that come within a few milliseconds, so wait for a
-    call's decision before you answer it.
+    Waits for every acknowledgement. A call's events are produced in order, but on Kafka the processor may swap two that
+    arrive within milliseconds, so wait for a call's decision before sending its result.
 
     A `result` or a `compensation` needs the field `incarnation`: the offset of the `tool_call` that opened the call.
     The option --json prints this offset.
 
-    If a line is no event, or every processor would reject it, the command stops at this line with exit code 2. The
-    lines before it were sent; this line and the lines after it were not.
+    At a line that is invalid, or that any processor would reject, it exits with 2. Only the preceding lines were sent.
 
-    If an event is too old or too large for your settings, the command warns on standard error. It still sends the
-    event, because the processor may have other settings.
+    An event that is too old or too large for your settings is sent with a warning, because the processor's settings may
+    differ.
     """
     settings = load_settings(bootstrap_servers=bootstrap_servers, topic_prefix=prefix)
     output_loss(Loss.IS_TOLD_AT_THE_END)  # the events are sent even if the output is lost

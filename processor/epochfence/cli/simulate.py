@@ -26,7 +26,7 @@ _CONTROLS = "; ".join(f"{control}: {wrong}" for control, wrong in WHAT_IS_WRONG.
 
 
 def register(app: typer.Typer) -> None:
-    """Add the verb to the command line."""
+    """Add the subcommand to the command line."""
     app.command(
         "simulate", epilog="Example: epochfence simulate --inject late_success_after_compensate --control no-fence"
     )(simulate)

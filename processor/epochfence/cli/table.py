@@ -24,7 +24,7 @@ from epochfence.settings import load_settings
 
 
 def register(app: typer.Typer) -> None:
-    """Add the verb to the command line."""
+    """Add the subcommand to the command line."""
     app.command("table", epilog="Example: epochfence table --unsettled")(table)
 
 
@@ -47,13 +47,13 @@ def table(
     prefix: Prefix = None,
     outcome: OutcomeOption = None,
 ) -> None:
-    """Print the state of each call that the processor remembers.
+    """Print the current state of each retained call.
 
-    If calls have an effect that may still stand (exist), the first line counts them by tool. The last lines count all
-    calls by status, and show for each partition the sequence number of the newest decision in the table.
+    The first line counts unresolved effects by tool, if there are any. The last lines count calls by status, and give
+    the newest sequence number for each partition.
 
-    The table is up to two seconds behind the decisions. The processor forgets a closed call after `retention_ms`. If
-    the call that you name is not in the table, the exit code is 1.
+    The table lags the decisions by up to two seconds, and closed calls expire after `retention_ms`. Exits with 1 if the
+    named call is not in it.
     """
     wanted = TableFilter(_status_named(status), None if outcome is None else state_named(outcome), unsettled, standing)
     if call_id is not None and wanted != TableFilter():

@@ -42,9 +42,7 @@ Partitions = Annotated[
 ]
 Replication = Annotated[
     int | None,
-    typer.Option(
-        min=1, max=100, metavar="N", help="Copies of each partition. Default: 3 on three or more brokers, else 1."
-    ),
+    typer.Option(min=1, max=100, metavar="N", help="Replication factor. Default: 3 on three or more brokers, else 1."),
 ]
 
 
@@ -64,7 +62,7 @@ class TopicTool(StrEnum):
 
 
 def register(app: typer.Typer) -> None:
-    """Add the verb to the command line."""
+    """Add the subcommand to the command line."""
     app.add_typer(topics, name="topics")
 
 
@@ -78,9 +76,9 @@ def apply(
         bool, typer.Option("--fix-config", help="Also correct topic settings, if no data can be lost by the change.")
     ] = False,
 ) -> None:
-    """Create the topics and write the schemas that are missing. Existing topics stay as they are.
+    """Create missing topics and schemas. Existing topics are left unchanged.
 
-    If differences remain, the command prints them, and the exit code is 1.
+    Prints any remaining differences and then exits with 1.
     """
     settings = load_settings(bootstrap_servers=bootstrap_servers, topic_prefix=prefix)
     needs = TopicNeeds.of(settings)
@@ -114,9 +112,9 @@ def check(
     bootstrap_servers: BootstrapServers = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print each difference as one line of JSON.")] = False,
 ) -> None:
-    """Print every difference between the topics on the cluster and those that the processor needs.
+    """Check the topics for configuration drift.
 
-    If there are differences, the exit code is 1. A setting that the cluster does not show is no difference.
+    Exits with 1 if there are differences. Settings that the cluster hides are ignored.
     """
     settings = load_settings(bootstrap_servers=bootstrap_servers, topic_prefix=prefix)
     needs = TopicNeeds.of(settings)
@@ -153,7 +151,7 @@ def print_topics(
     partitions: Annotated[
         int, typer.Option(min=1, max=10_000, metavar="N", help="Partitions of each topic except `schemas`.")
     ] = 4,
-    replication: Annotated[int, typer.Option(min=1, max=100, metavar="N", help="Copies of each partition.")] = 3,
+    replication: Annotated[int, typer.Option(min=1, max=100, metavar="N", help="Replication factor.")] = 3,
     outcomes: Annotated[bool, typer.Option("--outcomes", help="Also print the topic of `epochfence publish`.")] = False,
     strimzi_cluster: Annotated[
         str, typer.Option(metavar="NAME", help="With --for strimzi: name of the Kafka cluster resource.")
@@ -164,7 +162,7 @@ def print_topics(
     prefix: Prefix = None,
     bootstrap_servers: BootstrapServers = None,
 ) -> None:
-    """Print the topics, so that the owner of a cluster can create them. The command does not connect to a cluster.
+    """Print topic definitions for provisioning with other tools. Needs no cluster.
 
     The limits on a record follow from the setting `max_body_bytes`. The settings in `skip_topic_settings` are left out.
     """
@@ -182,9 +180,7 @@ def print_topics(
 def acls(
     role: Annotated[
         list[str] | None,
-        typer.Option(
-            metavar="ROLE", help=f"Print this role only: {', '.join(ROLES)}. You can repeat the option. Default: all."
-        ),
+        typer.Option(metavar="ROLE", help=f"Print this role only: {', '.join(ROLES)}. Repeatable. Default: all."),
     ] = None,
     principal: Annotated[
         list[str] | None,
@@ -208,17 +204,17 @@ def acls(
         str | None, typer.Option(metavar="FILE", help="With --format kafka-acls: properties file for the login.")
     ] = None,
     apply: Annotated[
-        bool, typer.Option("--apply", help="Add the missing rights on the cluster. You need the right ALTER on it.")
+        bool, typer.Option("--apply", help="Create the missing ACLs. Needs ALTER on the cluster.")
     ] = False,
     as_json: Annotated[
-        bool, typer.Option("--json", help="Print each right as one line of JSON, instead of --format.")
+        bool, typer.Option("--json", help="Print each ACL as one line of JSON, instead of --format.")
     ] = False,
     prefix: Prefix = None,
     bootstrap_servers: BootstrapServers = None,
 ) -> None:
-    """Print the Kafka rights that each role needs. With --apply, add them on the cluster.
+    """Print the Kafka ACLs that each role needs, or create them with --apply.
 
-    The command never removes a right. Without --apply it does not connect to a cluster.
+    Never deletes an ACL. Connects to the cluster only with --apply.
     """
     settings = load_settings(bootstrap_servers=bootstrap_servers, topic_prefix=prefix)
     grants = grants_of(principals_of(roles_named(role or ()), principal or ()), settings.topic_prefix)

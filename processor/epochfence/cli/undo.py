@@ -35,7 +35,7 @@ _SHOWN_CHARACTERS = 200
 
 
 def register(app: typer.Typer) -> None:
-    """Add the verb to the command line."""
+    """Add the subcommand to the command line."""
     app.command("undo", epilog="Example: epochfence undo --conversation trip-7 --apply")(undo)
 
 
@@ -57,16 +57,16 @@ def undo(
     agent: Annotated[
         str | None, typer.Option(metavar="NAME", help="The agent, if several have the conversation.")
     ] = None,
-    apply: Annotated[bool, typer.Option("--apply", help="Undo the calls. Without it, they are only printed.")] = False,
+    apply: Annotated[bool, typer.Option("--apply", help="Undo the calls. The default is a dry run.")] = False,
     wait: Annotated[float, typer.Option(metavar="SECONDS", min=0, help="Wait this long for each call's undo.")] = 60,
     as_json: Annotated[bool, typer.Option("--json", help="Print each call as one line of JSON.")] = False,
     bootstrap_servers: BootstrapServers = None,
     prefix: Prefix = None,
 ) -> None:
-    """Take back calls in any state, also those that have succeeded. The newest is undone first.
+    """Roll back calls in any state, including successful ones, newest first.
 
-    A running agent or proxy that has the tool runs each undo. The request is durable, so it also goes on after this
-    command has ended.
+    A running agent or proxy that has the tool executes each undo. The request is durable, so the rollback continues
+    after this command exits.
 
     Exit codes:
 

@@ -21,7 +21,7 @@ _LOOK_EVERY_S = 0.5
 
 
 def register(app: typer.Typer) -> None:
-    """Add the verb to the command line."""
+    """Add the subcommand to the command line."""
     example = "Example: epochfence watch --state watch.json --exec 'echo \"$CALL_TEXT\" | mail -s epochfence on-call'"
     app.command("watch", epilog=example)(watch)
 
@@ -40,33 +40,33 @@ def watch(
         ),
     ] = None,
     state: Annotated[
-        Path | None, typer.Option(metavar="FILE", help="Remember the told calls here, so a restart repeats none.")
+        Path | None, typer.Option(metavar="FILE", help="State file, so that a restart repeats no alerts.")
     ] = None,
-    once: Annotated[bool, typer.Option("--once", help="Tell the calls that need a person now, and end.")] = False,
+    once: Annotated[bool, typer.Option("--once", help="Alert on the currently escalated calls, then exit.")] = False,
     as_json: Annotated[bool, typer.Option("--json", help="Print each call as one line of JSON.")] = False,
     bootstrap_servers: BootstrapServers = None,
     prefix: Prefix = None,
     all_clear: Annotated[
-        bool, typer.Option("--all-clear", help="Tell a call again when it is undone or kept after its alarm.")
+        bool, typer.Option("--all-clear", help="Also notify when an escalated call is undone or kept.")
     ] = False,
 ) -> None:
-    """Tell each call that needs a person, with its tool, conversation, cause and command.
+    """Send an alert for each escalated call, with its tool, conversation, cause and the command that resolves it.
 
-    The command first tells the calls that need a person now. Then it waits for others until Ctrl-C or SIGTERM. It
-    prints a line for each call. An alarm has no arguments and no answer.
+    Reports the calls that are already escalated, then follows the log until Ctrl-C or SIGTERM, printing one line per
+    call. Alerts contain no arguments or results.
 
     The command of --exec gets the JSON on standard input, and the variables `CALL_ID`, `CALL_TOOL`,
     `CALL_CONVERSATION`, `CALL_CAUSE`, `CALL_COMMAND` and `CALL_TEXT`. The JSON has the field `text`, which Slack and
     Mattermost show. For Discord, add `/slack` to the address. A command or webhook that fails or takes more than 30
-    seconds is tried again. So each call is told at least once.
+    seconds is retried, so delivery is at least once.
 
-    An all-clear goes the same ways. Its field `type` and the variable `CALL_TYPE` are `all_clear`, and those of an
-    alarm are `attention`. With --state, a call that has ended while no watcher ran gets its all-clear too.
+    An all-clear uses the same channels, with `type` and `CALL_TYPE` set to `all_clear` instead of `attention`. With
+    --state, it is also sent for calls that ended while no watcher was running.
 
-    A misconfigured sender raises an alarm of the type `rejected_inputs`, with the reason, the sender and the fix. It is
+    A misconfigured sender raises an alert of type `rejected_inputs`, with the reason, the sender and the fix. It is
     repeated once an hour while the rejections go on.
 
-    With --once, the exit code is 1 if a call could not be told.
+    With --once, exits with 1 if an alert could not be delivered.
     """
     if all_clear and once and state is None:
         raise UsageError("--all-clear with --once needs --state, which remembers the alarms of earlier runs")
