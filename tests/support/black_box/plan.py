@@ -1,4 +1,7 @@
-"""Draws a scenario from a seed. Consecutive seeds give the first tool every combination of options in turn."""
+"""Draws a scenario from a seed. Even seeds give the first tool every combination of options in turn.
+
+Uniform draws rarely make two calls meet. So most scenarios have a *focus*, which makes one kind of meeting likely.
+"""
 
 import random
 from dataclasses import dataclass, field
@@ -8,7 +11,18 @@ from typing import NamedTuple
 TIMEOUT_S = 6
 SETTLE_S = 3
 MAX_TIMEOUT_S = 12
-_TURNS = [*[(1,), (2,), (2, 1)] * 4, (1, 1), (1, 1), (3,), (2, 2), (3, 2, 1)]
+_LIKELY_OPTIONS = {
+    "shared key": {"key": True, "resource": None},
+    "duplicate": {"idempotent": True, "resource": None},
+    "nested": {"resource": "before"},
+}
+_TURNS = {
+    None: [(1,), (2,), (1, 1), (2, 1), (3,), (2, 2), (3, 2, 1)],
+    "shared key": [(2, 1), (2, 1), (2, 2)],
+    "duplicate": [(1,), (1,), (2,)],
+    "nested": [(1,), (2,), (2,), (2, 1)],
+    "crash": [(1,), (1,), (2,), (1, 1)],
+}
 """The number of turns of each conversation."""
 
 
@@ -73,13 +87,16 @@ class Plan:
     def __init__(self, seed):
         self._chance = chance = random.Random(seed)
         self.seed = seed
-        self.is_calm = chance.random() < 0.08
+        self._focus = chance.choice([None, "shared key", "duplicate", "nested", "crash"])
+        self.is_calm = chance.random() < {None: 0.1, "duplicate": 0.3}.get(self._focus, 0)
         self.fault_rate = 0 if self.is_calm else chance.choice([0.15, 0.4, 0.7])
-        self.tools = [COMBINATIONS[seed % len(COMBINATIONS)], *chance.choices(COMBINATIONS, k=2)]
+        self.tools = [self._options() for _ in range(3)]
+        if seed % 2 == 0:
+            self.tools[0] = COMBINATIONS[seed // 2 % len(COMBINATIONS)]
         self.jobs = []
         self.conversations = {
             name: [self._turn(number) for number in range(turns)]
-            for name, turns in zip("abc", chance.choice(_TURNS), strict=False)
+            for name, turns in zip("abc", chance.choice(_TURNS[self._focus]), strict=False)
         }
         self.crashes = [
             [self._crash() for _ in range(0 if self.is_calm else chance.choice([0, 0, 1, 2]))] for _ in "12"
@@ -89,14 +106,37 @@ class Plan:
         self.is_parallel = chance.random() < 0.3
         self.is_impatient = chance.random() < 0.5
         """Whether the model also asks again if the fence's message forbids it."""
+        self._sharpen()
+
+    def _options(self):
+        likely = {"undo": True} | _LIKELY_OPTIONS.get(self._focus, {})
+        chosen = {name: value for name, value in likely.items() if self._chance.random() < 0.7}
+        return self._chance.choice(COMBINATIONS)._replace(**chosen)
+
+    def _sharpen(self):
+        """Change the drawn turns and crashes towards the focus."""
+        chance = self._chance
+        first, *later = self.conversations["a"]
+        if self._focus in ("shared key", "nested") and later and chance.random() < 0.8:
+            self.conversations["a"][1] = Turn("rollback", chance.choice([0, 2, 60]), chance.randrange(2))
+        if self._focus == "shared key" and self.tools[0].key:
+            kind = chance.choice(["step", "transaction"])
+            pause_s = first.pause_s + chance.choice([0, 0.3, 0.3, 5])
+            self.conversations["b"][0] = Turn(kind, pause_s, 1 - first.replica, first.jobs)
+        if self._focus == "duplicate":
+            first.kind = "step"
+            first.duplicate_after_s = chance.choice([0, 0.3] if self.is_calm else [0.3, 2, 5, 5])
+        if self._focus == "crash":
+            self.crashes[first.replica].insert(0, Crash(None, chance.randrange(3, 16), chance.choice([0.5, 4, 40])))
 
     def _job(self, tool):
         chance = self._chance
         earlier = [number for number, job in enumerate(self.jobs) if job.tool == tool]
         if self.tools[tool].key and earlier and chance.random() < 0.7:
             return chance.choice(earlier)
-        inner = self._job(tool + 1) if tool < 2 and not self.is_calm and chance.random() < 0.25 else None
-        self.jobs.append(Job(tool, chance.choice([0, 0, 1]), inner, chance.random() < 0.3))
+        has_inner = chance.random() < 0.12 or (self._focus == "nested" and tool == 0)
+        inner = self._job(tool + 1) if has_inner and tool < 2 and not self.is_calm else None
+        self.jobs.append(Job(tool, chance.choice([0, 0, 0, 0, 1]), inner, chance.random() < 0.3))
         return len(self.jobs) - 1
 
     def _turn(self, number):
@@ -108,7 +148,9 @@ class Plan:
         turn = Turn(chance.choice(kinds), pause_s, chance.randrange(2))
         if turn.kind in ("rollback", "undo"):
             return turn
-        drawn = [self._job(chance.choice([0, 0, 0, 1, 2])) for _ in range(chance.choice([1, 1, 1, 1, 2]))]
+        drawn = [
+            self._job(chance.choice([0, 0, 0, 1, 2]) if self.jobs else 0) for _ in range(chance.choice([1, 1, 1, 1, 2]))
+        ]
         turn.jobs = list(dict.fromkeys(drawn))
         turn.is_redelivered = chance.random() < 0.6
         turn.asks_again = turn.kind == "step" and chance.random() < 0.4

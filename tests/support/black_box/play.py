@@ -24,6 +24,8 @@ from tests.support.replicas.machines import Machine, MachinesLoop, outside
 
 _PATIENCE_S = 2_000
 _REST_S = 300
+_MOST_FUTILE_TRIES = 8
+"""Each delivery of each turn may meet a shared inner call once."""
 
 
 class AbortError(Exception):
@@ -217,6 +219,8 @@ class Scenario:
                         if turn.kind == "failing transaction":
                             raise AbortError
                     history.held.update(one["call"] for one in outcomes.values() if isinstance(one, dict))
+        if max(replica.futile_tries.values(), default=0) > _MOST_FUTILE_TRIES:
+            self._fault("retries against a dead inner call", replica.futile_tries.most_common(1)[0][0])
         history.answered.add(f"t{step}")
         for job, outcome in outcomes.items():
             if not self.plan.stores_each_outcome:

@@ -1,6 +1,7 @@
 """One process of the agent: a fence around its own copies of the plan's tools."""
 
 import asyncio
+from collections import Counter
 from functools import partial
 
 import httpx
@@ -22,6 +23,8 @@ class Replica:
     def __init__(self, machine, plan, backend, outers):
         self.machine = machine
         self.fence = None
+        self.futile_tries = Counter()
+        """By inner call: the tries that have failed because it was given up."""
         self._plan = plan
         self._backend = backend
         self._outers = outers
@@ -101,6 +104,7 @@ class Replica:
         except NotDone as error:
             if error.outcome is not None:
                 self._outers[error.outcome.call_id].add(outer)
+                self.futile_tries[error.outcome.call_id] += not job.catches and not error.is_under_way
             if not job.catches:
                 raise
             return []
