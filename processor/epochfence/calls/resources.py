@@ -19,13 +19,14 @@ from contextlib import aclosing, suppress
 from functools import partial
 from typing import Any, NamedTuple
 
-from epochfence.calls.call_log import CallLog, Standing, is_absent, is_over
+from epochfence.calls.call_log import CallLog, Standing, TypedLedger, is_absent, is_over
 from epochfence.calls.resource_queue import Ticket, is_ticket_of_another, watch_queue
 from epochfence.calls.runs import Run
 from epochfence.calls.tools import PersonNeeded
 from epochfence.clients.call_run import next_now
 from epochfence.clients.connections.interface import Watch
-from epochfence.clients.outcomes import Committed, Escalated, Kept
+from epochfence.clients.ledgers import LedgerHead
+from epochfence.clients.outcomes import Committed, Compensated, Escalated, Kept
 from epochfence.clients.round_trip import new_id
 from epochfence.errors import EpochfenceError
 from epochfence.protocol.conventions import ledgers
@@ -149,14 +150,11 @@ class Resources:
             claim = newest.entry
             has_waited = False
             top = claim.position.below
-            if claim.free_after_ms is None:
-                free_at_ms = math.inf
-            else:
-                free_at_ms = newest.at_ms + claim.free_after_ms
             for holder in (claim.call, *claim.position.under):
                 state = None
                 if holder.call_id not in own and holder not in self._succeeded:
                     state = await self._calls.state(holder.call_id)
+                    free_at_ms = 0 if is_over(state) else await _free_at_ms(holder, claims, head)
                     if not await self._has_left(state, free_at_ms):
                         if until_s is None:
                             return None
@@ -172,8 +170,10 @@ class Resources:
 
         A call that needs a person holds them only while its requests can land, or while its undo is tried again.
         """
-        if not isinstance(state, Escalated):
-            return is_over(state)
+        if is_over(state):
+            return True
+        if not isinstance(state, Escalated | Compensated):  # the second has a late result, which may need a person
+            return False
         return self._calls.now_ms() >= free_at_ms or await self._calls.refusal(state) is not None
 
     async def _until_left(self, call_id: str, free_at_ms: float, until_s: float) -> None:
@@ -295,6 +295,18 @@ class Resources:
         if start is None:
             return {}
         return start.claims
+
+
+async def _free_at_ms(holder: CallRef, claims: TypedLedger[Claim], head: LedgerHead) -> float:
+    """The time at which a call without an undo leaves the resource if it is escalated. Infinite for any other call.
+
+    Only the call's first claim says so. Those of its inner calls and of its compensation may have followed.
+    """
+    async for numbered in claims.newest_first(head):
+        claim = numbered.entry
+        if claim.call == holder and claim.undoes != holder:
+            return math.inf if claim.free_after_ms is None else numbered.at_ms + claim.free_after_ms
+    return math.inf
 
 
 class Turn:

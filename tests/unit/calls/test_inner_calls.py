@@ -121,3 +121,24 @@ async def test_a_conversation_is_told_the_end_of_a_failed_call_in_its_transactio
             await add("a", lands=1)
     await asyncio.sleep(60)
     assert "no effect of it stands" in (await fence.missed("trip")).text
+
+
+@pytest.mark.parametrize("case", ["inner call", "found by the last lookup", "late error"])
+@scene
+async def test_an_escalated_call_without_an_undo_frees_its_resource(shop, case):
+    add = shop.tool()
+
+    async def find(call):
+        return "shipped" if case != "late error" and asyncio.get_running_loop().time() >= 8 else None
+
+    @fenced(undo=None, resource=lambda args: "a", timeout=3, settle=5, lookup=None if case == "inner call" else find)
+    async def ship() -> str:
+        if case == "inner call":
+            await add("a")
+        await asyncio.sleep(4 if case == "late error" else 0)
+        raise ConnectionResetError
+
+    fence = await shop.open(add, ship)
+    await shop.ask(fence, ship)
+    await asyncio.sleep(60)
+    assert await shop.ask(fence, add, "a") == 1
