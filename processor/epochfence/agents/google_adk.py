@@ -126,7 +126,8 @@ class FencePlugin(BasePlugin):
             added += _contents_for(call, await _answer_to(call, found, context, llm_request.tools_dict))
         for content in added:
             await _store(content, context, {_IS_NOTE: True} if content is note else None)
-        await _tell_other_agents(found.calls, context)
+        without_note = [call for call in found.calls if not call.is_earlier]
+        await _tell_other_agents(without_note, context)
 
         arranged = history_rules.arranged(map(translated, [*llm_request.contents, *added]), translated(bridge), _text)
         llm_request.contents = [_content_of(message) for message in arranged]

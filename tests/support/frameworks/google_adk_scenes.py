@@ -140,7 +140,7 @@ def test_a_restored_answer_passes_the_callback_after_the_tool(hook: str) -> None
     async def _(fence: Fence) -> None:
         await Drives("trip-7").turn(fence, {"book": book}, script)
         await Drives("trip-7").run(fence, agent_with({"book": book}, script, after_tool_callback=after))
-        told = "seat 1 is [hidden]" if hook == "hides" else "was done"
+        told = "seat 1 is [hidden]" if hook == "hides" else "answer is left out"
         assert (script.times_read("yours"), script.times_read(told)) == (0, 1)
 
 
@@ -195,7 +195,7 @@ def test_another_agent_is_told_a_restored_call_without_its_texts(accident: str) 
         assert (script.times_read("is yours"), script.times_read("was done")) == (1, 0)
 
 
-def test_an_agent_without_a_history_gets_an_interrupted_call_after_the_request() -> None:
+def test_an_agent_without_a_history_gets_an_interrupted_call_before_the_next_request() -> None:
     book, script, driver = Seats().booking(), Script(books(1, wait=4)), Drives("trip-7")
 
     @in_a_fence(book)
@@ -203,7 +203,7 @@ def test_an_agent_without_a_history_gets_an_interrupted_call_after_the_request()
         agent = agent_with({"book": book}, script, include_contents="none")
         await interrupt(driver, driver.run(fence, agent), "crash")
         await driver.run(fence, agent)
-        assert (script.texts, script.times_read("seat 1 is yours")) == ([driver.says], 1)
+        assert (script.texts[-2], script.times_read("seat 1 is yours")) == (driver.says, 1)
 
 
 def test_a_note_leaves_the_request_in_the_turn_of_an_agent_without_a_history() -> None:

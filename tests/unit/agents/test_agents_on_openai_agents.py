@@ -178,3 +178,20 @@ def test_a_sub_agent_in_a_fenced_tool_goes_on_after_an_approval() -> None:
         state.approve(*state.get_interruptions())
         await Runner.run(agent, state, run_config=fenced_run(fence, "trip-7"))
         assert (seats.starts, inner.answers, outer.times_read("is yours")) == ([1], ["seat 1 is yours"], 0)
+
+
+def test_an_equal_request_to_the_first_agent_is_no_handoff_back_to_it() -> None:
+    seats = Seats()
+    book = seats.booking()
+
+    @in_a_fence(book)
+    async def _(fence: Fence) -> None:
+        texts = []
+        for seat in (1, 2):
+            script = Script(Ask("transfer_to_clerk", {}, f"over_{seat}"), books(seat))
+            triage, clerk = agent_with(fence, {}, script, "triage"), agent_with(fence, {"book": book}, script)
+            triage.handoffs, clerk.handoffs = [clerk], [triage]
+            texts.append({"role": "user", "content": "please"})
+            await Runner.run(triage, texts, run_config=fenced_run(fence, "trip-7"))
+            texts.append({"role": "assistant", "content": "done"})
+        assert (script.texts, seats.taken) == (["please"] * 2, [1, 2])

@@ -81,6 +81,9 @@ class RequestRestorer:
     async def end_turn(self) -> None:
         """Record that the reply to this request has ended the run."""
         await restoring.end_turn(self._fence, History(self._conversation, turn=self.turn), self._bookmark)
+        key = (self._conversation, self._sub_agent)
+        if (last := self._newest.get(key)) is not None:
+            self._newest[key] = replace(last, hands_to=())
         self.turn = None  # a later run without the fence may inherit this object
 
     async def request(self, restore: Restore) -> list[Item]:
