@@ -17,6 +17,7 @@ from epochfence.calls.core import Started
 from epochfence.clients.outcomes import Committed
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import CallTold
+from epochfence.system.bounded_dict import BoundedDict
 
 TOOL_CALL = "tool_call"
 """The field of a step's request that has the step's tool_call_id and the tool's name."""
@@ -30,8 +31,8 @@ class StepOutcomes:
     def __init__(self) -> None:
         self._waiting: Counter[str] = Counter()
         """The number of waiting callers, by the name of their step."""
-        self._cancelled: dict[str, None] = {}
-        self._returned: dict[tuple[str, str], Mapping[str, Any]] = {}
+        self._cancelled: dict[str, None] = BoundedDict(_MOST_REMEMBERED)
+        self._returned: dict[tuple[str, str], Mapping[str, Any]] = BoundedDict(_MOST_REMEMBERED)
         """(conversation, call_id) -> the note of the request."""
         self._has_reader = False
 
@@ -45,14 +46,14 @@ class StepOutcomes:
         try:
             ended = await calls.wait(started)
         except BaseException:
-            _remember(self._cancelled, step, None)
+            self._cancelled[step] = None
             raise
         finally:
             self._waiting[step] -= 1
             if not self._waiting[step]:
                 del self._waiting[step]
         if isinstance(ended.outcome, Committed):
-            _remember(self._returned, (request.conversation, ended.outcome.call_id), request.note)
+            self._returned[request.conversation, ended.outcome.call_id] = request.note
         return ended
 
     def is_lost(
@@ -83,9 +84,3 @@ class StepOutcomes:
         while self._has_reader and self._returned:
             (conversation, call_id), note = self._returned.popitem()
             await calls.ledger(ledgers.conversation(conversation)).append(CallTold(call_id, agent, note))
-
-
-def _remember(recent: dict[Any, Any], key: object, value: object) -> None:
-    recent[key] = value
-    if len(recent) > _MOST_REMEMBERED:
-        del recent[next(iter(recent))]
