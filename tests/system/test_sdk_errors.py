@@ -9,6 +9,7 @@ import threading
 import urllib.request
 from contextlib import closing
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pkgutil import resolve_name
 
 import httpx
 import pytest
@@ -218,6 +219,15 @@ def test_a_librarys_retry_of_a_lost_request_is_lost(serve):
 )
 def test_retry_after_in_the_forms_that_servers_send(header, delay_ms):
     assert classify(raised_by(raise_status, 429, retry_after=header)).retry_after_ms(1_800_000_000_000) == delay_ms
+
+
+@pytest.mark.parametrize("client", ["openai.OpenAI", "anthropic.Anthropic"])
+def test_the_sdks_of_model_providers(serve, client):
+    def send(url):
+        resolve_name(client)(base_url=url, api_key="dummy").models.list()
+
+    assert kind_of(send, serve(answer(422))) is REFUSED
+    assert kind_of(send, serve("cut", answer(422))) is LOST
 
 
 def test_botocore(serve, closed_port, monkeypatch):

@@ -489,3 +489,26 @@ def test_a_wrong_argument_of_the_probe_is_refused(mistake):
     right = {"tool": fenced(undo=None)(Bookings().book), "arguments": {"seat": 12}, "observe": list}
     with pytest.raises(UsageError):
         probe_blocking(**right | mistake)
+
+
+@pytest.mark.parametrize("mistake", [None, ProbeCheck.UNDO_SPARES_EQUAL_CALL, ProbeCheck.LOOKUP_IGNORES_EQUAL_CALL])
+def test_a_keyed_tool_must_leave_the_call_with_another_key_alone(mistake):
+    tickets = {}
+
+    def cancel(undo):
+        tickets.pop(undo.args["order"], None)
+        if mistake is ProbeCheck.UNDO_SPARES_EQUAL_CALL:
+            tickets.clear()
+
+    def find(call):
+        is_by_recipient = mistake is ProbeCheck.LOOKUP_IGNORES_EQUAL_CALL
+        is_found = call.args["to"] in tickets.values() if is_by_recipient else call.args["order"] in tickets
+        return "sent" if is_found else None
+
+    @fenced(undo=cancel, lookup=find, key=lambda args: args["order"])
+    def send(order: int, to: str) -> str:
+        tickets[order] = to
+        return "sent"
+
+    report = probe_blocking(send, {"order": 1, "to": "a@example.com"}, observe=lambda: tickets, other={"order": 2})
+    assert report.failed == ([mistake] if mistake else []), report

@@ -66,6 +66,9 @@ class NoEffectDeclaration:
         elif is_refusal(error):
             add_advice(error, _DECLARE_IT)
             self._warn_once("a refused request leaves its call in doubt", error, _DECLARE_IT)
+        elif is_refusal in self._tests and classify(error).kind is ErrorKind.UNKNOWN:
+            advice = "if this error is a refusal, add its class or a predicate of your own to no_effect"
+            self._warn_once("is_refusal does not know this error, so its call is in doubt", error, advice)
 
     def _matches(self, test: ErrorTest, error: BaseException) -> bool:
         if isinstance(test, type):

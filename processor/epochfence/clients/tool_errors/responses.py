@@ -109,6 +109,12 @@ def _of_stripe(error: Any) -> HttpResponse:
     )
 
 
+def _of_openai(error: Any) -> HttpResponse:
+    """_base_client.py counts its retries in a header of the request. Anthropic's SDK does the same."""
+    was_retried = error.request.headers.get("x-stainless-retry-count") != "0"
+    return HttpResponse(int(error.status_code), error.response.headers, follows_doubt=was_retried)
+
+
 _READERS: dict[str, Callable[[Any], HttpResponse]] = {
     "httpx.HTTPStatusError": _of_httpx,
     "httpx2.HTTPStatusError": _of_httpx,
@@ -117,6 +123,8 @@ _READERS: dict[str, Callable[[Any], HttpResponse]] = {
     "urllib.HTTPError": _of_urllib,
     "botocore.ClientError": _of_botocore,
     "stripe.StripeError": _of_stripe,
+    "openai.APIStatusError": _of_openai,
+    "anthropic.APIStatusError": _of_openai,
 }
 
 

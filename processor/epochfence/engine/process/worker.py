@@ -62,6 +62,7 @@ from epochfence.log.kafka.topic_facts import smallest_message_limit, topic_facts
 from epochfence.logger import Log
 from epochfence.protocol.admission import Parameters
 from epochfence.settings import Settings
+from epochfence.system.backoff import backoff
 from epochfence.system.clock import wall_clock_ms
 from epochfence.wire.codec import OutputDecoder, SchemaLookup
 
@@ -471,7 +472,7 @@ class Worker:
         self._doubtful |= self._transactions.left_in & self._tasks.keys()
         self._metrics.health.doubts(self._doubtful)
         if self._aborts_in_a_row > 1:
-            time.sleep(min(_MAX_ABORT_PAUSE_S, 0.05 * 2 ** min(self._aborts_in_a_row, 6)))
+            time.sleep(backoff(self._aborts_in_a_row, 0.05, _MAX_ABORT_PAUSE_S))
         self._rewind(self._tasks.values())
 
     def _settle_doubts(self) -> None:

@@ -27,6 +27,7 @@ async def probe(
     observe: Callable[[], Any],
     reset: Callable[[], Any] | None = None,
     refused: Mapping[str, Any] | None = None,
+    other: Mapping[str, Any] | None = None,
     context: Any = None,
     limit: float | None = None,
 ) -> ProbeReport:
@@ -36,6 +37,7 @@ async def probe(
     - `observe`: returns the effects that are in force, as a value that `==` compares. Plain or async.
     - `reset`: restores the backend, before each scenario and at the end. Without it, the tool's undo cleans up.
     - `refused`: arguments that replace some of `arguments`, so that the backend refuses the call.
+    - `other`: for a tool with `key`, arguments that replace some of `arguments`, so that the call has another key.
     - `context`: for a tool object: LangChain's config, OpenAI's context, Pydantic AI's deps, or ADK's session state.
     - `limit`: seconds after which a function counts as hanging. Default: `timeout + settle`, and at least 5.
 
@@ -66,6 +68,7 @@ async def probe(
         observe=observe,
         reset=reset,
         refused=None if refused is None else _by_name("refused", refused),
+        other=None if other is None else _by_name("other", other),
         limit_s=_limit_s(invoker, limit),
     )
     loop = asyncio.get_running_loop()
@@ -81,13 +84,16 @@ def probe_blocking(
     observe: Callable[[], Any],
     reset: Callable[[], Any] | None = None,
     refused: Mapping[str, Any] | None = None,
+    other: Mapping[str, Any] | None = None,
     context: Any = None,
     limit: float | None = None,
 ) -> ProbeReport:
     """`probe` for a test without an event loop. It takes async tools too, and makes real writes."""
     if running_loop() is not None:
         raise MisplacedError("probe_blocking would block this event loop: write `await probe(…)`")
-    probing = probe(tool, arguments, observe=observe, reset=reset, refused=refused, context=context, limit=limit)
+    probing = probe(
+        tool, arguments, observe=observe, reset=reset, refused=refused, other=other, context=context, limit=limit
+    )
     return run_detached(probing)
 
 
@@ -120,8 +126,8 @@ def _why_not_applicable(session: ProbeSession, check: ProbeCheck) -> str | None:
     needs_equal_call = check is ProbeCheck.UNDO_SPARES_EQUAL_CALL or (
         check is ProbeCheck.LOOKUP_IGNORES_EQUAL_CALL and tool.undo is None
     )
-    if needs_equal_call and tool.key is not None:
-        return "equal calls of a tool with a key are one call"
+    if needs_equal_call and not session.has_neighbour:
+        return "equal calls of a tool with a key are one call: give other=, with arguments for another key"
     return None
 
 

@@ -50,7 +50,7 @@ async def _first_call(probe: ProbeSession) -> None:
         await asyncio.gather(looking, return_exceptions=True)
 
     is_lookup_sound = {ProbeCheck.LOOKUP_BEFORE_CALL, ProbeCheck.LOOKUP_AFTER_CALL} <= set(probe.results.passed)
-    if is_lookup_sound and probe.tool.key is None:
+    if is_lookup_sound and probe.has_neighbour:
         with probe.checking(ProbeCheck.LOOKUP_IGNORES_EQUAL_CALL):
             await _look_up_equal_call(probe, with_effect)
     if probe.tool.undo is None or (probe.results.findings and await probe.observe() != with_effect):
@@ -139,8 +139,8 @@ async def _measure_lag(probe: ProbeSession, reader: str, finds_effect: Callable[
 
 
 async def _look_up_equal_call(probe: ProbeSession, with_effect: Any) -> None:
-    equal = await probe.open_call()
-    found = await probe.look_up(equal, "which has equal arguments, and whose request is lost")
+    equal = await probe.open_call(probe.other)
+    found = await probe.look_up(equal, f"which has {probe.neighbour_has}, and whose request is lost")
     if found is not None and probe.tool.before is not None:
         # A tool that sets a value is done if the value is there, whoever has set it.
         await probe.send(equal, "is sent, to see whether it had anything left to do")
@@ -222,15 +222,15 @@ async def _equal_calls(probe: ProbeSession) -> None:
     await probe.wait_for_searches()
     with_first = await probe.observe()
 
-    lost = await probe.open_call()
-    probe.record("call B has equal arguments, and its request is lost")
+    lost = await probe.open_call(probe.other)
+    probe.record(f"call B has {probe.neighbour_has}, and its request is lost")
     await probe.undo(lost, with_answer=False)
     await probe.expect_still(with_first, "the undo of call B changed the effect of call A")
     if probe.has_failed(ProbeCheck.UNDO_WITH_ANSWER):
         return
 
-    second = await probe.open_call()
-    await probe.send(second, "is sent with equal arguments")
+    second = await probe.open_call(probe.other)
+    await probe.send(second, f"is sent with {probe.neighbour_has}")
     if second.is_refused:
         await probe.expect_restored(with_first, "call C is declared to have no effect, and it changed the state")
     else:

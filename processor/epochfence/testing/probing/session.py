@@ -66,6 +66,7 @@ class ProbeSession:
         observe: Callable[[], Any],
         reset: Callable[[], Any] | None,
         refused: Arguments | None,
+        other: Arguments | None,
         limit_s: float,
     ) -> None:
         self.tool = invoker.tool
@@ -73,6 +74,10 @@ class ProbeSession:
         self.longest_lag_s = self.settle_s + min(self.tool.timeout_ms / 1000, _OVERTIME_S)
         self.results = ProbeResults(self.tool.name, self.settle_s)
         self.refused = refused
+        self.other = None if self.tool.key is None else other
+        self.has_neighbour = self.tool.key is None or other is not None
+        """Whether a second call can stand beside the first: an equal one, or one with another key."""
+        self.neighbour_has = "equal arguments" if self.other is None else "another key"
         self.has_reset = reset is not None
         self.start: Any = None
         """The state at the beginning of the present scenario."""
