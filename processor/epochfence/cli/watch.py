@@ -55,7 +55,7 @@ def watch(
     Reports the calls that are already escalated, then follows the log until Ctrl-C or SIGTERM, printing one line per
     call. Alerts contain no arguments or results.
 
-    The command of --exec gets the JSON on standard input, and the variables `CALL_ID`, `CALL_TOOL`,
+    The command of --exec gets the JSON on standard input, and the variables `CALL_ID`, `CALL_DEDUP_KEY`, `CALL_TOOL`,
     `CALL_CONVERSATION`, `CALL_CAUSE`, `CALL_COMMAND` and `CALL_TEXT`. The JSON has the field `text`, which Slack and
     Mattermost show. For Discord, add `/slack` to the address. A command or webhook that fails or takes more than 30
     seconds is retried, so delivery is at least once.
