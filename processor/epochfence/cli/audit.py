@@ -15,7 +15,7 @@ from epochfence.cli import (
 
 def register(app: typer.Typer) -> None:
     """Add the subcommand to the command line."""
-    audit = typer.Typer(no_args_is_help=True, help="Verify the log, and find out what happened. These verbs only read.")
+    audit = typer.Typer(no_args_is_help=True, help="Verify the log, and find out what happened. Read-only.")
     _audit_find.register(audit)
     _audit_verify.register(audit)
     _audit_timeline.register(audit)

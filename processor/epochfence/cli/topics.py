@@ -28,7 +28,7 @@ from epochfence.operations.topic_files import as_kafka_topics, as_strimzi_topics
 from epochfence.settings import Settings, load_settings
 from epochfence.text.printable import printable
 
-topics = typer.Typer(no_args_is_help=True, help="Create, check or print the topics, and print the rights of each role.")
+topics = typer.Typer(no_args_is_help=True, help="Create, check or print the topics, and print the ACLs of each role.")
 
 Partitions = Annotated[
     int | None,
