@@ -36,15 +36,13 @@ SEAT = {"type": "object", "properties": {"seat": {"type": "integer"}}, "required
 SCHEMAS: list[Any] = [{"name": "book", "description": "Book a seat.", "input_schema": SEAT}]
 
 
-async def run_turn(client: AsyncAnthropic, fence: Fence, conversation: str, messages: list[Any]) -> str:
+async def run_turn(client: AsyncAnthropic, loop: ToolLoop, messages: list[Any]) -> str:
     """Answer the user's newest message, and append the turn to `messages`."""
-    loop = ToolLoop(fence, conversation, messages, TOOLS, api="anthropic")
     while True:
         await loop.restore()
         reply = await client.messages.create(model="claude-opus-5-5", max_tokens=2048, messages=messages, tools=SCHEMAS)
         messages.append({"role": "assistant", "content": [block.to_dict() for block in reply.content]})
         if reply.stop_reason != "tool_use":  # a call that max_tokens has cut off must not run
-            await loop.end_turn()
             return "".join(block.text for block in reply.content if block.type == "text")
         results = []
         for block in reply.content:
@@ -54,15 +52,23 @@ async def run_turn(client: AsyncAnthropic, fence: Fence, conversation: str, mess
         messages.append({"role": "user", "content": results})
 
 
-async def main(conversation: str, messages: list[Any]) -> None:
+def load(conversation: str) -> list[Any]:
+    stored = Path(f"{conversation}.json")
+    return json.loads(stored.read_text()) if stored.exists() else []
+
+
+def store(conversation: str, messages: list[Any]) -> None:
+    Path(f"{conversation}.json").write_text(json.dumps(messages))
+
+
+async def main(conversation: str, request: str) -> None:
+    messages = [*load(conversation), {"role": "user", "content": request}]
     async with AsyncAnthropic() as client, Fence.open([book]) as fence:
-        print(await run_turn(client, fence, conversation, messages))
+        loop = ToolLoop(fence, conversation, messages, TOOLS, api="anthropic")
+        print(await run_turn(client, loop, messages))
+        store(conversation, messages)
+        await loop.end_turn()
 
 
 if __name__ == "__main__":
-    name, request = sys.argv[1:]
-    stored = Path(f"{name}.json")
-    history = json.loads(stored.read_text()) if stored.exists() else []
-    history.append({"role": "user", "content": request})
-    asyncio.run(main(name, history))
-    stored.write_text(json.dumps(history))
+    asyncio.run(main(*sys.argv[1:]))

@@ -19,6 +19,8 @@ from epochfence.agents.history.provider_messages import MessageFormat, object_in
 from epochfence.agents.history.rules import AskedCall, MessageKind
 from epochfence.agents.history.turns import Turn, turn_of
 from epochfence.agents.restoring import History, Restore, Restored
+from epochfence.agents.values.answers import NOT_STORED, stored_answer
+from epochfence.agents.values.conversion import Form
 from epochfence.calls import TakenBack
 from epochfence.errors import UsageError, must_be
 from epochfence.system.threads import in_thread
@@ -32,8 +34,16 @@ _FORMATS: dict[str, MessageFormat] = {
 }
 
 
-def _as_text(_name: str, answer: Any) -> str:
-    return answer if isinstance(answer, str) else json.dumps(answer, ensure_ascii=False, default=str)
+def _as_text(name: str, answer: Any) -> str:
+    """The form that the log has, so that a restored answer reads the same, and excluded fields stay out."""
+    stored, _ = stored_answer(_UNTYPED, answer)
+    if NOT_STORED in stored:
+        return f"{name} was done. Its answer is left out: {stored[NOT_STORED]}."
+    value = stored["returned"]
+    return value if isinstance(value, str) else json.dumps(value, ensure_ascii=False, sort_keys=True)
+
+
+_UNTYPED = Form(_as_text, "")
 
 
 class ToolLoop:
@@ -175,8 +185,8 @@ class ToolLoop:
     async def call(self, name: str, arguments: str | Mapping[str, Any], *, response_id: str, tool_call_id: str) -> str:
         """Run a tool call of the model, and return the text that answers it. A plain function runs in a thread.
 
-        Equal ids and arguments are the same call, in every process. Raises FenceAwayError, and the errors of a tool
-        that is not fenced.
+        Equal ids and arguments after the same messages are the same call, in every process. Raises FenceAwayError, and
+        the errors of a tool that is not fenced.
         """
         try:
             call, function = self._prepared(name, arguments, response_id, tool_call_id)
@@ -216,16 +226,24 @@ class ToolLoop:
             inspect.signature(function).bind(**given)
         except TypeError as error:
             raise no_effect(name, None, str(error)) from None
-        identity = partial(CallIdentity, self._conversation, response_id, tool_call_id or "none")
+        identity = partial(
+            CallIdentity, self._conversation, f"{response_id} {self._position()}", tool_call_id or "none"
+        )
         tool = self._fence.tool_of(function)
         return ModelCall(identity, name, tool_call_id or "", given, tool=tool, turn=self._turn), partial(
             function, **given
         )
 
+    def _position(self) -> str:
+        """Names the newest reply by the history before it, because some servers send constant ids."""
+        turn = self._turn()
+        replies = sum(message.kind is MessageKind.MODEL for message in self._format.read(self._messages))
+        return f"{turn and turn.request.key} {replies}"
+
     # ---- after the final reply --------------------------------------------------------------------------------------
 
     async def end_turn(self) -> None:
-        """Record that the model has received the turn's calls. A later history need not have them any more."""
+        """Record that the model has received the turn's calls. Store its reply first."""
         await restoring.end_turn(self._fence, History(self._conversation, turn=self._turn()), self._bookmark)
 
     def end_turn_blocking(self) -> None:

@@ -18,14 +18,16 @@ _APIS = {"anthropic": "anthropic", "openai responses": "responses"}
 async def run_turn(fence, conversation, messages, tools, script, loop_class=ToolLoop):
     """Run the published `run_turn` with other tools."""
     name, client = real_model(script, tools)
+    loop = loop_class(fence, conversation, messages, tools, api=_APIS.get(name, "chat.completions"))
     if name == "openai responses":
-        loop = loop_class(fence, conversation, messages, tools, api="responses")
-        return await _on_responses(client, loop, messages, [{"type": "function", "name": tool} for tool in tools])
-    program = {"__name__": "program"}
-    exec(PROGRAMS.get(name, PROGRAMS["openai"]), program)
-    schemas = [{"name": tool} if name == "anthropic" else {"function": {"name": tool}} for tool in tools]
-    program.update(TOOLS=tools, SCHEMAS=schemas, ToolLoop=loop_class)
-    return await program["run_turn"](client, fence, conversation, messages)
+        reply = await _on_responses(client, loop, messages, [{"type": "function", "name": tool} for tool in tools])
+    else:
+        program = {"__name__": "program"}
+        exec(PROGRAMS.get(name, PROGRAMS["openai"]), program)
+        program["SCHEMAS"] = [{"name": tool} if name == "anthropic" else {"function": {"name": tool}} for tool in tools]
+        reply = await program["run_turn"](client, loop, messages)
+    await loop.end_turn()
+    return reply
 
 
 async def _on_responses(client, loop, items, schemas):
@@ -36,7 +38,6 @@ async def _on_responses(client, loop, items, schemas):
         items += response.output
         calls = [item for item in response.output if item.type == "function_call"]
         if not calls:
-            await loop.end_turn()
             return response.output_text
         for call in calls:
             text = await loop.call(call.name, call.arguments, response_id=response.id, tool_call_id=call.call_id)

@@ -3,8 +3,11 @@
 import asyncio
 from itertools import count, product
 
+import httpx
 import pytest
+from pydantic import BaseModel, Field
 
+from epochfence.agents import fenced
 from epochfence.agents.history.rules import CLOSING, OPENING
 from epochfence.agents.loop import ToolLoop
 from tests.support.frameworks.conversation import Seats
@@ -105,3 +108,39 @@ async def test_a_call_is_restored_until_a_stored_reply_has_followed_it(shop, fat
             history += [user(text), REPLY]
         if fate == "stored":
             owed.clear()
+
+
+@scene
+async def test_constant_ids_name_another_call_after_other_messages(shop):
+    seats = Seats()
+    fence = await shop.open(book := seats.booking())
+    for messages in [[user("one")], [user("one"), REPLY, user("one")]] * 2:
+        await ToolLoop(fence, "trip", messages, [book]).call("book", {"seat": 1}, response_id="r", tool_call_id="a")
+    assert seats.taken == [1, 1]
+
+
+@pytest.mark.parametrize(
+    ("text", "ends", "last"), [("one", False, "tool"), ("two", False, "user"), ("one", True, "user")]
+)
+@scene
+async def test_an_unanswered_message_that_is_sent_again_is_a_retry(shop, text, ends, last):
+    fence = await shop.open(book := Seats().booking())
+    await turn(fence, book, [user("one")], '{"seat": 1}', ends=ends)
+    assert (await turn(fence, book, [user("one"), user(text)]))[-1]["role"] == last
+
+
+class Account(BaseModel):
+    id: int
+    password: str = Field(exclude=True)
+
+
+@pytest.mark.parametrize("answer", [Account(id=1, password="secret"), httpx.Response(200, json={"id": 1}), {"id": 1}])
+@scene
+async def test_the_model_reads_the_stored_form_of_an_answer(shop, answer):
+    async def book():
+        return answer
+
+    book.__annotations__["return"] = type(answer)
+    fence = await shop.open(book := fenced(undo=None)(book))
+    first = await turn(fence, book, [user("one")], "{}", ends=False)
+    assert answers(first) == answers(await turn(fence, book, [user("one")])) == ['{"id": 1}']

@@ -63,6 +63,8 @@ def turn_of(messages: Iterable[tuple[MessageKind, str]]) -> Turn | None:
             answered = len(requests)
         elif kind is MessageKind.USER:
             without_note = text.partition(HEADING)[0].strip()
+            if answered < len(requests) and requests[-1].text == _digest(without_note):
+                continue  # a message that got no reply is sent again, which begins no new turn
             key = _digest(key + without_note)
             requests.append(UserMessage(key, _digest(without_note)))
             answered_before_turn = answered
