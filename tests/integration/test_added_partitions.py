@@ -11,7 +11,7 @@ from epochfence.audit import open_cluster, prove
 from epochfence.clients import Committed, Planner, connect
 from epochfence.clients.confluent import Partitioner
 from epochfence.log.kafka.topic_setup import check_topics
-from epochfence.log.topics import CALL_TOPICS
+from epochfence.log.topics import CALL_TOPICS, load_topic_specs
 from epochfence.settings import load_settings
 from tests.support.logs.written_log import where
 from tests.support.processes import tutorial
@@ -48,7 +48,7 @@ def test_an_old_log_grows_unevenly_and_then_moves_to_more_partitions(cluster, pr
     settings = load_settings(bootstrap_servers=cluster.bootstrap_servers, topic_prefix=prefix)
     with Corner(cluster, prefix, tmp_path).apply() as corner:
         corner.delete("schemas")  # with the pin, which 0.4.0 did not write
-        create_topic(corner.admin, prefix + "schemas", config={"cleanup.policy": "compact"})
+        create_topic(corner.admin, prefix + "schemas", config=load_topic_specs()["schemas"].topic_config(1))
         old = corner.see_to(EarlierProcessor(cluster, prefix, tmp_path, cwd=tmp_path, parent=True))
         old.package = unpack_commit("fecc13e", tmp_path / "old")
         old.start()

@@ -101,6 +101,7 @@ def seen_by(worker: FaustWorker, count: int) -> list[str]:
 def test_the_example_plans_and_sees_its_calls_through(fenced: Fenced, tmp_path: Path) -> None:
     corner = fenced.corner
     make_orders(corner)
+    corner.add_partitions("tool-calls", 7)  # Faust's own partitioner would use all of them
     with FaustWorker(corner, EXAMPLE, tmp_path) as worker:
         order(corner, *ORDERS, ORDERS[0])
         corner.wait_decided(len(ORDERS) + 1, fenced.processor)
@@ -118,6 +119,7 @@ def test_the_example_plans_and_sees_its_calls_through(fenced: Fenced, tmp_path: 
 def test_an_agent_that_is_exactly_once_answers_dispatches(fenced: Fenced, tmp_path: Path) -> None:
     (tmp_path / "acting.py").write_text(ACTING)
     corner = fenced.corner
+    corner.add_partitions("results", 7)
     with FaustWorker(corner, "acting", tmp_path) as worker:
         now_ms = time.time_ns() // 1_000_000
         corner.send_all(

@@ -59,6 +59,7 @@ class Corner:
         self._settings = load_settings(bootstrap_servers=self.bootstrap, topic_prefix=prefix)
         self.admin = AdminClient(admin_config(self._settings, self.bootstrap))
         self.reader_config = reader_config(self._settings, self.bootstrap)
+        self._has_grown = False
         self._reader: Consumer | None = None
         sends = {"bootstrap.servers": self.bootstrap, "partitioner": "murmur2_random", "acks": "all"}
         self._sender = Producer({**sends, "logger": LIBRDKAFKA_LOGGER})
@@ -173,15 +174,7 @@ class Corner:
         A running processor may still swap two events of different topics that one fetch brings. If their order
         matters, wait for the decision of the first, as a client does.
         """
-        offsets: list[int] = []
-        self._sender.produce(
-            self.prefix + TOPIC_OF_EVENT[type(event)],
-            encode_event(event),
-            event.call_id.encode(),
-            on_delivery=lambda error, message: offsets.append(message.offset() or 0),
-        )
-        self._sender.flush(30)
-        return offsets[0]
+        return self.send_all([event])[0]
 
     def send_all(self, events: Iterable[Event]) -> list[int]:
         """Send events as fast as it goes. Returns their offsets in the order of `events`, when the cluster has all."""
@@ -192,6 +185,7 @@ class Corner:
                 self.prefix + TOPIC_OF_EVENT[type(event)],
                 encode_event(event),
                 event.call_id.encode(),
+                partition_of(event.call_id.encode(), self.partitions) if self._has_grown else -1,
                 on_delivery=lambda error, message: offsets.append(message.offset() or 0),
             )
         assert self._sender.flush(30) == 0
@@ -233,6 +227,7 @@ class Corner:
     def add_partitions(self, name: str, count: int) -> None:
         """Let a topic have `count` partitions."""
         topic = self.prefix + name
+        self._has_grown = True
         self.admin.create_partitions([NewPartitions(topic, count)])[topic].result(timeout=10)
         until(lambda: len(self.admin.list_topics(timeout=10).topics[topic].partitions) == count, f"{topic} has grown")
 
