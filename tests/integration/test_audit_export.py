@@ -83,7 +83,8 @@ def test_an_export_says_of_itself_what_the_cluster_says(log: Log, tmp_path: Path
     said = log.audit("export", directory)
     assert (said.returncode, said.stderr) == (0, b"")
     here, there = log.audit("verify"), offline("verify", "--from", directory)
-    assert (there.returncode, there.stderr) == (0, b"")
+    assert there.returncode == 0
+    assert b"a possible success was rejected" in there.stderr, "most results here have a wrong incarnation"
     assert there.stdout == here.stdout
     assert offline("verify", "--workers", "2", "--from", directory).stdout == here.stdout
     assert said.stdout.decode().splitlines()[1:] == [

@@ -68,19 +68,19 @@ def running(corner: Corner, *options: str) -> RunningProcessor:
     return processor
 
 
-def test_nothing_is_wrong_where_nothing_is(corner: Corner) -> None:
+def test_only_the_senders_of_a_load_with_poison_are_wrong(corner: Corner) -> None:
     processor = running(corner, *ANY_PORT)
+    assert b"found no problem" in ask(corner).stdout
     load = corner.load(seed=51)  # with aborted and transactional records, whose markers nobody decides
     for _ in range(3):
         load.wave(10)
     corner.wait_decided(load.total, processor)
     port = ports(processor)["main-0"]
     said = examined(corner, metrics_address=f"127.0.0.1:{port}")
-    assert said["findings"] == []
+    assert {kind for _, kind, _ in found(said)} - {"REJECTED_SUCCESSES"} == {"REJECTED_INPUTS"}
     assert said["group"]["members"] == {"main-0": [0, 1, 2, 3]}
     assert len(said["brokers"]) == 1
     assert len(said["lag"]) == 16
-    assert b"found no problem" in ask(corner).stdout
     assert processor.stop() == 0
 
 
@@ -118,7 +118,7 @@ def test_the_way_from_no_topics_over_topics_of_another_team(corner: Corner) -> N
 def test_inputs_that_were_deleted_before_they_were_decided(corner: Corner) -> None:
     name = corner.call_id_in(1, "gone")
     processor = running(corner)
-    corner.send(builders.call(call_id=name))
+    corner.send(builders.call(call_id=name, occurred_at_ms=wall_clock_ms()))
     corner.wait_decided(1, processor)
     assert processor.stop() == 0
     for _ in range(3):
@@ -241,7 +241,7 @@ def test_a_transaction_that_has_been_open_for_long_is_named(corner: Corner) -> N
     assert not transaction["hanging"]
     somebody.abort_transaction(30)
     corner.wait_decided(1, processor)
-    assert examined(corner)["findings"] == []
+    assert [kind for _, kind, _ in found(examined(corner))] == ["REJECTED_INPUTS", "REJECTED_SUCCESSES"], "no such call"
     assert processor.stop() == 0
 
 

@@ -25,7 +25,7 @@ UNNEEDED = {
     "run": (*OF_A_WORKER, "epochfence.simulation", "epochfence.demo", "epochfence.audit", "epochfence.clients"),
     "send": ("prometheus_client", "epochfence.simulation", "epochfence.demo", "epochfence.audit"),
     "decisions": ("prometheus_client", "epochfence.simulation", "epochfence.demo", "epochfence.audit"),
-    "topics": ("prometheus_client", "epochfence.wire.codec", "epochfence.clients"),
+    "topics": ("prometheus_client", "epochfence.clients"),
     "fold": (*CLUSTERS, "rich", "structlog", "epochfence.wire.codec", "epochfence.demo", "epochfence.audit"),
     "simulate": (*CLUSTERS, "rich", "structlog", "epochfence.wire.codec", "epochfence.demo", "epochfence.audit"),
 }

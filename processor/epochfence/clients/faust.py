@@ -209,6 +209,14 @@ class EventTopic(_FencedTopic):
             fut.message = fut.message._replace(partition=partition)
         return await super().publish_message(fut, wait)
 
+    async def _get_producer(self) -> Any:
+        """Faust's transaction manager passes the records of a topic that its consumer does not know to the plain
+        producer, but without their partition. So these records go there directly."""
+        producer = await super()._get_producer()
+        if self.app.in_transaction and self.app.consumer.key_partition(self.get_topic_name(), b"") is None:
+            return self.app.producer
+        return producer
+
 
 class DecisionsTopic(_FencedTopic):
     """The decision topic. `decisions_topic` and `acting_on_dispatches` return it."""
