@@ -290,9 +290,7 @@ class Config(_TomlTable):
     @classmethod
     def _with_defaults(cls, tools: dict[str, ToolConfig], known: ValidationInfo) -> dict[str, ToolConfig]:
         """Give the server's `doubtful` to each tool that has none of its own."""
-        doubtful = None
-        if "server" in known.data:
-            doubtful = known.data["server"].doubtful
+        doubtful = known.data["server"].doubtful if "server" in known.data else None
         return {
             name: tool.model_copy(update={"doubtful": doubtful}) if doubtful and tool.doubtful is None else tool
             for name, tool in tools.items()
@@ -338,16 +336,10 @@ def _misfits(error: ValidationError) -> Iterator[str]:
             model = ServerConfig
         where = f"[{'.'.join(table)}]" if table else "the file"
         if detail["type"] == "extra_forbidden":
-            if not key and depth == 1:
-                known = Config.model_fields
-            else:
-                known = model.model_fields
+            known = Config.model_fields if not key and depth == 1 else model.model_fields
             name = key or table[-1]
             alike = get_close_matches(name, known, n=1)
-            if alike:
-                hint = f"; did you mean `{alike[0]}`?"
-            else:
-                hint = f"; there are {', '.join(known)}"
+            hint = f"; did you mean `{alike[0]}`?" if alike else f"; there are {', '.join(known)}"
             yield f"{where if key else 'the file'} has `{name}`, which is not a key{hint}"
         elif detail["type"] == "missing" and not key:
             yield f"{where} is missing"

@@ -62,10 +62,7 @@ class Daemon:
 
     async def run(self, listener: socket.socket) -> None:
         """Serve clients until there was no work for a minute."""
-        if self._files.servers.is_dir():
-            left_behind = list(self._files.servers.iterdir())
-        else:
-            left_behind = []
+        left_behind = list(self._files.servers.iterdir()) if self._files.servers.is_dir() else []
         ending = asyncio.create_task(end_left_behind(left_behind))
         accepting = asyncio.create_task(self._accept_clients(listener))
         fence = await self._load()

@@ -98,9 +98,7 @@ def fill(template: Any, roots: dict[str, Any]) -> Any:
         return _walk(roots, steps_of(template))
     if isinstance(template, dict) and EACH in template:
         items = fill(template[EACH], roots)
-        if isinstance(items, list):
-            return fill_each(template.get(MAKE, "$.item"), items, roots)
-        return MISSING
+        return fill_each(template.get(MAKE, "$.item"), items, roots) if isinstance(items, list) else MISSING
     if isinstance(template, dict) and IN in template:
         return _first_group(fill(template[IN], roots), template[MATCH])
     if isinstance(template, dict):
@@ -108,36 +106,26 @@ def fill(template: Any, roots: dict[str, Any]) -> Any:
         filled = {
             name: value for name, value in filled.items() if value is not MISSING or not is_optional(template[name])
         }
-        if MISSING in filled.values():
-            return MISSING
-        return filled
+        return MISSING if MISSING in filled.values() else filled
     if isinstance(template, list):
         items = [fill(value, roots) for value in template]
-        if MISSING in items:
-            return MISSING
-        return items
+        return MISSING if MISSING in items else items
     return template
 
 
 def fill_each(template: Any, items: list[Any], roots: dict[str, Any]) -> Any:
     """Fill the template once for each item."""
     made = [fill(template, {**roots, "item": item}) for item in items]
-    if MISSING in made:
-        return MISSING
-    return made
+    return MISSING if MISSING in made else made
 
 
 def _first_group(text: Any, pattern: str) -> Any:
     """The part of a text that the pattern's first group matches. MISSING if it does not match, or is too slow."""
     try:
-        match = None
-        if isinstance(text, str):
-            match = find(pattern, text)
+        match = find(pattern, text) if isinstance(text, str) else None
     except TooSlowError:
         return MISSING
-    if match is None or match[1] is None:
-        return MISSING
-    return match[1]
+    return MISSING if match is None or match[1] is None else match[1]
 
 
 def _walk(value: Any, steps: Sequence[str]) -> Any:
@@ -149,9 +137,7 @@ def _walk(value: Any, steps: Sequence[str]) -> Any:
     if isinstance(value, list):
         if step == "*":
             items = [_walk(item, rest) for item in value]
-            if MISSING in items:
-                return MISSING
-            return items
+            return MISSING if MISSING in items else items
         if step.isdigit() and int(step) < len(value):
             return _walk(value[int(step)], rest)
         return MISSING
@@ -180,9 +166,7 @@ def _texts(result: dict[str, Any]) -> Iterator[str]:
 
 def step(path: str, name: str) -> str:
     """The path of the value `name` in the object at `path`."""
-    if re.fullmatch(r"[^\W\d][\w-]*", name):
-        return f"{path}.{name}"
-    return f"{path}['{name}']"
+    return f"{path}.{name}" if re.fullmatch(r"[^\W\d][\w-]*", name) else f"{path}['{name}']"
 
 
 def json_in(result: dict[str, Any]) -> Any:

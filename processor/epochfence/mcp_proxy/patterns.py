@@ -32,9 +32,7 @@ def find(pattern: str, text: str, *, whole: bool = False) -> re.Match[str] | Non
     """Search the text, or match all of it. Raises TooSlowError."""
     compiled = re.compile(pattern)
     with _limited():
-        if whole:
-            return compiled.fullmatch(text)
-        return compiled.search(text)
+        return compiled.fullmatch(text) if whole else compiled.search(text)
 
 
 def matches(pattern: str | None, text: str, *, whole: bool = False, if_slow: bool = False) -> bool:

@@ -95,18 +95,12 @@ class ToolAssessment(NamedTuple):
             if table is not None and table.has_undo:
                 return _how_it_is_undone(self.tool.name, table)
         is_finished = self.fenced is None or self.fenced.in_doubt == "finish"
-        if is_finished:
-            instead = "a call is finished"
-        else:
-            instead = "a person is asked"
+        instead = "a call is finished" if is_finished else "a person is asked"
         if self.drafted is None:
             return f"no undo: {instead}"
         if self.drafted.arguments is None:
             return f"perhaps by {self.drafted.tool}, with values from its answer"
-        if uses(self.drafted.arguments, "before"):
-            how = "written back"
-        else:
-            how = f"by {self.drafted.tool}"
+        how = "written back" if uses(self.drafted.arguments, "before") else f"by {self.drafted.tool}"
         return f"{instead}; perhaps {how}, if a probe shows it"
 
     def as_json(self) -> dict[str, Any]:
@@ -188,10 +182,7 @@ def _finding(
         proven = proofs.proof_of(path, config.server, tool.name, guess)
     if proven is None and table is not None and not drafts.is_untouched(text, tool.name):
         guess = None  # a person has removed the suggestion
-    if proven:
-        comment = []
-    else:
-        comment = drafts.comment_lines(path, tool, guess)
+    comment = [] if proven else drafts.comment_lines(path, tool, guess)
     if table is None:
         return ToolAssessment(tool, None, guess, [], proven or {}, comment)
     warnings = [
@@ -213,10 +204,7 @@ def draft(findings: list[ToolAssessment]) -> str:
     tables = []
     for finding in findings:
         if finding.fenced is None and finding.tool.has_effect:
-            if ToolConfig(**finding.active).has_undo:
-                first_lines = []
-            else:
-                first_lines = [drafts.FINISH]
+            first_lines = [] if ToolConfig(**finding.active).has_undo else [drafts.FINISH]
             tables.append(_table(finding, first_lines + drafts.deadline_lines(finding.tool)))
     return "".join(tables)
 

@@ -109,9 +109,7 @@ def lost_by_write_back(
         if name not in undo_arguments and schema.get("type") != "boolean":
             return name
     expiry = expiry_in(tools)
-    if expiry in undo_arguments:
-        return None
-    return expiry
+    return None if expiry in undo_arguments else expiry
 
 
 def _wrong_arguments(tool: ListedTool, arguments: Mapping[str, Any]) -> Iterator[str]:

@@ -67,9 +67,7 @@ def deadline_lines(tool: ListedTool) -> list[str]:
     """A deadline that fits the observed calls, if there were any."""
     slowest_s = tool.seen.slowest_s
     line = f"timeout_s = {max(_SHORTEST_S, math.ceil(slowest_s * 10))}  # the slowest call took {slowest_s:.1f} s"
-    if tool.seen.calls:
-        return [line]
-    return []
+    return [line] if tool.seen.calls else []
 
 
 def comment_lines(path: Path, tool: ListedTool, guess: UndoGuess | None) -> list[str]:

@@ -187,9 +187,7 @@ class Probe:
             for name in (self._tool, *(request.tool for request in self._asked)):
                 if name not in tools:
                     raise UsageError(f"the server has no tool {name!r}")
-            guess = None
-            if not self.undo:
-                guess = undo_of(tools[self._tool], tools)
+            guess = undo_of(tools[self._tool], tools) if not self.undo else None
             if not self.undo and (guess is None or guess.arguments is None or self._table.before):
                 raise UsageError(f"nothing undoes {self._tool!r}, so the probe could not undo its call")
             tell = partial(self._tell, "probe")

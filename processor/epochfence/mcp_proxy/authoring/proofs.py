@@ -29,9 +29,7 @@ def remember_proof(path: Path, server: ServerConfig, name: str, guess: UndoGuess
 def proof_of(path: Path, server: ServerConfig, name: str, guess: UndoGuess) -> dict[str, Any] | None:
     """The proven keys. None if there was no probe of this guess with this server."""
     proof = _proofs(path).get(name, {})
-    if proof.get("of") != _digest(server, guess):
-        return None
-    return dict(proof["table"])
+    return None if proof.get("of") != _digest(server, guess) else dict(proof["table"])
 
 
 def is_proven(path: Path, server: ServerConfig, name: str, configured: ToolConfig) -> bool:

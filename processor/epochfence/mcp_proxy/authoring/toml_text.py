@@ -18,9 +18,7 @@ def _value(value: Any) -> str:
     """
     if isinstance(value, Mapping):
         pairs = ", ".join(f"{as_key(name)} = {_value(part)}" for name, part in value.items())
-        if value:
-            return f"{{ {pairs} }}"
-        return "{}"
+        return f"{{ {pairs} }}" if value else "{}"
     if isinstance(value, list):
         return f"[{', '.join(map(_value, value))}]"
     if isinstance(value, str) and "\\" in value and "'" not in value and value.isprintable():
@@ -30,6 +28,4 @@ def _value(value: Any) -> str:
 
 def as_key(name: str) -> str:
     """The name as a key of TOML: bare if it can be, and otherwise in quotes."""
-    if re.fullmatch(r"[A-Za-z0-9_-]+", name):
-        return name
-    return _value(name)
+    return name if re.fullmatch(r"[A-Za-z0-9_-]+", name) else _value(name)

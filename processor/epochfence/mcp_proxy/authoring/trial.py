@@ -256,10 +256,7 @@ class Trial:
         try:
             _, template = undo_for(table, values)
         except NeedsPersonError as error:
-            if table.undo:
-                other = "one that exists"
-            else:
-                other = "one that does not exist"
+            other = "one that exists" if table.undo else "one that does not exist"
             raise UsageError(f"{error}, {advice}. Name another thing: {other}") from None
         for path in paths_in(template):
             if steps_of(path)[0] not in ("result", "item") and not is_optional(path) and fill(path, values) is MISSING:

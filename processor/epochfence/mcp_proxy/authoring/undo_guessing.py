@@ -88,10 +88,7 @@ class UndoGuess(NamedTuple):
 
     def as_table(self) -> dict[str, Any]:
         """The keys for the config. `probe` adds those that only a trial can show."""
-        if self.before:
-            reading = {"before": self.before, "before_arguments": dict(self.before_arguments)}
-        else:
-            reading = {}
+        reading = {"before": self.before, "before_arguments": dict(self.before_arguments)} if self.before else {}
         undo = {"undo": self.tool, "undo_arguments": self.arguments}
         if self.is_from_answer:
             return undo
@@ -99,10 +96,7 @@ class UndoGuess(NamedTuple):
             return undo | {"needs_answer": ""}
         if not uses(self.arguments, "before"):
             return reading | {"undo_new": self.tool, "undo_new_arguments": self.arguments}
-        if self.remove:
-            new = {"undo_new": self.remove[0], "undo_new_arguments": self.remove[1]}
-        else:
-            new = {}
+        new = {"undo_new": self.remove[0], "undo_new_arguments": self.remove[1]} if self.remove else {}
         return reading | undo | new
 
 
@@ -143,9 +137,7 @@ def _by_its_opposite(tool: ListedTool, tools: Mapping[str, ListedTool]) -> UndoG
 
 def _if_it_was_not_there(undo: UndoGuess, tool: ListedTool, tools: Mapping[str, ListedTool]) -> UndoGuess:
     """Add a reading to an undo from arguments, so that it does not remove a thing that was there before."""
-    reader = None
-    if not undo.is_from_answer:
-        reader = _reader_of(set(tools[undo.tool].required), set(), tools)
+    reader = _reader_of(set(tools[undo.tool].required), set(), tools) if not undo.is_from_answer else None
     if reader is None:
         return undo
     same = {name: value for name, value in (undo.arguments or {}).items() if name in reader.parameters}
@@ -223,9 +215,7 @@ def _echoed(value: Any, tool: ListedTool) -> Any:
     if not isinstance(value, str) or "[*]" in value:
         return None
     name = steps_of(value)[-1]
-    if tool.parameters.get(name, {}).get("type") == "array":
-        return None
-    return _in_arguments(name, tool)
+    return None if tool.parameters.get(name, {}).get("type") == "array" else _in_arguments(name, tool)
 
 
 def _as_new_name(name: str, tool: ListedTool) -> str | None:
@@ -234,16 +224,12 @@ def _as_new_name(name: str, tool: ListedTool) -> str | None:
     For example, `delete_sheet` takes as `sheet` what `create_sheet` takes as `name` or `new_name`.
     """
     named = [parameter for parameter in tool.required if words_of(parameter) in (["name"], ["new", "name"])]
-    if named and set(words_of(name)) - {"name"} <= set(tool.words):
-        return step("$.arguments", named[0])
-    return None
+    return step("$.arguments", named[0]) if named and set(words_of(name)) - {"name"} <= set(tool.words) else None
 
 
 def _in_arguments(name: str, tool: ListedTool) -> str | None:
     """The path `$.arguments.NAME`, or None if the tool has no such parameter."""
-    if name not in tool.parameters:
-        return None
-    return step("$.arguments", name)
+    return None if name not in tool.parameters else step("$.arguments", name)
 
 
 def _in_answer(name: str, wanted: Schema, tool: ListedTool) -> Any:
@@ -315,9 +301,7 @@ def _each(wanted: Schema, list_field: "AnswerField") -> dict[str, Any] | None:
     is_unchanged = all(value == step("$.item", name) for name, value in template.items()) and set(
         list_field.fields
     ) == set(template)
-    if is_unchanged:
-        return None
-    return {"$each": list_field.path, "$make": template}
+    return None if is_unchanged else {"$each": list_field.path, "$make": template}
 
 
 class AnswerField(NamedTuple):
@@ -388,9 +372,7 @@ def _by_writing_back(tool: ListedTool, tools: Mapping[str, ListedTool]) -> UndoG
     bodies = [name for name in tool.required if name in BODIES]
     names = set(tool.required) - BODIES
     things = set(tool.words) - _REPLACES
-    reader = None
-    if len(bodies) == 1 and _REPLACES.intersection(tool.words):
-        reader = _reader_of(names, things, tools)
+    reader = _reader_of(names, things, tools) if len(bodies) == 1 and _REPLACES.intersection(tool.words) else None
     if reader is None:
         return None
     removers = [

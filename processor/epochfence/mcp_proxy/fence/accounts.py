@@ -97,9 +97,7 @@ def _users(values: dict[str, str]) -> dict[str, str]:
 def _user_of(value: str) -> str | None:
     """The user whom a JWT names, with or without "Bearer" in front. None for any other value."""
     claims = claims_of(value) or claims_of(f"Bearer {value}")
-    if not claims:
-        return None
-    return user_in(claims)
+    return None if not claims else user_in(claims)
 
 
 def _lasting(values: dict[str, str]) -> dict[str, str]:
@@ -116,9 +114,7 @@ def _lasting(values: dict[str, str]) -> dict[str, str]:
 
 def _digest(server: str, values: dict[str, str]) -> str:
     """A short digest of the values for the server with this name. Empty if there are no values."""
-    if not values:
-        return ""
-    return slow_digest(server, json.dumps(values, sort_keys=True))
+    return "" if not values else slow_digest(server, json.dumps(values, sort_keys=True))
 
 
 @lru_cache(maxsize=1_000)

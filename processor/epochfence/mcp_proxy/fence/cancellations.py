@@ -49,15 +49,10 @@ class CancelledCall(NamedTuple):
 
 def next_step(call: CancelledCall, linger_s: float, settle_s: float) -> CancellationStep:
     """The step that is due by the three rules of this module."""
-    if call.blocks_a_call:
-        patience_s = min(settle_s, linger_s)
-    else:
-        patience_s = linger_s
+    patience_s = min(settle_s, linger_s) if call.blocks_a_call else linger_s
     is_patience_over = call.waited_s >= patience_s
     if call.is_sent:
-        if is_patience_over:
-            return CancellationStep.GIVE_UP
-        return CancellationStep.WAIT
+        return CancellationStep.GIVE_UP if is_patience_over else CancellationStep.WAIT
     if call.is_repeated:
         return CancellationStep.WAIT
     if not call.is_timeout or is_patience_over:

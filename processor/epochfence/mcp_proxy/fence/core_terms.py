@@ -55,10 +55,7 @@ class PausingTool(Tool):
         """A call's timeout without its pause, and with it. The config may have changed since the call has opened."""
         if timeout_in_log_ms == self.timeout_in_log_ms:
             return self.timeout_ms, self.longest_ms
-        if timeout_in_log_ms > FINISH_S * 1000:
-            pause_ms = FINISH_S * 1000
-        else:
-            pause_ms = _PAUSE_MS
+        pause_ms = FINISH_S * 1000 if timeout_in_log_ms > FINISH_S * 1000 else _PAUSE_MS
         return max(timeout_in_log_ms - pause_ms, 1), timeout_in_log_ms
 
 
@@ -77,9 +74,7 @@ def times_of(server: ServerConfig, tool: ToolConfig) -> dict[str, Any]:
 
 def settle_s_of(server: ServerConfig, tool: ToolConfig) -> float:
     """The time in which a call without an answer may still take effect."""
-    if tool.settle_s is None:
-        return server.settle_s
-    return tool.settle_s
+    return server.settle_s if tool.settle_s is None else tool.settle_s
 
 
 def undo_target(tool: ToolConfig, body: Values) -> bytes | None:

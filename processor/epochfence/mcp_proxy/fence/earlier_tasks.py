@@ -85,10 +85,7 @@ async def earlier_task(
     task = {"taskId": task_id, **entry["task"]}
     state, undo = await calls.log.with_undo(await calls.log.state(call_id))
     if isinstance(state, Permit) and state.incarnation == incarnation:
-        if servers_state.get("status") in RUNNING:
-            running = servers_state
-        else:
-            running = task | {"status": "working"}
+        running = servers_state if servers_state.get("status") in RUNNING else task | {"status": "working"}
         return EarlierTask(running, lambda: calls.give_up(call_id))
     if getattr(state, "incarnation", None) != incarnation:
         state = undo = None
@@ -107,10 +104,7 @@ def _words(tool: str, state: Standing | None, undo: Standing | None) -> str:
         return replies.forgotten(tool)
     if isinstance(state, Failed):
         return f"{tool} has failed. Nothing was done."
-    if undo is None:
-        why = "it was given up"
-    else:
-        why = "it was taken back"
+    why = "it was given up" if undo is None else "it was taken back"
     if isinstance(undo or state, Escalated):
         return replies.nobody_knows(tool, why)
     if is_absent(undo or state):

@@ -161,9 +161,7 @@ class ProxiedCall(ABC):
 
     def _as_line(self, reply: bytes | str) -> bytes:
         """The line for the client. A text becomes an error result of the tool, and a line stays as it is."""
-        if isinstance(reply, str):
-            return replies.refusal(self.request, reply, self.session.sender_meta)
-        return reply
+        return replies.refusal(self.request, reply, self.session.sender_meta) if isinstance(reply, str) else reply
 
     def line_for(self, answer: Message) -> bytes:
         """The answer of another request, or the end of a task, as the answer to this request."""
@@ -174,9 +172,7 @@ class ProxiedCall(ABC):
     def servers_line(self) -> bytes:
         """The server's answer for the client. The end of a task has no id, so it gets the id of this request."""
         assert self.answer is not None
-        if "id" in self.answer.message:
-            return self.answer.line
-        return self.line_for(self.answer.message)
+        return self.answer.line if "id" in self.answer.message else self.line_for(self.answer.message)
 
     def not_started(self, why: str) -> str:
         """The text if this request has not reached the server."""

@@ -143,9 +143,7 @@ def _media(result: dict[str, Any]) -> list[Any]:
 
 
 def _is_empty(data: Any) -> bool:
-    if isinstance(data, dict):
-        return all(map(_is_empty, data.values()))
-    return not data
+    return all(map(_is_empty, data.values())) if isinstance(data, dict) else not data
 
 
 def _shape(data: Any) -> Any:

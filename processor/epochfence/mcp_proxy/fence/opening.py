@@ -41,9 +41,7 @@ def why_key_is_unfit(call: ProxiedCall) -> str | None:
 
 def _key_of(call: ProxiedCall) -> object:
     """The value of the config's `key` in this request. None if the tool has no key, and MISSING if the value lacks."""
-    if call.tool.key is None:
-        return None
-    return fill(call.tool.key, {"arguments": call.arguments, "meta": call.meta})
+    return None if call.tool.key is None else fill(call.tool.key, {"arguments": call.arguments, "meta": call.meta})
 
 
 class CallOpener:

@@ -392,10 +392,7 @@ class ProxyFence:
             call.tell(replies.perhaps_another_account(call.name, str(error)))
         except Exception as error:  # noqa: BLE001 - such as a full disk
             log.warning("a call was not decided", tool=call.name, kind=type(error).__name__)
-            if isinstance(error, EpochfenceError | OSError):
-                why = str(error)
-            else:
-                why = type(error).__name__
+            why = str(error) if isinstance(error, EpochfenceError | OSError) else type(error).__name__
             call.tell(call.not_started(why) if call.run is None else replies.not_recorded(call.name))
         finally:
             if isinstance(call, FinishingCall):

@@ -65,9 +65,6 @@ async def why_blocked(calls: Calls, candidates: Iterable[str]) -> str:
         resolve = f"`{command('resolve', call_id, '--keep')}` frees the object (`--done` if the call's effect is gone)"
         if isinstance(state, Escalated):
             return f"{NOT_OVER}: the call {call_id} needs a person. {resolve}"
-        if isinstance(state, Permit):
-            doing = "is running"
-        else:
-            doing = "is being undone"
+        doing = "is running" if isinstance(state, Permit) else "is being undone"
         return f"{NOT_OVER}: the call {call_id} {doing}. If it comes to need a person, {resolve}"
     return f"{NOT_OVER}. `epochfence mcp status` shows the calls that are not over"

@@ -102,9 +102,7 @@ class Undoer:
     def _values(self, effect: Effect) -> Values:
         """The values that the paths of an undo can use: the call's arguments, its old state, and its answer."""
         values = self._bodies.whole(effect.arguments) | self._bodies.whole(effect.before)
-        if effect.answer is None:
-            return values
-        return values | {"result": self._bodies.whole(effect.answer)}
+        return values if effect.answer is None else values | {"result": self._bodies.whole(effect.answer)}
 
     def _needs_no_undo(self, effect: Effect, values: Values) -> bool:
         """Whether this daemon knows that the server never got the call, or that it is undone for good."""

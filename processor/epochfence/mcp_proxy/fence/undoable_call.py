@@ -136,9 +136,7 @@ class UndoableCall(ProxiedCall):
         if self._task is None:
             super().tell(reply)
             return
-        cancelled = None
-        if self.is_cancelled and isinstance(reply, str):
-            cancelled = reply
+        cancelled = reply if self.is_cancelled and isinstance(reply, str) else None
         self._task.decide(json.loads(self._as_line(reply)), cancelled)
         forget = partial(self.session.tasks.pop, self._task.task_id, self._task)
         asyncio.get_running_loop().call_later(self._task.kept_ms / 1000, forget)

@@ -31,9 +31,7 @@ def masked(text: bytes) -> bytes:
 
 def _mask_of(escape: re.Match[bytes]) -> bytes:
     """The mask for an escape that is half of a pair. Any other escape stays as it is."""
-    if escape["half"] is None:
-        return escape[0]
-    return _MASK + escape["half"]
+    return escape[0] if escape["half"] is None else _MASK + escape["half"]
 
 
 def unmasked(text: bytes) -> bytes:

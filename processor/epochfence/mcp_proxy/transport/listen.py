@@ -107,9 +107,7 @@ class HttpClients:
         """Raise UsageError if other machines could use the server without any token."""
         if self._token is not None or (self._host in _LOOPBACK and self._public_url is None):
             return
-        users = None
-        if self._public_url is not None:
-            users = self.users()
+        users = self.users() if self._public_url is not None else None
         if users is None or not await users.are_asked_for_tokens():
             raise UsageError(
                 f"other machines reach {self._public_url or self._host}, so clients need a token: set "
@@ -170,9 +168,7 @@ class HttpClients:
             user = await users.user_of(request.headers.get("authorization"), own_url)
         if user is not None and not isinstance(user, User):
             return user
-        challenge = None
-        if users is not None:
-            challenge = partial(users.challenge, own_url)
+        challenge = partial(users.challenge, own_url) if users is not None else None
         if is_sessionless:
             return await self._requests.answer(request, body, user, challenge)
         await self._sessions.handle(request, send, body, user, challenge)

@@ -104,9 +104,7 @@ class _SharedLink:
     @property
     def idle_s(self) -> float:
         """The time since the last request has ended."""
-        if self._open or self._opening.locked():
-            return 0
-        return time.monotonic() - self._active_s
+        return 0 if self._open or self._opening.locked() else time.monotonic() - self._active_s
 
     async def _open_link(self) -> Link:
         """The connection to the daemon. The first request opens it, and so does the first one after it has ended."""
@@ -142,9 +140,7 @@ class _SharedLink:
         if names_a_request(message):
             return self._open.about(message)
         wanting = [request for request in self._open if request.wants_logs]
-        if message["method"] == "notifications/message" and len(wanting) == 1:
-            return wanting[0]
-        return None
+        return wanting[0] if message["method"] == "notifications/message" and len(wanting) == 1 else None
 
     async def answers(self, request: Message) -> AsyncGenerator[Message | None, None]:
         """Yield the server's messages about a request, and None after each silence. The answer comes last.
@@ -289,9 +285,7 @@ def _without_the_server(request: Request, body: Message) -> Response | None:
     if "id" not in body and isinstance(body.get("method"), str):
         # A client cancels by closing the connection, and there are no other notifications.
         unknown = unsupported_protocol_version_rejection(request.headers.get(MCP_PROTOCOL_VERSION_HEADER, ""))
-        if unknown is None:
-            return Response(status_code=202)
-        return _rejected(unknown, None)
+        return Response(status_code=202) if unknown is None else _rejected(unknown, None)
     try:
         JSONRPCRequest.model_validate(body)
     except ValidationError:
@@ -299,9 +293,7 @@ def _without_the_server(request: Request, body: Message) -> Response | None:
     if (twice := find_duplicated_routing_header(request.headers.items())) is not None:
         return refusal(400, HEADER_MISMATCH, f"the header {twice} is there more than once", body["id"])
     route = classify_inbound_request(body, headers=request.headers, name_param=name_parameter(body["method"]))
-    if not isinstance(route, InboundLadderRejection):
-        return None
-    return _rejected(route, body["id"])
+    return None if not isinstance(route, InboundLadderRejection) else _rejected(route, body["id"])
 
 
 def _rejected(rejection: InboundLadderRejection, request_id: Any) -> Response:

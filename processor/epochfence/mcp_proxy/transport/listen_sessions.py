@@ -145,9 +145,7 @@ class RecentEvents(EventStore):
             sent_number = event.number
             message = jsonrpc_message_adapter.validate_json(event.json, by_name=False)
             await send_callback(EventMessage(message, f"{stream.key}-{sent_number}"))
-        if stream.is_over:
-            return None
-        return stream.name
+        return None if stream.is_over else stream.name
 
 
 class _HttpSession:
@@ -187,9 +185,7 @@ class _HttpSession:
     def idle_s(self) -> float:
         """The time since the last request. It is 0 while the client is connected, or while one of its calls runs."""
         is_running = self._open and time.monotonic() - self._active_s < IDLE_S
-        if self._open_connections or is_running:
-            return 0
-        return time.monotonic() - self._active_s
+        return 0 if self._open_connections or is_running else time.monotonic() - self._active_s
 
     async def renew(self, user: User | None) -> bool:
         """Take the token of a request. Returns False if it belongs to another user than the session."""
@@ -291,10 +287,7 @@ class _HttpSession:
         try:
             self._events.forget(client_id)
             head_s = _HEAD_S if self._greeting else _GREETING_S
-            if challenge is None:
-                sending = send
-            else:
-                sending = _held_back(request, send, first, challenge, head_s)
+            sending = send if challenge is None else _held_back(request, send, first, challenge, head_s)
             async with self._reading(client_id):
                 await self.transport.handle_request(request.scope, request.receive, sending)
         finally:
@@ -352,10 +345,7 @@ class _HttpSession:
             elif message.get("method") == "notifications/cancelled":
                 params = object_in(message, "params")
                 cancelled = self._pop_request(params.get("requestId"))
-                if cancelled:
-                    newest_first = [cancelled]
-                else:
-                    newest_first = list(reversed(self._answered))
+                newest_first = [cancelled] if cancelled else list(reversed(self._answered))
                 for request in newest_first:
                     if request.client_number == params.get("requestId"):
                         params["requestId"] = request.number
@@ -448,9 +438,7 @@ class _HttpSession:
         connected = [request for request in self._open if str(request.client_number) in self._first_messages]
         candidates = connected or list(self._open)
         is_about_a_request = "id" in message or message["method"] == "notifications/message"
-        if candidates and (is_about_a_request or len(self._open) == 1):
-            return candidates[-1]
-        return None
+        return candidates[-1] if candidates and (is_about_a_request or len(self._open) == 1) else None
 
 
 def _error(request_id: Any, code: int, message: str) -> SessionMessage:

@@ -57,10 +57,7 @@ async def sign_in(server: ServerConfig) -> str:
         tokens = await auth.get_tokens()
         assert tokens is not None, "they were stored a moment ago"
         claims = claims_of(f"Bearer {tokens.access_token}")
-        if claims:
-            user = user_in(claims)
-        else:
-            user = f"the user of the login {server.oauth.account}".strip()
+        user = user_in(claims) if claims else f"the user of the login {server.oauth.account}".strip()
         login.belongs_to(user)
     except PreRegistrationRequiredError as error:
         raise UsageError(

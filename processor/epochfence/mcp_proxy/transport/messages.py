@@ -92,9 +92,7 @@ class ServerAnswer(NamedTuple):
     def result(self) -> dict[str, Any]:
         """The result. Empty for a protocol error."""
         result = self.message.get("result")
-        if isinstance(result, dict):
-            return result
-        return {}
+        return result if isinstance(result, dict) else {}
 
     @property
     def never_ran(self) -> bool:
@@ -121,9 +119,7 @@ def message_in(line: bytes) -> Message | None:
     """The message in a server's line, or None. Some servers also print log lines."""
     with suppress(ValueError, RecursionError):
         message = parse_line(line)
-        if not isinstance(message, dict):
-            return None
-        return message
+        return None if not isinstance(message, dict) else message
     return None
 
 
@@ -154,17 +150,13 @@ def is_id(value: object) -> bool:
 
 def id_text(request_id: object) -> str:
     """The text of an id, for comparisons. Some servers answer request 1 with "1" or 1.0, which the SDKs accept."""
-    if isinstance(request_id, float) and request_id.is_integer():
-        return str(int(request_id))
-    return str(request_id)
+    return str(int(request_id)) if isinstance(request_id, float) and request_id.is_integer() else str(request_id)
 
 
 def object_in(parent: dict[str, Any], name: str) -> dict[str, Any]:
     """The JSON object with this name. Empty if there is none."""
     value = parent.get(name)
-    if isinstance(value, dict):
-        return value
-    return {}
+    return value if isinstance(value, dict) else {}
 
 
 def sender_in(meta: dict[str, Any]) -> dict[str, Any]:
@@ -174,9 +166,7 @@ def sender_in(meta: dict[str, Any]) -> dict[str, Any]:
 
 def name_parameter(method: str) -> str | None:
     """The parameter that the header `Mcp-Name` repeats for a method of tasks. The SDK knows the other methods."""
-    if method in ("tasks/get", "tasks/update", "tasks/cancel"):
-        return "taskId"
-    return None
+    return "taskId" if method in ("tasks/get", "tasks/update", "tasks/cancel") else None
 
 
 def too_long(what: str) -> str:

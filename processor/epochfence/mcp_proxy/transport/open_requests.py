@@ -77,15 +77,11 @@ class OpenRequests(Generic[Entry]):
 
     def get(self, request_id: object) -> Entry | None:
         """The open request with this id. None if there is none, or if the value cannot be an id."""
-        if not is_id(request_id):
-            return None
-        return self._by_id.get(id_text(request_id))
+        return None if not is_id(request_id) else self._by_id.get(id_text(request_id))
 
     def pop(self, request_id: object) -> Entry | None:
         """Remove the request with this id, and return it. None if it is not open."""
-        if not is_id(request_id):
-            return None
-        return self._by_id.pop(id_text(request_id), None)
+        return None if not is_id(request_id) else self._by_id.pop(id_text(request_id), None)
 
     def pop_all(self) -> list[Entry]:
         """Remove all requests, and return them."""

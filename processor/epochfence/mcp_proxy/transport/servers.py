@@ -86,9 +86,7 @@ def _at_home(word: str, greeting: Greeting) -> str:
 def secret_for(config: ServerConfig, greeting: Greeting) -> str | None:
     """The secret of the OAuth client, if a login needs it. Raises ServerNotStartedError."""
     secret = config.oauth.client_secret
-    if secret is None or greeting.passed is not None:
-        return None
-    return _filled(secret, greeting)
+    return None if secret is None or greeting.passed is not None else _filled(secret, greeting)
 
 
 def with_user(config: ServerConfig, greeting: Greeting, passed: dict[str, Any] | None = None) -> Greeting:
@@ -120,9 +118,7 @@ class ServerProcess:
 
     async def start(self) -> None:
         """Start the process in a group of its own. Raises ServerNotStartedError."""
-        lock = None
-        if self._greeting.notes is not None:
-            lock = _LockFile(self._greeting.notes)
+        lock = _LockFile(self._greeting.notes) if self._greeting.notes is not None else None
         copies = ExitStack()
         try:
             files = _reserve_numbers(self._greeting.files, copies)
@@ -142,10 +138,7 @@ class ServerProcess:
             if lock is not None:
                 lock.belongs_to(self._process.pid)
         except (OSError, ValueError) as error:
-            if isinstance(error, OSError):
-                why = error.strerror
-            else:
-                why = str(error)
+            why = error.strerror if isinstance(error, OSError) else str(error)
             raise ServerNotStartedError(f"the server {self._command[0]!r} cannot be started: {why}") from None
         finally:
             copies.close()

@@ -100,10 +100,7 @@ class ServerTask:
     async def _pause(self) -> None:
         """Wait for the server's poll interval, within limits, or until the client wants a fresh state."""
         asked_ms = self.state.get("pollIntervalMs")
-        if isinstance(asked_ms, int | float):
-            pause_s = asked_ms / 1000
-        else:
-            pause_s = _POLL_S
+        pause_s = asked_ms / 1000 if isinstance(asked_ms, int | float) else _POLL_S
         with suppress(TimeoutError):
             async with timeout(min(max(pause_s, _SHORTEST_POLL_S), _LONGEST_POLL_S)):
                 await self._wanted.wait()
@@ -128,9 +125,7 @@ class ServerTask:
         """The time for which the fence answers for the task."""
         ttl_ms = self.state.get("ttlMs")
         is_short = isinstance(ttl_ms, int | float) and ttl_ms < _LONGEST_KEPT_MS
-        if is_short:
-            return int(max(self.state["ttlMs"], _SHORTEST_KEPT_MS))
-        return _LONGEST_KEPT_MS
+        return int(max(self.state["ttlMs"], _SHORTEST_KEPT_MS)) if is_short else _LONGEST_KEPT_MS
 
     @property
     def waits_for_input(self) -> bool:

@@ -92,9 +92,7 @@ class ListedTool:
         for verb, subject in pairwise(words):
             if verb in _WRITES or verb in _MAKES:
                 return subject
-        if words[1:]:
-            return words[-1]
-        return None
+        return words[-1] if words[1:] else None
 
     @property
     def makes_something(self) -> bool:
@@ -164,9 +162,7 @@ def _singular(word: str) -> str:
 
 def as_object(value: Any) -> Mapping[str, Any]:
     """The value if it is a JSON object, and otherwise an empty one."""
-    if isinstance(value, dict):
-        return value
-    return {}
+    return value if isinstance(value, dict) else {}
 
 
 def properties_of(schema: Schema) -> Mapping[str, Schema]:

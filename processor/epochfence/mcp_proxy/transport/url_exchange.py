@@ -235,9 +235,7 @@ class _LoginAuth(httpx2.Auth):
 def missing_scopes(challenge: str) -> list[str]:
     """The scopes that a header `WWW-Authenticate` names for the error `insufficient_scope`."""
     named = _SCOPE.search(challenge)
-    if named is None or "insufficient_scope" not in challenge:
-        return []
-    return (named[1] or named[2] or "").split()
+    return [] if named is None or "insufficient_scope" not in challenge else (named[1] or named[2] or "").split()
 
 
 def fault_in(
@@ -281,10 +279,7 @@ def fault_in(
         data["retry_after"] = retry_after
     detail = f": {text}" if has_servers_text else ""
     text = f"the server answers with HTTP {status}{detail}"
-    if status >= 500 or status in _MAY_HAVE_RUN:
-        fault = TransportFault.LOST
-    else:
-        fault = TransportFault.REFUSED
+    fault = TransportFault.LOST if status >= 500 or status in _MAY_HAVE_RUN else TransportFault.REFUSED
     return fault_error(request_id, fault, text, sdk_error.error.code, status=status, **data)
 
 

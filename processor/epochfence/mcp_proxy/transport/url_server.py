@@ -240,22 +240,16 @@ class UrlServer:
 
     async def _send(self, message: Any) -> None:
         """Send a message in the newest session, with the headers that it needs."""
-        headers = None
-        if not _begins_a_session(message):
-            headers = self._headers_of(message)
+        headers = self._headers_of(message) if not _begins_a_session(message) else None
         await self._links[-1].send(SessionMessage(message, ClientMessageMetadata(headers=headers)))
 
     def _headers_of(self, message: Any) -> dict[str, str] | None:
         """The HTTP headers that the protocol requires for a message."""
         params: dict[str, Any] = getattr(message, "params", None) or {}
         meta = params.get("_meta")
-        version = None
-        if isinstance(meta, dict):
-            version = meta.get(VERSION_KEY)
+        version = meta.get(VERSION_KEY) if isinstance(meta, dict) else None
         if version is None:
-            if not self._version:
-                return None
-            return {MCP_PROTOCOL_VERSION_HEADER: self._version}
+            return None if not self._version else {MCP_PROTOCOL_VERSION_HEADER: self._version}
         headers = {MCP_PROTOCOL_VERSION_HEADER: version, MCP_METHOD_HEADER: message.method}
         name = params.get(messages.name_parameter(message.method) or NAME_BEARING_METHODS.get(message.method, ""))
         if isinstance(name, str):
@@ -306,9 +300,7 @@ class UrlServer:
             return [message]
         request_id = str(message.id)
         exchange = link.open.pop(message.id)
-        request = None
-        if exchange is not None:
-            request = exchange.request
+        request = exchange.request if exchange is not None else None
         if exchange is not None and isinstance(message, JSONRPCError):
             message = await self._explained(exchange, message, getattr(received.metadata, "cause", None))
         is_forgotten = getattr(received.metadata, "error_type", None) is SessionNotFoundError
@@ -357,10 +349,7 @@ class UrlServer:
 
         After the last page, repeat the calls that have waited.
         """
-        if isinstance(answer, JSONRPCResponse):
-            result = answer.result
-        else:
-            result = {}
+        result = answer.result if isinstance(answer, JSONRPCResponse) else {}
         self._learn(result)
         self._pages += 1
         if result.get("nextCursor") and self._pages < MAX_TOOL_PAGES:
