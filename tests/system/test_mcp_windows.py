@@ -153,3 +153,8 @@ def test_the_undelivered_calls_of_release_0_4_are_taken_over(desk, tmp_path_fact
     read += "" if "is in doubt" in read else words(window.call("build", gate="lost"))
     assert (read[:11], "has not said whether" in read, desk.builds()) == ("built first", True, ["first"])
     assert not any(desk.folder.rglob("untold/*.json"))
+
+
+def test_a_restart_waits_for_the_end_of_a_server_that_outlives_its_launcher(desk):
+    desk.open("--lock", "--stay").die()
+    assert words(desk.open("--lock", "--stay").call("add", item="a")) == "a"

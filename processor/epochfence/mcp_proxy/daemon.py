@@ -21,7 +21,6 @@ from epochfence.errors import EpochfenceError
 from epochfence.logger import Log, configure_logs
 from epochfence.mcp_proxy.authoring.config_warnings import ConfigWarnings
 from epochfence.mcp_proxy.authoring.observed import note_answer
-from epochfence.mcp_proxy.client_context import MOST_FILES
 from epochfence.mcp_proxy.config import Config, read_config
 from epochfence.mcp_proxy.fence.accounts import account_of
 from epochfence.mcp_proxy.fence.undo_sessions import UndoSessions
@@ -29,10 +28,13 @@ from epochfence.mcp_proxy.old_servers import OldServers
 from epochfence.mcp_proxy.pipe import END
 from epochfence.mcp_proxy.state_directory import DaemonFiles, place_of
 from epochfence.mcp_proxy.transport.messages import MESSAGE_MAX_BYTES, LongLine, lines_of
-from epochfence.mcp_proxy.transport.servers import Greeting, ServerProcess, end_left_behind, server_of, with_user
+from epochfence.mcp_proxy.transport.servers import Greeting, ServerProcess, server_of, with_user
 from epochfence.mcp_proxy.transport.session import FollowedTask, PassThrough, Session
 from epochfence.system.asyncio_compat import timeout
+from epochfence.system.inheritance import MOST_FILES
 from epochfence.system.locks import try_lock, unlock
+from epochfence.system.process_groups import end_orphaned_group
+from epochfence.system.tasks import RunningTasks
 
 if TYPE_CHECKING:
     from epochfence.mcp_proxy.fence.proxy_fence import ProxyFence
@@ -53,7 +55,7 @@ class Daemon:
         self._config = config
         self._files = files
         self._fence: asyncio.Future[ProxyFence] = asyncio.get_running_loop().create_future()
-        self._clients: set[asyncio.Task[None]] = set()
+        self._clients = RunningTasks()
         self._fenced_tasks: dict[str, dict[str, FollowedTask]] = {}
         self._old_servers = OldServers()
         self._undo_sessions = UndoSessions(config.server)
@@ -62,8 +64,7 @@ class Daemon:
 
     async def run(self, listener: socket.socket) -> None:
         """Serve clients until there was no work for a minute."""
-        left_behind = list(self._files.servers.iterdir()) if self._files.servers.is_dir() else []
-        ending = asyncio.create_task(end_left_behind(left_behind))
+        ending = asyncio.gather(*map(end_orphaned_group, self._files.servers.glob("*")))  # of a killed daemon
         accepting = asyncio.create_task(self._accept_clients(listener))
         fence = await self._load()
         await ending  # their calls must end before they are undone
@@ -112,9 +113,7 @@ class Daemon:
         loop = asyncio.get_running_loop()
         while True:
             link, _ = await loop.sock_accept(listener)
-            client = asyncio.create_task(self._serve(link))
-            self._clients.add(client)
-            client.add_done_callback(self._clients.discard)
+            self._clients.spawn(self._serve(link))
 
     async def _serve(self, link: socket.socket) -> None:
         """Serve one client, from its first line to the end of its server."""

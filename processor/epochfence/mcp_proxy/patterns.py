@@ -5,13 +5,11 @@ would stop all of them.
 """
 
 import re
-import signal
-import threading
-from collections.abc import Iterator
-from contextlib import contextmanager
 from functools import lru_cache
 
 from epochfence.logger import Log
+from epochfence.system.cpu_limit import TooSlowError as TooSlowError
+from epochfence.system.cpu_limit import cpu_limit
 
 log = Log()
 
@@ -24,14 +22,10 @@ _HARD_TEXTS = (
 )
 
 
-class TooSlowError(Exception):
-    """A pattern has used up its time."""
-
-
 def find(pattern: str, text: str, *, whole: bool = False) -> re.Match[str] | None:
     """Search the text, or match all of it. Raises TooSlowError."""
     compiled = re.compile(pattern)
-    with _limited():
+    with cpu_limit(_LIMIT_S):
         return compiled.fullmatch(text) if whole else compiled.search(text)
 
 
@@ -53,26 +47,3 @@ def is_slow(pattern: str) -> bool:
     except TooSlowError:
         return True
     return False
-
-
-@contextmanager
-def _limited() -> Iterator[None]:
-    """Raise TooSlowError in a block that uses more processor time than the limit. In other threads there is no limit.
-
-    `re` holds the interpreter while it matches, but it runs signal handlers. Only the main thread gets signals.
-    """
-    if threading.current_thread() is not threading.main_thread():
-        yield
-        return
-    earlier = signal.signal(signal.SIGVTALRM, _stop)
-    signal.setitimer(signal.ITIMER_VIRTUAL, _LIMIT_S)
-    try:
-        yield
-    finally:
-        signal.setitimer(signal.ITIMER_VIRTUAL, 0)
-        signal.signal(signal.SIGVTALRM, earlier)
-
-
-def _stop(*_: object) -> None:
-    """The handler of the timer's signal. It ends the match that is running."""
-    raise TooSlowError

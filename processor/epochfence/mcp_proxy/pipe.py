@@ -22,6 +22,7 @@ from epochfence.errors import EpochfenceError, UsageError
 from epochfence.mcp_proxy import client_context
 from epochfence.mcp_proxy.state_directory import DaemonFiles, RunningDaemon, place_of
 from epochfence.system.detached import start_module
+from epochfence.system.inheritance import inherited_environment, inherited_files
 from epochfence.system.locks import wait_for_lock
 
 END = b"\0"
@@ -71,11 +72,11 @@ def link_to_daemon(
         raise UsageError("the working directory was deleted: start the client in another one") from None
     link = _daemon(config, files)
     # The client gets the real server's errors, as without epochfence.
-    inherited = client_context.inherited_files()
+    inherited = inherited_files()
     socket.send_fds(link, [b"\n"], [2, *inherited])
     # Clients pass secrets to their servers in the environment.
     greeting = {
-        "environment": client_context.server_environment(),
+        "environment": inherited_environment(without=client_context.SERVER_VARIABLE),
         "files": inherited,
         "directory": directory,
         "observe": observe,
@@ -121,21 +122,12 @@ def _daemon(config: Path, files: DaemonFiles) -> socket.socket:
         environment = client_context.daemon_environment(config)
         files = files.claim(client_context.context_of(environment))
         running = files.running()
-        if running is None or (link := _connection(running)) is None:
-            link = _connection(_start(config, files, environment))
-    if link is None:
-        raise EpochfenceError(f"the process that holds the fence does not answer: see {files.log}")
-    return link
-
-
-def _connection(running: RunningDaemon) -> socket.socket | None:
-    """A socket that is connected to this daemon. None if the daemon does not listen any more."""
-    link = socket.socket(socket.AF_UNIX)
-    try:
-        link.connect(running.socket)
-    except OSError:
-        link.close()
-        return None
+        if running is None or not running.is_alive:
+            running = _start(config, files, environment)
+        link = socket.socket(socket.AF_UNIX)
+        if link.connect_ex(running.socket):
+            link.close()
+            raise EpochfenceError(f"the daemon does not answer: see {files.log}")
     return link
 
 

@@ -43,10 +43,7 @@ class OpenCall(NamedTuple):
 
 
 class ConfigStatus(NamedTuple):
-    """The state of one config: whether its daemon runs, and its open calls.
-
-    `why`: the reason if the log does not answer.
-    """
+    """Whether a config's daemon runs, and its open calls. `why` is the reason if the log does not answer."""
 
     config: str
     keeper_runs: bool

@@ -53,3 +53,5 @@ if __name__ == "__main__":
     for message in map(json.loads, sys.stdin):
         if "id" in message:
             threading.Thread(target=serve, args=[message], daemon=True).start()
+    if "--stay" in sys.argv and not os.fork():
+        time.sleep(20)

@@ -14,6 +14,7 @@ from epochfence.protocol.admission import Parameters
 from epochfence.protocol.conventions.finishing import FinishedBy, finished_by
 from epochfence.protocol.vocabulary import Status
 from epochfence.testing import MemoryCluster
+from epochfence.text.secret_patterns import secrets_in_command
 from tests.support.mcp_peers.in_virtual_time import HEAD, StoreServer, held, text
 from tests.support.mcp_peers.journal_server import NO_CONFIG, TIMEOUT, ImpatientClient
 from tests.unit.mcp_proxy.test_mcp_fence import DELETE, LOOKUP, WRITE_BACK, lands_after
@@ -170,6 +171,7 @@ SCHEMA = {"properties": {"word": {"anyOf": [{"$ref": "#/$defs/S"}]}}, "$defs": {
         (NO_CONFIG, {"headers": {"X-Api-Key": "hunter2"}}, False),
         (NO_CONFIG, {"env": [{"name": "DB_PASS", "value": "hunter2"}]}, False),
         (NO_CONFIG, {"dsn": "postgres://ada:hunter2@127.0.0.1/shop"}, False),
+        (NO_CONFIG, {"command": "run --roadblock-password=hunter2"}, False),
         (NO_CONFIG, {"word": "hunter2"}, False),
         (NO_CONFIG, {"key": "hunter2", "max_tokens": "hunter2", "author": "hunter2"}, True),
         ('[tools.put]\nunlogged = ["card"]', {"card": {"number": "hunter2"}}, False),
@@ -215,3 +217,11 @@ async def test_a_mask_is_never_written_back(world):
 def test_an_undo_cannot_use_an_unlogged_argument(tmp_path):
     with pytest.raises(UsageError, match="keeps out of the log"):
         config_of(HEAD + DELETE + 'unlogged = ["key"]', tmp_path)
+
+
+@pytest.mark.parametrize(
+    "words",
+    [["--sudoPassword=hunter2"], ["-e", "GH_PAT=hunter2"], ["-H", "X-Workspace: hunter2"], ["--header=X-Id: hunter2"]],
+)
+def test_a_secret_on_the_command_line_is_found(words):
+    assert set(secrets_in_command(["npx", "-y", "server", *words, "folder"])) == {"hunter2"}

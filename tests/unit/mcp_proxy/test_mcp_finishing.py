@@ -467,6 +467,8 @@ def test_each_cancellation_is_sent_in_the_end_and_no_call_is_given_up_before():
     [
         (TIMEOUT, True),
         ("timed out after 60.0s", True),
+        ("Timeout", True),
+        ("MCP request timed out for tools/call", True),
         ("context deadline exceeded", True),
         ("McpError: MCP error -32001: AbortError: This operation was aborted", False),
         ("caller cancelled", False),

@@ -30,6 +30,7 @@ from epochfence.errors import LogError
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import CallAwaited, CallRequested, CallTold, ConversationEntry
 from epochfence.protocol.conventions.tries import Ending
+from epochfence.system.tasks import RunningTasks
 
 KEEP_S = 24 * 3600
 _WINDOW = 1_000
@@ -108,7 +109,7 @@ class Deliveries:
         self._read = 0
         self._reading = asyncio.Lock()
         self._writing = asyncio.Lock()
-        self._writes: set[asyncio.Task[None]] = set()
+        self._writes = RunningTasks()
         self._followers: dict[Delivery, asyncio.Task[None]] = {}
 
     @asynccontextmanager
@@ -167,10 +168,7 @@ class Deliveries:
             async with self._writing:
                 await retry(partial(self._ledger.append, entry, keep_ms=KEEP_S * 1000))
 
-        task = asyncio.create_task(append())
-        self._writes.add(task)
-        task.add_done_callback(self._writes.discard)
-        return task
+        return self._writes.spawn(append())
 
     # ---- reading the ledger -----------------------------------------------------------------------------------------
 

@@ -15,7 +15,6 @@ from epochfence.mcp_proxy.authoring import config_mistakes, drafts, proofs
 from epochfence.mcp_proxy.authoring.drafts import Table
 from epochfence.mcp_proxy.authoring.observed import seen_in
 from epochfence.mcp_proxy.authoring.resource_guessing import by_kind, named_things, resource_of, shared_resource
-from epochfence.mcp_proxy.authoring.toml_text import key_lines
 from epochfence.mcp_proxy.authoring.undo_guessing import UndoGuess, undo_of
 from epochfence.mcp_proxy.config import Config, ToolConfig, config_of, read_config
 from epochfence.mcp_proxy.paths import uses
@@ -26,6 +25,7 @@ from epochfence.mcp_proxy.transport.session import PassThrough, ServerGoneError,
 from epochfence.mcp_proxy.transport.tool_list import NOTHING_SEEN, ListedTool
 from epochfence.system.asyncio_compat import timeout
 from epochfence.text.input import read_file
+from epochfence.text.toml_text import key_lines
 
 _ANSWER_S = 60.0
 """Time for the server's first answer. `npx` may have to install the server first."""

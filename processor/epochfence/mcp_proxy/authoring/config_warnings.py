@@ -49,10 +49,7 @@ class ConfigWarnings:
         self._say = lambda _: None
 
     def _tell_once_of_a_guess(self, name: str, table: ToolConfig) -> None:
-        """Warn the first client that this undo may be a guess.
-
-        A file in the daemon's directory remembers the warning.
-        """
+        """Warn the first client that this undo may be a guess. A file remembers the warning."""
         mark = self._files.warned / hashlib.sha256(repr((name, table.calls)).encode()).hexdigest()[:16]
         if mark.exists():
             return

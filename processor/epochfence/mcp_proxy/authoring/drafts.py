@@ -16,12 +16,12 @@ from typing import Any
 
 from epochfence.errors import UsageError
 from epochfence.mcp_proxy.authoring.no_config import server_table
-from epochfence.mcp_proxy.authoring.toml_text import as_key, key_lines
 from epochfence.mcp_proxy.authoring.undo_guessing import UndoGuess
 from epochfence.mcp_proxy.config import config_of
 from epochfence.mcp_proxy.paths import is_optional, paths_in, steps_of, uses
 from epochfence.mcp_proxy.transport.tool_list import ListedTool
 from epochfence.system.files import replace_file
+from epochfence.text.toml_text import as_key, key_lines
 
 Table = dict[str, Any]
 """The keys of a fenced tool."""
@@ -109,10 +109,7 @@ def is_untouched(text: str, name: str) -> bool:
 
 
 def _lines_of_table(lines: list[str], name: str) -> range:
-    """The indexes of the lines after the header `[tools.NAME]`, up to the next header.
-
-    `range(0)` without that header.
-    """
+    """The indexes of the lines in the table `[tools.NAME]`, after its header. Empty if there is no such table."""
     for start, line in enumerate(lines, 1):
         with suppress(tomllib.TOMLDecodeError):
             if line.lstrip().startswith("[") and tomllib.loads(line) == {"tools": {name: {}}}:

@@ -12,10 +12,10 @@ from pathlib import Path, PurePath
 from urllib.parse import urlsplit
 
 from epochfence.errors import UsageError
-from epochfence.mcp_proxy.authoring.toml_text import key_lines
 from epochfence.mcp_proxy.client_context import MASK, SERVER_VARIABLE
 from epochfence.mcp_proxy.state_directory import written_configs_folder
 from epochfence.system.files import replace_file
+from epochfence.text.toml_text import key_lines
 
 _STARTS_A_PROGRAM = re.compile(r"bunx?|deno|dlx|docker|env|exec|node|npm|npx|pipx|pnpm|python[\d.]*|run|tool|uvx?|yarn")
 """These words of a command line do not name the server. A later word does."""

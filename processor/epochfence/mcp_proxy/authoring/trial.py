@@ -17,7 +17,6 @@ from epochfence.mcp_proxy.authoring.config_mistakes import dropped_options, is_w
 from epochfence.mcp_proxy.authoring.drafts import Table
 from epochfence.mcp_proxy.authoring.findings import ProbeRecorder
 from epochfence.mcp_proxy.authoring.readings import ServerState, answer_to, difference, read_state, words_in
-from epochfence.mcp_proxy.authoring.toml_text import key_lines
 from epochfence.mcp_proxy.authoring.undo_guessing import UndoGuess
 from epochfence.mcp_proxy.config import ToolConfig
 from epochfence.mcp_proxy.fence.replies import error_of, had_no_effect
@@ -39,6 +38,7 @@ from epochfence.mcp_proxy.transport.messages import ServerAnswer
 from epochfence.mcp_proxy.transport.session import Session
 from epochfence.mcp_proxy.transport.tool_list import BODIES, ListedTool
 from epochfence.stories.probe_report import ProbeCheck
+from epochfence.text.toml_text import key_lines
 
 _MODES = ("action", "method", "mode", "op", "operation")
 """Parameters that are switches, even if their schema does not list their values."""

@@ -62,10 +62,7 @@ class AccountKey(Key):
         super().__init__(self.run_id(0))
 
     def _call_id(self, account: str, number: int) -> str:
-        """The call_id of this key's run with this number in an account.
-
-        An empty `account` gives that of version 0.2.0.
-        """
+        """The call_id of a run of this key in an account. An empty `account` gives that of version 0.2.0."""
         return call_ids.for_business_key(self._tool, self._key, str(number), *([account] if account else []))
 
     def run_id(self, number: int) -> str:

@@ -27,10 +27,7 @@ class PlaceInLine:
             await asyncio.wait([self._earlier], timeout=_LONGEST_WAIT_S)
 
     def leave(self) -> None:
-        """Let the later calls go on: this call is sent now, or shall not hold them up.
-
-        They still wait for earlier calls.
-        """
+        """Let later calls go on once the earlier ones have. This call is sent now, or shall not hold them up."""
         if self._has_left:
             return
         self._has_left = True

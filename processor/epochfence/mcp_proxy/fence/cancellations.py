@@ -18,7 +18,7 @@ from epochfence.mcp_proxy.transport.messages import Message, ServerAnswer, objec
 
 _TIMEOUT = re.compile(
     r"(^|: )((the|mcp|request|tools?|call|client|context|operation|read|maximum|total|was aborted due to)[ /_])*"
-    r"(time[d _-]*out(error)?|deadline exceeded)( exceeded)?($|[.:]| after | while | waiting | \()",
+    r"(time[d _-]*out(error)?|deadline exceeded)( exceeded)?($|[.:]| after | for | while | waiting | \()",
     re.IGNORECASE,
 )
 """The SDKs' clients write "Request timed out", "timed out after 60s" and "context deadline exceeded". A person's words

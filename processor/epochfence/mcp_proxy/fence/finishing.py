@@ -11,7 +11,6 @@ came from the same client a second or more before. The equal calls of one turn c
 import asyncio
 from collections.abc import Iterable
 from functools import partial
-from typing import Any
 
 from epochfence.calls import Ended
 from epochfence.calls.finishing.deliveries import Deliveries, Delivery
@@ -24,6 +23,7 @@ from epochfence.mcp_proxy.fence.finishing_call import FinishingCall
 from epochfence.mcp_proxy.fence.recipients import Recipients, is_recipient, may_repeat
 from epochfence.mcp_proxy.transport.messages import message_in, to_line
 from epochfence.mcp_proxy.transport.session import Session
+from epochfence.system.tasks import first_of
 
 log = Log()
 
@@ -90,7 +90,7 @@ class Finishing:
         """Wait for an earlier call's end, while the repeat's client waits. Only a retry keeps that call alive."""
         first = self.running.get(earlier) if self._facts(repeat, earlier).is_retry else None
         with repeat.repeating(first):
-            await _first_of(earlier.ended, repeat.reply, timeout_s=longest_s)
+            await first_of(earlier.ended, repeat.reply, timeout_s=longest_s)
 
     def _answer_repeat(
         self, repeat: FinishingCall, earlier: Delivery, first: FinishingCall | None, facts: Repeat
@@ -141,14 +141,14 @@ class Finishing:
             recording = asyncio.create_task(self.deliveries.record_request(call.delivery))
             call.before_sending = partial(self._ask_other_daemons, call, recording)
         try:
-            await _first_of(core, call.started)
+            await first_of(core, call.started)
             if not call.started.done():
                 call.tell(call.reply_for(core.result(), self._read_body))
                 return
-            await _first_of(call.waiting_ended, timeout_s=call.tool.max_timeout_s)
+            await first_of(call.waiting_ended, timeout_s=call.tool.max_timeout_s)
             if not call.waiting_ended.done():
                 self._say_under_way(call)
-                await _first_of(call.waiting_ended)
+                await first_of(call.waiting_ended)
             self._conclude(call, await _decision(call, core))
         finally:
             del self.running[call.delivery]
@@ -224,16 +224,12 @@ class Finishing:
         return replies.IS_RUNNING if delivery.fate is Fate.RUNNING else replies.IS_UNKNOWN
 
 
-async def _first_of(*futures: "asyncio.Future[Any]", timeout_s: float | None = None) -> None:
-    await asyncio.wait(futures, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
-
-
 async def _decision(call: FinishingCall, core: "asyncio.Future[Ended]") -> Ended | None:
     """The outcome in the log of a call whose tool has ended, or None. A client waits briefly for a lookup."""
     if call.tool.lookup is not None and call.in_core is not None and not (call.has_succeeded or call.had_no_effect):
-        await _first_of(core, timeout_s=max(call.settle_s, DECISION_S))
+        await first_of(core, timeout_s=max(call.settle_s, DECISION_S))
         call.in_core.stop_waiting()
-    await _first_of(core, timeout_s=DECISION_S)
+    await first_of(core, timeout_s=DECISION_S)
     if not core.done() or core.cancelled():
         return None
     if (error := core.exception()) is not None:

@@ -141,10 +141,7 @@ class FinishingCall(ProxiedCall):
         super()._end_waiting()
 
     def _show_progress_to_repeats(self, notification: Message) -> None:
-        """Pass the server's progress on to the equal calls that wait.
-
-        Many clients wait as long as they get progress.
-        """
+        """Pass the server's progress on to the waiting repeats, because it resets the timeout of many clients."""
         for repeat in self.repeats:
             token = repeat.meta.get("progressToken")
             if token is not None and not repeat.reply.done():

@@ -5,23 +5,14 @@ that look like secrets by their schema or their name. A secret is masked in answ
 """
 
 import json
-import re
 from collections.abc import Mapping
-from itertools import pairwise
 from typing import Any
 
 from epochfence.mcp_proxy.client_context import MASK
 from epochfence.mcp_proxy.config import ServerConfig, ToolConfig
-from epochfence.mcp_proxy.transport.tool_list import ListedTool, as_object, properties_of, words_of
+from epochfence.mcp_proxy.transport.tool_list import ListedTool, as_object, properties_of
+from epochfence.text.secret_patterns import is_secret_name, secrets_in_command, secrets_in_text
 
-_SECRET_NAME = re.compile(
-    r"(passw(or)?d|passphrase|secret|(?<!page )(?<!max )token|credential|authorization|cookie|card number"
-    r"|(api|access|private|secret|signing|license) ?key|\b(pass|pwd|pat|pin|t?otp|cv[cv]|auth|jwt))"
-    r"( (value|string|confirmation|\d+))?$"
-)
-_WITHIN_A_TEXT = re.compile(
-    r"(?:://[^\s:/@]{0,99}:(?=[^\s/@]+@)|Bearer |[?&;](?i:\w{0,20}(?:key|token|password))=)([^\s@&;\"']+)"
-)
 _SHORTEST_ECHO = 4
 """A shorter value is masked only as an argument, because it occurs in most texts."""
 
@@ -35,7 +26,7 @@ class Secrets:
         named = {name: self._hide(value) for name, value in arguments.items() if name in (tool.unlogged or ())}
         self.arguments: dict[str, Any] = arguments | named
         if tool.in_doubt == "finish" and not tool.calls and tool.unlogged != []:
-            self._find_in_command(server.command or [server.url or ""])
+            self._hide(secrets_in_command(server.command or [server.url or ""]))  # an error may quote them
             self.arguments = self._guess(self.arguments, self._schema)
         self.arguments = self.mask(self.arguments)
 
@@ -66,28 +57,14 @@ class Secrets:
         for variant in [schema, *(schema["anyOf"] if isinstance(schema.get("anyOf"), list) else [])]:
             defined = str(as_object(variant).get("$ref")).rpartition("/")[2]
             schema = {**schema, **as_object(variant), **as_object(as_object(self._schema.get("$defs")).get(defined))}
-        if _is_secret_name(name) or schema.get("format") == "password" or schema.get("writeOnly") is True:
+        if is_secret_name(name) or schema.get("format") == "password" or schema.get("writeOnly") is True:
             return value if value is None or isinstance(value, bool) else self._hide(value)
         if isinstance(value, dict):
             names = {"value": str(value.get("name", value.get("key")))}  # as in {"name": "API_KEY", "value": "…"}
             fields = properties_of(schema)
-            return {key: self._guess(part, fields.get(key, {}), names.get(key, key)) for key, part in value.items()}
+            return {key: self._guess(part, fields.get(key, {}), names.get(key) or key) for key, part in value.items()}
         if isinstance(value, list):
             return [self._guess(part, as_object(schema.get("items"))) for part in value]
         if isinstance(value, str):
-            self._hide(_WITHIN_A_TEXT.findall(value))
+            self._hide(secrets_in_text(value))
         return value
-
-    def _find_in_command(self, command: list[str]) -> None:
-        """Remember the secrets on the server's command line, which its errors may quote."""
-        for option, word in pairwise(["", *command]):
-            name, _, value = word.partition("=")
-            self._hide(_WITHIN_A_TEXT.findall(word))
-            if option.startswith("-") and _is_secret_name(option):
-                self._hide(word)
-            if value and _is_secret_name(name):
-                self._hide(value)
-
-
-def _is_secret_name(name: str) -> bool:
-    return _SECRET_NAME.search(" ".join(words_of(name))) is not None

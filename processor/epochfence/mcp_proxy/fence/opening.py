@@ -23,6 +23,7 @@ from epochfence.mcp_proxy.fence.undo_plan import Values, values_of_request
 from epochfence.mcp_proxy.fence.undo_tool_calls import Undoer
 from epochfence.mcp_proxy.paths import MISSING, fill
 from epochfence.mcp_proxy.transport.session import ServerGoneError, Session, SignInNeededError
+from epochfence.system.tasks import RunningTasks, first_of
 from epochfence.wire.jsonl import canonical_json
 
 _ESCAPED = 6
@@ -63,7 +64,7 @@ class CallOpener:
         self._undoer = undoer
         self._daemon = daemon
         self._on_tool_end = on_tool_end
-        self._late_ends: set[asyncio.Task[None]] = set()
+        self._late_ends = RunningTasks()
         process_name = secrets.token_hex(4)
         self._request_names = (f"{process_name}-{number}" for number in itertools.count())
         self._last_session_with_key: WeakValueDictionary[str, Session] = WeakValueDictionary()
@@ -77,7 +78,7 @@ class CallOpener:
         body |= {"account": account.name, "environment": account.environment}
         if call.tool.unlogged:
             call.sent.mask = call.secrets.mask
-        self._undoer.remember(body["request"], call.sent)
+        self._undoer.sent[body["request"]] = call.sent
         values = {"arguments": call.arguments, "meta": call.meta}
         call.resources = resources_of(server.name, account.name, call.tool, values)
         key = _key_of(call)
@@ -152,15 +153,13 @@ class CallOpener:
         if call.tool.in_doubt == "undo":
             return await self._serve(call, running)
         serving = asyncio.create_task(self._serve(call, running))
-        await asyncio.wait([serving, call.waiting_ended], return_when=asyncio.FIRST_COMPLETED)
+        await first_of(serving, call.waiting_ended)
         if serving.done() or call.has_tool_ended:
             return await serving
         if not running.run.tool.finishes:  # the log has no ledgers
             self._calls.give_up(running.call_id)
             return await serving
-        reporting = asyncio.create_task(report_late_end(self._calls.log, running.run, serving))
-        self._late_ends.add(reporting)
-        reporting.add_done_callback(self._late_ends.discard)
+        self._late_ends.spawn(report_late_end(self._calls.log, running.run, serving))
         raise ToolError
 
     async def _serve(self, call: ProxiedCall, running: RunningCall) -> bytes:

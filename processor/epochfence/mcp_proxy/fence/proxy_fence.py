@@ -1,10 +1,9 @@
 """The fence of one config. It holds the connection to the log, and gives each call of a fenced tool to the core."""
 
 import asyncio
-from collections.abc import Coroutine
 from contextlib import suppress
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 from weakref import WeakKeyDictionary
 
 from epochfence.calls import Calls, Ended
@@ -34,13 +33,14 @@ from epochfence.mcp_proxy.fence.undo_tool_calls import SessionFor, Undoer
 from epochfence.mcp_proxy.fence.undoable_call import UndoableCall
 from epochfence.mcp_proxy.state_directory import DaemonFiles
 from epochfence.mcp_proxy.transport.messages import Message
-from epochfence.mcp_proxy.transport.session import Session
+from epochfence.mcp_proxy.transport.session import Session, SessionFence
 from epochfence.mcp_proxy.transport.tasks import ServerTask
 from epochfence.operations.receivers import Command
 from epochfence.protocol.conventions.relations import undo_id
 from epochfence.settings import Settings
 from epochfence.stories import Story
 from epochfence.system.asyncio_compat import timeout
+from epochfence.system.tasks import RunningTasks, wait_for_event
 from epochfence.system.threads import in_thread
 
 log = Log()
@@ -55,10 +55,8 @@ _CATCH_UP_S = 5.0
 _EXPLAIN_S = 2.0
 """The longest time for asking the log which call is in the way of another."""
 
-Result = TypeVar("Result")
 
-
-class ProxyFence:
+class ProxyFence(SessionFence):
     """The fence for all clients of a config. `run` it in a task.
 
     `session_for` gives a session for an undo whose own server has ended. `settings`: of the log. The default is
@@ -84,7 +82,7 @@ class ProxyFence:
         """The calls whose clients wait, by their sessions and ids."""
         self._at_servers: set[ProxiedCall] = set()
         """The calls that are given to the core, until their tools have ended or will never start."""
-        self._tasks: set[asyncio.Task[Any]] = set()
+        self._tasks = RunningTasks()
         self._ready = asyncio.Event()
         self._leaving = asyncio.Event()
         self._why_not_ready = "it is being opened"
@@ -97,18 +95,9 @@ class ProxyFence:
             try:
                 await self._hold()
             except Exception as error:  # noqa: BLE001 - such as a full disk: other calls must go on
-                if isinstance(error, EpochfenceError):
-                    self._why_not_ready = str(error)
-                else:
-                    self._why_not_ready = type(error).__name__
+                self._why_not_ready = str(error) if isinstance(error, EpochfenceError) else type(error).__name__
                 log.warning("the fence cannot be held for now", kind=type(error).__name__, why=str(error))
-                await self._pause(_CONNECT_AGAIN_S)
-
-    async def _pause(self, seconds: float) -> None:
-        """Sleep for this time, or until `leave` is called."""
-        with suppress(TimeoutError):
-            async with timeout(seconds):
-                await self._leaving.wait()
+                await wait_for_event(self._leaving, _CONNECT_AGAIN_S)
 
     async def _hold(self) -> None:
         """Connect to the log, take up what an earlier daemon has left, and serve calls until the fence is left."""
@@ -182,28 +171,21 @@ class ProxyFence:
         """Keep the file for `status` up to date, until the fence is left."""
         written = None
         while not self._leaving.is_set():
-            self._drop_ended_waits()
-            owed = self._owed_calls()
+            owed = self._update_owed_calls()
             if owed != written:
                 with suppress(OSError):
                     write_owed(self._files, owed)
                     written = owed
-            await self._pause(_NOTE_EVERY_S)
+            await wait_for_event(self._leaving, _NOTE_EVERY_S)
 
-    def _drop_ended_waits(self) -> None:
-        """Forget the waiting undos whose calls are over, for instance because a person has resolved them."""
-        assert self._undoer is not None
-        unfinished = self._calls.unfinished.calls
-        for call_id in list(self._undoer.waiting):
-            if call_id not in unfinished and undo_id(call_id) not in unfinished:
-                del self._undoer.waiting[call_id]
-
-    def _owed_calls(self) -> list[Owed]:
+    def _update_owed_calls(self) -> list[Owed]:
         """The calls that are not over. One that has just opened is left out, so that quick calls cost no write."""
         assert self._undoer is not None
         why_it_waits = {}
-        for call_id, waiting in self._undoer.waiting.items():
+        for call_id, waiting in list(self._undoer.waiting.items()):
             why_it_waits[call_id] = why_it_waits[undo_id(call_id)] = waiting.why
+            if self._calls.unfinished.calls.keys().isdisjoint([call_id, undo_id(call_id)]):
+                del self._undoer.waiting[call_id]  # an operator has resolved it
         young_ms = self._calls.log.now_ms() - _NOTE_EVERY_S * 1000
         return [
             Owed(call.call_id, call.tool.name, call.opened_ms or call.given_up_ms or 0, why_it_waits.get(call.call_id))
@@ -311,6 +293,8 @@ class ProxyFence:
             return False
         if session not in self._catching_up:
             return True
+        if self.config.server.other_tools == "pass":
+            return bool(self._finishing.running or self._finishing.deliveries.pending)
         return tool not in session.tools or other_tools.may_have_effect(session, tool)
 
     async def call(self, session: Session, request: Message, line: bytes) -> bytes | None:
@@ -318,7 +302,7 @@ class ProxyFence:
         call = self._new_call(session, request, line)
         self._finishing.recipients.note_new_request(session, request["id"])
         self._unanswered[session, request["id"]] = call
-        deciding = self._spawn(self._decide(call))
+        deciding = self._tasks.spawn(self._decide(call))
         self._refuse_later(call, deciding)
         try:
             return await call.reply
@@ -328,13 +312,18 @@ class ProxyFence:
                 deciding.cancel()
 
     def _new_call(self, session: Session, request: Message, line: bytes) -> ProxiedCall:
-        """The object for a request, of the kind that its tool's `in_doubt` asks for.
-
-        A finishing call joins the line.
-        """
+        """The object for a request, by its tool's `in_doubt`. A finishing call joins the line."""
         table = self.config.tools.get(request["params"]["name"], other_tools.FINISHED)
         if table.in_doubt == "undo":
-            return UndoableCall(session, request, line, table, self.config.server, self._give_up, self._enter_task)
+            return UndoableCall(
+                session,
+                request,
+                line,
+                table,
+                self.config.server,
+                lambda call_id: self._calls.give_up(call_id),
+                self._enter_task,
+            )
         place_in_line = self._order.line_up(session)
         if table.resource or table.before or table.has_undo:
             place_in_line.leave()  # it may wait long for another call, and later calls must not wait with it
@@ -366,13 +355,6 @@ class ProxyFence:
             return await earlier_task(self._calls, self.config.server, session, task_id, self._read_body)
 
     # ---- a call -----------------------------------------------------------------------------------------------------
-
-    def _spawn(self, work: Coroutine[Any, Any, Result]) -> "asyncio.Task[Result]":
-        """Run work that the daemon's end waits for."""
-        task = asyncio.create_task(work)
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
-        return task
 
     async def _decide(self, call: ProxiedCall) -> None:
         """Bring a call to its end, and tell its client. An error becomes a text for the model."""
@@ -410,7 +392,7 @@ class ProxyFence:
                     await self._finishing.deliveries.refresh()
 
         if session not in self._catching_up:
-            self._catching_up[session] = self._spawn(read())
+            self._catching_up[session] = self._tasks.spawn(read())
         await asyncio.shield(self._catching_up[session])
 
     def _note_write(self, call: ProxiedCall) -> None:
@@ -432,7 +414,7 @@ class ProxyFence:
         await self._finishing.answer_if_repeat(call)
         if call.reply.done():
             return
-        core = self._spawn(self._run_in_core(call))
+        core = self._tasks.spawn(self._run_in_core(call))
         try:
             await self._finishing.follow(call, core)
         finally:
@@ -444,10 +426,6 @@ class ProxyFence:
         await self._ready.wait()
         self._at_servers.add(call)
         return await self._opener.run(call, self._register_if_new(call), self.config.server)
-
-    def _give_up(self, call_id: str) -> None:
-        """Cancel a call in the log, without waiting for the decision."""
-        self._calls.give_up(call_id)
 
     async def _enter_task(self, run: Run, task: ServerTask) -> bool:
         """Write into the log which call a task belongs to. Returns whether the log has taken it."""
@@ -470,7 +448,7 @@ class ProxyFence:
 
         def look() -> None:
             if call.run is None and not call.reply.done():
-                self._spawn(self._refuse_if_blocked(call, deciding))
+                self._tasks.spawn(self._refuse_if_blocked(call, deciding))
 
         timer = asyncio.get_running_loop().call_later(call.tool.timeout_s, look)
         deciding.add_done_callback(lambda _: timer.cancel())

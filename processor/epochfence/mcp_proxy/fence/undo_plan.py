@@ -77,10 +77,7 @@ def was_absent(tool: ToolConfig, values: Values) -> bool:
 
 
 def undo_request(tool: ToolConfig, values: Values) -> ToolRequest | None:
-    """The request that undoes a call. None if the call's answer shows that it made nothing.
-
-    Raises NeedsPersonError.
-    """
+    """The request that undoes a call, or None if its answer shows that it made nothing. Raises NeedsPersonError."""
     name, template = undo_for(tool, values)
     is_answered = "result" in values and matches(tool.needs_answer, text_of(values["result"]))
     if tool.needs_answer is not None and not is_answered:

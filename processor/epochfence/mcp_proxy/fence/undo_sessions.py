@@ -5,14 +5,14 @@ a client of this account connects.
 """
 
 import asyncio
-from collections.abc import Coroutine
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from epochfence.errors import EpochfenceError
 from epochfence.mcp_proxy.config import ServerConfig
 from epochfence.mcp_proxy.transport.servers import Greeting, server_of
 from epochfence.mcp_proxy.transport.session import PassThrough, Session
 from epochfence.system.asyncio_compat import timeout
+from epochfence.system.tasks import RunningTasks
 
 _GREETING_S = 60.0
 """`npx` may have to install the server first."""
@@ -59,7 +59,7 @@ class UndoSessions:
         self._sessions: dict[str, _UndoSession] = {}
         self._locks: dict[str, asyncio.Lock] = {}
         self._endings: dict[Session, asyncio.TimerHandle] = {}
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = RunningTasks()
 
     def meet(self, server: ServerConfig, environment: str, greeting: Greeting, session: Session) -> None:
         """Remember a new client, and use its config from now on."""
@@ -110,7 +110,7 @@ class UndoSessions:
         server = server_of(self._server, client.greeting)
         await server.start()
         session = Session(server, PassThrough(), None)
-        relaying = self._spawn(session.relay())
+        relaying = self._tasks.spawn(session.relay())
         try:
             async with timeout(_GREETING_S):
                 await session.greet(client.session)
@@ -124,15 +124,8 @@ class UndoSessions:
         """Forget a session, and end its server in the task that is returned."""
         self._endings.pop(session).cancel()
         self._sessions = {name: kept for name, kept in self._sessions.items() if kept.session is not session}
-        return self._spawn(session.close())
+        return self._tasks.spawn(session.close())
 
     async def close(self) -> None:
         """End all sessions."""
         await asyncio.gather(*(self._end(session) for session in list(self._endings)))
-
-    def _spawn(self, work: Coroutine[Any, Any, None]) -> "asyncio.Task[None]":
-        """Run work in a task that is kept from the garbage collector until it ends."""
-        task = asyncio.create_task(work)
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
-        return task

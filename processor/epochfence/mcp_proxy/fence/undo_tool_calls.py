@@ -1,7 +1,6 @@
 """The undo and the lookup of a fenced call, each a call of another tool of the same server. The core says when."""
 
 import asyncio
-from collections import OrderedDict
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Any, NamedTuple
@@ -35,6 +34,7 @@ from epochfence.mcp_proxy.transport.session import ServerGoneError, Session, Sig
 from epochfence.mcp_proxy.transport.tasks import call_to_the_end
 from epochfence.system.asyncio_compat import timeout
 from epochfence.system.backoff import backoff
+from epochfence.system.bounded_dict import BoundedDict
 
 SessionFor = Callable[[str | None], Awaitable[Session]]
 """Returns a session without a client, for the `environment` of an account."""
@@ -89,15 +89,10 @@ class Undoer:
         self._bodies = bodies
         self._notes = notes
         self._session_for = session_for
-        self._sent: OrderedDict[str, Sent] = OrderedDict()
+        self.sent: BoundedDict[str, Sent] = BoundedDict(_REMEMBERED)
+        """The requests of this daemon, by their names in the log."""
         self.waiting: dict[str, WaitingUndo] = {}
         """The undos that wait, by the call_id of the effect."""
-
-    def remember(self, request: str, sent: Sent) -> None:
-        """Remember a request by its name in the log."""
-        self._sent[request] = sent
-        if len(self._sent) > _REMEMBERED:
-            self._sent.popitem(last=False)
 
     def _values(self, effect: Effect) -> Values:
         """The values that the paths of an undo can use: the call's arguments, its old state, and its answer."""
@@ -106,7 +101,7 @@ class Undoer:
 
     def _needs_no_undo(self, effect: Effect, values: Values) -> bool:
         """Whether this daemon knows that the server never got the call, or that it is undone for good."""
-        sent = self._sent.get(values.get("request", ""))
+        sent = self.sent.get(values.get("request", ""))
         if sent is not None:
             return not sent.is_started or (sent.has_ended and sent.is_undone)
         is_of_version_0_2 = "environment" not in values and values.get("by") == self._daemon
@@ -163,7 +158,7 @@ class Undoer:
 
     async def _session(self, effect: Effect, values: Values) -> Session:
         """The call's own session if it can be used. After a refused token, a new session has the newest credentials."""
-        sent = self._sent.get(values.get("request", ""))
+        sent = self.sent.get(values.get("request", ""))
         if sent is not None and sent.session.is_alive and effect.call_id not in self.waiting:
             return sent.session
         if sent is not None and sent.session.account.process:
@@ -190,7 +185,7 @@ class Undoer:
             raise NoReplyError(f"{asked.tool} did not answer") from None
         except EpochfenceError as error:
             raise NotCompensated(f"{asked.tool} could not be called: {error}") from None
-        sent = self._sent.get(values.get("request", "")) or Sent(session)
+        sent = self.sent.get(values.get("request", "")) or Sent(session)
         if self.waiting.pop(effect.call_id, None) is not None:
             sent.session = session  # the call's own session has ended, or its token was refused
         return ServerAnswer(sent.mask(answer.message), b"")
@@ -220,7 +215,7 @@ class Undoer:
                 failure = failure or f"it is done, but {reading.tool} still shows the change"
         if failure is not None:
             raise NotCompensated(f"{request.tool} said: {failure}")
-        if (sent := self._sent.get(values.get("request", ""))) is not None:
+        if (sent := self.sent.get(values.get("request", ""))) is not None:
             sent.is_undone = True
 
     async def _require_a_value(self, tool: ToolConfig, effect: Effect, values: Values) -> None:
@@ -239,7 +234,7 @@ class Undoer:
         """Returns the answer of the lookup if it has found the effect. Raises an error if that is not known."""
         assert tool.lookup is not None
         values = self._values(effect)
-        sent = self._sent.get(values.get("request", ""))
+        sent = self.sent.get(values.get("request", ""))
         if self._needs_no_undo(effect, values) or (sent is not None and sent.is_awaited):
             return None
         self._require_same_data(server, values)

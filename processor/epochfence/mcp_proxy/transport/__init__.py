@@ -1,11 +1,5 @@
 """Carries messages between a client and its server: over stdio, to a URL, and from clients behind `--listen`."""
 
-from importlib import import_module
-from importlib.util import find_spec
+from epochfence.compat.former_modules import names_of
 
-
-def __getattr__(name: str) -> object:
-    """Up to release 0.3.0, this package was the module that is now `messages`. Its names still work here."""
-    if name.startswith("__") or find_spec(f"{__name__}.{name}") is not None:
-        raise AttributeError(name)  # the import system goes on to load the module with this name
-    return getattr(import_module(f"{__name__}.messages"), name)
+__getattr__ = names_of(__name__, "messages")

@@ -89,10 +89,7 @@ async def open_link(config: Path, user: User | None, *, observe: bool = False) -
 
 
 def _json_of(message: Message) -> bytes:
-    """A message as JSON in UTF-8.
-
-    Escapes would make a text up to three times as long, and so bring it over the limit.
-    """
+    """A message as JSON in UTF-8. Escapes could triple its length, and so exceed the limit."""
     return unmasked(json.dumps(message, separators=(",", ":"), ensure_ascii=False).encode("utf-8", "backslashreplace"))
 
 

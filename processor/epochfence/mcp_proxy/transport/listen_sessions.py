@@ -35,6 +35,7 @@ from epochfence.mcp_proxy.transport.open_requests import (
     remove_request_key,
 )
 from epochfence.system.asyncio_compat import timeout
+from epochfence.system.tasks import RunningTasks
 
 with extra("mcp-http"):
     from mcp.server.streamable_http import EventCallback, EventMessage, EventStore, StreamableHTTPServerTransport
@@ -485,7 +486,7 @@ class Sessions:
     def __init__(self, connect: Connect) -> None:
         self._connect = connect
         self._sessions: dict[str, _HttpSession] = {}
-        self._running: set[asyncio.Task[None]] = set()
+        self._running = RunningTasks()
         self._sweeping: asyncio.Task[None] | None = None
 
     async def handle(
@@ -533,9 +534,7 @@ class Sessions:
                 session.ready.set()
                 del self._sessions[session_id]
 
-        task = asyncio.create_task(run())
-        self._running.add(task)
-        task.add_done_callback(self._running.discard)
+        self._running.spawn(run())
         if self._sweeping is None or self._sweeping.done():
             self._sweeping = asyncio.create_task(self._sweep())
         return session

@@ -102,10 +102,7 @@ class Users:
     async def _post(
         self, http: httpx2.AsyncClient, request: dict[str, Any], headers: dict[str, str]
     ) -> httpx2.Response:
-        """Send a request to the server, and return the head of its response.
-
-        Notes the address of the OAuth metadata.
-        """
+        """Send a request, note the address of the OAuth metadata, and return the head of the response."""
         async with http.stream(
             "POST", self.url, json={"jsonrpc": "2.0", "id": 1, **request}, headers=headers
         ) as answer:

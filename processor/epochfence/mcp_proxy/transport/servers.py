@@ -1,15 +1,8 @@
 """The real server: a process that starts as the client would have started it, or a URL. It gets and sends lines."""
 
-import asyncio
-import fcntl
-import os
 import re
-import secrets
-import signal
-import threading
 from collections.abc import AsyncIterator
-from contextlib import ExitStack, suppress
-from functools import partial
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, BinaryIO, NamedTuple
 
@@ -18,15 +11,9 @@ from epochfence.logger import Log
 from epochfence.mcp_proxy.config import ServerConfig
 from epochfence.mcp_proxy.transport.credentials import Passed, has_own_authorization, login_of
 from epochfence.mcp_proxy.transport.messages import MESSAGE_MAX_BYTES, RealServer, lines_of
-from epochfence.system.asyncio_compat import timeout
-from epochfence.system.locks import try_lock, wait_for_lock
+from epochfence.system.process_groups import end_group, start_group
 
 log = Log()
-
-_PATIENCE_S = 2.0
-"""Time to wait after each way of stopping a server."""
-_POLL_S = 0.05
-_CHUNK_BYTES = 1 << 16
 
 
 class Greeting(NamedTuple):
@@ -118,45 +105,21 @@ class ServerProcess:
 
     async def start(self) -> None:
         """Start the process in a group of its own. Raises ServerNotStartedError."""
-        lock = _LockFile(self._greeting.notes) if self._greeting.notes is not None else None
-        copies = ExitStack()
+        greeting = self._greeting
         try:
-            files = _reserve_numbers(self._greeting.files, copies)
-            self._process = await asyncio.create_subprocess_exec(
-                *self._command,
-                stdin=asyncio.subprocess.PIPE,
-                stdout=asyncio.subprocess.PIPE,
-                stderr=asyncio.subprocess.DEVNULL if self._greeting.errors is None else self._errors(),
-                env=self._greeting.environment,
-                cwd=self._greeting.directory,
-                limit=MESSAGE_MAX_BYTES,
-                start_new_session=True,
-                pass_fds=[*files] if lock is None else [*files, lock.file],
-                preexec_fn=partial(_renumber, files) if files else None,
+            self._process = await start_group(
+                self._command,
+                environment=greeting.environment,
+                directory=greeting.directory,
+                files=dict(greeting.files),
+                errors=greeting.errors,
+                pid_files=greeting.notes,
+                line_bytes=MESSAGE_MAX_BYTES,
             )
-            self.pid = self._process.pid
-            if lock is not None:
-                lock.belongs_to(self._process.pid)
         except (OSError, ValueError) as error:
             why = error.strerror if isinstance(error, OSError) else str(error)
             raise ServerNotStartedError(f"the server {self._command[0]!r} cannot be started: {why}") from None
-        finally:
-            copies.close()
-            if lock is not None:
-                os.close(lock.file)
-            if self._greeting.errors is not None:
-                os.close(self._errors_write_end)
-
-    def _errors(self) -> int:
-        """The file descriptor for the server's errors.
-
-        A thread copies them to the client. If the client does not read them, only the server waits. If the client has
-        gone, the server can still write; otherwise its next line would end it.
-        """
-        read_end, self._errors_write_end = os.pipe()
-        assert self._greeting.errors is not None
-        threading.Thread(target=_copy, args=[read_end, self._greeting.errors], daemon=True).start()
-        return self._errors_write_end
+        self.pid = self._process.pid
 
     async def send(self, line: bytes) -> None:
         """Write a line to its input. If it has ended, the line is dropped."""
@@ -188,76 +151,7 @@ class ServerProcess:
     async def close(self) -> None:
         """Close its input, then send SIGTERM, then kill its process group."""
         self.end_input()
-        for stop_signal in (None, signal.SIGTERM, signal.SIGKILL):
-            if stop_signal is not None:
-                with suppress(ProcessLookupError):
-                    os.killpg(self._process.pid, stop_signal)
-            with suppress(TimeoutError):
-                async with timeout(_PATIENCE_S):
-                    await self._process.wait()
-                    return
-
-
-def _reserve_numbers(files: tuple[tuple[int, int], ...], copies: ExitStack) -> dict[int, int]:
-    """Occupy the numbers that a server's files will have. Returns for each a descriptor that is above all of them."""
-    above = {}
-    for number, descriptor in files:
-        copies.callback(os.close, fcntl.fcntl(descriptor, fcntl.F_DUPFD_CLOEXEC, number))
-        above[number] = fcntl.fcntl(descriptor, fcntl.F_DUPFD_CLOEXEC, max(files)[0] + 1)
-        copies.callback(os.close, above[number])
-    return above
-
-
-def _renumber(files: dict[int, int]) -> None:
-    for number, descriptor in files.items():
-        os.dup2(descriptor, number)
-
-
-class _LockFile:
-    """A file with a server's pid. The server keeps it locked while it lives, through an inherited descriptor."""
-
-    def __init__(self, folder: Path) -> None:
-        folder.mkdir(exist_ok=True, mode=0o700)
-        self.file = os.open(folder / secrets.token_hex(8), os.O_CREAT | os.O_RDWR | os.O_CLOEXEC, 0o600)
-        wait_for_lock(self.file)
-
-    def belongs_to(self, pid: int) -> None:
-        """Write the server's pid."""
-        os.write(self.file, str(pid).encode())
-
-
-async def end_left_behind(lock_files: list[Path]) -> None:
-    """End the servers that a killed daemon has left. Many servers do not end with their input."""
-    await asyncio.gather(*(_end_left_behind(lock_file) for lock_file in lock_files))
-
-
-async def _end_left_behind(lock_file: Path) -> None:
-    """End the server of a lock file: wait, send SIGTERM, then SIGKILL. Delete the file when its lock is free.
-
-    A free lock shows that the server has ended. No signal is sent then, because another process may have its pid.
-    """
-    with lock_file.open() as file:
-        for stop_signal in (None, signal.SIGTERM, signal.SIGKILL):
-            if stop_signal is not None and (pid := file.read().strip()):
-                log.info("a server of an earlier daemon is ended", pid=int(pid))
-                with suppress(ProcessLookupError):
-                    os.killpg(int(pid), stop_signal)
-            file.seek(0)
-            for _ in range(int(_PATIENCE_S / _POLL_S)):
-                if try_lock(file):
-                    lock_file.unlink()
-                    return
-                await asyncio.sleep(_POLL_S)
-
-
-def _copy(source: int, target: BinaryIO) -> None:
-    """Copy a server's errors to the client. If the client has gone, read on and drop them, so the server can write."""
-    is_read = True
-    with os.fdopen(source, "rb", buffering=0) as errors, target:
-        while chunk := errors.read(_CHUNK_BYTES):
-            if is_read:
-                try:
-                    target.write(chunk)
-                    target.flush()
-                except OSError:
-                    is_read = False
+        output = self._process.stdout
+        assert output is not None
+        # A launcher such as npx may end before the server, which then still has the output open.
+        await end_group(self.pid, lambda: self._process.returncode is not None and output.at_eof())

@@ -2,7 +2,7 @@
 
 import asyncio
 from collections import deque
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, NamedTuple, Protocol
@@ -36,6 +36,7 @@ from epochfence.mcp_proxy.transport.messages import (
 from epochfence.mcp_proxy.transport.open_requests import OpenRequest, OpenRequests, progress_token_of
 from epochfence.mcp_proxy.transport.tool_list import MAX_TOOL_PAGES, ListedTool, tool_of
 from epochfence.system.asyncio_compat import timeout
+from epochfence.system.tasks import RunningTasks
 
 PERSON_S = 1_800
 """The longest time for an answer of a person whom the server asks. The deadline does not run meanwhile."""
@@ -89,14 +90,16 @@ class SentRequest(OpenRequest):
     """Set when the server has got its cancellation. Then the client may use the id again."""
 
 
-class SessionFence(Protocol):
-    """Handles the calls of fenced tools for a session."""
+class SessionFence:
+    """Handles the calls of fenced tools for a session. This base class fences none, so every message passes through."""
 
     def is_fenced(self, session: "Session", tool: str) -> bool:
         """Whether a call of this tool goes to `call`, and not straight to the server."""
+        return False
 
     async def call(self, session: "Session", request: Message, line: bytes) -> bytes | None:
         """Run a call. Returns the line for the client, or None if the fence has no answer for it."""
+        raise NotImplementedError
 
     def cancel(self, session: "Session", request_id: object, cancellation: Message | None) -> None:
         """The client has sent this cancellation for a request, which may be answered already. None: it has gone."""
@@ -106,12 +109,14 @@ class SessionFence(Protocol):
 
     def add_notes(self, session: "Session", request_id: object, line: bytes) -> bytes:
         """Returns the answer to a call of any tool, with notes on the calls whose ends the model has not read."""
+        return line
 
     async def earlier_task(self, session: "Session", task_id: str) -> "FencedTask | None":
         """A task that is not in `Session.tasks`, if the fence answers for it.
 
         Raises EpochfenceError, TimeoutError and ServerGoneError if that is not known.
         """
+        return None
 
 
 class FencedTask(Protocol):
@@ -134,30 +139,7 @@ class FollowedTask(FencedTask, Protocol):
         """Whether the client must not get this notification of the server about the task."""
 
 
-class PassThrough:
-    """The `SessionFence` of a session in which every message passes through."""
-
-    def is_fenced(self, session: "Session", tool: str) -> bool:
-        """No tool is fenced."""
-        return False
-
-    async def call(self, session: "Session", request: Message, line: bytes) -> bytes | None:
-        """A session never calls this, because no tool is fenced."""
-        raise AssertionError("nothing is fenced")
-
-    def cancel(self, session: "Session", request_id: object, cancellation: Message | None) -> None:
-        """There is no call to cancel."""
-
-    def note_reading(self, session: "Session", request_id: object, *, reads: bool) -> None:
-        """Ignore whether the client reads the answer to a request, because nothing here depends on that."""
-
-    def add_notes(self, session: "Session", request_id: object, line: bytes) -> bytes:
-        """There are no notes."""
-        return line
-
-    async def earlier_task(self, session: "Session", task_id: str) -> FencedTask | None:
-        """The server answers for all its tasks."""
-        return None
+PassThrough = SessionFence
 
 
 class _ServerQuestions:
@@ -219,7 +201,7 @@ class Session:
         """The client's requests that the fence has not answered yet, by their ids."""
         self._questions = _ServerQuestions()
         self._own_requests = 0
-        self._background: set[asyncio.Task[None]] = set()
+        self._background = RunningTasks()
         self.last_call_s = 0.0
         """The time of the event loop at which the fence has got the client's newest call."""
         self.began_s = asyncio.get_running_loop().time()
@@ -488,13 +470,7 @@ class Session:
 
     def say_soon(self, line: bytes) -> None:
         """Send a line to the client in the background, for a caller that cannot wait."""
-        self._spawn(self.say(line))
-
-    def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
-        """Run work in a task that is kept from the garbage collector until it ends."""
-        task = asyncio.create_task(work)
-        self._background.add(task)
-        task.add_done_callback(self._background.discard)
+        self._background.spawn(self.say(line))
 
     def forget_client(self) -> None:
         """Send no more lines to the client."""
@@ -555,9 +531,11 @@ class Session:
         if self._to_client is not None:
             self._questions.add(request_id)
         elif question["method"] == "ping":
-            self._spawn(self._server.send(to_line({"jsonrpc": "2.0", "id": request_id, "result": {}})))
+            self._background.spawn(self._server.send(to_line({"jsonrpc": "2.0", "id": request_id, "result": {}})))
         else:
-            self._spawn(self._server.send(to_line(protocol_error(request_id, METHOD_NOT_FOUND, "the client has gone"))))
+            self._background.spawn(
+                self._server.send(to_line(protocol_error(request_id, METHOD_NOT_FOUND, "the client has gone")))
+            )
 
     def _take_notification(self, notification: Message, line: bytes) -> bytes | None:
         """Handle a notification of the server. Returns its line, or None if the client must not get it now."""
@@ -576,7 +554,7 @@ class Session:
             if task is not None and task.hides(notification):
                 return None
             if task is None and params.get("status") == "completed":
-                self._spawn(self._announce_earlier_task(notification))
+                self._background.spawn(self._announce_earlier_task(notification))
                 return None
         return line
 
@@ -634,7 +612,7 @@ class Session:
         sent = self._sent.get(cancellation["params"]["requestId"])
         if sent is not None:
             sent.may_stay_unanswered = True
-            self._spawn(self._server.send(to_line(cancellation)))
+            self._background.spawn(self._server.send(to_line(cancellation)))
 
     async def list_tools(self) -> None:
         """Ask for all pages of the server's tools, which fills `tools`.

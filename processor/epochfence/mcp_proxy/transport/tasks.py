@@ -9,7 +9,6 @@ The handle is no success. The client gets it at once, but the fence answers the 
 
 import asyncio
 from collections.abc import Callable
-from contextlib import suppress
 from typing import Any
 
 from epochfence.mcp_proxy.transport.messages import (
@@ -22,7 +21,7 @@ from epochfence.mcp_proxy.transport.messages import (
     to_line,
 )
 from epochfence.mcp_proxy.transport.session import Session, SignInNeededError, with_state
-from epochfence.system.asyncio_compat import timeout
+from epochfence.system.tasks import wait_for_event
 
 RUNNING = ("working", "input_required")
 _POLL_S = 1.0
@@ -101,16 +100,11 @@ class ServerTask:
         """Wait for the server's poll interval, within limits, or until the client wants a fresh state."""
         asked_ms = self.state.get("pollIntervalMs")
         pause_s = asked_ms / 1000 if isinstance(asked_ms, int | float) else _POLL_S
-        with suppress(TimeoutError):
-            async with timeout(min(max(pause_s, _SHORTEST_POLL_S), _LONGEST_POLL_S)):
-                await self._wanted.wait()
+        await wait_for_event(self._wanted, min(max(pause_s, _SHORTEST_POLL_S), _LONGEST_POLL_S))
         self._wanted.clear()
 
     def _as_answer(self) -> ServerAnswer:
-        """The last state of the task as the answer of a call.
-
-        Without a result or an error, the answer counts as lost.
-        """
+        """The task's last state as the answer of a call. Without a result or an error, it counts as lost."""
         status = self.state.get("status")
         if status == "completed" and isinstance(self.state.get("result"), dict):
             message = {"result": self.state["result"]}
@@ -155,9 +149,7 @@ class ServerTask:
         if self._decided is None:
             self._changed.clear()
             self._wanted.set()
-            with suppress(TimeoutError):
-                async with timeout(_FRESH_S):
-                    await self._changed.wait()
+            await wait_for_event(self._changed, _FRESH_S)
         if self._decided:
             state = self._decided
         elif self.state.get("status") in RUNNING:
@@ -178,10 +170,7 @@ class ServerTask:
         return True
 
     def _announce(self) -> None:
-        """Notify the client of the task's decided end, once.
-
-        This waits until the server has sent its own notification.
-        """
+        """Notify the client once of the task's decided end, after the server has sent its own notification."""
         if self._decided is not None and self._notification is not None and not self._is_announced:
             self._is_announced = True
             self.session.say_soon(to_line(with_state(self._notification, self._decided)))

@@ -1,10 +1,12 @@
 """A tool as its server lists it: its parameters, and whether it only reads or has an effect."""
 
-import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from itertools import pairwise
 from typing import Any, Final, NamedTuple
+
+from epochfence.text.names import words_as_written
+from epochfence.text.names import words_of as words_of
 
 Schema = Mapping[str, Any]
 
@@ -75,7 +77,7 @@ class ListedTool:
         """Whether the tool certainly only reads. Then `probe` may call it unasked, and no config needs to fence it."""
         if self.is_read_only is not None:
             return self.is_read_only
-        if _MAY_DO_MORE.intersection(_words_as_written(self.name)):
+        if _MAY_DO_MORE.intersection(words_as_written(self.name)):
             return False
         reads = _ONLY_READS.intersection(self.words[:1]) or {"get", "read"}.intersection(self.words[:2])
         return bool(reads) and not self._names_a_change
@@ -83,7 +85,7 @@ class ListedTool:
     @property
     def _names_a_change(self) -> bool:
         """True for `search_and_replace` and `get_or_create`, and not for `list_updates`."""
-        return bool(_WRITES.intersection(_words_as_written(self.name)))
+        return bool(_WRITES.intersection(words_as_written(self.name)))
 
     @property
     def subject(self) -> str | None:
@@ -126,10 +128,8 @@ class ListedTool:
 
 def tool_of(listed: Mapping[str, Any], seen: ObservedCalls = NOTHING_SEEN) -> ListedTool:
     """Read a tool from the answer to `tools/list`."""
-    hints = listed.get("annotations")
-    is_read_only = None
-    if isinstance(hints, dict):
-        is_read_only = hints.get("readOnlyHint", False if hints.get("destructiveHint") is True else None)
+    hints = as_object(listed.get("annotations"))
+    is_read_only = hints.get("readOnlyHint", False if hints.get("destructiveHint") is True else None)
     gives = listed.get("outputSchema")
     return ListedTool(
         str(listed.get("name")),
@@ -137,27 +137,8 @@ def tool_of(listed: Mapping[str, Any], seen: ObservedCalls = NOTHING_SEEN) -> Li
         gives if isinstance(gives, dict) else None,
         is_read_only if isinstance(is_read_only, bool) else None,
         seen,
-        is_idempotent=as_object(hints).get("idempotentHint") is True,
+        is_idempotent=hints.get("idempotentHint") is True,
     )
-
-
-def words_of(name: str) -> list[str]:
-    """The words of a name. `createEntities`, `create-entities` and `create_entity` have the same words."""
-    return [_singular(word) for word in _words_as_written(name)]
-
-
-def _words_as_written(name: str) -> list[str]:
-    """The words of a name in lower case, split at separators, capitals and digits."""
-    return [word.lower() for word in re.findall(r"[A-Z]+(?![a-z])|[A-Z]?[a-z]+|\d+", name)]
-
-
-def _singular(word: str) -> str:
-    """The singular of an English word, by its ending alone."""
-    if word.endswith("ies") and len(word) > 4:
-        return word[:-3] + "y"
-    if word.endswith("s") and not word.endswith(("ss", "us", "is")) and len(word) > 2:
-        return word[:-1]
-    return word
 
 
 def as_object(value: Any) -> Mapping[str, Any]:

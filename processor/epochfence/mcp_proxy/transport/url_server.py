@@ -39,6 +39,7 @@ from epochfence.mcp_proxy.transport.url_exchange import (
     fault_in,
     speaks_old_transport,
 )
+from epochfence.system.tasks import RunningTasks
 
 with extra("mcp-http"):
     from mcp.client.streamable_http import streamable_http_client
@@ -182,7 +183,7 @@ class UrlServer:
         self._without_headers: list[JSONRPCRequest] = []
         """Calls that wait for the list of tools, which says the arguments that must also be headers."""
         self._pages = 0
-        self._leaving: set[asyncio.Task[None]] = set()
+        self._leaving = RunningTasks()
         self._input_has_ended = False
 
     async def start(self) -> None:
@@ -345,10 +346,7 @@ class UrlServer:
             await self._send(JSONRPCRequest(jsonrpc="2.0", id=_LISTING_ID, method="tools/list", params={"_meta": meta}))
 
     async def _go_on_listing(self, request: JSONRPCRequest, answer: JSONRPCResponse | JSONRPCError) -> None:
-        """Take a page of the tools, and ask for the next one.
-
-        After the last page, repeat the calls that have waited.
-        """
+        """Take a page of the tools, and ask for the next. After the last, repeat the calls that have waited."""
         result = answer.result if isinstance(answer, JSONRPCResponse) else {}
         self._learn(result)
         self._pages += 1
@@ -418,9 +416,7 @@ class UrlServer:
         """End the former sessions without open requests."""
         for link in [former for former in self._links[:-1] if not former.open]:
             self._links.remove(link)
-            task = asyncio.create_task(link.leave())
-            self._leaving.add(task)
-            task.add_done_callback(self._leaving.discard)
+            self._leaving.spawn(link.leave())
 
     def end_input(self) -> None:
         """Let `lines` end when all requests have their answers."""

@@ -1,0 +1,16 @@
+"""Keeps the names of a released module that has become a package."""
+
+from collections.abc import Callable
+from importlib import import_module
+from importlib.util import find_spec
+
+
+def names_of(package: str, module: str) -> Callable[[str], object]:
+    """A `__getattr__` for a package whose earlier names are now in its submodule `module`."""
+
+    def find(name: str) -> object:
+        if name.startswith("__") or find_spec(f"{package}.{name}") is not None:
+            raise AttributeError(name)  # the import system goes on to load the module with this name
+        return getattr(import_module(f"{package}.{module}"), name)
+
+    return find

@@ -1,0 +1,39 @@
+"""Finds what looks like a secret: by its name, within a text, or on a command line."""
+
+import re
+from itertools import pairwise
+
+from epochfence.text.names import words_of
+
+_SECRET_NAME = re.compile(
+    r"(passw(or)?d|passphrase|secret|(?<!page )(?<!max )token|credential|authorization|cookie|card number"
+    r"|(api|access|private|secret|signing|license) ?key|\b(pass|pwd|pat|pin|t?otp|cv[cv]|auth|jwt))"
+    r"( (value|string|confirmation|\d+))?$"
+)
+_WITHIN_A_TEXT = re.compile(
+    r"(?:://[^\s:/@]{0,99}:(?=[^\s/@]{1,999}@)|Bearer |(?i:api[_-]?key|[?&]key|token|password|secret)=[\"']?)"
+    r"([^\s@&;\"']+)"
+)
+
+
+def is_secret_name(name: str) -> bool:
+    """Whether a name such as `newPassword` or `X-Api-Key` usually stands for a secret."""
+    return _SECRET_NAME.search(" ".join(words_of(name))) is not None
+
+
+def secrets_in_text(text: str) -> list[str]:
+    """The passwords of URLs, bearer tokens, and values as in `password=…`."""
+    return _WITHIN_A_TEXT.findall(text)
+
+
+def secrets_in_command(command: list[str]) -> list[str]:
+    """The values of the options, variables and headers of a command line that may be secrets."""
+    found = []
+    for option, word in pairwise(["", *command]):
+        found += secrets_in_text(word)
+        options = [word.partition("=")[::2]]
+        if option.startswith("-") and "=" not in option:
+            options.append((option, word))
+        found += [value for name, value in options if is_secret_name(name)]
+        found += [value.partition(":")[2].strip() for name, value in options if name in ("--header", "-H")]
+    return [secret for secret in found if secret]
