@@ -35,6 +35,7 @@ from epochfence.system.inheritance import MOST_FILES
 from epochfence.system.locks import try_lock, unlock
 from epochfence.system.process_groups import end_orphaned_group
 from epochfence.system.tasks import RunningTasks
+from epochfence.system.threads import in_thread
 
 if TYPE_CHECKING:
     from epochfence.mcp_proxy.fence.proxy_fence import ProxyFence
@@ -83,9 +84,7 @@ class Daemon:
 
     async def _load(self) -> "ProxyFence":
         """Import the fence in a thread, because this takes longer than the start of a server."""
-        module = await asyncio.get_running_loop().run_in_executor(
-            None, import_module, "epochfence.mcp_proxy.fence.proxy_fence"
-        )
+        module = await in_thread(import_module, "epochfence.mcp_proxy.fence.proxy_fence")
         fence: ProxyFence = module.ProxyFence(self._config, self._files, self._undo_sessions.session_for)
         self._fence.set_result(fence)
         return fence
@@ -130,9 +129,8 @@ class Daemon:
             says_why = bool(first_line.get("says_why"))
             errors_file = os.fdopen(os.dup(errors), "wb", buffering=0)
             greeting = Greeting(first_line["environment"], first_line["directory"], errors_file, self._files.servers)
-            greeting = greeting._replace(
-                over_http=says_why, files=tuple(zip(first_line.get("files", []), inherited, strict=True))
-            )
+            files = tuple(zip(first_line.get("files", []), inherited, strict=True))
+            greeting = greeting._replace(over_http=says_why, files=files)
             greeting = with_user(read_config(self._path).server, greeting, first_line.get("passed"))
             await self._run_session(
                 greeting, reader, writer, partial(_warn, errors), observe=bool(first_line.get("observe"))

@@ -480,7 +480,7 @@ async def test_a_client_gets_the_end_in_place_of_a_handle_that_the_log_has_not_r
     async def fail(*_):
         return False
 
-    monkeypatch.setattr(module, "enter_task", fail)
+    monkeypatch.setattr("epochfence.mcp_proxy.fence.undoable_call.enter_task", fail)
     async with world.held(DELETE) as fence:
         assert await Client(fence, with_tasks(world)).call("put", key="k", value="v", after_s=2) == "done"
 

@@ -134,6 +134,7 @@ class Deliveries:
         entry = CallRequested(delivery.call_id, delivery.tool, self._agent, note=self._note(delivery))
         head = await self._ledger.append(entry, keep_ms=KEEP_S * 1000)
         await self._read_up_to(head)
+        self.note_write(delivery.environment, delivery.digest)
         delivery.number = 0 if head is None else head.count
         for old in [old for old in self.pending.values() if old.number < self._read - _WINDOW // 2]:
             self.mark_pending(old)

@@ -82,9 +82,7 @@ class AccountKey(Key):
 
     async def _keep_released_id(self, calls: CallLog) -> None:
         """Use the call_ids without an account, if a call of version 0.2.0 has this key and may still have an effect."""
-        state = None
-        if self._account_name:
-            state = await standing_run(calls, partial(self._call_id, ""))
+        state = await standing_run(calls, partial(self._call_id, "")) if self._account_name else None
         if state is not None and "account" not in read(await _arguments_of(calls, state)):
             self._account_name = ""
             self.first_id = self.run_id(0)
@@ -105,12 +103,9 @@ class AccountKey(Key):
 
     async def _standing(self, calls: CallLog, account: str) -> Standing | None:
         """The call of an account with this key, if its effect may stand."""
-        state = await standing_run(
-            calls, partial(self._call_id, account), await newest_run(calls, self._call_id(account, 0))
-        )
-        if state is not None and await calls.has_effect(state.call_id):
-            return state
-        return None
+        newest = await newest_run(calls, self._call_id(account, 0))
+        state = await standing_run(calls, partial(self._call_id, account), newest)
+        return state if state is not None and await calls.has_effect(state.call_id) else None
 
     async def _judge(self, calls: CallLog, other: dict[str, Any], state: Standing) -> None:
         """Refuse this call or warn of it, by the module's two rules. `other` is the entry of the account of `state`."""

@@ -121,9 +121,7 @@ class Bodies:
         digest = body.pop(_WHOLE, None)
         if digest is not None and (self._folder / digest).exists():
             body = json.loads((self._folder / digest).read_bytes())
-        if isinstance(body, dict):
-            return body
-        return {}
+        return body if isinstance(body, dict) else {}
 
 
 def _is_digest(value: object) -> bool:

@@ -66,10 +66,7 @@ async def earlier_task(
 ) -> EarlierTask | None:
     """The task with this id. None if the server's own answer is right. Raises ClusterError and ServerGoneError."""
     head = await calls.log.head(_ledger_name(server, task_id))
-    if head is None:
-        entries = []
-    else:
-        entries = await calls.log.entries(head, max(head.count - _ENTRIES, 0))
+    entries = [] if head is None else await calls.log.entries(head, max(head.count - _ENTRIES, 0))
     lasting = session.account.lasting
     # These entries may be of this client with an earlier token. Those of its environment certainly are its own.
     of_account = [entry.fields for entry in entries if entry.fields["lasting"] == lasting or server.account == []]

@@ -106,7 +106,7 @@ class ProxiedCall(ABC):
         if self.reply.done():  # the client has cancelled the call, or was told that nothing was done
             raise NoEffect
         self.run = running.run
-        self.sent.is_started = True
+        self.sent.is_started = self.sent.is_awaited = True
         try:
             self.answer = await self._ask_server(running.run)
         finally:

@@ -66,7 +66,6 @@ class FinishingCall(ProxiedCall):
         """Whether the client has got the handle of a task. Then it asks the server for the end."""
         self.cancellation: Message | None = None
         self.is_cancellation_sent = False
-        self._is_timeout = False
         self._waits_since_s = 0.0
         self._ticking: asyncio.TimerHandle | None = None
 
@@ -117,7 +116,6 @@ class FinishingCall(ProxiedCall):
         self.in_core.leave_finishing_call()  # only the model sends a request again
         self.delivery.call_id = run.call_id
         self.delivery.arguments = self.bodies[0]
-        self.sent.is_awaited = True
         self.started.set_result(None)
         token = self.meta.get("progressToken")
         if is_id(token):
@@ -200,7 +198,6 @@ class FinishingCall(ProxiedCall):
         self.is_cancelled = True
         self.reply.set_result(None)
         self.cancellation = cancellation
-        self._is_timeout = cancellation is not None and cancellations.is_timeout(cancellation)
         self.restart_patience()
 
     @contextmanager
@@ -223,12 +220,11 @@ class FinishingCall(ProxiedCall):
         if repeat.cancellation is not None and self.reply.done() and not self.is_cancellation_sent:
             params = repeat.cancellation["params"] | {"requestId": self.request["id"]}
             self.cancellation = repeat.cancellation | {"params": params}
-            self._is_timeout = cancellations.is_timeout(repeat.cancellation)
         if not self.is_cancellation_sent:
             self.restart_patience()
 
     def restart_patience(self) -> None:
-        """Start the time anew for which the fence waits for a cancelled call, and do the step that is due."""
+        """Restart the wait for a cancelled call, and do the step that is due."""
         self._waits_since_s = asyncio.get_running_loop().time()
         self._tick()
 
@@ -241,7 +237,7 @@ class FinishingCall(ProxiedCall):
         loop = asyncio.get_running_loop()
         facts = CancelledCall(
             is_sent=self.is_cancellation_sent,
-            is_timeout=self._is_timeout,
+            is_timeout=cancellations.is_timeout(self.cancellation),
             is_repeated=bool(self.repeats),
             blocks_a_call=self._is_blocking(self),
             waited_s=loop.time() - self._waits_since_s,

@@ -4,12 +4,10 @@ A tool passes through if it only reads, by its `readOnlyHint` or else by a name 
 finished. The next daemon needs the names of these tools, to find the calls that a killed daemon has left open.
 """
 
-import asyncio
 import json
 import re
 from contextlib import suppress
 from pathlib import Path
-from weakref import WeakKeyDictionary
 
 from epochfence.errors import EpochfenceError
 from epochfence.logger import Log
@@ -29,37 +27,19 @@ _MOST_NAMES = 10_000
 _LIST_S = 5.0
 
 
-class OtherTools:
-    """The tools that one daemon finishes without a table. `file` stores their names."""
-
-    def __init__(self, file: Path) -> None:
-        self._file = file
-        self.names: list[str] = []
-        with suppress(OSError, ValueError, TypeError):
-            self.names = [str(name) for name in json.loads(file.read_bytes())]
-        self._listings: WeakKeyDictionary[Session, asyncio.Task[None]] = WeakKeyDictionary()
-        self._turns: WeakKeyDictionary[Session, asyncio.Lock] = WeakKeyDictionary()
-
-    def add(self, name: str) -> None:
-        """Store the name of a tool before its first call opens. Raises OSError."""
-        names = [*self.names, name][-_MOST_NAMES:]
-        replace_file(self._file, json.dumps(names))
-        self.names = names
-
-    async def learn_of(self, session: Session, name: str) -> None:
-        """Ask a session's server once for its tools, if its client calls a tool that it has not listed.
-
-        Callers return in the order in which they came. Otherwise a repeat could overtake the call that it repeats.
-        """
-        async with self._turns.setdefault(session, asyncio.Lock()):
-            if name in session.tools:
-                return
-            if session not in self._listings:
-                self._listings[session] = asyncio.create_task(_list_tools(session))
-            await asyncio.shield(self._listings[session])
+def stored_names(file: Path) -> list[str]:
+    """The tools that earlier daemons have finished without a table."""
+    with suppress(OSError, ValueError, TypeError):
+        return [str(name) for name in json.loads(file.read_bytes())]
+    return []
 
 
-async def _list_tools(session: Session) -> None:
+def store_name(file: Path, name: str) -> None:
+    """Store the name of a tool before its first call opens. Raises OSError."""
+    replace_file(file, json.dumps([*stored_names(file), name][-_MOST_NAMES:]))
+
+
+async def list_tools(session: Session) -> None:
     """Fill `session.tools`, as far as the server lists them in time. An unlisted tool is judged by its name."""
     try:
         async with timeout(_LIST_S):

@@ -6,7 +6,6 @@ from typing import NamedTuple
 
 from epochfence.compat.mcp_state import ReleasedNotes
 from epochfence.mcp_proxy.state_directory import DaemonFiles
-from epochfence.system.files import replace_file
 
 
 class Owed(NamedTuple):
@@ -16,11 +15,6 @@ class Owed(NamedTuple):
     tool: str
     since_ms: int
     waits: str | None = None
-
-
-def write_owed(files: DaemonFiles, calls: list[Owed]) -> None:
-    """Store the calls that are not over in the daemon's file. Raises OSError."""
-    replace_file(files.owed, json.dumps(calls))
 
 
 def owed_in(files: DaemonFiles) -> list[Owed]:

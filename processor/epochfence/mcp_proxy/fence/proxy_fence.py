@@ -1,15 +1,15 @@
 """The fence of one config. It holds the connection to the log, and gives each call of a fenced tool to the core."""
 
 import asyncio
+import json
 from contextlib import suppress
 from functools import partial
 from typing import Any
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, WeakSet
 
 from epochfence.calls import Calls, Ended
-from epochfence.calls.runs import Run
 from epochfence.calls.unfinished import UnfinishedCall, as_target
-from epochfence.clients import Connection, FileJournal, connect
+from epochfence.clients import FileJournal, connect
 from epochfence.clients.attention import with_all_clear
 from epochfence.clients.connections.interface import LooksBack
 from epochfence.clients.round_trip import end_tasks
@@ -22,24 +22,23 @@ from epochfence.mcp_proxy.fence.account_keys import PerhapsRepeatedError
 from epochfence.mcp_proxy.fence.bodies import Bodies
 from epochfence.mcp_proxy.fence.call_order import CallOrder
 from epochfence.mcp_proxy.fence.core_terms import PausingTool
-from epochfence.mcp_proxy.fence.earlier_tasks import EarlierTask, earlier_task, enter_task
+from epochfence.mcp_proxy.fence.earlier_tasks import EarlierTask, earlier_task
 from epochfence.mcp_proxy.fence.fenced_call import DECISION_S, ProxiedCall
 from epochfence.mcp_proxy.fence.finishing import Finishing
 from epochfence.mcp_proxy.fence.finishing_call import FinishingCall
 from epochfence.mcp_proxy.fence.opening import CallOpener, why_key_is_unfit
-from epochfence.mcp_proxy.fence.other_tools import OtherTools
-from epochfence.mcp_proxy.fence.owed_calls import Owed, write_owed
+from epochfence.mcp_proxy.fence.owed_calls import Owed
 from epochfence.mcp_proxy.fence.undo_tool_calls import SessionFor, Undoer
 from epochfence.mcp_proxy.fence.undoable_call import UndoableCall
 from epochfence.mcp_proxy.state_directory import DaemonFiles
 from epochfence.mcp_proxy.transport.messages import Message
 from epochfence.mcp_proxy.transport.session import Session, SessionFence
-from epochfence.mcp_proxy.transport.tasks import ServerTask
 from epochfence.operations.receivers import Command
 from epochfence.protocol.conventions.relations import undo_id
 from epochfence.settings import Settings
 from epochfence.stories import Story
 from epochfence.system.asyncio_compat import timeout
+from epochfence.system.files import replace_file
 from epochfence.system.tasks import RunningTasks, wait_for_event
 from epochfence.system.threads import in_thread
 
@@ -74,9 +73,10 @@ class ProxyFence(SessionFence):
         self._undoer: Undoer | None = None
         self._tools: dict[str, PausingTool] = {}
         """The tools as the core knows them, by their names in the log."""
-        self._other_tools = OtherTools(files.other_tools)
+        self._other_tools = set(other_tools.stored_names(files.other_tools))
         self._finishing = Finishing(self._read_body)
-        self._catching_up: WeakKeyDictionary[Session, asyncio.Task[None]] = WeakKeyDictionary()
+        self._preparing: WeakKeyDictionary[Session, asyncio.Lock] = WeakKeyDictionary()
+        self._prepared: WeakSet[Session] = WeakSet()
         self._order = CallOrder()
         self._unanswered: dict[tuple[Session, object], ProxiedCall] = {}
         """The calls whose clients wait, by their sessions and ids."""
@@ -104,7 +104,7 @@ class ProxyFence(SessionFence):
         server = self.config.server.name
         notes = await in_thread(ReleasedNotes, self._files.folder)
         async with connect(self._settings) as connection:
-            max_body_bytes = await _max_body_bytes(connection)
+            max_body_bytes = await connection.max_body_bytes() if isinstance(connection, LooksBack) else 200_000
             self._bodies = await in_thread(Bodies, self._files.bodies, max_body_bytes, connection.decisions_topic_id)
             self._undoer = self._undoer or Undoer(self._name, self._bodies, notes, self._session_for)
             self._tools |= self._tools_of(self.config)
@@ -120,6 +120,7 @@ class ProxyFence(SessionFence):
             deliveries = self._finishing.deliveries
             async with opening as self._calls, deliveries.connected(self._calls.log, f"{server}/"):
                 self._opener = CallOpener(self._calls, self._bodies, self._undoer, self._name, self._take_tool_end)
+                deleting = RunningTasks()
                 try:
                     await self._calls.until_log_is_read()
                     await takeover.end_lost_calls(self._calls, deliveries, notes, self._read_body)
@@ -129,13 +130,11 @@ class ProxyFence(SessionFence):
                     log.info("the fence is held", server=server)
                     if any(tool.key is not None for tool in self.config.tools.values()):
                         await self._calls.say_how_long_keys_last()
-                    deleting = asyncio.create_task(self._delete_forgotten_bodies())
-                    try:
-                        await self._note_owed_calls()
-                    finally:
-                        await end_tasks([deleting])
+                    deleting.spawn(self._delete_forgotten_bodies())
+                    await self._note_owed_calls()
                 finally:
                     self._ready.clear()
+                    await end_tasks(list(deleting))
 
     async def _run_on_attention(self, story: Story) -> None:
         """Run the config's command for a call that needs a person."""
@@ -174,7 +173,7 @@ class ProxyFence(SessionFence):
             owed = self._update_owed_calls()
             if owed != written:
                 with suppress(OSError):
-                    write_owed(self._files, owed)
+                    replace_file(self._files.owed, json.dumps(owed))
                     written = owed
             await wait_for_event(self._leaving, _NOTE_EVERY_S)
 
@@ -217,26 +216,20 @@ class ProxyFence(SessionFence):
         needs it only for `_KEEP_TRYING_MS`.
         """
         assert self._undoer is not None
-        waiting = [
-            undo for call_id, undo in self._undoer.waiting.items() if call.call_id in (call_id, undo_id(call_id))
-        ]
-        if waiting:
-            return waiting[0].is_for_sign_in
+        for call_id, undo in self._undoer.waiting.items():
+            if call.call_id in (call_id, undo_id(call_id)):
+                return undo.is_for_sign_in
         if call.given_up_ms is None:
             return False
         return not call.is_escalated or self._calls.log.now_ms() < call.given_up_ms + _KEEP_TRYING_MS
 
     async def until_ended(self, session: Session, within_s: float) -> None:
         """Wait `within_s` for the running tools of a client that has gone, and longer while a repeat waits for one."""
-        while late := [call for call in self._running_in(session) if not call.waiting_ended.done()]:
+        while late := [call for call in self._at_servers if call.session is session and call.sent.is_awaited]:
             await asyncio.wait([call.waiting_ended for call in late], timeout=within_s)
             if not any(isinstance(call, FinishingCall) and call.repeats for call in late):
                 return
             within_s = max(within_s, 1)
-
-    def _running_in(self, session: Session) -> list[ProxiedCall]:
-        """The calls of this session whose tools have started and have not ended."""
-        return [call for call in self._at_servers if call.session is session and call.run is not None]
 
     # ---- the tools --------------------------------------------------------------------------------------------------
 
@@ -250,7 +243,7 @@ class ProxyFence(SessionFence):
 
     def _tools_of(self, config: Config) -> dict[str, PausingTool]:
         """The fenced tools for the core, by their names in the log: those of the config, and those without a table."""
-        tables = dict.fromkeys(self._other_tools.names, other_tools.FINISHED) | config.tools
+        tables = dict.fromkeys(self._other_tools, other_tools.FINISHED) | config.tools
         tools = [self._tool(config, name, table) for name, table in tables.items()]
         return {tool.name: tool for tool in tools}
 
@@ -271,7 +264,8 @@ class ProxyFence(SessionFence):
     def _register_if_new(self, call: ProxiedCall) -> PausingTool:
         """Return the call's tool for the core. A tool without a table is registered at its first call."""
         name_in_log = f"{self.config.server.name}/{call.name}"
-        if call.name not in self.config.tools and call.name not in self._other_tools.names:
+        if call.name not in self.config.tools and call.name not in self._other_tools:
+            other_tools.store_name(self._files.other_tools, call.name)
             self._other_tools.add(call.name)
             self._tools.pop(name_in_log, None)  # it may be that of a table which the config no longer has
         if name_in_log not in self._tools:
@@ -284,18 +278,18 @@ class ProxyFence(SessionFence):
     def is_fenced(self, session: Session, tool: str) -> bool:
         """Whether the session must give a call of this tool to the fence.
 
-        The fence also gets a call that may only read: if it must not overtake an earlier call, if its tool is not
-        known yet, or if its answer may need notes from the log. It gets an unfenced write to see what that follows.
+        The fence also gets a call that may only read: if it must not overtake an earlier call, or if it is the session's
+        first. It gets an unfenced write if that may come between a call and its repeat.
         """
         if tool in self.config.tools or self._order.has_unsent_calls(session):
             return True
         if not self.config.finishes:
             return False
-        if session not in self._catching_up:
+        if session not in self._prepared:
             return True
         if self.config.server.other_tools == "pass":
             return bool(self._finishing.running or self._finishing.deliveries.pending)
-        return tool not in session.tools or other_tools.may_have_effect(session, tool)
+        return other_tools.may_have_effect(session, tool)
 
     async def call(self, session: Session, request: Message, line: bytes) -> bytes | None:
         """Run a call, and return the line for its client. The call may go on after that."""
@@ -315,15 +309,7 @@ class ProxyFence(SessionFence):
         """The object for a request, by its tool's `in_doubt`. A finishing call joins the line."""
         table = self.config.tools.get(request["params"]["name"], other_tools.FINISHED)
         if table.in_doubt == "undo":
-            return UndoableCall(
-                session,
-                request,
-                line,
-                table,
-                self.config.server,
-                lambda call_id: self._calls.give_up(call_id),
-                self._enter_task,
-            )
+            return UndoableCall(session, request, line, table, self.config.server, lambda: self._calls)
         place_in_line = self._order.line_up(session)
         if table.resource or table.before or table.has_undo:
             place_in_line.leave()  # it may wait long for another call, and later calls must not wait with it
@@ -360,7 +346,7 @@ class ProxyFence(SessionFence):
         """Bring a call to its end, and tell its client. An error becomes a text for the model."""
         try:
             if self.config.finishes:
-                await self._catch_up(call.session)
+                await self._prepare(call.session, call.name)
             if (why := why_key_is_unfit(call)) is not None:
                 call.tell(replies.nothing_done(call.name, why))
             elif isinstance(call, FinishingCall):
@@ -382,34 +368,31 @@ class ProxyFence(SessionFence):
             if call.run is None:
                 self._at_servers.discard(call)
 
-    async def _catch_up(self, session: Session) -> None:
-        """Before a session's first call, read which outcomes earlier clients have left without."""
-
-        async def read() -> None:
+    async def _prepare(self, session: Session, tool: str) -> None:
+        """Before a session's first call, read its server's tools and the pending outcomes. Calls keep their order."""
+        async with self._preparing.setdefault(session, asyncio.Lock()):
+            if session in self._prepared:
+                return
+            if self.config.server.other_tools == "finish" and tool not in session.tools:
+                await other_tools.list_tools(session)
             with suppress(TimeoutError, EpochfenceError):
                 async with timeout(_CATCH_UP_S):
                     await self._ready.wait()
                     await self._finishing.deliveries.refresh()
-
-        if session not in self._catching_up:
-            self._catching_up[session] = self._tasks.spawn(read())
-        await asyncio.shield(self._catching_up[session])
+            self._prepared.add(session)
 
     def _note_write(self, call: ProxiedCall) -> None:
         """Note a call that is not finished, because it may lie between two that are."""
-        if self.config.finishes and other_tools.may_have_effect(call.session, call.name):
+        if call.name in self.config.tools or other_tools.may_have_effect(call.session, call.name):
             self._finishing.recipients.note_write(call.session, "", self._finishing.running)
 
     async def _finish(self, call: FinishingCall) -> None:
         """Pass on a call that only reads, answer a repeat, and run any other call to its end."""
-        if call.name not in self.config.tools:
-            finishes_others = self.config.server.other_tools == "finish"
-            if finishes_others:
-                await self._other_tools.learn_of(call.session, call.name)
-            if not finishes_others or not other_tools.may_have_effect(call.session, call.name):
-                self._note_write(call)
-                await call.pass_through()
-                return
+        may_write = other_tools.may_have_effect(call.session, call.name)
+        if call.name not in self.config.tools and (self.config.server.other_tools == "pass" or not may_write):
+            self._note_write(call)
+            await call.pass_through()
+            return
         await self._ready.wait()
         await self._finishing.answer_if_repeat(call)
         if call.reply.done():
@@ -426,10 +409,6 @@ class ProxyFence(SessionFence):
         await self._ready.wait()
         self._at_servers.add(call)
         return await self._opener.run(call, self._register_if_new(call), self.config.server)
-
-    async def _enter_task(self, run: Run, task: ServerTask) -> bool:
-        """Write into the log which call a task belongs to. Returns whether the log has taken it."""
-        return await enter_task(self._calls.log, self.config.server, run, task)
 
     def _take_tool_end(self, call: ProxiedCall) -> None:
         """Note that a call's tool has ended. Its answer may correct what the model was told."""
@@ -498,10 +477,3 @@ class ProxyFence(SessionFence):
     def _is_blocking(self, call: ProxiedCall) -> bool:
         """Whether a client of this daemon waits for a call that cannot start before this one has ended."""
         return any(other.run is None and other.conflicts_with(call) for other in self._unanswered.values())
-
-
-async def _max_body_bytes(connection: Connection) -> int:
-    """The largest size of a body in the log."""
-    if isinstance(connection, LooksBack):
-        return await connection.max_body_bytes()
-    return 200_000

@@ -39,10 +39,7 @@ def _values_of(templates: list[str], request: dict[str, Any]) -> list[Any]:
     values = []
     for template in templates:
         value = fill(template, request)
-        if isinstance(value, list):
-            values += value
-        else:
-            values.append(value)
+        values += value if isinstance(value, list) else [value]
     return values
 
 

@@ -73,7 +73,7 @@ class Sent:
     session: Session
     is_started: bool = False
     is_awaited: bool = False
-    """The server's own answer to a finishing call may still come, so nothing is looked up."""
+    """The fence waits for the server's own answer. A finishing call is not looked up meanwhile."""
     has_ended: bool = False
     """The tool has answered with an error after which nothing more can land. One undo is enough."""
     is_undone: bool = False
@@ -235,7 +235,7 @@ class Undoer:
         assert tool.lookup is not None
         values = self._values(effect)
         sent = self.sent.get(values.get("request", ""))
-        if self._needs_no_undo(effect, values) or (sent is not None and sent.is_awaited):
+        if self._needs_no_undo(effect, values) or (sent is not None and sent.is_awaited and tool.in_doubt == "finish"):
             return None
         self._require_same_data(server, values)
         arguments = fill(tool.lookup_arguments, values)

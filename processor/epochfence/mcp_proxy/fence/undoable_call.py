@@ -6,12 +6,14 @@ The server never gets the call's cancellation. It would give no answer then, and
 import asyncio
 import json
 import secrets
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from functools import partial
 
+from epochfence.calls import Calls
 from epochfence.calls.runs import Run
 from epochfence.mcp_proxy.config import ServerConfig, ToolConfig
 from epochfence.mcp_proxy.fence import replies
+from epochfence.mcp_proxy.fence.earlier_tasks import enter_task
 from epochfence.mcp_proxy.fence.fenced_call import DECISION_S, ProxiedCall
 from epochfence.mcp_proxy.transport.messages import OWN_ID, Message, ServerAnswer, to_line
 from epochfence.mcp_proxy.transport.session import PERSON_S, Session
@@ -19,12 +21,9 @@ from epochfence.mcp_proxy.transport.tasks import ServerTask, is_handle
 
 _TICK_S = 1.0
 
-EnterTask = Callable[[Run, ServerTask], Awaitable[bool]]
-"""Writes down in the log which call a task belongs to. Returns whether the log has taken it."""
-
 
 class UndoableCall(ProxiedCall):
-    """A request that is undone unless its success comes in time."""
+    """A request that is undone unless its success comes in time. `calls` gives the core once it is connected."""
 
     def __init__(
         self,
@@ -33,12 +32,10 @@ class UndoableCall(ProxiedCall):
         line: bytes,
         tool: ToolConfig,
         server: ServerConfig,
-        give_up: Callable[[str], None],
-        enter_task: EnterTask,
+        calls: Callable[[], Calls],
     ) -> None:
         super().__init__(session, request, line, tool, server)
-        self._give_up = give_up
-        self._enter_task = enter_task
+        self._calls = calls
         self._task: ServerTask | None = None
         """Set if the client has got the handle of a task. It learns the call's end by asking for that task."""
         self._is_told = False
@@ -103,7 +100,7 @@ class UndoableCall(ProxiedCall):
         self.session.own_tasks.add(task)
         self.session.tasks[task.task_id] = task
         try:
-            is_entered = not self.reply.done() and await self._enter_task(run, task)
+            is_entered = not self.reply.done() and await enter_task(self._calls().log, self.server, run, task)
             if is_entered and not self.reply.done():
                 self._task = task
                 self.reply.set_result(handle.line)
@@ -124,7 +121,7 @@ class UndoableCall(ProxiedCall):
         if not self.reply.done():
             self.reply.set_result(None)
         if self.run is not None:
-            self._give_up(self.run.call_id)
+            self._calls().give_up(self.run.call_id)
 
     def tell(self, reply: bytes | str) -> None:
         """Give the client a line, or an error with this text: as its answer, or as the end of its task. Only once."""

@@ -160,12 +160,8 @@ class HttpClients:
             return refusal(503, TRANSPORT_ERROR, "the config names another server now: start the command again")
         own_url = self._public_url or f"{request.url.scheme}://{request.url.netloc}{PATH}"
         if _is_for_metadata(request):
-            if users is None:
-                return Response(status_code=404)
-            return await users.metadata(own_url)
-        user = None
-        if users is not None:
-            user = await users.user_of(request.headers.get("authorization"), own_url)
+            return Response(status_code=404) if users is None else await users.metadata(own_url)
+        user = None if users is None else await users.user_of(request.headers.get("authorization"), own_url)
         if user is not None and not isinstance(user, User):
             return user
         challenge = partial(users.challenge, own_url) if users is not None else None
@@ -243,9 +239,7 @@ def _read_again(body: bytes, receive: Receive) -> Receive:
     unread = [{"type": "http.request", "body": body, "more_body": False}]
 
     async def again() -> Any:
-        if unread:
-            return unread.pop()
-        return await receive()
+        return unread.pop() if unread else await receive()
 
     return again
 

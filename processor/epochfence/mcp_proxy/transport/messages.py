@@ -91,8 +91,7 @@ class ServerAnswer(NamedTuple):
     @property
     def result(self) -> dict[str, Any]:
         """The result. Empty for a protocol error."""
-        result = self.message.get("result")
-        return result if isinstance(result, dict) else {}
+        return object_in(self.message, "result")
 
     @property
     def never_ran(self) -> bool:

@@ -43,9 +43,7 @@ def is_handle(answer: ServerAnswer) -> bool:
 async def call_to_the_end(session: Session, name: str, arguments: dict[str, Any]) -> ServerAnswer:
     """Call a tool for epochfence itself. Raises the errors of `Session.ask`."""
     answer = await session.call_tool(name, arguments)
-    if is_handle(answer):
-        return await ServerTask(session, answer).follow()
-    return answer
+    return await ServerTask(session, answer).follow() if is_handle(answer) else answer
 
 
 class ServerTask:

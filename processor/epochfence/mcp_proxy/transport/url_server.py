@@ -265,10 +265,8 @@ class UrlServer:
             link, received, about = await self._incoming.get()
             if link is None or (received is None and link is self._links[-1]):
                 return
-            if received is None:  # a former session has ended
-                for_client = self._lost_with(link)
-            else:
-                for_client = await self._for_client(link, received, about)
+            # Without a message, a former session has ended.
+            for_client = self._lost_with(link) if received is None else await self._for_client(link, received, about)
             for message in for_client:
                 yield unmasked(_line_of(message))
             if self._input_has_ended and not self._has_open_requests:
