@@ -215,7 +215,7 @@ def test_a_retry_after_a_dropped_connection_makes_no_second_effect(tmp_path: Pat
             call = {"jsonrpc": "2.0", "id": 1, "method": "tools/call", "params": params}
             with httpx.stream("POST", url, json=call, headers=client.headers, timeout=60):
                 until(lambda seat=seat: f"begin {seat}" in fence.done(), "the call")
-            client.words("free_seat", seat="0")  # the proxy has seen the drop by now
+            client.post({"jsonrpc": "2.0", "id": 2, "method": "ping"})  # the proxy has seen the drop by now
             fence.let(seat)
             until(lambda seat=seat: f"book {seat}" in fence.done(), "the seat to be taken")
             if is_new_session:

@@ -278,7 +278,7 @@ class ProxyFence(SessionFence):
     def is_fenced(self, session: Session, tool: str) -> bool:
         """Whether the session must give a call of this tool to the fence.
 
-        The fence also gets a call that may only read: if it must not overtake an earlier call, or if it is the session's
+        The fence also gets a call that may only read: if it must not overtake an earlier call, or is the session's
         first. It gets an unfenced write if that may come between a call and its repeat.
         """
         if tool in self.config.tools or self._order.has_unsent_calls(session):
