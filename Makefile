@@ -116,7 +116,7 @@ test: check $(if $(RINGS),compiled) ## Run lint, types, the quick tests, and one
 test-all: compiled google-adk ## Run the slow test suites, which `make test` leaves out: about half an hour
 	@$(BIN)/python -m tests.support.runner.rings $(or $(RINGS),rest)
 
-bench: compiled ## Measure throughput, latency and scale, and write docs/performance.md: an hour (SECTIONS='file mcp': only these)
+bench: compiled ## Measure throughput, latency and scale, and write docs/reference/performance.md: an hour (SECTIONS='file mcp': only these)
 	@PYTHONPATH=$(COMPILED) $(BIN)/python -m bench --write $(SECTIONS)
 
 bench-check: compiled ## Check for performance regressions against bench/expected.json: a few minutes

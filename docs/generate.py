@@ -1,9 +1,9 @@
 """Writes the parts of the pages that are made from the code.
 
 - docs/protocol.md: the table of the fold, and the lists of verdicts, statuses and reasons.
-- docs/simulator.md: the options that a promise needs.
-- docs/deploy.md: the settings, and the ACLs of each role from topics/*.yaml.
-- docs/cli.md: the subcommands, from their help texts.
+- docs/guides/simulator.md: the options that a promise needs.
+- docs/guides/deploy.md: the settings, and the ACLs of each role from topics/*.yaml.
+- docs/reference/cli.md: the subcommands, from their help texts.
 
 python -m docs.generate            rewrites the pages
 python -m docs.generate --check    changes nothing; the exit code is 1 if a page is out of date
@@ -25,9 +25,9 @@ from epochfence.protocol.vocabulary import Orphans, Reason, Status, Verdict
 from epochfence.simulation.world import ExplorationSettings, Promise
 
 PAGE = Path(__file__).with_name("protocol.md")
-RIGHTS_PAGE = Path(__file__).with_name("deploy.md")
-VERBS_PAGE = Path(__file__).with_name("cli.md")
-SIMULATOR_PAGE = Path(__file__).with_name("simulator.md")
+RIGHTS_PAGE = Path(__file__).parent / "guides/deploy.md"
+VERBS_PAGE = Path(__file__).parent / "reference/cli.md"
+SIMULATOR_PAGE = Path(__file__).parent / "guides/simulator.md"
 
 
 def table() -> str:
@@ -157,7 +157,7 @@ def main() -> int:
         if "--check" not in sys.argv[1:]:
             file.write_text(new, "utf-8")
         elif new != page:
-            print(f"docs/{file.name} is not what it is made from: run python -m docs.generate", file=sys.stderr)
+            print(f"{file.name} is out of date: run python -m docs.generate", file=sys.stderr)
             old = 1
     return old
 

@@ -1,5 +1,5 @@
 # Alert rules for Prometheus. Name this file under `rule_files`, and scrape the processors as the job `epochfence`.
-# docs/operate.md says what to do about each alert.
+# docs/guides/operate.md says what to do about each alert.
 groups:
   - name: epochfence
     rules:

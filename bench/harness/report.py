@@ -1,4 +1,6 @@
-"""How figures get into docs/performance.md: each section stands between two markers, and noise is shown as a range."""
+"""How figures get into docs/reference/performance.md: each section stands between two markers, and
+noise is shown as a range.
+"""
 
 import argparse
 import re
@@ -7,7 +9,7 @@ from collections.abc import Iterable, Sequence
 
 from bench.harness.processes import ROOT
 
-PAGE = ROOT / "docs" / "performance.md"
+PAGE = ROOT / "docs/reference/performance.md"
 README = ROOT / "README.md"
 RATIO_TO_STREAMS = re.compile(r"[\d.]+(?: to [\d.]+)? times the warm rate of Kafka Streams")
 """The README repeats these words of the section `small`."""

@@ -1,8 +1,8 @@
 """The errors of this program. Their class says who can solve the problem.
 
 A mistake in a sender's event leads to a decision, never to an error. Each class has its exit code of the command line
-(docs/cli.md). The message is for a person: it names the topic, partition and offset if there is one, and what to do
-next.
+(docs/reference/cli.md). The message is for a person: it names the topic, partition and offset if there is one, and what
+to do next.
 """
 
 import os

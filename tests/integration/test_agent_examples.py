@@ -45,7 +45,9 @@ def test_the_seat_that_came_too_late_is_free_again(program: Path, tmp_path: Path
 
 
 def test_the_code_of_the_page(tmp_path: Path) -> None:
-    (code,) = re.findall(r"^```python\n(.*?)^```$", (ROOT / "docs/agents.md").read_text(), re.MULTILINE | re.DOTALL)
+    (code,) = re.findall(
+        r"^```python\n(.*?)^```$", (ROOT / "docs/reference/agents.md").read_text(), re.MULTILINE | re.DOTALL
+    )
     program = tmp_path / "page.py"
     program.write_text(code)
     assert run(program, tmp_path) == "seat 12 is yours\n"

@@ -11,7 +11,7 @@ from tests.support.servers.corner import until
 
 pytestmark = pytest.mark.integration
 
-QUICKSTART = (ROOT / "docs" / "kafka-quickstart.md").read_text("utf-8")
+QUICKSTART = (ROOT / "docs/guides/kafka-quickstart.md").read_text("utf-8")
 
 
 def test_the_quickstart_and_then_the_readme(fenced, tmp_path):

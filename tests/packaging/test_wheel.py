@@ -149,7 +149,7 @@ def editable(tmp_path_factory: pytest.TempPathFactory) -> Installed:
 
 @pytest.fixture(scope="module")
 def from_git(tmp_path_factory: pytest.TempPathFactory) -> Installed:
-    """The newest commit, with an extra, in the form that docs/install.md gives."""
+    """The newest commit, with an extra, in the form that docs/guides/install.md gives."""
     if not (REPOSITORY / ".git").exists():
         pytest.skip("not a git checkout")
     address = f"epochfence[console] @ git+file://localhost{REPOSITORY}"

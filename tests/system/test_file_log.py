@@ -291,7 +291,7 @@ def test_a_log_of_another_prefix_is_refused_whether_or_not_its_processor_runs(fo
 
 
 def test_a_copy_of_a_log_in_use_is_whole(folder: Path) -> None:
-    """The command in docs/file-log.md. `cp` would miss what is still in the write-ahead log."""
+    """The command in docs/guides/file-log.md. `cp` would miss what is still in the write-ahead log."""
     path, copy = folder / "agent.epochfence", folder / "copy.epochfence"
 
     def make_a_copy() -> None:

@@ -1,4 +1,7 @@
-"""The programs of docs/hosts.md and docs/changing-a-tool.md run in their real hosts. The backend is a folder."""
+"""The programs of docs/guides/hosts.md and docs/guides/changing-a-tool.md run in their real hosts.
+
+The backend is a folder.
+"""
 
 import re
 import socket
@@ -52,7 +55,7 @@ class Host:
         self.folder = folder
         self.variables = environment() | {"EPOCHFENCE_LOG": address(folder), "IPYTHONDIR": str(folder)}
         (folder / "shipped").mkdir()
-        self.write(programs_of("hosts.md") | {"warehouse.py": WAREHOUSE})
+        self.write(programs_of("guides/hosts.md") | {"warehouse.py": WAREHOUSE})
 
     def write(self, programs):
         for name, code in programs.items():
@@ -161,7 +164,7 @@ def test_a_short_job_and_then_a_change_of_its_tool(host):
         assert host.run("job.py", "monday", *parcels).returncode == 0
     assert host.shipped == ["box 1", "box 2"]
 
-    page = programs_of("changing-a-tool.md")
+    page = programs_of("guides/changing-a-tool.md")
     exported = run_verb("audit", "export", str(host.folder / "production"), "--log", address(host.folder))
     assert exported.returncode == 0, exported.stderr
     check = ["-c", "import test_tools; test_tools.test_the_stored_calls_can_be_undone()"]

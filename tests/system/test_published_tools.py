@@ -21,7 +21,7 @@ from tests.support.processes.docstring_examples import example_in
 from tests.support.processes.tutorial import README, blocks, section
 from tests.support.processes.verbs import ROOT
 
-PAGE = (ROOT / "docs" / "test-your-tools.md").read_text("utf-8")
+PAGE = (ROOT / "docs/guides/test-your-tools.md").read_text("utf-8")
 TESTED_ELSEWHERE = ("recipes.md", "choosing.md", "tutorial.md")
 VALUES = {int: 14, str: "A2"}
 
@@ -96,7 +96,7 @@ def test_a_published_tool_passes_the_probe(program, tmp_path, monkeypatch):
 
 
 def test_the_example_for_choosing_is_a_recipe():
-    (program,) = blocks((ROOT / "docs" / "choosing.md").read_text("utf-8"), "python")
+    (program,) = blocks((ROOT / "docs/guides/choosing.md").read_text("utf-8"), "python")
     assert program in (ROOT / "examples" / "recipes" / "rest_api.py").read_text("utf-8")
 
 

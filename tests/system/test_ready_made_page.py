@@ -1,4 +1,7 @@
-"""The examples of ready-made tools in docs/frameworks.md. Those of LangChain and ADK run in the environment of ADK."""
+"""The examples of ready-made tools in docs/guides/frameworks.md.
+
+Those of LangChain and ADK run in the environment of ADK.
+"""
 
 import asyncio
 import json

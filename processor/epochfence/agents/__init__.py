@@ -1,4 +1,4 @@
-"""A fence around the tools of an agent: see docs/agents.md.
+"""A fence around the tools of an agent: see docs/reference/agents.md.
 
 The adapters for frameworks are `epochfence.agents.langchain`, `.pydantic_ai`, `.openai_agents`, `.mcp` and `.fastmcp`.
 Each needs the extra with its name.

@@ -1,4 +1,4 @@
-"""The interface for the adapter of a framework: see docs/adapters.md."""
+"""The interface for the adapter of a framework: see docs/guides/adapters.md."""
 
 from epochfence.agents.history.missed_calls import ListedCall, Missed, MissedCall
 from epochfence.agents.history.rules import MessageKind

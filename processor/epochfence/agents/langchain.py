@@ -1,6 +1,6 @@
 """A fence for the tools of a LangChain or LangGraph agent.
 
-docs/frameworks.md also shows a graph of your own, and a return to an earlier checkpoint.
+docs/guides/frameworks.md also shows a graph of your own, and a return to an earlier checkpoint.
 
 Example:
 

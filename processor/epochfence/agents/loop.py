@@ -1,6 +1,6 @@
 """The fence for a hand-written tool loop on a provider's SDK. The program keeps its loop, its client and its messages.
 
-docs/frameworks.md shows a complete loop.
+docs/guides/frameworks.md shows a complete loop.
 """
 
 import inspect

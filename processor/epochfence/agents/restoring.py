@@ -1,4 +1,4 @@
-"""Compares a framework's history with the calls of its conversation: see docs/adapters.md.
+"""Compares a framework's history with the calls of its conversation: see docs/guides/adapters.md.
 
 After a crash or a fork, a history may lack a call whose effect stands. After an undo, it shows an effect that is gone.
 This module finds what to add. `history.rules` says where it goes.

@@ -1,4 +1,4 @@
-"""Reads a log: what happened, and whether the log can be trusted. See docs/audit.md. Users import these names.
+"""Reads a log: what happened, and whether the log can be trusted. See docs/guides/audit.md. Users import these names.
 
 Nothing here can write to a cluster. A test checks that no producer can be reached.
 

@@ -229,7 +229,7 @@ class LateResults:
         return self.by_outcome.total()
 
     def to_json(self) -> dict[str, Any]:
-        """Its fields in the report as JSON, which docs/audit-formats.md lists."""
+        """Its fields in the report as JSON, which docs/reference/audit-formats.md lists."""
         return {
             "count": self.count,
             "by_outcome": _named(self.by_outcome),
@@ -255,7 +255,7 @@ class GhostWrites:
         return self.rejected + self.accepted
 
     def to_json(self) -> dict[str, Any]:
-        """Its fields in the report as JSON, which docs/audit-formats.md lists."""
+        """Its fields in the report as JSON, which docs/reference/audit-formats.md lists."""
         return {
             "count": self.count,
             "rejected_here": self.rejected,

@@ -1,4 +1,7 @@
-"""The command line. Each verb is a module without logic of its own. docs/cli.md is generated from the help texts."""
+"""The command line.
+
+Each verb is a module without logic of its own. docs/reference/cli.md is generated from the help texts.
+"""
 
 import gc
 import inspect
@@ -33,7 +36,7 @@ GROUPS = {
     "Connect other programs": ("send", "decisions", "publish"),
     "Try the protocol": ("demo", "simulate", "fold", "explore"),
 }
-"""The reader's job -> its verbs. The help and docs/cli.md have this order, with the everyday jobs first."""
+"""The reader's job -> its verbs. The help and docs/reference/cli.md have this order, with the everyday jobs first."""
 VERBS = {verb: group for group, verbs in GROUPS.items() for verb in verbs}
 """Verb -> its group. The verb's module in this package has the same name."""
 

@@ -1,4 +1,6 @@
-"""Planners, gateways, compensators and readers: see docs/clients/README.md. These are the names that users import.
+"""Planners, gateways, compensators and readers: see docs/reference/clients/README.md.
+
+These are the names that users import.
 
 Each name is imported at its first use. FenceGuard, FencedOffError and SqlJournal need the extra `sql`.
 """

@@ -1,6 +1,6 @@
 """Produce events and consume decisions with confluent-kafka's own `Producer` and `Consumer`.
 
-docs/clients/confluent-kafka.md has examples. Each `settings` argument defaults to `load_settings()`.
+docs/reference/clients/confluent-kafka.md has examples. Each `settings` argument defaults to `load_settings()`.
 """
 
 import base64
@@ -84,8 +84,8 @@ class Partitioner:
 class EventSerializer(Serializer):
     """Serializes an event, or a dict with its fields. `source` is the sender's name for a dict that has none.
 
-    A dict has the fields of docs/json-lines.md, and its bodies may also be bytes. The topic gives its `type`. By
-    default `event_id` and `execution_id` are random, `occurred_at_ms` is now, and `orphans` is COMPENSATE.
+    A dict has the fields of docs/reference/json-lines.md, and its bodies may also be bytes. The topic gives its `type`.
+    By default `event_id` and `execution_id` are random, `occurred_at_ms` is now, and `orphans` is COMPENSATE.
     """
 
     def __init__(self, source: str = "") -> None:

@@ -1,4 +1,7 @@
-"""`fence.toml` names the real server, its fenced tools, and how each tool is undone. docs/mcp.md describes the file."""
+"""`fence.toml` names the real server, its fenced tools, and how each tool is undone.
+
+docs/guides/mcp.md describes the file.
+"""
 
 import json
 import os

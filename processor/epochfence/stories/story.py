@@ -49,7 +49,7 @@ class Story(CallView):
 
 
 def as_json(story: CallView, *, bodies: bool) -> dict[str, Any]:
-    """The story as a flat object. docs/audit-formats.md lists the fields."""
+    """The story as a flat object. docs/reference/audit-formats.md lists the fields."""
     flat = {
         "call_id": story.call_id,
         "incarnation": story.incarnation,

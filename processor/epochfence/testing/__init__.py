@@ -1,4 +1,4 @@
-"""For tests of your own tools and agents (docs/test-your-tools.md), and of planners, gateways and compensators.
+"""For tests of your own tools and agents (docs/guides/test-your-tools.md), and of planners, gateways and compensators.
 
     from epochfence.testing import MemoryCluster, run
 
@@ -12,7 +12,7 @@
         run(scene())
 
 `pytest_plugins = ["epochfence.testing.plugin"]` adds fixtures, among them a real broker in a container
-(docs/clients/testing.md).
+(docs/reference/clients/testing.md).
 """
 
 from epochfence.stories.probe_report import ProbeCheck, ProbeFinding, ProbeReport

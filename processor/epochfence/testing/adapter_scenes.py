@@ -1,4 +1,4 @@
-"""Scenes that every adapter for an agent framework must pass: see docs/adapters.md.
+"""Scenes that every adapter for an agent framework must pass: see docs/guides/adapters.md.
 
     @pytest.mark.parametrize("scene", SCENES)
     def test_my_adapter(scene):

@@ -1,4 +1,4 @@
-"""Reads events and writes decisions as JSON Lines, for the command line (docs/json-lines.md).
+"""Reads events and writes decisions as JSON Lines, for the command line (docs/reference/json-lines.md).
 
 A typed line can release a call. So this module never guesses. If a value has exactly one meaning, it is accepted in any
 spelling. Otherwise it is refused, and the error names the field, the cause and the allowed values.

@@ -1,4 +1,7 @@
-"""The hand-written loops of docs/frameworks.md and of the examples, and one on the Responses API. Use `through`."""
+"""The hand-written loops of docs/guides/frameworks.md and of the examples, and one on the Responses API.
+
+Use `through`.
+"""
 
 import copy
 from pathlib import Path

@@ -1,4 +1,6 @@
-"""Runs the examples of ready-made tools in docs/frameworks.md, with a mail server and a model that asks twice."""
+"""Runs the examples of ready-made tools in docs/guides/frameworks.md, with a mail server and a
+model that asks twice.
+"""
 
 import ast
 import inspect
@@ -13,7 +15,7 @@ from epochfence.agents import Fence, fenced
 from epochfence.testing import MemoryCluster
 from epochfence.testing.adapter_scenes import Ask, Script
 
-_TEXT = (Path(__file__).parents[3] / "docs" / "frameworks.md").read_text("utf-8")
+_TEXT = (Path(__file__).parents[3] / "docs/guides/frameworks.md").read_text("utf-8")
 _SERVER = """
 import sys
 
@@ -40,7 +42,9 @@ def block_after(words: str) -> str:
 
 async def run_block(words: str, **names: Any) -> dict[str, Any]:
     """Run the code after these words, and return its variables."""
-    running = eval(compile(block_after(words), "docs/frameworks.md", "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT), names)
+    running = eval(
+        compile(block_after(words), "docs/guides/frameworks.md", "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT), names
+    )
     if inspect.isawaitable(running):
         await running
     return names
@@ -56,7 +60,7 @@ class Page:
         """`names`: all that the example uses and does not define."""
         source = block_after("## Ready-made tools") + block_after(f"**{framework}.**")
         in_memory = SimpleNamespace(open=partial(Fence.open, connection=MemoryCluster().connect()))
-        code = compile(source, "docs/frameworks.md", "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
+        code = compile(source, "docs/guides/frameworks.md", "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
         await eval(code, {"Fence": in_memory, "fenced": fenced, **names})
 
     def expect_one_mail(self) -> None:

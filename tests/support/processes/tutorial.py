@@ -8,7 +8,7 @@ import sys
 from tests.support.processes.verbs import ROOT, command_line
 
 README = (ROOT / "README.md").read_text("utf-8")
-PAGE = (ROOT / "docs" / "tutorial.md").read_text("utf-8")
+PAGE = (ROOT / "docs/guides/tutorial.md").read_text("utf-8")
 ON_A_FILE, _, ON_KAFKA = PAGE.partition("\n## 6. ")
 
 
@@ -28,7 +28,7 @@ def with_prefix(program, prefix):
 README_ON_KAFKA = section(README, "On Kafka")
 README_EXAMPLE = blocks(section(README, "In an agent"), "python")[0]
 README_OUTPUT = blocks(section(README, "In an agent"), "text")[0]
-_FINISHING = section((ROOT / "docs" / "late-effects.md").read_text("utf-8"), "Finishing")
+_FINISHING = section((ROOT / "docs/reference/late-effects.md").read_text("utf-8"), "Finishing")
 FINISHING_EXAMPLE = blocks(_FINISHING, "python")[0]
 FINISHING_OUTPUT = blocks(_FINISHING, "text")[0]
 

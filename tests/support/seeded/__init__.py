@@ -3,5 +3,5 @@
     python -m tests.support.seeded --seed 7          one run, with what happened
     python -m tests.support.seeded --seeds 5000      many; each failing seed is printed first
 
-docs/testing.md (Whole runs from a seed) says what is simulated and what is not.
+docs/internals/testing.md (Deterministic simulation) says what is simulated and what is not.
 """

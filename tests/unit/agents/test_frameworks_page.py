@@ -1,4 +1,6 @@
-"""The recipes of docs/frameworks.md: hand-written nodes, state after an undo, hooks, and the order of decorators."""
+"""The recipes of docs/guides/frameworks.md: hand-written nodes, state after an undo, hooks, and the
+order of decorators.
+"""
 
 import asyncio
 

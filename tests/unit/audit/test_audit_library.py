@@ -1,4 +1,6 @@
-"""`epochfence.audit` as a library: what docs/audit.md shows runs, and nothing in its reach can write to a cluster."""
+"""`epochfence.audit` as a library: what docs/guides/audit.md shows runs, and nothing in its reach
+can write to a cluster.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +33,7 @@ from tests.support.logs.incident import acted_out
 from tests.support.logs.memory_archive import DECISIONS, NAMES, MemoryArchive
 from tests.support.processes.verbs import environment
 
-PAGE = (Path(__file__).parents[3] / "docs" / "audit.md").read_text("utf-8")
+PAGE = (Path(__file__).parents[3] / "docs/guides/audit.md").read_text("utf-8")
 PACKAGE = Path(epochfence.__file__).parent
 
 
@@ -42,7 +44,7 @@ def examples() -> list[str]:
 def test_the_example_runs(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
     monkeypatch.setattr("epochfence.audit.open_cluster", lambda: acted_out(1))
     (example,) = examples()
-    exec(compile(example, "docs/audit.md", "exec"), {})
+    exec(compile(example, "docs/guides/audit.md", "exec"), {})
     said = capsys.readouterr().out.splitlines()
     assert re.fullmatch(r"[1-9]\d* late, p99 \d+ ms", said[0])
     assert "STALE_EPOCH" in "".join(said[1:-1])

@@ -62,7 +62,7 @@ def test_every_test_that_is_named_is_there(path: Path) -> None:
 
 
 def test_every_file_that_the_architecture_names_is_there() -> None:
-    page = (ROOT / "docs" / "architecture.md").read_text("utf-8")
+    page = (ROOT / "docs/internals/architecture.md").read_text("utf-8")
     names = re.findall(r"`([\w/]+(?:\.py|/))`", page) + re.findall(r"<br>([\w/]+\.py)", page)
     assert len(names) > 30
     places = ROOT / "processor" / "epochfence", ROOT
@@ -70,7 +70,7 @@ def test_every_file_that_the_architecture_names_is_there() -> None:
 
 
 def test_every_decision_is_listed() -> None:
-    folder = ROOT / "docs" / "decisions"
+    folder = ROOT / "docs/internals/decisions"
     listed = re.findall(r"\(([\w-]+\.md)\)", (folder / "README.md").read_text("utf-8"))
     assert sorted([*listed, "README.md"]) == sorted(path.name for path in folder.glob("*.md"))
 
@@ -82,7 +82,7 @@ def test_generated_pages_agree_with_the_code(path: Path) -> None:
 
 
 def test_every_setting_is_told_with_its_default() -> None:
-    page = (ROOT / "docs" / "deploy.md").read_text("utf-8")
+    page = (ROOT / "docs/guides/deploy.md").read_text("utf-8")
     told = {row[0].strip("`"): row[1].strip("`") for row in rows(page, "| setting | default |")}
     assert told.keys() == Settings.model_fields.keys()
     for name, field in Settings.model_fields.items():
@@ -101,7 +101,7 @@ def test_every_verb_has_a_section() -> None:
 @pytest.mark.parametrize("words", [words for words, _ in verbs.commands()])
 def test_help_says_what_the_page_says(words: str) -> None:
     """`--help` as a person sees it, on a terminal that breaks no line, beside the section of the page."""
-    page = (ROOT / "docs" / "cli.md").read_text("utf-8")
+    page = (ROOT / "docs/reference/cli.md").read_text("utf-8")
     verbs_part = page.partition("<!-- verbs: begin -->")[2].partition("<!-- verbs: end -->")[0]
     section = verbs_part.partition(f"\n### {words}\n")[2].partition("\n##")[0]
     ran = CliRunner().invoke(app, [*words.split(), "--help"], env={"COLUMNS": "2000"})
@@ -138,7 +138,7 @@ def test_the_changelog_begins_with_the_version_of_the_package() -> None:
 
 
 def test_every_exit_code_of_an_error_is_in_the_page() -> None:
-    page = (ROOT / "docs" / "cli.md").read_text("utf-8")
+    page = (ROOT / "docs/reference/cli.md").read_text("utf-8")
     told = {int(row[0]) for row in rows(page, "| exit code | meaning |") if row[0].isdigit()}
     codes = {EpochfenceError.exit_code, *(kind.exit_code for kind in EpochfenceError.__subclasses__())}
     assert codes <= told
@@ -146,7 +146,7 @@ def test_every_exit_code_of_an_error_is_in_the_page() -> None:
 
 def test_the_refusals_that_are_listed_are_those_that_are_said() -> None:
     """Each quoted message, between its gaps, is a text of the engine."""
-    page = (ROOT / "docs" / "operate.md").read_text("utf-8")
+    page = (ROOT / "docs/guides/operate.md").read_text("utf-8")
     engine = " ".join(path.read_text("utf-8") for path in (ROOT / "processor" / "epochfence" / "engine").glob("*.py"))
     said = re.sub(r'"\s*\n\s*f?"', "", engine)
     for message, *_ in rows(page, "| message | cause |"):

@@ -1,1 +1,4 @@
-"""Conversations of real agent frameworks with a shop that fails, on replicas that are killed. See docs/testing.md."""
+"""Conversations of real agent frameworks with a shop that fails, on replicas that are killed.
+
+See docs/internals/testing.md.
+"""
