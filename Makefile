@@ -138,6 +138,10 @@ explore: setup ## Model-check with larger bounds than `make test-all`: about an 
 	@$(BIN)/epochfence explore --seal
 	@$(BIN)/python -m tests.support.replicas
 	@$(BIN)/python -m tests.support.replicas.finishing
+	@for second in lagging new; do \
+	  $(BIN)/python -m tests.support.replicas --second $$second --stop crash || exit; \
+	  $(BIN)/python -m tests.support.replicas.finishing --second $$second --every 31 || exit; \
+	done
 	@$(BIN)/python -m tests.support.black_box
 
 seeds: setup ## Run the deterministic simulation with fault injection: 5,000 seeds in a few minutes (SEEDS=100)
