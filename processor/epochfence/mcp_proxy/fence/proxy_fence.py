@@ -11,7 +11,6 @@ from epochfence.calls import Calls, Ended
 from epochfence.calls.unfinished import UnfinishedCall, as_target
 from epochfence.clients import FileJournal, connect
 from epochfence.clients.attention import with_all_clear
-from epochfence.clients.connections.interface import LooksBack
 from epochfence.clients.round_trip import end_tasks
 from epochfence.compat.mcp_state import ReleasedNotes
 from epochfence.errors import EpochfenceError
@@ -104,7 +103,7 @@ class ProxyFence(SessionFence):
         server = self.config.server.name
         notes = await in_thread(ReleasedNotes, self._files.folder)
         async with connect(self._settings) as connection:
-            max_body_bytes = await connection.max_body_bytes() if isinstance(connection, LooksBack) else 200_000
+            max_body_bytes = await connection.max_body_bytes()
             self._bodies = await in_thread(Bodies, self._files.bodies, max_body_bytes, connection.decisions_topic_id)
             self._undoer = self._undoer or Undoer(self._name, self._bodies, notes, self._session_for)
             self._tools |= self._tools_of(self.config)
