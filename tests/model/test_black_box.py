@@ -15,6 +15,11 @@ def test_the_backend_holds_what_the_conversations_were_told(first):
     assert {seed: faults for seed in range(first, first + 20) if (faults := play(seed).faults)} == {}
 
 
+@pytest.mark.parametrize("seed", [103, 999], ids=["a resource is held for ever", "only a tool gets an awaited answer"])
+def test_a_seed_that_has_found_a_fault(seed):
+    assert play(seed).faults == []
+
+
 def test_consecutive_seeds_call_a_tool_with_every_combination_of_options():
     plans = map(Plan, range(5_000))
     assert {plan.tools[job.tool] for plan in plans for job in plan.jobs} == set(COMBINATIONS)

@@ -11,6 +11,7 @@ The bookmark of the history says which entries are new, and which calls still ow
 """
 
 import asyncio
+import math
 from collections.abc import Callable, Container, Iterable
 from contextlib import aclosing
 from dataclasses import dataclass, field, replace
@@ -167,11 +168,7 @@ class _ConversationReading:
 
     async def read(self, entries: list[Numbered[ConversationEntry]], agent: str, is_lost: IsLost) -> Unseen:
         """Sort the calls of these entries into the lists of `Unseen`."""
-        delivered = {
-            told.entry.call_id
-            for told in entries
-            if isinstance(told.entry, CallTold) and told.entry.note is not None and not is_lost(_as_request(told.entry))
-        }
+        delivered = _delivered([numbered.entry for numbered in entries], is_lost)
         requests = first_entries(entries, agent)
         left_ids = {numbered.entry.call_id for numbered in entries if isinstance(numbered.entry, CallAwaited)}
         for request in requests:
@@ -325,6 +322,26 @@ class _ConversationReading:
                 self._unseen.taken_back.append(Seen(told.entry.to_fields(), call, state, undo))
         if not is_over(undo):
             self._new.without_end.append(told.number)
+
+
+def _delivered(entries: list[ConversationEntry], is_lost: IsLost) -> set[str]:
+    """The calls whose ends the history has as answers. An answer to a tool does not reach a caller outside of it."""
+    awaited_at: dict[str, float] = {}
+    for left in entries:
+        if isinstance(left, CallAwaited):
+            awaited_at[left.call_id] = min(_depth(left.note), awaited_at.get(left.call_id, math.inf))
+    delivered = set()
+    for told in entries:
+        if not isinstance(told, CallTold) or told.note is None or is_lost(_as_request(told)):
+            continue
+        if _depth(told.note) <= awaited_at.get(told.call_id, math.inf):
+            delivered.add(told.call_id)
+    return delivered
+
+
+def _depth(note: ledgers.Fields) -> float:
+    """How deep within fenced tools a request was made. Within the tool of a step, a request has no note."""
+    return float(note.get("inside", 0)) if note else math.inf
 
 
 def _as_request(told: CallTold) -> dict[str, Any]:
