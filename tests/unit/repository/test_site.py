@@ -14,7 +14,7 @@ def test_the_menu_has_each_page_of_the_manual_once():
 
 def test_a_linked_file_or_folder_gets_a_page(tmp_path):
     site.copy_pages(site.ROOT, tmp_path)
-    assert "](../examples/agents/on_mcp.py.md)" in (tmp_path / "docs/guides/frameworks.md").read_text()
+    assert "](../../examples/agents/on_mcp.py.md)" in (tmp_path / "docs/guides/frameworks.md").read_text()
     example = (site.ROOT / "examples/agents/on_mcp.py").read_text()
     assert example in (tmp_path / "examples/agents/on_mcp.py.md").read_text()
     assert "[decision.avsc](schemas/decision.avsc.md)" in (tmp_path / "schemas.md").read_text()
