@@ -21,7 +21,7 @@ from epochfence.agents.identity.keys import key_text
 from epochfence.agents.identity.same_call import ToolChangedError
 from epochfence.agents.scope import call_sites
 from epochfence.agents.scope.awaiters import Waits, future_of_this_thread, is_forsaken, running_future
-from epochfence.agents.scope.hosts import warn_of_unknown_site
+from epochfence.agents.scope.host_warnings import warn_of_unknown_site
 from epochfence.agents.values.answers import CONVERTED, NOT_STORED, TOO_LARGE, AnswerNotStoredError, stored_answer
 from epochfence.agents.values.arguments import Given
 from epochfence.agents.values.conversion import (

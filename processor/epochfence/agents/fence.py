@@ -25,7 +25,7 @@ from epochfence.agents.declared import NOT_SAID, OPEN_FENCES, FencedTool, tool_o
 from epochfence.agents.history import missed_calls
 from epochfence.agents.history.missed_calls import IsKnown, ListedCall, Missed, knows_all
 from epochfence.agents.history.model_messages import NotDone
-from epochfence.agents.scope import call_sites, hosts
+from epochfence.agents.scope import call_sites, host_warnings
 from epochfence.agents.scope.call_sites import CallIdentity, ModelCall
 from epochfence.agents.scope.model_calls import answer_or_raise, undelivered
 from epochfence.agents.scope.transactions import TransactionBlock
@@ -171,7 +171,7 @@ class Fence(WholeRuns):
             stack.callback(loop.call_soon_threadsafe, ends.set)
             fence = opened.result()
             stack.enter_context(closed_at_the_end(fence.close))
-            stack.enter_context(hosts.closed_with_its_worker(fence.close))
+            stack.enter_context(host_warnings.closed_with_its_worker(fence.close))
             fence._is_left_open = True
             fence._close = stack.pop_all().close
         return fence
@@ -387,7 +387,7 @@ class Fence(WholeRuns):
         self._core.require_this_process()
         if self._is_left_open:
             self._is_left_open = False
-            hosts.warn_if_never_closed(tool)
+            host_warnings.warn_if_never_closed(tool)
         owner = arguments.pop("self", NOT_SAID)
         only_owner = self._owners.get(tool.name, NOT_SAID)
         with call_sites.found_for(self):

@@ -77,7 +77,6 @@ with extra("langchain"):
     from pydantic import ValidationError
 
 ToolOutput: TypeAlias = ToolMessage | Command[Any]
-Answer = ToolOutput  # its name in release 0.2.0
 
 
 class RunEndsError(FenceAwayError, GraphBubbleUp):

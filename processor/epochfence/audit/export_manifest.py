@@ -80,10 +80,6 @@ class StatedCheckpoint(_ManifestPart):
     max_body_bytes: int
 
 
-Standing = StatedCheckpoint
-"""Its name in release 0.1.0."""
-
-
 class ExportedPartition(_ManifestPart):
     """The beginning and the end of a partition's decisions."""
 

@@ -190,10 +190,6 @@ class WaitingCall(NamedTuple):
     """Whether this began before the range. Then `since_ms` is its first decision in the range."""
 
 
-Standing = WaitingCall
-"""Its name in release 0.1.0."""
-
-
 class NotFinal(NamedTuple):
     """Calls of a tool with `orphans=REPORT` that had a success after the compensator's OK."""
 

@@ -13,6 +13,7 @@ import json
 from collections.abc import Awaitable
 from typing import Any
 
+from epochfence.calls.earlier_call_wait import Waiting
 from epochfence.calls.finishing.equal_calls import target_digest
 from epochfence.calls.finishing.ledger import bar_older_replicas
 from epochfence.calls.identity import Identity, newest_run
@@ -20,7 +21,6 @@ from epochfence.calls.request import OuterCallEndedError, Request, Services
 from epochfence.calls.resources import Free
 from epochfence.calls.runs import Phase, Run, RunEvent
 from epochfence.calls.unfinished import target_of
-from epochfence.calls.waiting import Waiting
 from epochfence.clients.handlers import NoEffect
 from epochfence.clients.ledgers import LedgerHead
 from epochfence.protocol.conventions import ledgers

@@ -10,23 +10,23 @@ from contextlib import aclosing, nullcontext
 from dataclasses import replace
 from typing import NamedTuple
 
-from epochfence.calls import steps
+from epochfence.calls import repetition_rules
 from epochfence.calls.before_start import Prerequisites
 from epochfence.calls.call_log import Opened, Standing, is_absent, is_over, kind_of, known, ref_of
 from epochfence.calls.conversations import has_later_effect
+from epochfence.calls.earlier_call_wait import Waiting
 from epochfence.calls.finishing.caller import Caller
 from epochfence.calls.finishing.ledger import START_DELAY_MS, stored_ending
 from epochfence.calls.finishing.opened_call import finish_options
 from epochfence.calls.finishing.rules import may_run_anew
 from epochfence.calls.identity import Identity, raise_newest_run
 from epochfence.calls.opening_event import opening_event
+from epochfence.calls.repetition_rules import TAKEN_BACK, NextStep, Outcome, RunEnd
 from epochfence.calls.request import Ended, OuterCallEndedError, Request, Services
 from epochfence.calls.resources import Free
 from epochfence.calls.rollback import TakenBackInPartError
 from epochfence.calls.runs import Lineage, Phase, Run
 from epochfence.calls.single_try import SingleTry
-from epochfence.calls.steps import TAKEN_BACK, NextStep, Outcome, RunEnd
-from epochfence.calls.waiting import Waiting
 from epochfence.clients.call_state import CallHistory
 from epochfence.clients.outcomes import (
     Cancelled,
@@ -115,10 +115,10 @@ class Call:
             finally:
                 self._leave_run()
 
-            # 4. If the outcome is not this request's own, `steps` says whether it is the answer or another run follows.
+            # 4. If the outcome is not this request's own, the rules say if it is the answer or another run follows.
             if not await self._claim_own_outcome(opened, ended):
                 end = await self._read_end(ended.outcome)
-                step = steps.next_step(end)
+                step = repetition_rules.next_step(end)
                 if step is not NextStep.ANSWER and not self.is_cancelled:
                     await self._go_on(step, end)
                     continue
@@ -290,7 +290,7 @@ class Call:
         is_finished = isinstance(tries, Caller)
         if is_finished:
             self._wait_until_s = self._end_of_a_wait_s()  # the time of a doubt is no wait for other calls
-        if self.request.outer is not None and (not is_finished or steps.is_final(state)):
+        if self.request.outer is not None and (not is_finished or repetition_rules.is_final(state)):
             await self._services.rollback.note_end(self.request.outer, self.request.tool.name, state)
         if self._prerequisites.error is not None:
             raise self._prerequisites.error
@@ -354,7 +354,7 @@ class Call:
         A request that has started the tool late may not be the opener of a keyed call, so it takes a hold.
         """
         outcome, run = ended
-        if run is None or not steps.is_own_end(outcome, has_started=_has_started(run)):
+        if run is None or not repetition_rules.is_own_end(outcome, has_started=_has_started(run)):
             return False
         if not isinstance(outcome, Committed):
             self._note_dead_end(RunEnd(outcome, is_wanted=self._identity.is_key or self.request.tool.finishes))
@@ -365,14 +365,14 @@ class Call:
 
     def _note_dead_end(self, end: RunEnd) -> None:
         """Tell the outer call if each further try of its tool would get this failure again."""
-        if self.request.outer is not None and steps.is_dead_end(end):
+        if self.request.outer is not None and repetition_rules.is_dead_end(end):
             self.request.outer.dead_inner.add(end.outcome.call_id)
 
     async def _read_end(self, outcome: Outcome) -> RunEnd:
-        """Gather the facts for `steps.next_step`, until it has a step that ends the run."""
+        """Gather the facts for `repetition_rules.next_step`, until it has a step that ends the run."""
         end = await self._first_facts(outcome)
         while True:
-            step = steps.next_step(end)
+            step = repetition_rules.next_step(end)
             if step is NextStep.WAIT_FOR_UNDO:
                 end = await self._wait_for_undo(end)
             elif step is NextStep.ASK_ABOUT_STEP:
@@ -447,7 +447,7 @@ class Call:
         is_undo_refused = False
         if isinstance(state, Compensated) and state.unsettled:
             is_undo_refused = await self._calls.refusal(state) is not None
-        return steps.answer_of(end, is_undo_refused=is_undo_refused)
+        return repetition_rules.answer_of(end, is_undo_refused=is_undo_refused)
 
     async def _go_on(self, step: NextStep, end: RunEnd) -> None:
         """Choose the run that this request follows next."""
@@ -485,7 +485,7 @@ class Call:
         if not isinstance(outcome, Committed | Failed) and outcome.reason == TAKEN_BACK:
             return  # the undo of a success has an entry of its own
         may_seem_untold = ended.run is None or isinstance(outcome, KeptAnswer | Kept)
-        if not steps.is_final(outcome):
+        if not repetition_rules.is_final(outcome):
             await self._append_to_conversation(self._awaited(outcome.call_id, outcome))
         elif may_seem_untold and not self.is_cancelled and (is_given_up or self.request.tool.finishes):
             await self._append_to_conversation(CallTold(outcome.call_id, self._services.agent, self.request.note))
@@ -494,7 +494,9 @@ class Call:
         """The entry for a caller that leaves with `outcome`. A cancelled caller has got none."""
         request = self.request
         outer = None if request.outer is None else request.outer.lineage.call_id
-        expects_person = outcome is not None and steps.speaks_of_person(outcome, has_undo=request.tool.undo is not None)
+        expects_person = outcome is not None and repetition_rules.speaks_of_person(
+            outcome, has_undo=request.tool.undo is not None
+        )
         return CallAwaited(call_id, request.tool.name, self._services.agent, outer, request.note, expects_person)
 
     async def _append_to_conversation(self, entry: CallAwaited | CallTold) -> None:

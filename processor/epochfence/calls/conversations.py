@@ -31,9 +31,9 @@ from epochfence.calls.call_log import (
 )
 from epochfence.calls.finishing.ledger import stored_ending
 from epochfence.calls.identity import Identity
+from epochfence.calls.repetition_rules import is_final
 from epochfence.calls.rollback import first_entries, of_conversation
 from epochfence.calls.rollback.holding import enter_repetition
-from epochfence.calls.steps import is_final
 from epochfence.clients.ledgers import LedgerHead
 from epochfence.clients.outcomes import (
     Cancelled,

@@ -13,11 +13,11 @@ from epochfence.calls.finishing.equal_calls import EqualCalls
 from epochfence.calls.giving_up import give_up
 from epochfence.calls.labels import MOST_OF_A_USER, require_fit
 from epochfence.calls.recovery import CallRecovery
+from epochfence.calls.repetition_rules import TAKEN_BACK
 from epochfence.calls.request import Ended, Request, Services
 from epochfence.calls.resources import Resources
 from epochfence.calls.rollback import RollbackExecutor, Rollbacks, TakenBack
 from epochfence.calls.runs import Run, RunEvent
-from epochfence.calls.steps import TAKEN_BACK
 from epochfence.calls.tools import Effect, Tool
 from epochfence.calls.transactions import Transaction
 from epochfence.calls.undoing.compensation import CompensationRunner

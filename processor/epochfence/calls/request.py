@@ -8,10 +8,10 @@ from typing import Any, NamedTuple
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.finishing.equal_calls import EqualCalls
 from epochfence.calls.identity import Identity
+from epochfence.calls.repetition_rules import Outcome as Outcome
 from epochfence.calls.resources import Resources
 from epochfence.calls.rollback import RollbackExecutor
 from epochfence.calls.runs import Run, RunningCall
-from epochfence.calls.steps import Outcome as Outcome
 from epochfence.calls.tools import Tool
 from epochfence.calls.unfinished import Unfinished
 from epochfence.clients.call_run import CallRun, RunningTools

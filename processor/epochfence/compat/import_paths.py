@@ -275,14 +275,17 @@ RENAMED = {
 """Names that have changed, in a module that has moved."""
 
 RENAMED_IN_PLACE = {
+    "agents.langchain": {"Answer": "ToolOutput"},
     "agents.mcp": {"Request": "McpToolRequest"},
     "audit.export_files": {"Block": "AvroBlock"},
-    "audit.export_manifest": {"Asked": "RequestedRange", "Head": "ManifestHead"},
+    "audit.export_manifest": {"Asked": "RequestedRange", "Head": "ManifestHead", "Standing": "StatedCheckpoint"},
+    "audit.report": {"Standing": "WaitingCall"},
     "audit.verify_findings": {"Claim": "ProofClaim", "Difference": "FieldDifference"},
     "audit.verify_table": {"Table": "TableCheck"},
     "audit.calls_needing_a_person": {"Waiting": "CallsNeedingAPerson"},
     "audit.what_if": {"End": "LoggedEnd"},
     "calls.call_log": {"Said": "JsonEntry"},
+    "clients.journal.interfaces": {"Answer": "RecordedAnswer"},
     "clients.journal.statements": {"Rows": "StatementResult"},
     "clients.ledgers": {"Entry": "LedgerEntry", "Head": "LedgerHead"},
     "clients.reading.listing": {"Position": "ReaderPosition"},
@@ -299,6 +302,7 @@ RENAMED_IN_PLACE = {
     "log.interface": {"History": "PartitionHistory"},
     "log.kafka.topic_setup": {"Comparison": "TopicComparison", "Difference": "TopicDifference"},
     "mcp_proxy.authoring.observed": {"Seen": "ObservedCalls"},
+    "mcp_proxy.config": {"Server": "ServerConfig"},
     "mcp_proxy.fence.fenced_call": {"FencedCall": "ProxiedCall"},
     "mcp_proxy.fence.undo_tool_calls": {"Waiting": "WaitingUndo"},
     "mcp_proxy.state_directory": {

@@ -275,9 +275,6 @@ class ServerConfig(_TomlTable):
         return self
 
 
-Server = ServerConfig  # its name up to release 0.3.0
-
-
 class Config(_TomlTable):
     """The whole file."""
 

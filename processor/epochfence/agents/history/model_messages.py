@@ -6,7 +6,7 @@ run is resumed. It allows another call only if the effect is certainly absent, o
 
 from epochfence.calls.call_log import is_absent
 from epochfence.calls.call_log import read as read
-from epochfence.calls.steps import TAKEN_BACK
+from epochfence.calls.repetition_rules import TAKEN_BACK
 from epochfence.clients.outcomes import (
     Cancelled,
     Committed,

@@ -18,7 +18,7 @@ from epochfence.agents.declared import FencedTool, FenceInterface
 from epochfence.agents.history.model_messages import FenceAwayError, NotDone
 from epochfence.agents.history.step_outcomes import TOOL_CALL
 from epochfence.agents.history.turns import Turn
-from epochfence.agents.scope.blocks import Block, frame_of_block, stack_from
+from epochfence.agents.scope.block_coverage import Block, frame_of_block, stack_from
 from epochfence.calls.call_log import TRANSACTION, kind_of
 from epochfence.calls.identity import Slots
 from epochfence.calls.runs import Run, RunningCall

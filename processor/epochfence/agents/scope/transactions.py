@@ -10,8 +10,8 @@ from epochfence.agents.declared import FenceInterface
 from epochfence.agents.history.model_messages import FenceAwayError, given_up, no_effect
 from epochfence.agents.scope import call_sites
 from epochfence.agents.scope.awaiters import running_future
-from epochfence.agents.scope.blocks import Block, frame_of_block
-from epochfence.agents.scope.hosts import STATE_THE_SCOPE, UndeclaredScope
+from epochfence.agents.scope.block_coverage import Block, frame_of_block
+from epochfence.agents.scope.host_warnings import STATE_THE_SCOPE, UndeclaredScope
 from epochfence.calls import BusyError, Ended, NotUndone, OuterCallEndedError
 from epochfence.clients.outcomes import Committed, Compensated, Escalated, Failed
 from epochfence.errors import UsageError

@@ -3,7 +3,7 @@
 | file | its job |
 |---|---|
 | `plan.py` | the rules, as a pure function from facts to steps |
-| `planning.py` | reads the facts and writes the releases that a plan asks for. A preview writes nothing |
+| `fact_loading.py` | reads the facts and writes the releases that a plan asks for. A preview writes nothing |
 | `execution.py` | undoes the steps of a plan, newest first |
 | `holding.py` | the requests to the ledger of a keyed call's holds |
 | `retention.py` | keeps what open work needs beyond `retention_ms` |

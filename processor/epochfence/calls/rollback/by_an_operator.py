@@ -9,8 +9,8 @@ from typing import NamedTuple
 from epochfence.calls.call_log import CallLog, Standing, is_absent, is_over, ref_of
 from epochfence.calls.resources import CHANGED_SINCE, Resources
 from epochfence.calls.rollback.execution import RollbackExecutor
+from epochfence.calls.rollback.fact_loading import PlanLoader
 from epochfence.calls.rollback.plan import Gone, KnownCall, Listed, PlanFacts, Scope, ScopeKind, UndoStep
-from epochfence.calls.rollback.planning import PlanLoader
 from epochfence.calls.rollback.reports import Obstacle, WhyNotUndone
 from epochfence.calls.rollback.rollbacks import RollbackRange, Rollbacks, rollback_id
 from epochfence.calls.unfinished import Unfinished

@@ -22,9 +22,9 @@ from epochfence.calls.identity import again_id
 from epochfence.calls.labels import of_user
 from epochfence.calls.resources import Resources
 from epochfence.calls.rollback import holding
+from epochfence.calls.rollback.fact_loading import PlanLoader
 from epochfence.calls.rollback.holding import HoldsLedger
 from epochfence.calls.rollback.plan import Gone, KnownCall, Listed, Scope, ScopeKind, UndoStep, left_to_others
-from epochfence.calls.rollback.planning import PlanLoader
 from epochfence.calls.rollback.reports import Obstacle, TakenBack, UndoResult, WhyNotUndone, report_of
 from epochfence.calls.rollback.retention import for_each, note_inner_call, note_undo
 from epochfence.calls.runs import Run

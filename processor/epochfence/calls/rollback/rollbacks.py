@@ -13,8 +13,8 @@ from typing import NamedTuple
 
 from epochfence.calls.call_log import ROLLBACK, CallLog, Numbered, read
 from epochfence.calls.rollback.execution import RollbackExecutor
+from epochfence.calls.rollback.fact_loading import PlanLoader
 from epochfence.calls.rollback.plan import Listed, Scope, ScopeKind
-from epochfence.calls.rollback.planning import PlanLoader
 from epochfence.calls.rollback.reports import Obstacle, TakenBack, UndoResult, WhyNotUndone, report_of
 from epochfence.calls.tools import PersonNeeded
 from epochfence.calls.unfinished import Unfinished

@@ -27,7 +27,7 @@ from epochfence.calls.runs import Phase, RunEvent
 from epochfence.calls.tools import CannotUndoNow, Effect, PersonNeeded, Tool, UndoFailedError
 from epochfence.calls.undoing import rules
 from epochfence.calls.undoing.rules import Removal, Stage, UndoAction
-from epochfence.calls.undoing.turns import Turns
+from epochfence.calls.undoing.undo_lock import Turns
 from epochfence.calls.unfinished import UnfinishedCall, target_of
 from epochfence.clients import spans
 from epochfence.clients.compensator import CompensationRun

@@ -121,6 +121,3 @@ class Journal(Protocol):
 
     def done_keys(self, topic_id: str, name: str) -> DoneJournal:
         """The journal of one compensator."""
-
-
-Answer = RecordedAnswer  # its name in the releases up to 0.2.0

@@ -9,7 +9,7 @@ import httpx
 from epochfence.agents import Fence, NotDone, Undo, fenced, is_refusal, this_call
 from epochfence.calls.rollback import RollbackExecutor
 from epochfence.calls.undoing import rules
-from epochfence.calls.undoing.turns import Turns
+from epochfence.calls.undoing.undo_lock import Turns
 from tests.support.chaos.conversations import shop
 
 _MARGIN_S = 0.1
