@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from epochfence.mcp_proxy.config import Server
+from epochfence.mcp_proxy.config import ServerConfig
 from epochfence.mcp_proxy.fence.accounts import account_of
 from epochfence.mcp_proxy.transport.servers import Greeting
 from epochfence.mcp_proxy.transport.session import Account
@@ -78,7 +78,7 @@ def test_an_undo_waits_for_a_client_of_its_account_and_no_secret_is_stored(shop:
 
 def test_a_server_behind_a_url_knows_only_its_headers_and_the_user() -> None:
     def account(headers: dict[str, str], user: str = "", **variables: str) -> Account:
-        server = Server(name="web", url="http://127.0.0.1/", headers=headers)
+        server = ServerConfig(name="web", url="http://127.0.0.1/", headers=headers)
         return account_of(server, Greeting(variables, "/", user=user))
 
     bearer = {"Authorization": "Bearer ${TOKEN}"}
@@ -89,7 +89,7 @@ def test_a_server_behind_a_url_knows_only_its_headers_and_the_user() -> None:
 
 def test_a_new_token_is_the_same_account_if_it_names_its_user_and_else_may_be() -> None:
     def account(**variables: str) -> Account:
-        return account_of(Server(name="shop", command=["shop"]), Greeting(variables, "/"))
+        return account_of(ServerConfig(name="shop", command=["shop"]), Greeting(variables, "/"))
 
     provider = Provider()
     provider.issuer = "https://issuer.example"

@@ -93,7 +93,7 @@ def _summary(directory: Path, manifest: Manifest) -> Iterator[str]:
         begins = partition.begins_after
         ends = partition.ends_at
         if ends is None:
-            yield f"partition {partition.number}: no whole transaction"
+            yield f"partition {partition.number}: no committed decisions to export"
             continue
         after = ""
         if begins is not None:

@@ -66,7 +66,8 @@ def timeline(
         if reads_all(archive, call_id, within):
             where = ""
         raise EpochfenceError(
-            f"there is no decision about call {call_id!r}{where}. `epochfence audit find` searches by a part of the id"
+            f"there is no decision about call {call_id!r}{where}. Only its own partition was read: "
+            "`epochfence audit rejected` lists misrouted events. `epochfence audit find` searches by a part of the id"
         )
     history = history.shown(log_options(bootstrap_servers, prefix), bodies=not no_bodies)
     lines = Lines()

@@ -14,6 +14,10 @@ _WITHIN_A_TEXT = re.compile(
     r"(?:://[^\s:/@]{0,99}:(?=[^\s/@]{1,999}@)|Bearer |(?i:api[_-]?key|[?&]key|token|password|secret)=[\"']?)"
     r"([^\s@&;\"']+)"
 )
+_NAMED_VALUES = (
+    re.compile(r"[\"']([\w-]{1,64})[\"']: ?[\"']((?:[^\"'\\]|\\.)+)"),  # a member of a printed object
+    re.compile(r"(?<!\S)--([\w-]{1,64})[ =][\"']?([^\s\"'-][^\s\"']*)"),  # an option of a command
+)
 
 
 def is_secret_name(name: str) -> bool:
@@ -22,8 +26,9 @@ def is_secret_name(name: str) -> bool:
 
 
 def secrets_in_text(text: str) -> list[str]:
-    """The passwords of URLs, bearer tokens, and values as in `password=…`."""
-    return _WITHIN_A_TEXT.findall(text)
+    """The passwords of URLs, bearer tokens, and values as in `password=…`, `"password": "…"` and `--password …`."""
+    named = [value for form in _NAMED_VALUES for name, value in form.findall(text) if is_secret_name(name)]
+    return [*_WITHIN_A_TEXT.findall(text), *named]
 
 
 def secrets_in_command(command: list[str]) -> list[str]:

@@ -14,7 +14,7 @@ from epochfence.protocol.admission import Parameters
 from epochfence.protocol.conventions.finishing import FinishedBy, finished_by
 from epochfence.protocol.vocabulary import Status
 from epochfence.testing import MemoryCluster
-from epochfence.text.secret_patterns import secrets_in_command
+from epochfence.text.secret_patterns import secrets_in_command, secrets_in_text
 from tests.support.mcp_peers.in_virtual_time import HEAD, StoreServer, held, text
 from tests.support.mcp_peers.journal_server import NO_CONFIG, TIMEOUT, ImpatientClient
 from tests.unit.mcp_proxy.test_mcp_fence import DELETE, LOOKUP, WRITE_BACK, lands_after
@@ -225,3 +225,10 @@ def test_an_undo_cannot_use_an_unlogged_argument(tmp_path):
 )
 def test_a_secret_on_the_command_line_is_found(words):
     assert set(secrets_in_command(["npx", "-y", "server", *words, "folder"])) == {"hunter2"}
+
+
+@pytest.mark.parametrize(
+    "text", ['{"user": "admin", "password": "hunter2"}', "login --user admin -v --api-key hunter2"]
+)
+def test_a_secret_is_found_in_a_text_that_holds_json_or_a_command(text):
+    assert secrets_in_text(text) == ["hunter2"]

@@ -99,7 +99,8 @@ class Finishing:
         if facts.action is RepeatAction.REPLAY:
             answer = {"result": self._read_body(earlier.payload)}
             if replies.can_take_notes(answer):
-                answer = replies.with_notes(answer, [replies.repeated_answer_note(repeat.name)])
+                note = replies.repeated_answer_note(repeat.name, is_of_this_client=earlier.client() is repeat.session)
+                answer = replies.with_notes(answer, [note])
             self._tell(repeat, earlier, repeat.line_for(answer))
         elif facts.action is RepeatAction.WAIT:
             repeat.tell(replies.under_way(repeat.name))

@@ -92,11 +92,12 @@ def not_repeated(tool: str) -> str:
     )
 
 
-def repeated_answer_note(tool: str) -> str:
+def repeated_answer_note(tool: str, *, is_of_this_client: bool) -> str:
     """The note beside the first call's answer, for a call that has repeated it."""
+    where = "" if is_of_this_client else ", in another session, so state that a server keeps in memory may be gone"
     return (
         f"[epochfence] This is the answer of an equal, earlier call of {tool}, whose answer seemed lost. The tool has "
-        "run once. Call it again only if you want it to run a second time."
+        f"run once{where}. Call it again only if you want it to run a second time."
     )
 
 
