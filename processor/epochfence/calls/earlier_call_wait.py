@@ -28,13 +28,11 @@ class Waiting:
         self._unfinished = services.unfinished
         self._request = request
         self._until_current = services.until_current
-        self._turn = Turn(services.resources, request.resources, request.outer, self._is_running, services.spawn)
+        self._turn = Turn(
+            services.resources, request.resources, request.outer, self._unfinished.is_in_flight, services.spawn
+        )
         self.follows_an_undo = False
         """Whether an equal call was undone before this one."""
-
-    def _is_running(self, call_id: str) -> bool:
-        call = self._unfinished.calls.get(call_id)
-        return call is not None and call.given_up_ms is None
 
     def leave(self) -> None:
         """Let the next call of this process go on."""

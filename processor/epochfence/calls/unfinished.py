@@ -118,6 +118,11 @@ class Unfinished:
         run = self.runs.get(call_id)
         return call_id in self.followed and not (run is not None and run.has_lost_caller)
 
+    def is_in_flight(self, call_id: str) -> bool:
+        """Whether the call is open in any process, and is not given up."""
+        call = self.calls.get(call_id)
+        return call is not None and call.given_up_ms is None
+
     def is_tool_running(self, call_id: str) -> bool:
         """Whether the tool of the call runs in this process, or its end is not in the log yet."""
         run = self.runs.get(call_id)
