@@ -130,7 +130,7 @@ def _config_for(file: Path | None, server: list[str], *, observe: bool) -> Path:
         raise UsageError("name a config, a URL, or the server's command line after --")
     if observe:
         raise UsageError("--observe is for a config: write one with `epochfence mcp check FILE --apply -- COMMAND`")
-    from epochfence.mcp_proxy.authoring.no_config import write_config_for
+    from epochfence.mcp_proxy.authoring.generated_config import write_config_for
 
     return write_config_for(server)
 

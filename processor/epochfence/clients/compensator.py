@@ -31,7 +31,7 @@ from epochfence.errors import PortableError, UsageError, must_be, must_be_functi
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.log.interface import TooLargeError
 from epochfence.logger import Log
-from epochfence.protocol.conventions.remarks import Why, without_credentials
+from epochfence.protocol.conventions.remarks import Why
 from epochfence.protocol.decisions import Dispatch
 from epochfence.protocol.events import Compensation
 from epochfence.protocol.vocabulary import Action, EventType, Outcome, Reason, Verdict
@@ -39,6 +39,7 @@ from epochfence.stories.sentences import command
 from epochfence.system.backoff import backoff
 from epochfence.system.bounded_dict import BoundedDict
 from epochfence.system.threads import in_thread
+from epochfence.text.secret_patterns import without_credentials
 from epochfence.wire.call_uuid import HasUuid
 
 log = Log()

@@ -229,6 +229,7 @@ MOVED = {
 """Earlier module -> module with its names now, both without `epochfence.`"""
 
 ELSEWHERE = {
+    "stories.remarks.without_credentials": "text.secret_patterns",
     "audit.answers.Answered": "replay.walk",
     "audit.history.LoggedDecision": "replay.sealed_runs",
     "audit.history.logged_decision": "replay.sealed_runs",

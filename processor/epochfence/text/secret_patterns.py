@@ -1,4 +1,4 @@
-"""Finds what looks like a secret: by its name, within a text, or on a command line."""
+"""Finds what looks like a secret: by its name, within a text or an error, or on a command line."""
 
 import re
 from itertools import pairwise
@@ -18,6 +18,14 @@ _NAMED_VALUES = (
     re.compile(r"[\"']([\w-]{1,64})[\"']: ?[\"']((?:[^\"'\\]|\\.)+)"),  # a member of a printed object
     re.compile(r"(?<!\S)--([\w-]{1,64})[ =][\"']?([^\s\"'-][^\s\"']*)"),  # an option of a command
 )
+_IN_AN_ERROR = re.compile(
+    r"(?<=://)[^\s/@]+(?=@)"  # the user and password of a URL
+    r"|(?<=[?&])([\w.-]{1,64}=)[^\s&'\"]+"  # a value in a query
+    r"|\b((?:Bearer|Basic) )[\w.~+/=-]{8,}"
+    # Password=x in a connection string, and 'password': 'x' or ['password', 'x'] in a printed value
+    r"|((?i:password|passwd|pwd|secret|token|api[_-]?key)(?:=|['\"][:,] ?))(?:'[^']*'|\"[^\"]*\"|[^\s;]+)"
+)
+_LONGEST_ERROR = 4_000
 
 
 def is_secret_name(name: str) -> bool:
@@ -42,3 +50,8 @@ def secrets_in_command(command: list[str]) -> list[str]:
         found += [value for name, value in options if is_secret_name(name)]
         found += [value.partition(":")[2].strip() for name, value in options if name in ("--header", "-H")]
     return [secret for secret in found if secret]
+
+
+def without_credentials(text: str) -> str:
+    """The text without the secrets that HTTP and database clients put into their errors. Other secrets stay."""
+    return _IN_AN_ERROR.sub(lambda match: f"{match[1] or match[2] or match[3] or ''}***", text[:_LONGEST_ERROR])

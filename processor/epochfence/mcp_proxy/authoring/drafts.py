@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from epochfence.errors import UsageError
-from epochfence.mcp_proxy.authoring.no_config import server_table
+from epochfence.mcp_proxy.authoring.generated_config import server_table
 from epochfence.mcp_proxy.authoring.undo_guessing import UndoGuess
 from epochfence.mcp_proxy.config import config_of
 from epochfence.mcp_proxy.paths import is_optional, paths_in, steps_of, uses

@@ -16,7 +16,7 @@ from epochfence.compat.mcp_state import ReleasedNotes
 from epochfence.errors import EpochfenceError
 from epochfence.logger import Log
 from epochfence.mcp_proxy.config import Config, ToolConfig
-from epochfence.mcp_proxy.fence import core_terms, other_tools, replies, resources, takeover
+from epochfence.mcp_proxy.fence import core_terms, replies, resources, takeover, unconfigured_tools
 from epochfence.mcp_proxy.fence.account_keys import PerhapsRepeatedError
 from epochfence.mcp_proxy.fence.bodies import Bodies
 from epochfence.mcp_proxy.fence.call_order import CallOrder
@@ -72,7 +72,7 @@ class ProxyFence(SessionFence):
         self._undoer: Undoer | None = None
         self._tools: dict[str, PausingTool] = {}
         """The tools as the core knows them, by their names in the log."""
-        self._other_tools = set(other_tools.stored_names(files.other_tools))
+        self._other_tools = set(unconfigured_tools.stored_names(files.other_tools))
         self._finishing = Finishing(self._read_body)
         self._preparing: WeakKeyDictionary[Session, asyncio.Lock] = WeakKeyDictionary()
         self._prepared: WeakSet[Session] = WeakSet()
@@ -242,7 +242,7 @@ class ProxyFence(SessionFence):
 
     def _tools_of(self, config: Config) -> dict[str, PausingTool]:
         """The fenced tools for the core, by their names in the log: those of the config, and those without a table."""
-        tables = dict.fromkeys(self._other_tools, other_tools.FINISHED) | config.tools
+        tables = dict.fromkeys(self._other_tools, unconfigured_tools.FINISHED) | config.tools
         tools = [self._tool(config, name, table) for name, table in tables.items()]
         return {tool.name: tool for tool in tools}
 
@@ -264,7 +264,7 @@ class ProxyFence(SessionFence):
         """Return the call's tool for the core. A tool without a table is registered at its first call."""
         name_in_log = f"{self.config.server.name}/{call.name}"
         if call.name not in self.config.tools and call.name not in self._other_tools:
-            other_tools.store_name(self._files.other_tools, call.name)
+            unconfigured_tools.store_name(self._files.other_tools, call.name)
             self._other_tools.add(call.name)
             self._tools.pop(name_in_log, None)  # it may be that of a table which the config no longer has
         if name_in_log not in self._tools:
@@ -288,7 +288,7 @@ class ProxyFence(SessionFence):
             return True
         if self.config.server.other_tools == "pass":
             return bool(self._finishing.running or self._finishing.deliveries.pending)
-        return other_tools.may_have_effect(session, tool)
+        return unconfigured_tools.may_have_effect(session, tool)
 
     async def call(self, session: Session, request: Message, line: bytes) -> bytes | None:
         """Run a call, and return the line for its client. The call may go on after that."""
@@ -306,7 +306,7 @@ class ProxyFence(SessionFence):
 
     def _new_call(self, session: Session, request: Message, line: bytes) -> ProxiedCall:
         """The object for a request, by its tool's `in_doubt`. A finishing call joins the line."""
-        table = self.config.tools.get(request["params"]["name"], other_tools.FINISHED)
+        table = self.config.tools.get(request["params"]["name"], unconfigured_tools.FINISHED)
         if table.in_doubt == "undo":
             return UndoableCall(session, request, line, table, self.config.server, lambda: self._calls)
         place_in_line = self._order.line_up(session)
@@ -373,7 +373,7 @@ class ProxyFence(SessionFence):
             if session in self._prepared:
                 return
             if self.config.server.other_tools == "finish" and tool not in session.tools:
-                await other_tools.list_tools(session)
+                await unconfigured_tools.list_tools(session)
             with suppress(TimeoutError, EpochfenceError):
                 async with timeout(_CATCH_UP_S):
                     await self._ready.wait()
@@ -382,12 +382,12 @@ class ProxyFence(SessionFence):
 
     def _note_write(self, call: ProxiedCall) -> None:
         """Note a call that is not finished, because it may lie between two that are."""
-        if call.name in self.config.tools or other_tools.may_have_effect(call.session, call.name):
+        if call.name in self.config.tools or unconfigured_tools.may_have_effect(call.session, call.name):
             self._finishing.recipients.note_write(call.session, "", self._finishing.running)
 
     async def _finish(self, call: FinishingCall) -> None:
         """Pass on a call that only reads, answer a repeat, and run any other call to its end."""
-        may_write = other_tools.may_have_effect(call.session, call.name)
+        may_write = unconfigured_tools.may_have_effect(call.session, call.name)
         if call.name not in self.config.tools and (self.config.server.other_tools == "pass" or not may_write):
             self._note_write(call)
             await call.pass_through()

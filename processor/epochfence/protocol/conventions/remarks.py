@@ -48,13 +48,6 @@ ERROR = "error: "
 
 _REMARK = re.compile(r"([a-z ]{1,40}(?:: [^/]{1,200})?)/[0-9a-f]{32}(?: ([^/]*))?")
 _PLAIN_WHY = re.compile(r"[a-z ]{1,40}(?:: [\w.,: ]{1,200})?")
-_SECRETS = re.compile(
-    r"(?<=://)[^\s/@]+(?=@)"  # the user and password of a URL
-    r"|(?<=[?&])([\w.-]{1,64}=)[^\s&'\"]+"  # a value in a query
-    r"|\b((?:Bearer|Basic) )[\w.~+/=-]{8,}"
-    # Password=x in a connection string, and 'password': 'x' or ['password', 'x'] in a printed value
-    r"|((?i:password|passwd|pwd|secret|token|api[_-]?key)(?:=|['\"][:,] ?))(?:'[^']*'|\"[^\"]*\"|[^\s;]+)"
-)
 
 
 class Remark(NamedTuple):
@@ -92,8 +85,3 @@ def bounded(text: str) -> str:
     """The text on one line, printable, and cut to DETAIL_CHARACTERS."""
     line = printable(" ".join(text[: 8 * DETAIL_CHARACTERS].split()))
     return line if len(line) <= DETAIL_CHARACTERS else line[: DETAIL_CHARACTERS - 1] + "…"
-
-
-def without_credentials(text: str) -> str:
-    """The text without the secrets that HTTP and database clients put into their errors. Other secrets stay."""
-    return _SECRETS.sub(lambda match: f"{match[1] or match[2] or match[3] or ''}***", text[: 8 * DETAIL_CHARACTERS])

@@ -17,7 +17,6 @@ from typing import Any, TypeVar
 
 from epochfence.agents.scope import call_sites
 from epochfence.errors import PortableError
-from epochfence.protocol.conventions.remarks import without_credentials
 from epochfence.stories.probe_report import ProbeCheck, ProbeFinding, ProbeResults
 from epochfence.system.backoff import backoffs
 from epochfence.testing.probing import advice
@@ -25,6 +24,7 @@ from epochfence.testing.probing.calls import ProbedCall, reach_function
 from epochfence.testing.probing.invoking import Arguments, Invoker
 from epochfence.testing.probing.states import contrasted, shortened, snapshot
 from epochfence.testing.probing.workers import call_detached
+from epochfence.text.secret_patterns import without_credentials
 
 Value = TypeVar("Value")
 

@@ -16,6 +16,7 @@ from epochfence.protocol.conventions.questions import question_event
 from epochfence.protocol.conventions.relations import Order
 from epochfence.protocol.conventions.remarks import Remark, Why
 from epochfence.protocol.vocabulary import Outcome
+from epochfence.text.secret_patterns import without_credentials
 from tests.support.logs.builders import CALL_ID, Log, call, compensation, result, timeout
 
 CHANCE = "0" * 32
@@ -66,7 +67,7 @@ def test_a_detail_is_one_printable_line_of_bounded_length():
     ],
 )
 def test_credentials_are_taken_out_of_an_error(text, shown):
-    assert remarks.without_credentials(text) == shown
+    assert without_credentials(text) == shown
 
 
 # ---- closings and finishing -----------------------------------------------------------------------------------------
