@@ -61,7 +61,9 @@ def corner(cluster: Cluster, prefix: str, tmp_path: Path, monkeypatch: pytest.Mo
     monkeypatch.setattr(reconnect, "_ASK_EVERY_S", 0.3)
     _Forgetful.has_forgotten, _Forgetful.opened = [], []
     with Corner(cluster, prefix, tmp_path, partitions=2) as corner:
-        yield corner.apply()
+        corner.apply()
+        _Forgetful.opened.clear()  # the set-up has read the pinned partition count
+        yield corner
 
 
 def read(consumer: LastingConsumer, seen: list[tuple[int, int]], count: int) -> None:

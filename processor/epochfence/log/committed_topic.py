@@ -21,7 +21,11 @@ class CommittedTopic(AbstractContextManager["CommittedTopic"], Protocol):
 
     @property
     def partition_count(self) -> int:
-        """The number of partitions."""
+        """The pinned number of partitions, with which keys are hashed."""
+
+    @property
+    def present_count(self) -> int:
+        """The number of partitions that the topic has. An earlier release may have written to added ones."""
 
     @property
     def lookup(self) -> SchemaLookup:

@@ -14,6 +14,7 @@ import org.apache.avro.SchemaNormalization;
  */
 final class Words {
     private static final Path FOLDER = Path.of(System.getProperty("schemas"));
+    private static final Path EARLIER = FOLDER.resolveSibling("processor/epochfence/compat/schemas");
 
     static final int RULES_VERSION = Integer.parseInt(System.getProperty("rules"));
     static final int HEADER_BYTES = 10;
@@ -109,7 +110,7 @@ final class Words {
 
     /** The schema of an event and its earlier versions: a sender may write any of them. */
     private static List<Form> forms(String name, String knownFields) {
-        try (Stream<Path> files = Files.walk(FOLDER)) {
+        try (Stream<Path> files = Stream.concat(Files.walk(FOLDER), Files.walk(EARLIER))) {
             return files.filter(file -> file.endsWith(name + ".avsc")).map(Words::parsed)
                     .map(schema -> new Form(header(schema), Growth.between(schema, knownFields, ""))).toList();
         } catch (IOException error) {

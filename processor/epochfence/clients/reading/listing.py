@@ -35,7 +35,7 @@ class ReaderPosition:
     def resume(self, log: CommittedTopic, spans: dict[int, Span]) -> None:
         """Let the spans begin at this position. A partition that the position lacks begins where its span does."""
         for number, offset in self.offsets.items():
-            if number >= log.partition_count or (number in spans and offset > spans[number].end):
+            if number >= log.present_count or (number in spans and offset > spans[number].end):
                 raise UsageError(f"{log.topic} has no position {number}:{offset}: it belongs to another log")
         for number, (first, end) in spans.items():
             offset = self.offsets.setdefault(number, first)
@@ -103,11 +103,11 @@ def list_decisions(
 
 def _partitions(log: CommittedTopic, key: bytes | None, partition: int | None) -> list[int]:
     """The partitions to read for a call's key and a chosen partition. Raises UsageError if they do not fit."""
-    if partition is not None and partition >= log.partition_count:
-        raise UsageError(f"{log.topic} has no partition {partition}: they are 0 to {log.partition_count - 1}")
+    if partition is not None and partition >= log.present_count:
+        raise UsageError(f"{log.topic} has no partition {partition}: they are 0 to {log.present_count - 1}")
     if key is None:
         if partition is None:
-            return list(range(log.partition_count))
+            return list(range(log.present_count))
         return [partition]
     of_call = partition_of(key, log.partition_count)
     if partition not in (None, of_call):

@@ -22,6 +22,7 @@ class FileCommittedLog:
         self._stop = stop
         self.topic = self._log.prefix + name
         self.partition_count = self._log.facts.partition_count
+        self.present_count = self.partition_count
         self.lookup = FileSchemaLookup(path)
 
     def __enter__(self) -> "FileCommittedLog":

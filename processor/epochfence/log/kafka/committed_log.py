@@ -60,10 +60,10 @@ class CommittedLog:
     ) -> None:
         self.topic = topic_name(settings.topic_prefix, name)
         self.admin = open_admin(settings, bootstrap)
-        present_count = len(self._describe(self.topic).partitions)
+        self.present_count = len(self._describe(self.topic).partitions)
         decisions = self._describe(topic_name(settings.topic_prefix, DECISIONS))
         pinned = PinnedCount(self.admin, reader_config(settings, bootstrap), decisions)
-        self.partition_count = pinned.count([present_count])
+        self.partition_count = pinned.count([self.present_count])
         self._stop = stop
         self._notify = notify
         self._reader = CommittedReader(reader_config(settings, bootstrap), self.topic)
