@@ -19,6 +19,7 @@ _ALL = (
     *TESTS,
     "tests/unit/protocol/conventions",
     "tests/unit/protocol/test_seal.py",
+    "tests/unit/protocol/test_snapshot.py",
     "tests/unit/protocol/test_values.py",
     "tests/unit/engine/test_watchdog.py",
 )

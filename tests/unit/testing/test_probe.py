@@ -296,7 +296,6 @@ class IgnoresKeysUnseen(ObservedThroughItsSearch):
     options = (("undo", None), ("idempotent", True))
 
 
-@pytest.mark.once
 def test_a_lagging_search_is_measured_and_hides_no_fault():
     cases = [
         (WithLookup, 5, []),

@@ -119,6 +119,13 @@ def test_a_success_says_how_its_doubt_has_ended(by):
     assert finishing.doubt_end_of(success) is (DoubtEnd.FINISHED if by else None)
 
 
+@pytest.mark.parametrize("is_resent", [False, True])
+def test_a_resent_try_is_marked_and_still_counts_as_another_try(is_resent):
+    remark = finishing.finished_why(FinishedBy.ANOTHER_TRY, is_resent=is_resent)
+    success = Log(call()).say(result(1, event_id=id_with(remark)))
+    assert (finishing.finished_by(success), finishing.is_resent(success)) == (FinishedBy.ANOTHER_TRY, is_resent)
+
+
 def test_neither_a_stale_success_nor_a_failure_ends_a_doubt():
     finished = id_with(finishing.finished_why(FinishedBy.LOOKUP))
     stale = Log(call(), timeout(1)).say(result(1, event_id=finished))

@@ -1,0 +1,26 @@
+"""The stored form of the ledgers that format version 5 adds."""
+
+import pytest
+
+from epochfence.protocol.conventions import fleet, ledgers
+
+ALERTS, QUEUE = fleet.alerts(ledgers.CallRef("7", 3)), fleet.queue("seat")
+RECEIPTS = ledgers.receipts("shop/", "chat")
+
+
+def test_the_names_never_change():
+    assert [ledger.name for ledger in (ALERTS, QUEUE, RECEIPTS)] == ["alerts/7@3", "queue/seat", "receipts/shop/chat"]
+
+
+@pytest.mark.parametrize(
+    ("ledger", "entry", "fields"),
+    [
+        (ALERTS, fleet.AlertDelivery(4, 500), {"seq": 4, "lease_ms": 500, "sent": False}),
+        (QUEUE, fleet.QueueJoined("7", "w"), {"joins": "7", "waiter": "w"}),
+        (QUEUE, fleet.QueueLeft(2, had_turn=True), {"leaves": 2, "had_turn": True}),
+        (RECEIPTS, ledgers.Receipt("a", "b", "c", None, "e"), {"turn": "a", "text": "b", "base": "c", "end": "e"}),
+    ],
+)
+def test_an_entry_is_written_and_read_in_its_form(ledger, entry, fields):
+    assert entry.to_fields() == fields
+    assert ledger.parse(fields) == entry
