@@ -299,7 +299,9 @@ def _pinned_count(admin: AdminClient, reader_config: Mapping[str, Any], cluster:
     """The partition count of the log, or None if it has no topics yet."""
     counts = [cluster.partitions(name) for name in CALL_TOPICS if name in cluster.topics]
     decisions = cluster.topics.get(DECISIONS)
-    if decisions is None or any(partition.leader is None for partition in decisions.partitions):
+    if decisions is None or SCHEMAS not in cluster.topics:
+        return min(counts, default=None)  # an incomplete log is only checked or completed
+    if any(partition.leader is None for partition in decisions.partitions):
         return min(counts, default=None)  # a check must work during an outage, and it routes no event
     return PinnedCount(admin, reader_config, decisions).count(counts)
 
