@@ -121,7 +121,7 @@ def test_the_reader_has_every_call_once(fenced: Fenced, tmp_path: Path, postgres
 
 
 def test_the_program_of_the_planners_page_books_its_seat(fenced: Fenced, tmp_path: Path) -> None:
-    program, _ = tutorial.blocks((EXAMPLES.parent / "docs/reference/clients/planner.md").read_text("utf-8"), "python")
+    program, _ = tutorial.blocks((EXAMPLES.parent / "docs/clients/planner.md").read_text("utf-8"), "python")
     (tmp_path / "shown.py").write_text(program, "utf-8")
     assert "seat 12 is yours" in run(str(tmp_path / "shown.py"), fenced, tmp_path)
 

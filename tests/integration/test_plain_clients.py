@@ -36,7 +36,7 @@ def log(cluster, tmp_path_factory):
 
 
 def programs_of(page, log):
-    text = (ROOT / "docs/reference/clients" / page).read_text("utf-8")
+    text = (ROOT / "docs/clients" / page).read_text("utf-8")
     return [tutorial.with_prefix(program, log.corner.prefix) for program in tutorial.blocks(text, "python")]
 
 

@@ -48,3 +48,8 @@ async def undoes_everything(backend, *_):
 def test_the_judge_notices(fault, kind):
     with fault:
         assert any(kind in dict(play(seed).faults) for seed in range(100))
+
+
+@pytest.mark.xfail(reason="the holder waits for the shared call's undo, which waits for the holder's resource")
+def test_a_given_up_last_holder_does_not_block_the_undo_of_a_shared_call_on_its_resource():
+    assert play(4381).faults == []

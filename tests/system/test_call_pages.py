@@ -11,7 +11,7 @@ from tests.support.processes import tutorial
 from tests.support.processes.verbs import ROOT, environment
 
 
-@pytest.mark.parametrize("page", ["reference/late-effects.md", "guides/rollback.md", "reference/clients/planner.md"])
+@pytest.mark.parametrize("page", ["reference/late-effects.md", "guides/rollback.md", "clients/planner.md"])
 def test_the_program_of_a_page_prints_what_its_comments_say(page, tmp_path):
     text = (
         (ROOT / "docs" / page).read_text().rpartition("\n## Calls\n")[2]

@@ -1,7 +1,7 @@
 """One fenced call, for agents and the proxy: its identity, its resources, its undo, and its conversation.
 
 `epochfence.agents` and the MCP proxy only translate to it. A planner's program can use `Calls` itself: see
-docs/reference/clients/planner.md.
+docs/clients/planner.md.
 """
 
 from epochfence.calls.core import Calls

@@ -1,4 +1,4 @@
-"""Planners, gateways, compensators and readers: see docs/reference/clients/README.md.
+"""Planners, gateways, compensators and readers: see docs/clients/README.md.
 
 These are the names that users import.
 

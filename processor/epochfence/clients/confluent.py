@@ -1,6 +1,6 @@
 """Produce events and consume decisions with confluent-kafka's own `Producer` and `Consumer`.
 
-docs/reference/clients/confluent-kafka.md has examples. Each `settings` argument defaults to `load_settings()`.
+docs/clients/confluent-kafka.md has examples. Each `settings` argument defaults to `load_settings()`.
 """
 
 import base64

@@ -8,7 +8,7 @@ needs, whatever the settings of the app say:
 - A record that cannot be decoded is not skipped.
 - The partitioner must be murmur2.
 
-docs/reference/clients/decisions.md says why Faust cannot run the processor.
+docs/clients/decisions.md says why Faust cannot run the processor.
 
 Example:
 
@@ -96,7 +96,7 @@ def acting_on_dispatches(app: faust.App, settings: Settings | None = None) -> "D
     """The decision topic, for an agent that acts on dispatches.
 
     Raises UsageError if the app's `processing_guarantee` is not `exactly_once`, and the errors of `decisions_topic`.
-    This check prevents one mistake. It does not replace a gateway: docs/reference/clients/decisions.md lists the
+    This check prevents one mistake. It does not replace a gateway: docs/clients/decisions.md lists the
     promises that are missing.
     """
     return DecisionsTopic(app, settings=settings or load_settings(), acts=True)

@@ -4,7 +4,7 @@ Each of them was read from a committed decision, except `Unknown`: no decision w
 not a failure, because the call may have opened, run or committed. Ask again with the same ids.
 
 `reason` says in a few words why the call was given up. It is for people and models. Two outcomes that differ only in
-their reasons are equal. docs/reference/clients/planner.md has a table of the states.
+their reasons are equal. docs/clients/planner.md has a table of the states.
 """
 
 from dataclasses import dataclass, field

@@ -12,7 +12,7 @@
         run(scene())
 
 `pytest_plugins = ["epochfence.testing.plugin"]` adds fixtures, among them a real broker in a container
-(docs/reference/clients/testing.md).
+(docs/clients/testing.md).
 """
 
 from epochfence.stories.probe_report import ProbeCheck, ProbeFinding, ProbeReport

@@ -1,4 +1,4 @@
-"""The programs on the pages of docs/reference/clients/ run as they stand, on a cluster in memory,
+"""The programs on the pages of docs/clients/ run as they stand, on a cluster in memory,
 and do what the pages say.
 """
 
@@ -28,7 +28,7 @@ from epochfence.clients.fence_guard import FencedOffError
 from epochfence.clients.token import FenceToken
 from epochfence.testing import MemoryCluster, run
 
-PAGES = Path(__file__).parents[3] / "docs/reference/clients"
+PAGES = Path(__file__).parents[3] / "docs/clients"
 Scene = Callable[[dict[str, Any], MemoryCluster], Coroutine[Any, Any, None]]
 
 
@@ -43,7 +43,7 @@ def defined_by(name: str) -> dict[str, Any]:
     """What the programs of a page define."""
     names: dict[str, Any] = {"__name__": name}
     for program in programs(name):
-        exec(compile(program, f"docs/reference/clients/{name}", "exec"), names)
+        exec(compile(program, f"docs/clients/{name}", "exec"), names)
     return names
 
 
