@@ -16,8 +16,6 @@ from tests.support.processes.verbs import ROOT
 from tests.support.recipes.backends import BACKENDS, RECIPES, stripe_payment
 from tests.support.recipes.network import Fault
 
-pytestmark = pytest.mark.once
-
 SEED = 1
 TIMEOUT_S = 1.5
 SETTLE_S = 1
