@@ -5,13 +5,15 @@ import itertools
 
 import pytest
 
+from epochfence.audit.outcome_counts import Wanted
+from epochfence.audit.search import find
 from epochfence.calls.finishing import deliveries
 from epochfence.calls.finishing.repeats import Fate, Repeat, RepeatAction
 from epochfence.errors import UsageError
 from epochfence.mcp_proxy.config import config_of
 from epochfence.mcp_proxy.transport.session import Account
 from epochfence.protocol.admission import Parameters
-from epochfence.protocol.conventions.finishing import FinishedBy, finished_by
+from epochfence.protocol.conventions.finishing import FinishedBy
 from epochfence.protocol.vocabulary import Status
 from epochfence.testing import MemoryCluster
 from epochfence.text.secret_patterns import secrets_in_command, secrets_in_text
@@ -31,7 +33,8 @@ def elsewhere(world):
 
 
 def finished(world):
-    return [by for found in world.cluster.decisions() if (by := finished_by(found.decision))]
+    """What `audit find --finished` shows."""
+    return [story.finished_by for story in find(world.cluster, wanted=Wanted(finished=True)).stories]
 
 
 async def die_during_a_call(client):
