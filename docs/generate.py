@@ -18,7 +18,7 @@ from pathlib import Path
 
 from docs import verbs
 from epochfence import settings
-from epochfence.log.kafka.rights_by_role import ROLES, TOPIC, rights_of
+from epochfence.log.kafka.acls_by_role import ROLES, TOPIC, rights_of
 from epochfence.log.topics import Role, load_topic_specs
 from epochfence.protocol.fold import ROWS, Row
 from epochfence.protocol.vocabulary import Orphans, Reason, Status, Verdict

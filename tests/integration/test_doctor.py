@@ -10,7 +10,7 @@ import pytest
 from confluent_kafka import Consumer
 from confluent_kafka.admin import AdminClient
 
-from epochfence.log.kafka.topic_needs import TopicNeeds
+from epochfence.log.kafka.topic_requirements import TopicNeeds
 from epochfence.log.kafka.topic_setup import create_topic
 from epochfence.log.topics import load_topic_specs
 from epochfence.operations.doctor_findings import Diagnosis, DiagnosisKind

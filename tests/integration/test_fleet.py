@@ -6,9 +6,9 @@ from contextlib import closing
 
 import pytest
 
-from epochfence.audit import calls_needing_a_person
+from epochfence.audit import escalated_calls
 from epochfence.audit.archive import ClusterArchive
-from epochfence.audit.calls_needing_a_person import CallsNeedingAPerson
+from epochfence.audit.escalated_calls import CallsNeedingAPerson
 from epochfence.audit.verify import prove
 from epochfence.clients import Compensator, MemoryJournal, Planner, ToolGateway, connect
 from epochfence.clients.connections import kafka_feed
@@ -107,10 +107,10 @@ def test_open_work_of_0_4_0_is_found_from_a_snapshot(corner, tmp_path, monkeypat
         check_a_step_is_shared(fleet, old, new, "later chat")
 
     with monkeypatch.context() as patched:
-        patched.delattr(calls_needing_a_person, "unfinished_calls")
-        patched.delattr(calls_needing_a_person, "read_stories")
+        patched.delattr(escalated_calls, "unfinished_calls")
+        patched.delattr(escalated_calls, "read_stories")
         from_snapshot = waiting_calls()
-    monkeypatch.setattr(calls_needing_a_person, "read_listed_stories", lambda *_: None)
+    monkeypatch.setattr(escalated_calls, "read_listed_stories", lambda *_: None)
     assert [story["tool"] for story in from_snapshot] == ["seal"]
     assert from_snapshot == waiting_calls()
     assert prove(ClusterArchive(settings_of(corner), corner.bootstrap), at_rest=False).findings == []

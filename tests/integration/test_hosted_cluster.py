@@ -14,7 +14,7 @@ from bench.harness.java_build import find_javac
 from epochfence.broker import java
 from epochfence.clients import MemoryJournal, blocking
 from epochfence.errors import UsageError
-from epochfence.log.kafka.broker_needs import VERIFICATION, broker_settings
+from epochfence.log.kafka.broker_requirements import VERIFICATION, broker_settings
 from epochfence.settings import load_settings
 from tests.support.chaos.brokers import Brokers
 from tests.support.chaos.proxy import Proxy

@@ -9,7 +9,7 @@ from confluent_kafka.admin import AlterConfigOpType, ConfigEntry, ConfigResource
 from epochfence.broker.security import Security
 from epochfence.engine.process import temporary_processor
 from epochfence.log.kafka import propagation, topic_setup
-from epochfence.log.kafka.rights_by_role import TOPIC, Right
+from epochfence.log.kafka.acls_by_role import TOPIC, Right
 from epochfence.log.kafka.topic_setup import load_topic_specs
 from epochfence.operations.acls import apply_grants, grants_of, principals_of
 from tests.integration.test_topics import Topics

@@ -5,10 +5,10 @@ import asyncio
 import pytest
 
 from epochfence.audit import open_cluster
-from epochfence.audit.calls_needing_a_person import CallsNeedingAPerson
+from epochfence.audit.escalated_calls import CallsNeedingAPerson
 from epochfence.audit.search import find
 from epochfence.audit.stories import read_conversation
-from epochfence.audit.times import ALL_TIME
+from epochfence.audit.time_ranges import ALL_TIME
 from epochfence.clients import connect
 from tests.support.logs import staged_incident as shop
 from tests.support.servers.corner import until

@@ -41,12 +41,12 @@ from epochfence.clients import (
     connect,
 )
 from epochfence.clients.call_ids import mint
+from epochfence.engine.process.acl_wait import work
 from epochfence.engine.process.health import Health
 from epochfence.engine.process.metrics import Metrics
 from epochfence.engine.process.preflight import refuse_unfit_topics
-from epochfence.engine.process.rights import work
 from epochfence.errors import AccessError
-from epochfence.log.kafka.rights_by_role import ROLES, Right, rights_of
+from epochfence.log.kafka.acls_by_role import ROLES, Right, rights_of
 from epochfence.log.topics import Role
 from epochfence.operations.archive_cluster import ClusterArchiver
 from epochfence.operations.publishing.publisher import PublisherOptions, publish

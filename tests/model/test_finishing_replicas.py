@@ -4,7 +4,7 @@ from unittest import mock
 
 import pytest
 
-from epochfence.calls.finishing import one_try, rules
+from epochfence.calls.finishing import attempt, rules
 from tests.support.replicas.finishing import Scene, explore, scenes
 
 
@@ -42,5 +42,5 @@ def test_the_judge_notices_a_refusal_that_is_taken_for_the_whole_call():
     assert wrong(explore([second_request, key_in_use], every=11)) == []
     with mock.patch.object(rules, "drop", rules.refuse):
         assert wrong(explore([second_request], every=1_001))
-    with mock.patch.object(one_try, "reaction_to", return_value=one_try.Reaction.LEAVE):
+    with mock.patch.object(attempt, "reaction_to", return_value=attempt.Reaction.LEAVE):
         assert wrong(explore([key_in_use], every=1_001))

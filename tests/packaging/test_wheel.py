@@ -65,6 +65,7 @@ OF_AN_EXTRA = {
     "mcp_proxy.transport.listen_sessions": "starlette",
     "mcp_proxy.transport.listen_users": "starlette",
     "mcp_proxy.transport.login": "httpx2",
+    "mcp_proxy.transport.oauth_refresh": "httpx2",
     "mcp_proxy.transport.url_exchange": "httpx2",
     "mcp_proxy.transport.url_server": "httpx2",
     "agents.pydantic_ai": "pydantic_ai",

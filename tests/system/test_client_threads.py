@@ -6,7 +6,7 @@ import sys
 from concurrent.futures import Executor
 
 from epochfence import Fence, fenced
-from epochfence.clients import handlers
+from epochfence.clients import function_runner
 from epochfence.testing import MemoryCluster
 
 WITHOUT_THREADS = """
@@ -41,7 +41,7 @@ def test_a_fenced_coroutine_needs_no_thread(monkeypatch) -> None:
 
     async def main() -> str:
         async with Fence.open([book], connection=MemoryCluster().connect()) as fence:
-            monkeypatch.setattr(handlers._threads, "pool", NoThreads())
+            monkeypatch.setattr(function_runner._threads, "pool", NoThreads())
             with fence.step("trip", step=1, tool_call_id="a"):
                 return await book()
 

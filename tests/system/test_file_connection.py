@@ -15,7 +15,7 @@ import pytest
 from epochfence.clients import Committed, Planner, connect
 from epochfence.clients.connections import file as file_connection
 from epochfence.clients.connections.interface import ConnectionClosedError
-from epochfence.clients.handlers import ToolRun
+from epochfence.clients.function_runner import ToolRun
 from epochfence.errors import ClusterError, LogError
 from epochfence.log.file.database import PARTITIONS, DiskError, LogFile
 from epochfence.log.file.options import ProcessorOptions

@@ -16,7 +16,7 @@ import pytest
 
 from epochfence.audit.archive import FileArchive, read_inputs
 from epochfence.clients import Committed, Planner, connect
-from epochfence.clients.handlers import ToolRun
+from epochfence.clients.function_runner import ToolRun
 from tests.support.logs.file_log import address, end_processors, proof_of, run, until
 from tests.support.processes.client_kills import kill_clients
 from tests.support.processes.lives import Lives

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from epochfence.clients import Committed, Permit, Planner, Unknown, blocking, connect
-from epochfence.clients.handlers import ToolRun
+from epochfence.clients.function_runner import ToolRun
 from epochfence.engine.file.run import decide_until_stopped
 from epochfence.errors import LogError, MisplacedError, UsageError
 from epochfence.log import choice

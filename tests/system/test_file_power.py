@@ -20,7 +20,7 @@ import pytest
 
 from epochfence.clients import Committed, Planner, connect
 from epochfence.clients.connections.interface import Appended
-from epochfence.clients.handlers import ToolRun
+from epochfence.clients.function_runner import ToolRun
 from epochfence.engine.file.decider import Decider
 from epochfence.log.file import messages
 from epochfence.log.file.database import LogFile

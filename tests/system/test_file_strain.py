@@ -16,7 +16,7 @@ import pytest
 
 from epochfence.clients import Committed, Decisions, Planner, Unknown, connect
 from epochfence.clients.connections.file import FileConnection
-from epochfence.clients.handlers import ToolRun
+from epochfence.clients.function_runner import ToolRun
 from epochfence.engine.file import server
 from epochfence.engine.file.run import decide_until_stopped
 from epochfence.log.file.paths import open_socket, reach

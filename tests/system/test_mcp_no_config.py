@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from epochfence.mcp_proxy.authoring.generated_config import write_config_for
-from epochfence.mcp_proxy.client_context import SERVER_VARIABLE
+from epochfence.mcp_proxy.client_environment import SERVER_VARIABLE
 from epochfence.mcp_proxy.config import read_config
 from tests.support.mcp_peers import mcp_server
 from tests.support.mcp_peers.mcp_client import Client, log_in_file

@@ -15,7 +15,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from epochfence.agents.declared import tool_of
+from epochfence.agents.tool_options import tool_of
 from epochfence.testing import probe_blocking
 from tests.support.processes.docstring_examples import example_in
 from tests.support.processes.tutorial import README, blocks, section

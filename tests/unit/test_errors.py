@@ -22,7 +22,7 @@ from epochfence.clients import (
     ToolRun,
 )
 from epochfence.clients.connections.interface import ConnectionClosedError
-from epochfence.clients.handlers import NoBodyError
+from epochfence.clients.function_runner import NoBodyError
 from epochfence.errors import EpochfenceError
 from epochfence.protocol.vocabulary import Reason
 

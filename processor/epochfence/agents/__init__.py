@@ -9,19 +9,19 @@ from typing import TYPE_CHECKING
 from epochfence.public import import_when_used
 
 if TYPE_CHECKING:
+    from epochfence.agents.decorator import CallIdentity, FencedTool, Undo, fenced, is_refusal, this_call
     from epochfence.agents.fence import Fence
     from epochfence.agents.history.model_messages import FenceAwayError, NotDone, RepeatedCallWarning
-    from epochfence.agents.identity.same_call import ToolChangedError
+    from epochfence.agents.identity.changed_tools import ToolChangedError
     from epochfence.agents.scope.call_sites import carry
-    from epochfence.agents.tools import CallIdentity, FencedTool, Undo, fenced, is_refusal, this_call
     from epochfence.agents.values.answers import AnswerNotStoredError
 else:
     _NAMES = {
         "fence": "Fence",
-        "identity.same_call": "ToolChangedError",
+        "identity.changed_tools": "ToolChangedError",
         "history.model_messages": "FenceAwayError NotDone RepeatedCallWarning",
         "scope.call_sites": "carry",
-        "tools": "CallIdentity FencedTool Undo fenced is_refusal this_call",
+        "decorator": "CallIdentity FencedTool Undo fenced is_refusal this_call",
         "values.answers": "AnswerNotStoredError",
     }
     __getattr__, __dir__ = import_when_used(__name__, _NAMES)

@@ -8,9 +8,9 @@ from datetime import datetime
 from os import PathLike
 from typing import Any, NamedTuple
 
-from epochfence.agents.declared import FencedTool
 from epochfence.agents.fence import declared_tools
-from epochfence.agents.identity.identities import ids_of_key
+from epochfence.agents.identity.call_identity import ids_of_key
+from epochfence.agents.tool_options import FencedTool
 from epochfence.agents.values.arguments import Given
 from epochfence.agents.values.stored_arguments import ASKED, StoredArguments
 from epochfence.agents.values.undo_arguments import Misfit, MisfitConsequence, recover

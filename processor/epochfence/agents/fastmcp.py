@@ -33,10 +33,10 @@ from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary
 
 from epochfence.agents.adapter import CallIdentity, ModelCall
-from epochfence.agents.declared import FenceInterface
 from epochfence.agents.fence import Fence
 from epochfence.agents.history.model_messages import NotDone
 from epochfence.agents.scope import call_sites
+from epochfence.agents.tool_options import FenceInterface
 from epochfence.errors import extra
 
 with extra("fastmcp"):

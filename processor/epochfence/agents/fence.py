@@ -18,10 +18,8 @@ from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, TypeAlias, TypedDict, Unpack, cast
 
-from epochfence.agents.calls import FencedCall
-from epochfence.agents.core_access import CoreHandle
-from epochfence.agents.core_tools import with_earlier_names
-from epochfence.agents.declared import NOT_SAID, OPEN_FENCES, FencedTool, tool_of
+from epochfence.agents.event_loop_bridge import CoreHandle
+from epochfence.agents.fenced_call import FencedCall
 from epochfence.agents.history import missed_calls
 from epochfence.agents.history.missed_calls import IsKnown, ListedCall, Missed, knows_all
 from epochfence.agents.history.model_messages import NotDone
@@ -29,12 +27,14 @@ from epochfence.agents.scope import call_sites, host_warnings
 from epochfence.agents.scope.call_sites import CallIdentity, ModelCall
 from epochfence.agents.scope.model_calls import answer_or_raise, undelivered
 from epochfence.agents.scope.transactions import TransactionBlock
+from epochfence.agents.tool_options import NOT_SAID, OPEN_FENCES, FencedTool, tool_of
+from epochfence.agents.undo_and_lookup import with_earlier_names
 from epochfence.agents.values.answers import is_convertible
-from epochfence.agents.values.conversion import annotation_of
+from epochfence.agents.values.serialization import annotation_of
 from epochfence.agents.whole_runs import WholeRuns
 from epochfence.calls import Calls, TakenBack
-from epochfence.calls.core import WAIT_TIMEOUT_MS
 from epochfence.calls.labels import is_of_agent
+from epochfence.calls.runtime import WAIT_TIMEOUT_MS
 from epochfence.clients.attention import AttentionFunction
 from epochfence.clients.blocking import event_loop
 from epochfence.clients.bodies import refuse_without_body

@@ -22,12 +22,12 @@ from typing import Any
 
 from epochfence.agents import Fence, NotDone, restoring
 from epochfence.agents.adapter import CallIdentity, MissedCall, ModelCall, current_model_call
-from epochfence.agents.declared import tool_of
+from epochfence.agents.framework_tools import Question, adk_tool_behind, unknown_tool
 from epochfence.agents.history import rules as history_rules
 from epochfence.agents.history.rules import AskedCall, Message, MessageKind
 from epochfence.agents.history.turns import Turn, turn_of
-from epochfence.agents.ready_made import Question, adk_tool_behind, unknown_tool
 from epochfence.agents.restoring import BOOKMARK, History, Restore, Restored
+from epochfence.agents.tool_options import tool_of
 from epochfence.errors import extra
 
 with extra("google-adk"):

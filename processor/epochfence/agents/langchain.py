@@ -39,7 +39,6 @@ from typing import Annotated, Any, NotRequired, TypeAlias
 
 from epochfence.agents import restoring
 from epochfence.agents.adapter import CallIdentity, ErrorAnswer, MissedCall, ModelCall
-from epochfence.agents.declared import FencedTool
 from epochfence.agents.fence import Fence
 from epochfence.agents.history import langchain_messages, recorded_answer
 from epochfence.agents.history.langchain_messages import (
@@ -53,6 +52,7 @@ from epochfence.agents.history.langchain_messages import (
 from epochfence.agents.history.model_messages import FenceAwayError, NotDone
 from epochfence.agents.restoring import BOOKMARK, Restore
 from epochfence.agents.scope import call_sites
+from epochfence.agents.tool_options import FencedTool
 from epochfence.calls.rollback import TakenBack
 from epochfence.errors import UsageError, extra
 

@@ -20,7 +20,7 @@ from epochfence.agents.history.rules import AskedCall, MessageKind
 from epochfence.agents.history.turns import Turn, turn_of
 from epochfence.agents.restoring import History, Restore, Restored
 from epochfence.agents.values.answers import NOT_STORED, stored_answer
-from epochfence.agents.values.conversion import Form
+from epochfence.agents.values.serialization import Form
 from epochfence.calls import TakenBack
 from epochfence.errors import UsageError, must_be
 from epochfence.system.threads import in_thread

@@ -37,7 +37,6 @@ from weakref import WeakKeyDictionary
 from pydantic import BaseModel, TypeAdapter, ValidationError
 
 from epochfence.agents.adapter import CallIdentity, ErrorAnswer, ModelCall
-from epochfence.agents.declared import FencedTool
 from epochfence.agents.fence import Fence
 from epochfence.agents.history.missed_calls import Audience
 from epochfence.agents.history.model_messages import NotDone
@@ -53,6 +52,7 @@ from epochfence.agents.mcp_versions import (
     sender_of,
     subject_of,
 )
+from epochfence.agents.tool_options import FencedTool
 from epochfence.clients import call_ids
 from epochfence.clients.token import MCP_KEY, MCP_PREFIX
 from epochfence.errors import EpochfenceError, UsageError, extra

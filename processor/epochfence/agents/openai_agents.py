@@ -37,13 +37,13 @@ from weakref import WeakKeyDictionary, finalize
 
 from epochfence.agents import restoring
 from epochfence.agents.adapter import CallIdentity, ModelCall
-from epochfence.agents.declared import FencedTool, tool_of
 from epochfence.agents.fence import Fence
+from epochfence.agents.framework_tools import invoker_of
 from epochfence.agents.history import openai_agents_items
 from epochfence.agents.history.model_messages import FenceAwayError, NotDone
 from epochfence.agents.history.provider_messages import object_in
-from epochfence.agents.ready_made import invoker_of
 from epochfence.agents.restoring import Restore
+from epochfence.agents.tool_options import FencedTool, tool_of
 from epochfence.calls.rollback import TakenBack
 from epochfence.errors import UsageError, extra, must_be
 from epochfence.logger import Log

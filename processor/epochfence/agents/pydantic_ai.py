@@ -31,15 +31,15 @@ from pydantic import TypeAdapter
 
 from epochfence.agents import restoring
 from epochfence.agents.adapter import CallIdentity, MissedCall, ModelCall
-from epochfence.agents.declared import FencedTool, tool_of
 from epochfence.agents.fence import Fence
+from epochfence.agents.framework_tools import FENCED_AS, requested, unknown_tool
 from epochfence.agents.history import recorded_answer
 from epochfence.agents.history import rules as history_rules
 from epochfence.agents.history.model_messages import NotDone
 from epochfence.agents.history.rules import AskedCall, MessageKind
 from epochfence.agents.history.turns import Turn, turn_of
-from epochfence.agents.ready_made import FENCED_AS, requested, unknown_tool
 from epochfence.agents.restoring import BOOKMARK, History, Restore, Restored
+from epochfence.agents.tool_options import FencedTool, tool_of
 from epochfence.calls.rollback import TakenBack
 from epochfence.errors import UsageError, extra
 

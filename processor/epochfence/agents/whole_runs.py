@@ -13,20 +13,20 @@ from contextvars import ContextVar
 from threading import Lock
 from typing import Any, cast
 
-from epochfence.agents.calls import FencedCall
-from epochfence.agents.core_access import CoreHandle
-from epochfence.agents.declared import NOT_SAID, FencedTool, FenceInterface
+from epochfence.agents.event_loop_bridge import CoreHandle
+from epochfence.agents.fenced_call import FencedCall
 from epochfence.agents.history.model_messages import NotDone, no_effect
-from epochfence.agents.identity.identities import NoKeyError
+from epochfence.agents.identity.call_identity import NoKeyError
 from epochfence.agents.scope import call_sites
 from epochfence.agents.scope.call_sites import CallIdentity, ErrorAnswer, ModelCall
 from epochfence.agents.scope.model_calls import plain_answer
+from epochfence.agents.tool_options import NOT_SAID, FencedTool, FenceInterface
 from epochfence.agents.values.answers import stored_answer
-from epochfence.agents.values.conversion import json_form
+from epochfence.agents.values.serialization import json_form
 from epochfence.agents.values.stored_errors import rebuilt_error, text_for_model
 from epochfence.calls import Ended, RunningCall
 from epochfence.calls.call_log import read
-from epochfence.clients.handlers import NoEffect
+from epochfence.clients.function_runner import NoEffect
 from epochfence.clients.outcomes import Committed, Failed
 from epochfence.errors import EpochfenceError, UsageError
 from epochfence.logger import Log

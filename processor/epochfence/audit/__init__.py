@@ -20,8 +20,8 @@ from epochfence.audit.last_writer import LastWriterWins, last_writer_wins
 from epochfence.audit.render.report import write_pages
 from epochfence.audit.render.timeline import page as timeline_page
 from epochfence.audit.report import Report, make_report
+from epochfence.audit.time_ranges import TimeRange, parse_time_ms
 from epochfence.audit.timeline import Moment, Timeline, read_timeline
-from epochfence.audit.times import TimeRange, parse_time_ms
 from epochfence.audit.verify import prove
 from epochfence.audit.verify_findings import Finding, FindingKind, Proof
 from epochfence.audit.what_if import Change, Move, Position, WhatIf, parse_move, parse_position, what_if

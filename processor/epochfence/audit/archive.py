@@ -10,7 +10,7 @@ from itertools import groupby
 from pathlib import Path
 from typing import Final, NamedTuple, Protocol
 
-from epochfence.audit.times import ALL_TIME, TimeRange, bounds_in
+from epochfence.audit.time_ranges import ALL_TIME, TimeRange, bounds_in
 from epochfence.audit.verify_findings import ChainHead
 from epochfence.errors import LogError, UsageError
 from epochfence.log.file.archived import FOLDER_NOTE, checkpoint_note

@@ -13,7 +13,7 @@ from functools import cache
 from typing import NamedTuple
 
 from epochfence.audit.archive import Archive, decision_reader
-from epochfence.audit.times import offset_at
+from epochfence.audit.time_ranges import offset_at
 from epochfence.log.interface import Bounds, LogRecord, PartitionHistory
 from epochfence.protocol.conventions.remarks import remark_of
 from epochfence.protocol.decisions import Decision

@@ -23,7 +23,7 @@ from epochfence.audit.export_manifest import (
     standing_of,
     write_manifest,
 )
-from epochfence.audit.times import TimeRange, bounds_in
+from epochfence.audit.time_ranges import TimeRange, bounds_in
 from epochfence.audit.verify_table import has_lost_its_end
 from epochfence.errors import LogError, UsageError
 from epochfence.log.interface import Bounds, LogRecord, TopicFacts

@@ -18,7 +18,7 @@ from epochfence.audit.archive import Archive, ClusterArchive, Extent, FileArchiv
 from epochfence.audit.erasure import marked
 from epochfence.audit.export_files import ContainerReader, RecordDecoder
 from epochfence.audit.export_manifest import NAME, ExportedFile, read_manifest
-from epochfence.audit.times import offset_at
+from epochfence.audit.time_ranges import offset_at
 from epochfence.errors import LogError, UsageError
 from epochfence.log.file.history import FileHistory
 from epochfence.log.file.paths import address_of, default_path

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from epochfence.audit.archive import Archive, Decided, lacking, read_decisions
-from epochfence.audit.times import ALL_TIME, TimeRange
+from epochfence.audit.time_ranges import ALL_TIME, TimeRange
 from epochfence.audit.what_if import LIMIT, Position
 from epochfence.protocol.ledgers import is_about_ledger
 from epochfence.protocol.vocabulary import CommittedBy, EventType, Outcome, Reason, Status, Verdict

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 from epochfence.audit.archive import Archive, ClusterArchive, read_records_at, read_sealed
 from epochfence.audit.export_reading import LogWithArchive
-from epochfence.audit.times import ALL_TIME, TimeRange, bounds_in
+from epochfence.audit.time_ranges import ALL_TIME, TimeRange, bounds_in
 from epochfence.errors import AccessError, ClusterError
 from epochfence.log.interface import Bounds, LiveHistory, LogRecord
 from epochfence.log.kafka.extra_partitions import StrayRecords

@@ -17,9 +17,9 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from epochfence.audit.archive import Archive, Decided, lacking, read_decisions
-from epochfence.audit.calls_needing_a_person import tools_without_undo
+from epochfence.audit.escalated_calls import tools_without_undo
 from epochfence.audit.outcome_counts import Group, Overview
-from epochfence.audit.times import ALL_TIME, TimeRange
+from epochfence.audit.time_ranges import ALL_TIME, TimeRange
 from epochfence.call_view import CallView, State
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.ledgers import is_about_ledger

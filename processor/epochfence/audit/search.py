@@ -14,7 +14,7 @@ from urllib.parse import quote
 from epochfence.audit.archive import Archive, read_decisions
 from epochfence.audit.outcome_counts import Overview, Wanted
 from epochfence.audit.stories import CLOCKS_DIFFER_MS, read_stories
-from epochfence.audit.times import ALL_TIME, TimeRange, bounds_in
+from epochfence.audit.time_ranges import ALL_TIME, TimeRange, bounds_in
 from epochfence.errors import UsageError
 from epochfence.protocol.conventions.relations import OWN_LABELS
 from epochfence.protocol.conventions.remarks import remark_of

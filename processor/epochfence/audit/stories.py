@@ -8,7 +8,7 @@ from contextlib import suppress
 from urllib.parse import quote
 
 from epochfence.audit.archive import Archive, believed, read_records_at, read_sealed
-from epochfence.audit.times import TimeRange, bounds_in
+from epochfence.audit.time_ranges import TimeRange, bounds_in
 from epochfence.errors import AccessError
 from epochfence.log.interface import SearchableHistory
 from epochfence.protocol.conventions.relations import conversation_of, is_undo, undo_id

@@ -12,9 +12,9 @@ from typing import Any
 
 from epochfence.audit.archive import Archive, LastGap, MissingDecision, believed, read_records_at, read_sealed
 from epochfence.audit.erasure import is_marked
-from epochfence.audit.render.words import released, sentence
+from epochfence.audit.render.decision_sentences import released, sentence
 from epochfence.audit.stories import CLOCKS_DIFFER_MS, read_stories, stories_in
-from epochfence.audit.times import ALL_TIME, TimeRange, bounds_in
+from epochfence.audit.time_ranges import ALL_TIME, TimeRange, bounds_in
 from epochfence.log.interface import LogRecord, PartitionHistory
 from epochfence.protocol.conventions.relations import undo_id
 from epochfence.protocol.conventions.remarks import remark_of

@@ -4,13 +4,13 @@
 docs/clients/planner.md.
 """
 
-from epochfence.calls.core import Calls
 from epochfence.calls.identity import Identity, Key
 from epochfence.calls.repetition_rules import TAKEN_BACK
 from epochfence.calls.request import Ended, OuterCallEndedError, Request
 from epochfence.calls.resources import BusyError
 from epochfence.calls.rollback import NotUndone, TakenBack, Undone, UnknownConversationError
-from epochfence.calls.runs import RunningCall
+from epochfence.calls.run_state import RunningCall
+from epochfence.calls.runtime import Calls
 from epochfence.calls.tools import Effect, PersonNeeded, Tool
 
 __all__ = [

@@ -11,7 +11,6 @@ from contextlib import aclosing
 from dataclasses import dataclass, replace
 from typing import Any, Generic, NamedTuple
 
-from epochfence.clients.call_run import next_until
 from epochfence.clients.call_state import CallHistory
 from epochfence.clients.connections.interface import Connection
 from epochfence.clients.ledgers import LedgerHead, Ledgers, LedgersUnavailableError
@@ -27,6 +26,7 @@ from epochfence.clients.outcomes import (
     Unknown,
 )
 from epochfence.clients.planner import Planner
+from epochfence.clients.planner_call import next_until
 from epochfence.clients.round_trip import NoSuchCallError, question
 from epochfence.errors import ClusterError, LogError
 from epochfence.protocol.admission import ARCHIVED_AFTER_MS, UNTIL_ARCHIVED_MS

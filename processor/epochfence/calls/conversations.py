@@ -29,7 +29,7 @@ from epochfence.calls.call_log import (
     is_over,
     ref_of,
 )
-from epochfence.calls.finishing.ledger import stored_ending
+from epochfence.calls.finishing.tries_ledger import stored_ending
 from epochfence.calls.identity import Identity
 from epochfence.calls.repetition_rules import is_final
 from epochfence.calls.rollback import first_entries, of_conversation

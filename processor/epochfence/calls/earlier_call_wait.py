@@ -12,9 +12,9 @@ import asyncio
 from contextlib import aclosing
 
 from epochfence.calls.call_log import is_over
+from epochfence.calls.open_calls import as_target, target_of
 from epochfence.calls.request import Request, Services
 from epochfence.calls.resources import BusyError, Free, Turn
-from epochfence.calls.unfinished import as_target, target_of
 from epochfence.clients.outcomes import Escalated
 from epochfence.protocol.conventions.ledgers import as_label
 from epochfence.protocol.conventions.relations import CONVERSATION

@@ -3,8 +3,8 @@
 from collections.abc import Container
 
 from epochfence.calls.request import Services
-from epochfence.calls.runs import Run
-from epochfence.clients.handlers import NoEffect
+from epochfence.calls.run_state import Run
+from epochfence.clients.function_runner import NoEffect
 from epochfence.errors import EpochfenceError
 from epochfence.protocol.conventions.no_effect import NoEffectKind, no_effect_reason
 

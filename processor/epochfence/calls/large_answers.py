@@ -2,8 +2,8 @@
 
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.tools import Tool
+from epochfence.clients.cluster_retries import retry
 from epochfence.clients.connections.log_reader import reader_of
-from epochfence.clients.retries import retry
 from epochfence.logger import Log
 
 log = Log()

@@ -9,10 +9,10 @@ from functools import partial
 
 from epochfence.calls.call_log import CallLog, ref_of
 from epochfence.calls.finishing import rules
-from epochfence.calls.finishing.ledger import TriesLedger, first_try
-from epochfence.calls.unfinished import UnfinishedCall
-from epochfence.clients.call_run import take_unused_right
+from epochfence.calls.finishing.tries_ledger import TriesLedger, first_try
+from epochfence.calls.open_calls import UnfinishedCall
 from epochfence.clients.outcomes import Permit
+from epochfence.clients.planner_call import take_unused_right
 from epochfence.protocol.conventions.no_effect import NOT_STARTED_PAYLOAD
 from epochfence.protocol.conventions.tries import Ending
 

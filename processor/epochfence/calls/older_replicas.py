@@ -22,10 +22,10 @@ from contextlib import suppress
 from typing import Any
 
 from epochfence.calls.call_log import CallLog, kind_of
-from epochfence.calls.finishing.ledger import has_barred_older_replicas, stored_ending
-from epochfence.calls.runs import Phase, Run
-from epochfence.calls.unfinished import Unfinished, UnfinishedCall, target_of
-from epochfence.clients.retries import retry
+from epochfence.calls.finishing.tries_ledger import has_barred_older_replicas, stored_ending
+from epochfence.calls.open_calls import Unfinished, UnfinishedCall, target_of
+from epochfence.calls.run_state import Phase, Run
+from epochfence.clients.cluster_retries import retry
 from epochfence.clients.round_trip import new_id
 from epochfence.errors import EpochfenceError
 from epochfence.log.committed_decision import CommittedDecision

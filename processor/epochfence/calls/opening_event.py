@@ -3,8 +3,8 @@
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.identity import Identity
 from epochfence.calls.request import Request
-from epochfence.calls.runs import Lineage
-from epochfence.clients import spans
+from epochfence.calls.run_state import Lineage
+from epochfence.clients import tracing
 from epochfence.clients.call_state import opening_id
 from epochfence.protocol.conventions.finishing import FinishLabel
 from epochfence.protocol.conventions.ledgers import as_label
@@ -39,7 +39,7 @@ def opening_event(
 
 def _labels(request: Request, identity: Identity, number: int, lineage: Lineage | None) -> dict[str, str]:
     """The user's labels, and those by which an undo or an audit learns the conversation, outer call and key."""
-    labels = {**request.labels, **spans.labels()}
+    labels = {**request.labels, **tracing.labels()}
     if request.conversation is not None:
         labels[CONVERSATION] = as_label(request.conversation)
     if request.outer is not None:

@@ -15,24 +15,24 @@ from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from contextlib import suppress
 from typing import Any, NoReturn
 
-from epochfence.calls.alerts import SharedAlerts
+from epochfence.calls.alert_deduplication import SharedAlerts
 from epochfence.calls.call_log import NOBODY, CallLog
-from epochfence.calls.finishing.ledger import TriesLedger, bar_older_replicas, first_try
 from epochfence.calls.finishing.rules import deadline_ms, lease_end_ms, quiet_ms
+from epochfence.calls.finishing.tries_ledger import TriesLedger, bar_older_replicas, first_try
 from epochfence.calls.labels import is_of_agent
 from epochfence.calls.never_started import close_if_never_started
 from epochfence.calls.older_replicas import OlderReplicas
-from epochfence.calls.runs import HEARTBEATS_APART_MS
+from epochfence.calls.open_calls import Target, Unfinished, UnfinishedCall
+from epochfence.calls.run_state import HEARTBEATS_APART_MS
 from epochfence.calls.skipped_calls import find_equal_calls
 from epochfence.calls.undoing.rules import retry_delay_ms
-from epochfence.calls.unfinished import Target, Unfinished, UnfinishedCall
 from epochfence.clients.attention import AttentionFunction
-from epochfence.clients.call_run import may_have_unused_right
+from epochfence.clients.cluster_retries import retry
 from epochfence.clients.compensator import OTHERS_FIRST_MS, CompensationRun, Compensator, NoAnswer
 from epochfence.clients.journal.interfaces import Journal
 from epochfence.clients.open_dispatches import OpenDispatch
+from epochfence.clients.planner_call import may_have_unused_right
 from epochfence.clients.recovery_policy import RecoveryPolicy
-from epochfence.clients.retries import retry
 from epochfence.clients.round_trip import ask, end_tasks, new_id
 from epochfence.errors import ClusterError, EpochfenceError
 from epochfence.log.committed_decision import CommittedDecision

@@ -1,4 +1,4 @@
-"""The rules for the end of a request, as pure functions. `call.py` reads the facts, and does the waiting.
+"""The rules for the end of a request, as pure functions. `lifecycle.py` reads the facts and waits.
 
 A call has one *run* after another, each with a call_id of its own. A request goes through them from the first, and
 decides at the end of each:

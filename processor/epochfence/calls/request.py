@@ -6,16 +6,16 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from epochfence.calls.call_log import CallLog
-from epochfence.calls.finishing.equal_calls import EqualCalls
+from epochfence.calls.finishing.duplicate_calls import EqualCalls
 from epochfence.calls.identity import Identity
+from epochfence.calls.open_calls import Unfinished
 from epochfence.calls.repetition_rules import Outcome as Outcome
 from epochfence.calls.resources import Resources
 from epochfence.calls.rollback import RollbackExecutor
-from epochfence.calls.runs import Run, RunningCall
+from epochfence.calls.run_state import Run, RunningCall
 from epochfence.calls.tools import Tool
-from epochfence.calls.unfinished import Unfinished
-from epochfence.clients.call_run import CallRun, RunningTools
 from epochfence.clients.call_state import CallHistory
+from epochfence.clients.planner_call import CallRun, RunningTools
 from epochfence.errors import EpochfenceError
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import CallRef, Heartbeat

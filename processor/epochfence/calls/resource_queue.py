@@ -13,9 +13,9 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
 from epochfence.calls.call_log import CallLog, read
-from epochfence.clients.call_run import next_until
 from epochfence.clients.connections.interface import Watch
 from epochfence.clients.ledgers import LedgerHead, name_in_log
+from epochfence.clients.planner_call import next_until
 from epochfence.errors import EpochfenceError, LogError
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.protocol.conventions import fleet

@@ -21,12 +21,12 @@ from typing import Any, NamedTuple
 
 from epochfence.calls.call_log import CallLog, Standing, TypedLedger, is_absent, is_over
 from epochfence.calls.resource_queue import Ticket, is_ticket_of_another, watch_queue
-from epochfence.calls.runs import Run
+from epochfence.calls.run_state import Run
 from epochfence.calls.tools import PersonNeeded
-from epochfence.clients.call_run import next_now
 from epochfence.clients.connections.interface import Watch
 from epochfence.clients.ledgers import LedgerHead
 from epochfence.clients.outcomes import Committed, Compensated, Escalated, Kept
+from epochfence.clients.planner_call import next_now
 from epochfence.clients.round_trip import new_id
 from epochfence.errors import EpochfenceError
 from epochfence.protocol.conventions import ledgers

@@ -6,8 +6,8 @@ replica that began after the call does not know these. The case is rare, so it r
 
 from collections.abc import Mapping
 
+from epochfence.calls.open_calls import Target, target_of
 from epochfence.calls.tools import Tool
-from epochfence.calls.unfinished import Target, target_of
 from epochfence.clients.connections.interface import Connection
 from epochfence.clients.connections.log_reader import reader_of
 from epochfence.protocol.conventions.relations import is_undo

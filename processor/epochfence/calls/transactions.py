@@ -23,10 +23,10 @@ from epochfence.calls.call_log import TRANSACTION
 from epochfence.calls.identity import Key
 from epochfence.calls.request import Ended, Request, Services
 from epochfence.calls.rollback import NotUndone
-from epochfence.calls.runs import Run, RunningCall
+from epochfence.calls.run_state import Run, RunningCall
 from epochfence.calls.tools import Tool
 from epochfence.clients import call_ids
-from epochfence.clients.handlers import AbortedError
+from epochfence.clients.function_runner import AbortedError
 from epochfence.clients.outcomes import Committed, Compensated, Compensating, Escalated, Failed
 from epochfence.clients.tool_errors.messages import withhold_message
 from epochfence.errors import ClusterError

@@ -9,7 +9,7 @@ from epochfence.audit import search
 from epochfence.audit.archive import Archive, lacking
 from epochfence.audit.outcome_counts import Wanted
 from epochfence.audit.stories import read_conversation
-from epochfence.audit.times import ALL_TIME, TimeRange
+from epochfence.audit.time_ranges import ALL_TIME, TimeRange
 from epochfence.call_view.states import state_named
 from epochfence.cli import _log_options
 from epochfence.cli._audit_rejected import warn_of_rejected_successes

@@ -15,7 +15,7 @@ from epochfence.audit.report import (
     Report,
     make_report,
 )
-from epochfence.audit.times import TimeRange
+from epochfence.audit.time_ranges import TimeRange
 from epochfence.cli import _log_options
 from epochfence.cli._lines import Lines, to_copy
 from epochfence.cli._log_options import FromDir, Since, Until, log_options, time_range

@@ -8,8 +8,8 @@ import typer
 
 from epochfence.audit.render.mermaid import mermaid_diagram
 from epochfence.audit.render.timeline import page
+from epochfence.audit.time_ranges import ALL_TIME
 from epochfence.audit.timeline import read_timeline, reads_all
-from epochfence.audit.times import ALL_TIME
 from epochfence.cli import _log_options
 from epochfence.cli._audit_rejected import warn_of_rejected_successes
 from epochfence.cli._lines import Lines

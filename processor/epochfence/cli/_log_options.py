@@ -10,10 +10,10 @@ from typing import Annotated
 import typer
 
 from epochfence.audit.archive import Archive, archive_of
-from epochfence.audit.calls_needing_a_person import tools_without_undo
+from epochfence.audit.escalated_calls import tools_without_undo
 from epochfence.audit.export_reading import open_export, with_its_archive
 from epochfence.audit.search import require_known_tool, tools_in
-from epochfence.audit.times import TIME_FORMS, TimeRange, parse_time_ms
+from epochfence.audit.time_ranges import TIME_FORMS, TimeRange, parse_time_ms
 from epochfence.broker import find_log
 from epochfence.errors import AccessError, EpochfenceError, UsageError
 from epochfence.log.choice import options_of

@@ -12,7 +12,7 @@ from epochfence.audit.outcome_counts import Group
 from epochfence.audit.render.report_sections import ReportSections, report_sections
 from epochfence.audit.render.sections import CallList, CellKind, Column, CountTable, Figure
 from epochfence.audit.report import Buckets, Report
-from epochfence.audit.times import duration_words
+from epochfence.audit.time_ranges import duration_words
 from epochfence.cli._lines import LINE_CELLS, STATE_STYLES, cropped, moment, room, to_copy
 from epochfence.protocol.vocabulary import Verdict
 from epochfence.stories import State

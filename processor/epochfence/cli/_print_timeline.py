@@ -6,8 +6,8 @@ from dataclasses import replace
 from rich.cells import cell_len
 from rich.text import Text
 
+from epochfence.audit.render.decision_sentences import released
 from epochfence.audit.render.timeline_sections import MomentRow, moment_rows, shown_range
-from epochfence.audit.render.words import released
 from epochfence.audit.timeline import Timeline
 from epochfence.cli._lines import STATE_STYLES, STATUS_STYLES, UNSETTLED_STYLE, cropped, moment, room
 from epochfence.cli._print_stories import fact_lines, step_lines

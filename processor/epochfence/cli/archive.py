@@ -7,7 +7,7 @@ from typing import Annotated
 
 import typer
 
-from epochfence.audit.times import parse_duration_ms, when
+from epochfence.audit.time_ranges import parse_duration_ms, when
 from epochfence.cli._options import BootstrapServers, Prefix
 from epochfence.cli._progress import progress_shown
 from epochfence.clients.journal.file import FileJournal

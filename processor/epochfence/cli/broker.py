@@ -9,7 +9,7 @@ import typer
 
 from epochfence.broker import LocalBroker, RunningBroker, default_directory
 from epochfence.errors import ClusterError
-from epochfence.log.kafka.rights_by_role import ROLES
+from epochfence.log.kafka.acls_by_role import ROLES
 from epochfence.operations.acls import apply_grants, grants_of, principals_of
 from epochfence.settings import load_settings
 

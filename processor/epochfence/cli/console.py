@@ -8,7 +8,7 @@ from typing import Annotated
 
 import typer
 
-from epochfence.audit.times import parse_duration_ms
+from epochfence.audit.time_ranges import parse_duration_ms
 from epochfence.cli._log_options import log_options_for_any_folder, open_cluster
 from epochfence.cli._options import BootstrapServers, Prefix
 from epochfence.cli._streams import Loss, output_loss

@@ -140,7 +140,7 @@ def _offsets(since: str | None, bootstrap_servers: str | None, prefix: str | Non
     """The first offset of each partition from the time of --since on."""
     if since is None:
         return {}
-    from epochfence.audit.times import offset_at
+    from epochfence.audit.time_ranges import offset_at
     from epochfence.cli._log_options import open_cluster, time_range
 
     since_ms = time_range(since, None).since_ms or 0

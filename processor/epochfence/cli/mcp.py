@@ -258,7 +258,7 @@ def probe(
     """
     from epochfence.logger import configure_logs
     from epochfence.mcp_proxy.authoring.probe import Probe
-    from epochfence.mcp_proxy.authoring.trial import WrongUndoError
+    from epochfence.mcp_proxy.authoring.undo_trial import WrongUndoError
     from epochfence.mcp_proxy.fence.undo_plan import ToolRequest
 
     configure_logs()

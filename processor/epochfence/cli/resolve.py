@@ -8,8 +8,8 @@ from typing import Annotated, NamedTuple
 
 import typer
 
-from epochfence.audit.render.words import only_flagged, sentence, standing_effects
-from epochfence.audit.times import TimeRange
+from epochfence.audit.render.decision_sentences import only_flagged, sentence, standing_effects
+from epochfence.audit.time_ranges import TimeRange
 from epochfence.cli._lines import Lines
 from epochfence.cli._log_options import (
     Since,

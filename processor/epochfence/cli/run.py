@@ -83,7 +83,7 @@ def run(
             options += ["--several"]
         code = supervise(slots, lambda name: worker_command([*options, "--worker", name.rpartition("-")[2]]), stopping)
         sys.exit(code)
-    from epochfence.engine.process.rights import work
+    from epochfence.engine.process.acl_wait import work
     from epochfence.engine.process.status_server import served
 
     spare_the_collector()

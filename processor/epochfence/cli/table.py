@@ -5,7 +5,7 @@ from typing import Annotated
 
 import typer
 
-from epochfence.audit.render.words import alarm
+from epochfence.audit.render.decision_sentences import alarm
 from epochfence.broker import find_log
 from epochfence.call_view.states import state_named
 from epochfence.cli._lines import (

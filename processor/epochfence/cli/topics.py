@@ -11,10 +11,10 @@ from confluent_kafka.admin import AdminClient
 from epochfence.broker import find_cluster
 from epochfence.cli._options import BootstrapServers, Prefix
 from epochfence.errors import UsageError
+from epochfence.log.kafka.acls_by_role import ROLES
 from epochfence.log.kafka.first_connection import open_admin
 from epochfence.log.kafka.options import reader_config, sender_config
-from epochfence.log.kafka.rights_by_role import ROLES
-from epochfence.log.kafka.topic_needs import TopicNeeds
+from epochfence.log.kafka.topic_requirements import TopicNeeds
 from epochfence.log.kafka.topic_setup import apply_topics, compare_topics
 from epochfence.operations.acls import (
     apply_grants,

@@ -6,16 +6,16 @@ from typing import Annotated
 
 import typer
 
-from epochfence.audit.calls_needing_a_person import CallsNeedingAPerson
+from epochfence.audit.escalated_calls import CallsNeedingAPerson
 from epochfence.cli._lines import Lines, to_copy
 from epochfence.cli._log_options import log_options_for_any_folder, open_cluster
 from epochfence.cli._options import BootstrapServers, Prefix
 from epochfence.cli._streams import Loss, end_if_reader_left, notify, output_loss
 from epochfence.engine.process.supervisor import StopFlag
 from epochfence.errors import ClusterError, EpochfenceError, UsageError
-from epochfence.operations.alarms import Alarms
-from epochfence.operations.receivers import AlarmSubject, Command, Receiver, Webhook, alarm_json, alarm_text
-from epochfence.operations.rejection_alarms import RejectionWatch
+from epochfence.operations.watch import Alarms
+from epochfence.operations.watch_rejections import RejectionWatch
+from epochfence.operations.watch_webhooks import AlarmSubject, Command, Receiver, Webhook, alarm_json, alarm_text
 
 _LOOK_EVERY_S = 0.5
 

@@ -20,8 +20,8 @@ if TYPE_CHECKING:
     from epochfence.clients.connections.opening import connect
     from epochfence.clients.fence_guard import FencedOffError as FencedOffError
     from epochfence.clients.fence_guard import FenceGuard as FenceGuard
+    from epochfence.clients.function_runner import NoEffect, ToolRun
     from epochfence.clients.gateway import ToolGateway
-    from epochfence.clients.handlers import NoEffect, ToolRun
     from epochfence.clients.journal.file import FileJournal, MemoryJournal
     from epochfence.clients.journal.sql import SqlJournal as SqlJournal
     from epochfence.clients.outcomes import (
@@ -88,7 +88,7 @@ _NAMES = {
     "connections.opening": "connect",
     "fence_guard": "FenceGuard FencedOffError",
     "gateway": "ToolGateway",
-    "handlers": "NoEffect ToolRun",
+    "function_runner": "NoEffect ToolRun",
     "journal.file": "FileJournal MemoryJournal",
     "journal.sql": "SqlJournal",
     "outcomes": (

@@ -20,7 +20,7 @@ from itertools import islice
 from epochfence.call_view import CallView, State, state_after
 from epochfence.clients.connections.interface import Connection
 from epochfence.clients.connections.log_reader import reader_of
-from epochfence.clients.handlers import call_function
+from epochfence.clients.function_runner import call_function
 from epochfence.clients.recovery_policy import RecoveryPolicy
 from epochfence.clients.round_trip import end_tasks
 from epochfence.errors import EpochfenceError, must_be_function

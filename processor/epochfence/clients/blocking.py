@@ -30,7 +30,7 @@ from epochfence.clients.compensator import CompensationFunction
 from epochfence.clients.connections import opening as log_connection
 from epochfence.clients.connections.interface import Connection, ConnectionClosedError, Home
 from epochfence.clients.dispatch_loop import GRACE_MS, DispatchLoop
-from epochfence.clients.handlers import ToolFunction
+from epochfence.clients.function_runner import ToolFunction
 from epochfence.clients.journal.interfaces import Journal
 from epochfence.clients.planner import Terms
 from epochfence.clients.reading import decision_reader

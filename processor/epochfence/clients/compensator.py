@@ -17,14 +17,14 @@ from typing import Any
 
 from epochfence.clients.attention import Attention, AttentionFunction, log_options
 from epochfence.clients.bodies import Body, as_payload, must_be_functions
+from epochfence.clients.cluster_retries import retry
 from epochfence.clients.connections.interface import Batch, Connection, home_of
 from epochfence.clients.dispatch_loop import GRACE_MS, DispatchLoop
-from epochfence.clients.handlers import FunctionOutcome, end_of, records_messages, warn_of_outcome, with_message
+from epochfence.clients.function_runner import FunctionOutcome, end_of, records_messages, warn_of_outcome, with_message
 from epochfence.clients.journal.grouped import Grouped
 from epochfence.clients.journal.interfaces import Done, DoneJournal, ErasesAnswers, Journal
 from epochfence.clients.open_dispatches import OpenDispatch
 from epochfence.clients.recovery_policy import RecoveryPolicy
-from epochfence.clients.retries import retry
 from epochfence.clients.round_trip import new_id
 from epochfence.clients.token import FenceToken
 from epochfence.errors import PortableError, UsageError, must_be, must_be_function
@@ -39,7 +39,7 @@ from epochfence.stories.sentences import command
 from epochfence.system.backoff import backoff
 from epochfence.system.bounded_dict import BoundedDict
 from epochfence.system.threads import in_thread
-from epochfence.text.secret_patterns import without_credentials
+from epochfence.text.secret_masking import without_credentials
 from epochfence.wire.call_uuid import HasUuid
 
 log = Log()

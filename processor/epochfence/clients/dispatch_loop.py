@@ -16,6 +16,7 @@ from contextlib import suppress
 from heapq import heapify, heappop, heappush
 from typing import Any, ClassVar, NamedTuple, Self
 
+from epochfence.clients.cluster_retries import pauses_s, retry
 from epochfence.clients.connections.interface import (
     Batch,
     Connection,
@@ -28,7 +29,6 @@ from epochfence.clients.journal.file import JournalError
 from epochfence.clients.journal.grouped import Grouped as Grouped
 from epochfence.clients.open_dispatches import OpenDispatch, OpenDispatches
 from epochfence.clients.read_barrier import ReadBarrier
-from epochfence.clients.retries import pauses_s, retry
 from epochfence.clients.round_trip import end_tasks
 from epochfence.clients.token import FenceToken
 from epochfence.errors import AccessError, ClusterError, LogError, UsageError, must_be_text

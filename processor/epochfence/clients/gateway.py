@@ -15,14 +15,14 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import Literal
 
 from epochfence.clients.bodies import must_be_functions
+from epochfence.clients.cluster_retries import retry
 from epochfence.clients.compensator import MissingCompensators
 from epochfence.clients.connections.interface import Connection
 from epochfence.clients.dispatch_loop import DispatchLoop
-from epochfence.clients.handlers import NoEffect, ToolFunction, ToolRun, records_messages, run_tool
+from epochfence.clients.function_runner import NoEffect, ToolFunction, ToolRun, records_messages, run_tool
 from epochfence.clients.journal.grouped import Grouped
 from epochfence.clients.journal.interfaces import Entry, ErasesAnswers, Journal, RecordedAnswer, Start, StartJournal
 from epochfence.clients.open_dispatches import OpenDispatch
-from epochfence.clients.retries import retry
 from epochfence.clients.round_trip import new_id
 from epochfence.clients.token import FenceToken
 from epochfence.clients.tool_errors.declaration import NoEffectDeclaration, NoEffectOption, error_tests

@@ -13,10 +13,9 @@ from typing import Any, Concatenate, ParamSpec, TypeVar
 
 from epochfence.clients.bodies import Body, as_bytes, as_payload, must_be_functions
 from epochfence.clients.call_ids import mint
-from epochfence.clients.call_run import CallRun, RunningTools, next_until, result_of, timeout_of
 from epochfence.clients.call_state import CallHistory, opening_id
 from epochfence.clients.connections.interface import Connection, home_of, require_right_to_write
-from epochfence.clients.handlers import OfLoop, ToolFunction
+from epochfence.clients.function_runner import OfLoop, ToolFunction
 from epochfence.clients.outcomes import (
     Answer,
     CallOutcome,
@@ -27,6 +26,7 @@ from epochfence.clients.outcomes import (
     Permit,
     Unknown,
 )
+from epochfence.clients.planner_call import CallRun, RunningTools, next_until, result_of, timeout_of
 from epochfence.clients.round_trip import new_id, question
 from epochfence.errors import ClusterError, UsageError, must_be, must_be_function, must_be_text
 from epochfence.protocol.events import (

@@ -5,7 +5,7 @@ import os
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from epochfence.clients import retries
+from epochfence.clients import cluster_retries
 from epochfence.clients.connections.interface import Connection, Watch
 from epochfence.clients.outcomes import Answer
 from epochfence.errors import ClusterError, EpochfenceError, UsageError
@@ -117,5 +117,5 @@ async def end_tasks(tasks: Iterable["asyncio.Task[Any]"]) -> None:
 
 # ---- programs written for earlier releases may use these ------------------------------------------------------------
 
-again_and_again = retries.retry
-pauses_s = retries.pauses_s
+again_and_again = cluster_retries.retry
+pauses_s = cluster_retries.pauses_s

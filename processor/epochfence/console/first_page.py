@@ -7,10 +7,10 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from epochfence.audit.archive import Archive
-from epochfence.audit.calls_needing_a_person import CallsNeedingAPerson, NewDecisions
+from epochfence.audit.escalated_calls import CallsNeedingAPerson, NewDecisions
 from epochfence.audit.outcome_counts import Group, Overview
 from epochfence.audit.report import MAX_BUCKETS, WIDTHS_MS
-from epochfence.audit.times import offset_at
+from epochfence.audit.time_ranges import offset_at
 from epochfence.errors import EpochfenceError
 from epochfence.logger import Log
 from epochfence.stories import State, Story

@@ -7,13 +7,13 @@ from typing import Any
 from epochfence.audit.archive import Archive
 from epochfence.audit.outcome_counts import Group, Wanted
 from epochfence.audit.render import timeline
+from epochfence.audit.render.decision_sentences import advice
 from epochfence.audit.render.pages import make_page
 from epochfence.audit.render.report_charts import outcome_charts
-from epochfence.audit.render.words import advice
 from epochfence.audit.search import find
 from epochfence.audit.stories import read_conversation
+from epochfence.audit.time_ranges import ALL_TIME, TimeRange, parse_time_ms
 from epochfence.audit.timeline import read_timeline
-from epochfence.audit.times import ALL_TIME, TimeRange, parse_time_ms
 from epochfence.call_view.states import state_named
 from epochfence.console.first_page import LogFollower
 from epochfence.errors import EpochfenceError, UsageError

@@ -8,8 +8,8 @@ from types import TracebackType
 from epochfence.clients.compensator import CompensationRun, Compensator
 from epochfence.clients.connections.interface import Appended, Batch, Connection, Watch
 from epochfence.clients.connections.opening import connect
+from epochfence.clients.function_runner import ToolRun
 from epochfence.clients.gateway import ToolGateway
-from epochfence.clients.handlers import ToolRun
 from epochfence.clients.journal.file import MemoryJournal
 from epochfence.clients.planner import Planner, Terms
 from epochfence.demo.journal import RecordPlace

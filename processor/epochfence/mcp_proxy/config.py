@@ -27,8 +27,8 @@ from pydantic import (
 )
 
 from epochfence.errors import UsageError
-from epochfence.mcp_proxy.client_context import MASK, SERVER_VARIABLE
-from epochfence.mcp_proxy.paths import IN, MATCH, PathError, is_path, parts_of, paths_in, steps_of, uses
+from epochfence.mcp_proxy.client_environment import MASK, SERVER_VARIABLE
+from epochfence.mcp_proxy.json_paths import IN, MATCH, PathError, is_path, parts_of, paths_in, steps_of, uses
 from epochfence.text.input import read_file
 
 Template = dict[str, Any]

@@ -19,7 +19,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from epochfence.errors import EpochfenceError, UsageError
-from epochfence.mcp_proxy import client_context
+from epochfence.mcp_proxy import client_environment
 from epochfence.mcp_proxy.state_directory import DaemonFiles, RunningDaemon, place_of
 from epochfence.system.detached import start_module
 from epochfence.system.inheritance import inherited_environment, inherited_files
@@ -76,7 +76,7 @@ def link_to_daemon(
     socket.send_fds(link, [b"\n"], [2, *inherited])
     # Clients pass secrets to their servers in the environment.
     greeting = {
-        "environment": inherited_environment(without=client_context.SERVER_VARIABLE),
+        "environment": inherited_environment(without=client_environment.SERVER_VARIABLE),
         "files": inherited,
         "directory": directory,
         "observe": observe,
@@ -119,8 +119,8 @@ def _daemon(config: Path, files: DaemonFiles) -> socket.socket:
     """Connect to the daemon. If several clients start at once, one of them starts the daemon."""
     with files.start_lock.open("w") as lock:
         wait_for_lock(lock)
-        environment = client_context.daemon_environment(config)
-        files = files.claim(client_context.context_of(environment))
+        environment = client_environment.daemon_environment(config)
+        files = files.claim(client_environment.context_of(environment))
         running = files.running()
         if running is None or not running.is_alive:
             running = _start(config, files, environment)

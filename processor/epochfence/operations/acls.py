@@ -18,9 +18,9 @@ from confluent_kafka.admin import (
 )
 
 from epochfence.errors import UsageError
+from epochfence.log.kafka.acls_by_role import GROUP, ROLES, TOPIC, TRANSACTIONAL_ID, Right, rights_of
 from epochfence.log.kafka.admin_requests import ANSWER_TIMEOUT_S, wait
 from epochfence.log.kafka.propagation import wait_until_known
-from epochfence.log.kafka.rights_by_role import GROUP, ROLES, TOPIC, TRANSACTIONAL_ID, Right, rights_of
 from epochfence.log.topics import Role
 
 _KINDS = {

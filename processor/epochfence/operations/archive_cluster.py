@@ -23,19 +23,19 @@ from confluent_kafka import KafkaError, Message, Producer, TopicPartition
 
 from epochfence.audit.archive import ClusterArchive, Extent
 from epochfence.audit.export_reading import DirectoryArchive
-from epochfence.audit.times import offset_at
+from epochfence.audit.time_ranges import offset_at
 from epochfence.errors import LogError
 from epochfence.log import archive_marks, open_work
 from epochfence.log.interface import LogRecord, further_back
+from epochfence.log.kafka.acls_by_role import TOPIC, missing_rights, refuse_without
 from epochfence.log.kafka.admin_requests import ANSWER_TIMEOUT_S, as_person_reads, ask, no_answer, wait
 from epochfence.log.kafka.archive_location import note_key
 from epochfence.log.kafka.first_connection import open_admin
 from epochfence.log.kafka.options import open_client, sender_config
-from epochfence.log.kafka.rights_by_role import TOPIC, missing_rights, refuse_without
 from epochfence.log.topics import SCHEMAS
 from epochfence.logger import Log
 from epochfence.operations.archive_folder import Archived, Progress, SegmentWriter, checkpoints_in, require_age
-from epochfence.operations.processors_group import has_members
+from epochfence.operations.consumer_group_lag import has_members
 from epochfence.protocol import ledgers
 from epochfence.protocol.decisions import Checkpoint
 from epochfence.protocol.events import Event

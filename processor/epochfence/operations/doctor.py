@@ -24,30 +24,14 @@ from epochfence.log.file.file_system_checks import refuse_unfit
 from epochfence.log.file.paths import address_of, is_file, path_of
 from epochfence.log.file.starting import processor_at
 from epochfence.log.interface import TopicFacts
+from epochfence.log.kafka.acls_by_role import GROUP, TOPIC
 from epochfence.log.kafka.extra_partitions import extra_partitions
 from epochfence.log.kafka.first_connection import open_admin
 from epochfence.log.kafka.options import reader_config
 from epochfence.log.kafka.reader import KafkaHistory
-from epochfence.log.kafka.rights_by_role import GROUP, TOPIC
 from epochfence.log.kafka.topic_facts import topic_facts
-from epochfence.log.kafka.topic_needs import TopicNeeds
-from epochfence.operations.doctor_cluster_health import (
-    call_places,
-    examine_cluster,
-    input_places,
-    refuse_missing_rights,
-)
-from epochfence.operations.doctor_cluster_needs import examine_needs
-from epochfence.operations.doctor_findings import Diagnosis, DiagnosisKind, Examination, Severity
-from epochfence.operations.doctor_open_transactions import (
-    OpenTransaction,
-    examine_held_back,
-    examine_transactions,
-    open_transactions,
-)
-from epochfence.operations.doctor_rejected_inputs import examine_rejected_inputs
-from epochfence.operations.doctor_waiting_calls import examine_waiting_calls
-from epochfence.operations.processors_group import (
+from epochfence.log.kafka.topic_requirements import TopicNeeds
+from epochfence.operations.consumer_group_lag import (
     InputPlace,
     Offsets,
     describe_group,
@@ -57,6 +41,22 @@ from epochfence.operations.processors_group import (
     offsets_of,
     slot_of,
 )
+from epochfence.operations.doctor_cluster_health import (
+    call_places,
+    examine_cluster,
+    input_places,
+    refuse_missing_rights,
+)
+from epochfence.operations.doctor_cluster_requirements import examine_needs
+from epochfence.operations.doctor_findings import Diagnosis, DiagnosisKind, Examination, Severity
+from epochfence.operations.doctor_open_transactions import (
+    OpenTransaction,
+    examine_held_back,
+    examine_transactions,
+    open_transactions,
+)
+from epochfence.operations.doctor_rejected_inputs import examine_rejected_inputs
+from epochfence.operations.doctor_waiting_calls import examine_waiting_calls
 from epochfence.settings import Settings
 from epochfence.system.clock import wall_clock_ms
 

@@ -5,10 +5,10 @@ from collections.abc import Iterator, Sequence
 from confluent_kafka import TopicPartition
 from confluent_kafka.admin import AdminClient, ClusterMetadata, OffsetSpec, PartitionMetadata, TopicMetadata
 
+from epochfence.log.kafka.acls_by_role import GROUP, TOPIC, missing_rights, refuse_without, rights_of
 from epochfence.log.kafka.admin_requests import ANSWER_TIMEOUT_S, ask, look_up, wait
 from epochfence.log.kafka.options import reader_config
-from epochfence.log.kafka.rights_by_role import GROUP, TOPIC, missing_rights, refuse_without, rights_of
-from epochfence.log.kafka.topic_needs import TUNING, TopicNeeds
+from epochfence.log.kafka.topic_requirements import TUNING, TopicNeeds
 from epochfence.log.kafka.topic_setup import TopicDifference, compare_topics
 from epochfence.log.topics import CALL_TOPICS, INPUT_TOPICS, Role, load_topic_specs, topic_name
 from epochfence.operations.doctor_findings import Diagnosis, DiagnosisKind, Examination, Severity

@@ -17,9 +17,9 @@ from typing import Any, NamedTuple
 from confluent_kafka import TopicPartition
 
 from epochfence.errors import AccessError
-from epochfence.log.kafka.tokens import token_provider
+from epochfence.log.kafka.oauth_tokens import token_provider
+from epochfence.operations.consumer_group_lag import InputPlace, Offsets
 from epochfence.operations.doctor_findings import Diagnosis, DiagnosisKind, Severity
-from epochfence.operations.processors_group import InputPlace, Offsets
 from epochfence.settings import Settings
 from epochfence.system.clock import wall_clock_ms
 

@@ -6,10 +6,10 @@ from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 from epochfence.audit.archive import archive_of
-from epochfence.audit.calls_needing_a_person import tools_without_undo, unfinished_calls
-from epochfence.audit.render.words import alarm, standing_effects, was_not_final
+from epochfence.audit.escalated_calls import tools_without_undo, unfinished_calls
+from epochfence.audit.render.decision_sentences import alarm, standing_effects, was_not_final
 from epochfence.audit.report import Report, make_report
-from epochfence.audit.times import TimeRange
+from epochfence.audit.time_ranges import TimeRange
 from epochfence.call_view.dispatches import waits_for_compensator
 from epochfence.errors import EpochfenceError, LogError
 from epochfence.log.choice import options_of

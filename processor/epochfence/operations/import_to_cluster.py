@@ -24,9 +24,9 @@ from epochfence.log.kafka.propagation import wait_for_every_broker
 from epochfence.log.kafka.reader import KafkaHistory
 from epochfence.log.kafka.topic_facts import topic_facts
 from epochfence.log.topics import DECISIONS, EPOCH_TABLE, INPUT_TOPICS, SCHEMAS
+from epochfence.operations.consumer_group_lag import has_members
 from epochfence.operations.import_source import ImportSource
 from epochfence.operations.import_writer import ImportWriter, WriteStep, write_steps
-from epochfence.operations.processors_group import has_members
 from epochfence.settings import Settings
 
 _TYPE = "message.timestamp.type"

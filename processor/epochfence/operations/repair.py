@@ -40,8 +40,8 @@ from epochfence.log.kafka.options import (
 from epochfence.log.kafka.reader import KafkaHistory
 from epochfence.log.kafka.schemas import TopicSchemaLookup
 from epochfence.log.kafka.topic_facts import topic_facts
+from epochfence.operations.consumer_group_lag import describe_group, slot_of
 from epochfence.operations.doctor_cluster_health import refuse_missing_rights
-from epochfence.operations.processors_group import describe_group, slot_of
 from epochfence.protocol.admission import Parameters
 from epochfence.settings import Settings
 from epochfence.system.clock import wall_clock_ms

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 import yaml
 
-from epochfence.log.kafka.topic_needs import TopicNeeds
+from epochfence.log.kafka.topic_requirements import TopicNeeds
 from epochfence.log.kafka.topic_setup import refuse_two_copies
 from epochfence.log.topics import SCHEMAS, load_topic_specs, outcomes_spec, topic_name
 from epochfence.settings import Settings

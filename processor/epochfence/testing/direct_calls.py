@@ -6,8 +6,8 @@ from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
 from typing import Any, cast
 
-from epochfence.agents.declared import STAND_INS, FencedTool
 from epochfence.agents.scope import call_sites
+from epochfence.agents.tool_options import STAND_INS, FencedTool
 from epochfence.calls import RunningCall
 from epochfence.clients.token import FenceToken
 

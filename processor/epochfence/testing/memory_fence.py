@@ -10,11 +10,11 @@ from functools import wraps
 from typing import Any, cast
 from unittest.mock import patch
 
-from epochfence.agents.declared import STAND_INS, FencedTool, Undo
 from epochfence.agents.fence import Fence, declared_tools
 from epochfence.agents.scope.call_sites import this_call
+from epochfence.agents.tool_options import STAND_INS, FencedTool, Undo
 from epochfence.calls.tools import PersonNeeded
-from epochfence.clients.handlers import call_function
+from epochfence.clients.function_runner import call_function
 from epochfence.errors import UsageError, must_be
 from epochfence.protocol.records import CallRecord
 from epochfence.protocol.vocabulary import Status

@@ -39,9 +39,9 @@ from epochfence.broker.local import free_port
 from epochfence.broker.lost_markers import write_lost_markers
 from epochfence.broker.process import is_ours, spawn
 from epochfence.broker.readiness import wait_until_ready
+from epochfence.log.kafka.acls_by_role import Right
 from epochfence.log.kafka.options import LIBRDKAFKA_LOGGER
 from epochfence.log.kafka.reconnect import lasting_admin
-from epochfence.log.kafka.rights_by_role import Right
 
 NODES = (1, 2, 3)
 START_TIMEOUT_S = 180.0

@@ -5,7 +5,7 @@ It is `epochfence run` as a person starts it: where it ends, its row has failed.
 
 from collections.abc import Callable
 
-from epochfence.log.kafka.rights_by_role import Right
+from epochfence.log.kafka.acls_by_role import Right
 from tests.support.chaos.proxy import ADD_OFFSETS_TO_TXN, END_TXN, FETCH, PRODUCE, Fault, Trap
 from tests.support.chaos.stage import AT_WORK_WITHIN_S, Scenario, Stage
 

@@ -5,7 +5,7 @@ from typing import Any
 
 from epochfence.clients.compensator import CompensationFunction, CompensationRun, Compensator, NotCompensated
 from epochfence.clients.connections.interface import Connection
-from epochfence.clients.handlers import ToolRun
+from epochfence.clients.function_runner import ToolRun
 from epochfence.clients.journal.file import MemoryJournal
 from epochfence.clients.outcomes import Compensated, Compensating, Permit
 from epochfence.clients.planner import Planner

@@ -7,8 +7,8 @@ import pytest
 
 from epochfence.clients.call_ids import mint
 from epochfence.clients.connections.interface import Connection
+from epochfence.clients.function_runner import NoEffect, ToolFunction, ToolRun
 from epochfence.clients.gateway import ToolGateway
-from epochfence.clients.handlers import NoEffect, ToolFunction, ToolRun
 from epochfence.clients.journal.file import MemoryJournal
 from epochfence.clients.outcomes import Committed, Compensating, Failed, Permit
 from epochfence.clients.planner import Planner, Terms

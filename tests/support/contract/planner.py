@@ -14,7 +14,7 @@ import pytest
 
 from epochfence.clients.call_ids import for_step, mint
 from epochfence.clients.connections.interface import Connection
-from epochfence.clients.handlers import NoEffect, ToolRun
+from epochfence.clients.function_runner import NoEffect, ToolRun
 from epochfence.clients.outcomes import Cancelled, Committed, Compensated, Compensating, Escalated, Failed, Permit
 from epochfence.clients.planner import Planner, Terms
 from epochfence.clients.round_trip import CallConflictError, CallRefusedError, NoSuchCallError, new_id

@@ -31,8 +31,8 @@ from epochfence.clients import compensator, dispatch_loop, gateway
 from epochfence.clients.compensator import CompensationRun, Compensator
 from epochfence.clients.connections.interface import Connection
 from epochfence.clients.connections.opening import connect
+from epochfence.clients.function_runner import ToolRun
 from epochfence.clients.gateway import ToolGateway
-from epochfence.clients.handlers import ToolRun
 from epochfence.clients.journal import file, grouped, statements
 from epochfence.clients.journal.file import FileJournal
 from epochfence.clients.planner import Planner

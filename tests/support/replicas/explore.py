@@ -12,7 +12,7 @@ from unittest import mock
 import structlog
 
 from epochfence.agents import FenceAwayError
-from epochfence.clients import call_run
+from epochfence.clients import planner_call
 from epochfence.clients.ledgers import Ledgers
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.ledgers import ledger_answer
@@ -79,7 +79,7 @@ def play(name, stop=None, at=None, second="current") -> Played:
     try:
         with (
             mock.patch.object(os, "urandom", random.Random(name).randbytes),
-            mock.patch.object(call_run, "ABANDONED", RightsOfEachMachine()),
+            mock.patch.object(planner_call, "ABANDONED", RightsOfEachMachine()),
             asyncio.Runner(loop_factory=MachinesLoop) as runner,
         ):
             return runner.run(_Run(name, stop, at, second).play())

@@ -24,7 +24,7 @@ import structlog
 
 from epochfence.agents import Fence, FenceAwayError, NotDone, fenced, is_refusal, this_call
 from epochfence.calls import UnknownConversationError
-from epochfence.clients import call_run
+from epochfence.clients import planner_call
 from epochfence.testing import MemoryCluster
 from tests.support.logs.http_errors import raise_status
 from tests.support.replicas.machines import SECONDS, Machine, MachinesLoop, RightsOfEachMachine, outside
@@ -326,7 +326,7 @@ def play(scene, stop=None, at=None, second="current") -> Played:
     try:
         with (
             mock.patch.object(os, "urandom", random.Random(0).randbytes),
-            mock.patch.object(call_run, "ABANDONED", RightsOfEachMachine()),
+            mock.patch.object(planner_call, "ABANDONED", RightsOfEachMachine()),
             asyncio.Runner(loop_factory=MachinesLoop) as runner,
         ):
             return runner.run(_Run(scene, stop, at, second).play())

@@ -4,9 +4,9 @@ from dataclasses import fields
 
 from epochfence.call_view import CallView, State
 from epochfence.call_view.progress import CallProgress
+from epochfence.calls.open_calls import Unfinished
 from epochfence.calls.tools import Tool
 from epochfence.calls.undoing.rules import retry_delay_ms
-from epochfence.calls.unfinished import Unfinished
 from epochfence.clients.open_dispatches import OpenDispatches
 from epochfence.log.interface import RecordWithSnapshot
 from epochfence.log.snapshots import FoundSnapshot, listed_work

@@ -16,7 +16,7 @@ from statistics import median
 from typing import Any
 from unittest import mock
 
-from epochfence.clients import call_run, call_state
+from epochfence.clients import call_state, planner_call
 from epochfence.clients.gateway import ToolGateway
 from epochfence.engine.task import PartitionTask
 from epochfence.engine.watchdog import Watchdog
@@ -100,7 +100,7 @@ ROOM: dict[str, Callable[[], Any]] = {
         ToolGateway, "_claim_start", _runs_at_once
     ),
     "a planner believes the newest question for the right to start": lambda: mock.patch.object(
-        call_run, "holder", _newest_question
+        planner_call, "holder", _newest_question
     ),
     "the watchdog sleeps": lambda: mock.patch.object(Watchdog, "due", return_value=[]),
 }

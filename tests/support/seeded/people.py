@@ -2,7 +2,7 @@
 
 import asyncio
 
-from epochfence.clients.handlers import NoEffect, ToolRun
+from epochfence.clients.function_runner import NoEffect, ToolRun
 from epochfence.clients.outcomes import Answer, Permit, Unknown
 from epochfence.clients.planner import GATEWAY, Planner, Terms
 from epochfence.errors import EpochfenceError

@@ -16,7 +16,7 @@ from unittest import mock
 import structlog
 
 from epochfence.audit.verify_findings import FindingKind
-from epochfence.clients import call_run, dispatch_loop
+from epochfence.clients import dispatch_loop, planner_call
 from epochfence.clients.compensator import Compensator
 from epochfence.clients.gateway import ToolGateway
 from epochfence.clients.journal.file import MemoryJournal
@@ -68,7 +68,7 @@ def run_seed(seed: int, kind: type[SeededCluster] = SeededCluster, ledgers: bool
         mock.patch.object(uuid, "uuid4", draw),
         mock.patch.object(os, "urandom", ids.randbytes),
         mock.patch.object(dispatch_loop, "SAVE_EVERY_S", chance.dice.choice((2.0, 10.0))),
-        mock.patch.object(call_run, "ABANDONED", LeftInProcesses()),
+        mock.patch.object(planner_call, "ABANDONED", LeftInProcesses()),
         asyncio.Runner(loop_factory=lambda: SeededLoop(chance)) as runner,
     ):
         cluster = runner.run(_Scene(chance, kind, judged_twice=seed % _JUDGED_TWICE == 0, ledgers=ledgers).play())

@@ -10,7 +10,7 @@ from collections import Counter
 from dataclasses import dataclass
 
 from epochfence.clients.compensator import CompensationRun, NotCompensated
-from epochfence.clients.handlers import NoEffect, ToolRun
+from epochfence.clients.function_runner import NoEffect, ToolRun
 from epochfence.clients.planner import Terms
 from epochfence.clients.token import FenceToken
 from epochfence.protocol.vocabulary import Action, Orphans

@@ -16,7 +16,7 @@ from confluent_kafka.admin import (
 
 from epochfence.log.kafka.admin_requests import list_offsets
 from epochfence.log.kafka.options import LIBRDKAFKA_LOGGER, admin_config, reader_config, sender_config
-from epochfence.log.kafka.topic_needs import TopicNeeds
+from epochfence.log.kafka.topic_requirements import TopicNeeds
 from epochfence.log.kafka.topic_setup import apply_topics
 from epochfence.protocol.events import Event
 from epochfence.settings import Settings, load_settings

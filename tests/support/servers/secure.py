@@ -22,7 +22,7 @@ from confluent_kafka.admin import (
 )
 
 from epochfence.broker import LocalBroker
-from epochfence.log.kafka.rights_by_role import Right
+from epochfence.log.kafka.acls_by_role import Right
 from epochfence.settings import Settings, load_settings
 from tests.support.processes.processor_process import RunningProcessor
 from tests.support.processes.verbs import command_line, environment

@@ -10,7 +10,7 @@ from unittest.mock import patch
 import pytest
 
 from epochfence.agents import Fence, fenced
-from epochfence.agents.tools import tool_of
+from epochfence.agents.decorator import tool_of
 from epochfence.clients import MemoryJournal
 from epochfence.testing import MemoryCluster, run
 from tests.support.frameworks import FRAMEWORKS, conversation_on

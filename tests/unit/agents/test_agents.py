@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from epochfence.agents import CallIdentity, Fence, FenceAwayError, NotDone, RepeatedCallWarning, Undo, fenced, this_call
-from epochfence.agents.tools import ErrorAnswer, tool_of
+from epochfence.agents.decorator import ErrorAnswer, tool_of
 from epochfence.clients import Escalated, MemoryJournal
 from epochfence.errors import MisplacedError, UsageError
 from epochfence.testing import MemoryCluster, run

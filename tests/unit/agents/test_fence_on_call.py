@@ -12,10 +12,10 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 from epochfence.agents import Fence, NotDone, fenced
 from epochfence.audit import make_report, read_timeline
 from epochfence.audit.outcome_counts import Wanted
-from epochfence.audit.render.words import advice
+from epochfence.audit.render.decision_sentences import advice
 from epochfence.audit.search import find
 from epochfence.audit.stories import read_conversation
-from epochfence.audit.times import ALL_TIME
+from epochfence.audit.time_ranges import ALL_TIME
 from epochfence.clients.operator import Operator
 from epochfence.stories import State
 from epochfence.testing import MemoryCluster, run

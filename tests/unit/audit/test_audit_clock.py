@@ -5,7 +5,7 @@ import random
 import pytest
 
 from epochfence.audit import TimeRange, make_report, read_decisions, read_inputs, read_timeline
-from epochfence.audit.times import bounds_in
+from epochfence.audit.time_ranges import bounds_in
 from epochfence.log.interface import LogRecord
 from tests.support.logs.builders import call
 from tests.support.logs.memory_archive import DECISIONS, MemoryArchive

@@ -6,11 +6,11 @@ from collections import Counter
 import pytest
 
 from epochfence.audit import make_report, outcome_counts, read_timeline, search
-from epochfence.audit.calls_needing_a_person import CallsNeedingAPerson
+from epochfence.audit.escalated_calls import CallsNeedingAPerson
 from epochfence.audit.outcome_counts import Wanted
 from epochfence.audit.search import find
 from epochfence.audit.stories import read_conversation, read_stories
-from epochfence.audit.times import ALL_TIME, TimeRange
+from epochfence.audit.time_ranges import ALL_TIME, TimeRange
 from epochfence.clients.call_ids import for_step
 from epochfence.clients.ledgers import Ledgers
 from epochfence.clients.operator import Operator
@@ -160,7 +160,7 @@ def test_another_try_of_a_waiting_call_is_counted_without_reading_its_past_again
     archive.say(compensation(2, Outcome.FAILED))
     waiting = CallsNeedingAPerson(archive)
     waiting.refresh()
-    monkeypatch.setattr("epochfence.audit.calls_needing_a_person.read_stories", None)
+    monkeypatch.setattr("epochfence.audit.escalated_calls.read_stories", None)
     archive.say(compensation(2, Outcome.FAILED))
     waiting.refresh()
     assert [story.undo_failures for story in waiting.stories] == [2]

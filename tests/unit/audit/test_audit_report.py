@@ -20,7 +20,7 @@ from epochfence.audit.report import (
     WaitingCall,
     make_report,
 )
-from epochfence.audit.times import TimeRange, bounds_in, offset_at
+from epochfence.audit.time_ranges import TimeRange, bounds_in, offset_at
 from epochfence.errors import LogError, UsageError
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.decisions import Decision

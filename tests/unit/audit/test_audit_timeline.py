@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 from rich.cells import cell_len
 
+from epochfence.audit.render.decision_sentences import SENTENCES, sentence
 from epochfence.audit.render.mermaid import mermaid_diagram
 from epochfence.audit.render.timeline import page
-from epochfence.audit.render.words import SENTENCES, sentence
 from epochfence.audit.timeline import Timeline, read_timeline, read_timelines
 from epochfence.log.interface import LogRecord
 from epochfence.protocol.admission import Parameters

@@ -5,7 +5,7 @@ from datetime import UTC, datetime
 
 import pytest
 
-from epochfence.audit.times import duration_words, parse_duration_ms, parse_time_ms
+from epochfence.audit.time_ranges import duration_words, parse_duration_ms, parse_time_ms
 from epochfence.errors import UsageError
 
 NOW = datetime(2025, 12, 1, 0, 30, tzinfo=UTC)

@@ -6,13 +6,13 @@ from itertools import product
 import pytest
 from structlog.testing import capture_logs
 
-from epochfence.audit.calls_needing_a_person import CallsNeedingAPerson
+from epochfence.audit.escalated_calls import CallsNeedingAPerson
 from epochfence.audit.rejected_inputs import ranges_in
 from epochfence.audit.rejected_successes import EffectState, read_rejections
 from epochfence.engine.rejection_log import INTERVAL_S, RejectionLog
-from epochfence.operations.alarms import Alarms
-from epochfence.operations.receivers import alarm_json
-from epochfence.operations.rejection_alarms import RejectionWatch
+from epochfence.operations.watch import Alarms
+from epochfence.operations.watch_rejections import RejectionWatch
+from epochfence.operations.watch_webhooks import alarm_json
 from epochfence.protocol.conventions.questions import question_event
 from epochfence.protocol.vocabulary import Action, Orphans, Outcome
 from epochfence.stories.rejections import MAX_KINDS, RejectionKind

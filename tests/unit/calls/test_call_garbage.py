@@ -6,9 +6,9 @@ from contextlib import contextmanager
 
 import pytest
 
-from epochfence.agents.calls import FencedCall
+from epochfence.agents.fenced_call import FencedCall
 from epochfence.agents.scope.call_sites import CallIdentity, ModelCall, Step
-from epochfence.calls.call import Call
+from epochfence.calls.lifecycle import Call
 from tests.support.logs.shop import scene
 
 

@@ -6,7 +6,7 @@ from contextlib import AsyncExitStack, asynccontextmanager, suppress
 import pytest
 
 from epochfence.agents import Fence, FenceAwayError, NotDone, fenced, this_call
-from epochfence.calls.alerts import AlertStep, next_step
+from epochfence.calls.alert_deduplication import AlertStep, next_step
 from epochfence.calls.call_log import CallLog, Numbered
 from epochfence.clients.attention import with_all_clear
 from epochfence.clients.ledgers import Ledgers

@@ -6,7 +6,7 @@ from contextlib import suppress
 import pytest
 
 from epochfence.calls.call_log import CallLog
-from epochfence.calls.finishing.ledger import has_barred_older_replicas
+from epochfence.calls.finishing.tries_ledger import has_barred_older_replicas
 from epochfence.calls.older_replicas import _NEWS_MS
 from epochfence.clients import CallConflictError, Compensator, MemoryJournal, Planner
 from epochfence.protocol.conventions.ledgers import CallRef

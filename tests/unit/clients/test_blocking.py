@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 
 from epochfence.clients import DecisionFilter, MemoryJournal, blocking, planner
-from epochfence.clients.handlers import ToolRun
+from epochfence.clients.function_runner import ToolRun
 from epochfence.clients.outcomes import Committed, Compensated, Compensating, Permit
 from epochfence.clients.round_trip import NoSuchCallError
 from epochfence.protocol.vocabulary import Verdict

@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from epochfence.clients.compensator import CompensationRun, Compensator, NotCompensated
+from epochfence.clients.function_runner import ToolRun
 from epochfence.clients.gateway import ToolGateway
-from epochfence.clients.handlers import ToolRun
 from epochfence.clients.journal.file import MemoryJournal
 from epochfence.clients.outcomes import Committed, Compensated
 from epochfence.clients.planner import Planner, Terms

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from epochfence.clients.compensator import CompensationRun
+from epochfence.clients.function_runner import ToolRun
 from epochfence.clients.gateway import ToolGateway
-from epochfence.clients.handlers import ToolRun
 from epochfence.clients.journal.file import FileJournal
 from epochfence.clients.outcomes import Committed, Compensated
 from epochfence.clients.planner import Planner

@@ -6,7 +6,7 @@ import pytest
 
 from epochfence.clients import MemoryJournal, ToolGateway
 from epochfence.clients.connections.interface import ConnectionClosedError
-from epochfence.clients.handlers import ToolRun
+from epochfence.clients.function_runner import ToolRun
 from epochfence.clients.outcomes import Committed, Compensating, Permit, Unknown
 from epochfence.clients.planner import Planner
 from epochfence.errors import UsageError

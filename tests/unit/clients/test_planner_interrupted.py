@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from epochfence.clients import CompensationRun, Compensator, MemoryJournal, Planner, Terms, ToolRun, handlers
+from epochfence.clients import CompensationRun, Compensator, MemoryJournal, Planner, Terms, ToolRun, function_runner
 from epochfence.clients.call_state import ABANDONED
 from epochfence.clients.outcomes import CallOutcome, Committed, Compensated, Compensating, Permit, Unknown
 from epochfence.protocol.vocabulary import Outcome, Policy
@@ -298,7 +298,7 @@ def test_a_plain_tool_that_waited_for_a_thread_until_its_deadline_is_not_begun(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     begun: list[str] = []
-    monkeypatch.setattr(handlers._threads, "pool", ThreadPoolExecutor(1))
+    monkeypatch.setattr(function_runner._threads, "pool", ThreadPoolExecutor(1))
 
     def slow(tool_run: ToolRun) -> None:
         begun.append(tool_run.call_id)

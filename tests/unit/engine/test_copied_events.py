@@ -2,7 +2,7 @@
 
 import pytest
 
-from epochfence.engine.copied_events import sign_of_a_copy
+from epochfence.engine.mirrored_events import sign_of_a_copy
 from epochfence.protocol.conventions.questions import question_event
 from epochfence.wire.codec import event_decoders
 from tests.support.logs.builders import call, compensation, result, timeout

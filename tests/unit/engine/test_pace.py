@@ -2,7 +2,7 @@
 
 import pytest
 
-from epochfence.engine.kafka.pace import FIRST_BYTES, MAX_BYTES, THROTTLED_FOR_S, Pace
+from epochfence.engine.kafka.transaction_size import FIRST_BYTES, MAX_BYTES, THROTTLED_FOR_S, Pace
 
 TIMEOUT_S = 10.0
 

@@ -12,13 +12,13 @@ from typer.testing import CliRunner
 
 from epochfence.cli.main import app
 from epochfence.errors import AccessError, ClusterError, UsageError
-from epochfence.log.kafka.broker_needs import broker_faults
+from epochfence.log.kafka.broker_requirements import broker_faults
+from epochfence.log.kafka.oauth_tokens import TokenProvider
 from epochfence.log.kafka.options import admin_config, open_client
-from epochfence.log.kafka.tokens import TokenProvider
-from epochfence.log.kafka.topic_needs import TopicNeeds
+from epochfence.log.kafka.topic_requirements import TopicNeeds
 from epochfence.log.kafka.topic_setup import compare_topics
 from epochfence.log.topics import CALL_TOPICS, load_topic_specs
-from epochfence.operations.doctor_cluster_needs import examine_requests
+from epochfence.operations.doctor_cluster_requirements import examine_requests
 from epochfence.settings import load_settings
 
 

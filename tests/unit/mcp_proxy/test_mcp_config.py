@@ -9,8 +9,8 @@ from epochfence.errors import UsageError
 from epochfence.mcp_proxy.authoring.config_mistakes import in_itself, with_the_server
 from epochfence.mcp_proxy.config import ToolConfig, config_of
 from epochfence.mcp_proxy.fence.undo_plan import NeedsPersonError, undo_request
-from epochfence.mcp_proxy.paths import MISSING, fill
-from epochfence.mcp_proxy.transport.tool_list import ListedTool
+from epochfence.mcp_proxy.json_paths import MISSING, fill
+from epochfence.mcp_proxy.transport.tool_hints import ListedTool
 
 SERVER = '[server]\nname = "seats"\ncommand = ["seats"]\n'
 

@@ -8,7 +8,7 @@ import pytest
 from epochfence.audit.outcome_counts import Wanted
 from epochfence.audit.search import find
 from epochfence.calls.finishing import deliveries
-from epochfence.calls.finishing.repeats import Fate, Repeat, RepeatAction
+from epochfence.calls.finishing.client_retries import Fate, Repeat, RepeatAction
 from epochfence.errors import UsageError
 from epochfence.mcp_proxy.config import config_of
 from epochfence.mcp_proxy.transport.session import Account
@@ -16,7 +16,7 @@ from epochfence.protocol.admission import Parameters
 from epochfence.protocol.conventions.finishing import FinishedBy
 from epochfence.protocol.vocabulary import Status
 from epochfence.testing import MemoryCluster
-from epochfence.text.secret_patterns import secrets_in_command, secrets_in_text
+from epochfence.text.secret_masking import secrets_in_command, secrets_in_text
 from tests.support.mcp_peers.in_virtual_time import HEAD, StoreServer, held, text
 from tests.support.mcp_peers.journal_server import NO_CONFIG, TIMEOUT, ImpatientClient
 from tests.unit.mcp_proxy.test_mcp_fence import DELETE, LOOKUP, WRITE_BACK, lands_after

@@ -7,11 +7,11 @@ import pytest
 from epochfence.mcp_proxy.config import ServerConfig, ToolConfig
 from epochfence.mcp_proxy.fence.accounts import account_of
 from epochfence.mcp_proxy.fence.cancellations import is_timeout
-from epochfence.mcp_proxy.fence.replies import had_no_effect
+from epochfence.mcp_proxy.fence.model_messages import had_no_effect
 from epochfence.mcp_proxy.fence.undo_plan import failure_of_undo
 from epochfence.mcp_proxy.transport.messages import ServerAnswer
 from epochfence.mcp_proxy.transport.servers import Greeting
-from epochfence.mcp_proxy.transport.tool_list import tool_of
+from epochfence.mcp_proxy.transport.tool_hints import tool_of
 from epochfence.protocol.vocabulary import Status
 from epochfence.testing import run
 from tests.support.mcp_peers.in_virtual_time import Client, text

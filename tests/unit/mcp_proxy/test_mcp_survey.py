@@ -5,9 +5,9 @@ from typing import Any
 
 import pytest
 
-from epochfence.mcp_proxy.authoring.readings import pattern_for_success
+from epochfence.mcp_proxy.authoring.server_state import pattern_for_success
 from epochfence.mcp_proxy.authoring.undo_guessing import UndoGuess, undo_of
-from epochfence.mcp_proxy.transport.tool_list import NOTHING_SEEN, ObservedCalls, tool_of, words_of
+from epochfence.mcp_proxy.transport.tool_hints import NOTHING_SEEN, ObservedCalls, tool_of, words_of
 
 
 def listed(name: str, *takes: str, gives: dict[str, Any] | None = None, reads: bool | None = None) -> dict[str, Any]:

@@ -4,11 +4,11 @@ import json
 
 import pytest
 
-from epochfence.audit.calls_needing_a_person import CallsNeedingAPerson
+from epochfence.audit.escalated_calls import CallsNeedingAPerson
 from epochfence.errors import UsageError
-from epochfence.operations import alarms
-from epochfence.operations.alarms import Alarms
-from epochfence.operations.receivers import NotTakenError, alarm_json
+from epochfence.operations import watch as alarms
+from epochfence.operations.watch import Alarms
+from epochfence.operations.watch_webhooks import NotTakenError, alarm_json
 from epochfence.protocol.conventions.finishing import FinishedBy
 from epochfence.protocol.conventions.relations import undo_id
 from epochfence.protocol.conventions.remarks import Why

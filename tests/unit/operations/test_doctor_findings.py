@@ -7,6 +7,7 @@ from unittest import mock
 import pytest
 from confluent_kafka.admin import BrokerMetadata, ClusterMetadata, PartitionMetadata, TopicMetadata
 
+from epochfence.operations.consumer_group_lag import Offsets
 from epochfence.operations.doctor import _not_ready
 from epochfence.operations.doctor_cluster_health import _copies, _internal_topics
 from epochfence.operations.doctor_findings import Diagnosis, DiagnosisKind, Examination, Severity
@@ -17,7 +18,6 @@ from epochfence.operations.doctor_open_transactions import (
     examine_transactions,
     security_of,
 )
-from epochfence.operations.processors_group import Offsets
 from epochfence.settings import Settings
 
 

@@ -7,7 +7,7 @@ import pytest
 from confluent_kafka import KafkaError, KafkaException
 
 from epochfence.errors import ClusterError
-from epochfence.operations.processors_group import has_members
+from epochfence.operations.consumer_group_lag import has_members
 
 
 class Admin:

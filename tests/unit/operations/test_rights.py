@@ -9,7 +9,7 @@ from typer.testing import CliRunner
 
 from epochfence.cli.main import app
 from epochfence.errors import UsageError
-from epochfence.log.kafka.rights_by_role import ROLES, Right, rights_of
+from epochfence.log.kafka.acls_by_role import ROLES, Right, rights_of
 from epochfence.operations.acls import principals_of, roles_named
 
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from epochfence.audit.render.words import sentence
+from epochfence.audit.render.decision_sentences import sentence
 from epochfence.clients import Compensating, Planner
 from epochfence.clients.round_trip import NoSuchCallError
 from epochfence.protocol.vocabulary import Cause, Reason

@@ -16,7 +16,7 @@ from epochfence.stories import State, Story, state_of_record
 from epochfence.stories.bodies import value_of
 from epochfence.stories.commands import command, next_steps
 from epochfence.stories.sentences import reason_of
-from epochfence.text.secret_patterns import without_credentials
+from epochfence.text.secret_masking import without_credentials
 from tests.support.logs.builders import Log, call, compensation, result, timeout
 
 CHANCE = "0" * 32

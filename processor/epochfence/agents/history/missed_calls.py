@@ -12,13 +12,13 @@ from enum import Enum, auto
 from functools import cache
 from typing import Any, NamedTuple
 
-from epochfence.agents.calls import value_of
-from epochfence.agents.declared import FencedTool
+from epochfence.agents.fenced_call import value_of
 from epochfence.agents.history.model_messages import NotDone, end_of_call, given_up, made_again, taken_back
 from epochfence.agents.history.rules import DO_NOT_REPEAT, new_ids, without_texts
 from epochfence.agents.history.step_outcomes import TOOL_CALL, StepOutcomes
 from epochfence.agents.history.turns import Turn, is_of_earlier_turn, receipt_for
 from epochfence.agents.scope.call_sites import CallSite, short
+from epochfence.agents.tool_options import FencedTool
 from epochfence.calls import TAKEN_BACK, Calls, receipts
 from epochfence.calls.call_log import TRANSACTION, is_absent, kind_of, read
 from epochfence.calls.conversations import IsLost, Seen, Unseen, entries_before

@@ -6,7 +6,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any
 
-from epochfence.agents.declared import FencedTool
+from epochfence.agents.tool_options import FencedTool
 
 
 @dataclass(frozen=True)

@@ -13,7 +13,7 @@ from typing import Any
 from epochfence.calls import Calls, Ended
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.conversations import IS_AWAITED
-from epochfence.calls.core import Started
+from epochfence.calls.runtime import Started
 from epochfence.clients.outcomes import Committed
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import CallTold

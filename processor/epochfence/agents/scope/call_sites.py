@@ -14,14 +14,14 @@ from functools import wraps
 from hashlib import sha256
 from typing import Any, NamedTuple, Protocol, TypeVar, cast
 
-from epochfence.agents.declared import FencedTool, FenceInterface
 from epochfence.agents.history.model_messages import FenceAwayError, NotDone
 from epochfence.agents.history.step_outcomes import TOOL_CALL
 from epochfence.agents.history.turns import Turn
 from epochfence.agents.scope.block_coverage import Block, frame_of_block, stack_from
+from epochfence.agents.tool_options import FencedTool, FenceInterface
 from epochfence.calls.call_log import TRANSACTION, kind_of
 from epochfence.calls.identity import Slots
-from epochfence.calls.runs import Run, RunningCall
+from epochfence.calls.run_state import Run, RunningCall
 from epochfence.calls.transactions import Transaction
 from epochfence.clients import call_ids
 from epochfence.errors import UsageError, must_be_function

@@ -11,9 +11,9 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 
-from epochfence.agents.core_access import CoreHandle
-from epochfence.agents.declared import FencedTool
+from epochfence.agents.event_loop_bridge import CoreHandle
 from epochfence.agents.scope.call_sites import IS_IN_UNDO, CallSite
+from epochfence.agents.tool_options import FencedTool
 from epochfence.calls.call_log import TRANSACTION, kind_of
 
 _THREADS_OF_PYTHON = ("ThreadPoolExecutor", "asyncio_", "Thread-")

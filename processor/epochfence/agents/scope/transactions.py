@@ -5,13 +5,13 @@ from collections import Counter
 from functools import partial
 from types import FrameType, TracebackType
 
-from epochfence.agents.core_access import CoreHandle
-from epochfence.agents.declared import FenceInterface
+from epochfence.agents.event_loop_bridge import CoreHandle
 from epochfence.agents.history.model_messages import FenceAwayError, given_up, no_effect
 from epochfence.agents.scope import call_sites
 from epochfence.agents.scope.awaiters import running_future
 from epochfence.agents.scope.block_coverage import Block, frame_of_block
 from epochfence.agents.scope.host_warnings import STATE_THE_SCOPE, UndeclaredScope
+from epochfence.agents.tool_options import FenceInterface
 from epochfence.calls import BusyError, Ended, NotUndone, OuterCallEndedError
 from epochfence.clients.outcomes import Committed, Compensated, Escalated, Failed
 from epochfence.errors import UsageError

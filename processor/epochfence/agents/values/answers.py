@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator, Iterator, Mapping, Sized
 from contextlib import suppress
 from typing import Any, get_args
 
-from epochfence.agents.values.conversion import Form, packed
+from epochfence.agents.values.serialization import Form, packed
 from epochfence.clients.bodies import NoBodyError, as_bytes
 from epochfence.errors import PortableError
 from epochfence.wire.jsonl import canonical_json

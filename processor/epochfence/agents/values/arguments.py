@@ -7,12 +7,12 @@ from copy import deepcopy
 from hashlib import sha256
 from typing import Any
 
-from epochfence.agents.declared import NOT_SAID, FencedTool
-from epochfence.agents.identity.keys import slow_digest
+from epochfence.agents.identity.key_text import slow_digest
 from epochfence.agents.identity.method_objects import mark_of
+from epochfence.agents.tool_options import NOT_SAID, FencedTool
 from epochfence.agents.values.classes import is_secret
 from epochfence.agents.values.context_parameters import is_context
-from epochfence.agents.values.conversion import StoredValue, packed, parts_of, secrets_in
+from epochfence.agents.values.serialization import StoredValue, packed, parts_of, secrets_in
 from epochfence.agents.values.stored_arguments import ASKED, OBJECT, SHAPES, UNLOGGED, StoredArguments
 from epochfence.agents.values.undo_arguments import KeywordValues
 from epochfence.clients.bodies import NoBodyError, as_bytes

@@ -11,7 +11,7 @@ from typing import Any
 
 from epochfence.agents.values.classes import classes_in, fields_of, is_secret
 from epochfence.agents.values.context_parameters import declares_context, is_context
-from epochfence.agents.values.conversion import Form, StoredValue
+from epochfence.agents.values.serialization import Form, StoredValue
 from epochfence.clients.bodies import NoBodyError, as_bytes
 
 _VARIABLE = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)

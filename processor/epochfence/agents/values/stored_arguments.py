@@ -21,7 +21,7 @@ The notes of format 4 stand within `@types`, and none is a list. So version 0.3.
 from dataclasses import dataclass, field
 from typing import Any
 
-from epochfence.agents.values.conversion import Shape, StoredValue
+from epochfence.agents.values.serialization import Shape, StoredValue
 from epochfence.calls.call_log import read
 
 FORMAT = 4

@@ -4,12 +4,12 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any
 
-from epochfence.agents.values.conversion import Shape, needs_annotation, packed, unpacked
+from epochfence.agents.values.serialization import Shape, needs_annotation, packed, unpacked
 from epochfence.clients.bodies import NoBodyError, as_bytes
 from epochfence.clients.tool_errors.classification import is_refusal
 from epochfence.clients.tool_errors.declaration import ErrorTest, is_users_class
 from epochfence.clients.tool_errors.messages import is_withheld, message_of, reason_of
-from epochfence.text.secret_patterns import without_credentials
+from epochfence.text.secret_masking import without_credentials
 
 _OF_OS_ERROR = ("errno", "strerror", "filename")
 _LARGEST_PART_BYTES = 16_384

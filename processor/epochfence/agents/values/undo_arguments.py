@@ -13,8 +13,8 @@ from collections.abc import Iterator
 from enum import Enum
 from typing import Any, NamedTuple, NoReturn
 
-from epochfence.agents.values.conversion import StoredValue, ValueChangedError
 from epochfence.agents.values.parameters import ToolParameters
+from epochfence.agents.values.serialization import StoredValue, ValueChangedError
 from epochfence.agents.values.stored_arguments import StoredArguments
 from epochfence.calls.tools import PersonNeeded
 

@@ -2,8 +2,8 @@
 
 from collections.abc import Iterator
 
+from epochfence.audit.render.decision_sentences import mermaid, shortened
 from epochfence.audit.render.timeline_sections import MomentRow, moment_rows
-from epochfence.audit.render.words import mermaid, shortened
 from epochfence.audit.timeline import Moment, Speaker, Timeline
 from epochfence.protocol.vocabulary import Action
 

@@ -13,9 +13,9 @@ from functools import cache
 from hashlib import sha256
 from typing import TYPE_CHECKING, Any
 
+from epochfence.audit.render.decision_sentences import plain, released, shortened
 from epochfence.audit.render.sections import story_fields
-from epochfence.audit.render.words import plain, released, shortened
-from epochfence.audit.times import duration_words, when
+from epochfence.audit.time_ranges import duration_words, when
 from epochfence.stories import State, bodies, commands, sentences
 
 if TYPE_CHECKING:

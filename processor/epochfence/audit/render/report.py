@@ -12,8 +12,8 @@ from epochfence.audit.render.report_charts import VERDICTS, by_verdict, charts, 
 from epochfence.audit.render.report_sections import report_sections
 from epochfence.audit.render.timeline import page
 from epochfence.audit.report import Report
+from epochfence.audit.time_ranges import TimeRange
 from epochfence.audit.timeline import read_timelines
-from epochfence.audit.times import TimeRange
 from epochfence.errors import UsageError
 from epochfence.wire.routing import partition_of
 

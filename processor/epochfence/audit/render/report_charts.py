@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from epochfence.audit.report import Bucket, Counts, Report
-from epochfence.audit.times import when
+from epochfence.audit.time_ranges import when
 from epochfence.protocol.vocabulary import Verdict
 from epochfence.stories import State
 

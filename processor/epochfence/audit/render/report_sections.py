@@ -4,10 +4,10 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple, TypeVar
 
+from epochfence.audit.render.decision_sentences import advice, only_flagged, standing_effects, was_not_final
 from epochfence.audit.render.sections import CallList, CallRow, CellKind, Column, CountTable, Figure
-from epochfence.audit.render.words import advice, only_flagged, standing_effects, was_not_final
 from epochfence.audit.report import Distribution, Late, Noted, Report, Slow, WaitingCall, times, verdict_and_reason
-from epochfence.audit.times import TimeRange, duration_words, when
+from epochfence.audit.time_ranges import TimeRange, duration_words, when
 from epochfence.stories.commands import Advice
 
 Listed = TypeVar("Listed", Noted, Late, WaitingCall, Slow)

@@ -5,10 +5,10 @@ import json
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
+from epochfence.audit.render.decision_sentences import shortened
 from epochfence.audit.render.mermaid import lanes, receiver
 from epochfence.audit.render.pages import make_page
 from epochfence.audit.render.timeline_sections import MomentRow, moment_rows, shown_range
-from epochfence.audit.render.words import shortened
 from epochfence.audit.timeline import Moment, Speaker, Timeline
 from epochfence.protocol.vocabulary import Action, Status, Verdict
 from epochfence.wire.jsonl import to_json

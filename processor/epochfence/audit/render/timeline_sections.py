@@ -2,11 +2,11 @@
 
 from typing import NamedTuple
 
+from epochfence.audit.render.decision_sentences import sentence
 from epochfence.audit.render.report_sections import from_to
-from epochfence.audit.render.words import sentence
 from epochfence.audit.report import verdict_and_reason
+from epochfence.audit.time_ranges import ALL_TIME
 from epochfence.audit.timeline import Moment, Timeline
-from epochfence.audit.times import ALL_TIME
 from epochfence.protocol.vocabulary import Verdict
 
 

@@ -1,10 +1,10 @@
 """Finishes a call that is in doubt, in place of undoing it: `in_doubt="finish"`.
 
 - `rules`: all decisions, as pure functions.
-- `ledger`: the state that the replicas share about the tries of a call.
+- `tries_ledger`: the state that the replicas share about the tries of a call.
 - `lease`: the right to run a try. An `idempotent` tool that is undone in doubt uses it too.
-- `caller`: waits for the caller, asks `lookup`, and begins tries.
-- `one_try`: runs the tool once, holds its lease, and reports its end.
+- `retry_loop`: waits for the caller, asks `lookup`, and begins tries.
+- `attempt`: runs the tool once, holds its lease, and reports its end.
 - `reconciler`: the compensation of a fenced call. It keeps a late answer, or lets the undo begin.
-- `equal_calls`: finds the earlier call whose answer an equal call of the conversation gets.
+- `duplicate_calls`: finds the earlier call whose answer an equal call of the conversation gets.
 """

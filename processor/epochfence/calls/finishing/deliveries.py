@@ -19,12 +19,12 @@ from functools import partial
 from typing import Any, Protocol
 
 from epochfence.calls.call_log import CallLog, Numbered, Standing, is_absent, is_over, ref_of
-from epochfence.calls.finishing.ledger import TriesLedger, first_try
-from epochfence.calls.finishing.repeats import Fate
+from epochfence.calls.finishing.client_retries import Fate
 from epochfence.calls.finishing.rules import LEASE_MARGIN_MS, lease_end_ms
+from epochfence.calls.finishing.tries_ledger import TriesLedger, first_try
+from epochfence.clients.cluster_retries import retry
 from epochfence.clients.ledgers import LedgerHead
 from epochfence.clients.outcomes import Cancelled, Committed, Compensating, Failed, Permit
-from epochfence.clients.retries import retry
 from epochfence.clients.round_trip import end_tasks
 from epochfence.errors import LogError
 from epochfence.protocol.conventions import ledgers

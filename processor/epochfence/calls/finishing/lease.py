@@ -9,13 +9,23 @@ from contextlib import suppress
 
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.finishing import rules
-from epochfence.calls.finishing.ledger import Reading, TriesLedger
-from epochfence.calls.runs import Run
+from epochfence.calls.finishing.tries_ledger import Reading, TriesLedger
+from epochfence.calls.run_state import Run
 from epochfence.errors import ClusterError
 from epochfence.protocol.conventions.tries import Tries
 from epochfence.system.lazy_timer import LazyTimer
 
+_SHORTEST_LEASE_MS = 2_000
+_TAKEOVER_LEASE_MS = 4_000
+_LEASES_IN_A_TIMEOUT = 4
 _LEASES_IN_AN_AGE = 8
+
+
+def lease_ms(timeout_ms: int, *, finishes: bool) -> int:
+    """The length of a lease. A call that is undone at its deadline has short ones, to leave time for another try."""
+    if finishes:
+        return max(timeout_ms, _SHORTEST_LEASE_MS)
+    return min(max(timeout_ms // _LEASES_IN_A_TIMEOUT, 100), _TAKEOVER_LEASE_MS)
 
 
 class Lease:
@@ -25,7 +35,7 @@ class Lease:
         self._calls = calls
         self._ledger = ledger
         self._run = run
-        self._length_ms = rules.lease_ms(run.tool.timeout_ms, finishes=ledger.finishes)
+        self._length_ms = lease_ms(run.tool.timeout_ms, finishes=ledger.finishes)
         self._first_renewal: LazyTimer | None = None
         self._renewing: asyncio.Task[None] | None = None
 

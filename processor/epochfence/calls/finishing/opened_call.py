@@ -5,12 +5,12 @@ from dataclasses import dataclass, replace
 from functools import partial
 
 from epochfence.calls.call_log import CallLog
-from epochfence.calls.finishing.ledger import TriesLedger
 from epochfence.calls.finishing.rules import Doubt, FinishOptions
+from epochfence.calls.finishing.tries_ledger import TriesLedger
 from epochfence.calls.large_answers import fitted_answer
 from epochfence.calls.tools import Effect, Tool
-from epochfence.clients.handlers import NoEffect
-from epochfence.clients.retries import retry
+from epochfence.clients.cluster_retries import retry
+from epochfence.clients.function_runner import NoEffect
 from epochfence.clients.round_trip import ask, new_id
 from epochfence.log.interface import TooLargeError
 from epochfence.logger import Log

@@ -10,14 +10,14 @@ from functools import partial
 from typing import NoReturn
 
 from epochfence.calls.finishing import rules
-from epochfence.calls.finishing.ledger import Reading
 from epochfence.calls.finishing.opened_call import Lookups, OpenedCall
 from epochfence.calls.finishing.rules import Doubt, NextAction
+from epochfence.calls.finishing.tries_ledger import Reading
+from epochfence.calls.open_calls import Unfinished, UnfinishedCall
 from epochfence.calls.recovery import CallRecovery
 from epochfence.calls.tools import Effect, PersonNeeded, UndoFailedError
-from epochfence.calls.unfinished import Unfinished, UnfinishedCall
 from epochfence.clients.compensator import CompensationRun, NoAnswer
-from epochfence.clients.handlers import NoEffect
+from epochfence.clients.function_runner import NoEffect
 from epochfence.clients.round_trip import new_id
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.closings import KEPT_EXECUTION_ID

@@ -26,10 +26,6 @@ LEASE_MARGIN_MS = 2_000
 KEY_LIFETIME_MS = 23 * 3_600_000
 """The age of a call up to which the fence relies on its key. Many backends forget a key after 24 hours."""
 
-_SHORTEST_LEASE_MS = 2_000
-_TAKEOVER_LEASE_MS = 4_000
-_LEASES_IN_A_TIMEOUT = 4
-
 
 class FinishOptions(NamedTuple):
     """The options of a tool that can end a doubt."""
@@ -147,13 +143,6 @@ def _due_actions(options: FinishOptions, doubt: Doubt, *, is_running: bool) -> d
     elif options.is_idempotent and not is_running and doubt.now_ms < lands_until_ms:
         due[NextAction.WAIT] = lands_until_ms  # a caller may still ask again
     return due
-
-
-def lease_ms(timeout_ms: int, *, finishes: bool) -> int:
-    """The length of a lease. A call that is undone at its deadline has short ones, to leave time for another try."""
-    if finishes:
-        return max(timeout_ms, _SHORTEST_LEASE_MS)
-    return min(max(timeout_ms // _LEASES_IN_A_TIMEOUT, 100), _TAKEOVER_LEASE_MS)
 
 
 def takeover_ms(tries: Tries, *, age_ms: int) -> int | None:

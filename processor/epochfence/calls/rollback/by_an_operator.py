@@ -7,13 +7,13 @@ from enum import Enum, StrEnum, auto
 from typing import NamedTuple
 
 from epochfence.calls.call_log import CallLog, Standing, is_absent, is_over, ref_of
+from epochfence.calls.open_calls import Unfinished
 from epochfence.calls.resources import CHANGED_SINCE, Resources
 from epochfence.calls.rollback.execution import RollbackExecutor
 from epochfence.calls.rollback.fact_loading import PlanLoader
 from epochfence.calls.rollback.plan import Gone, KnownCall, Listed, PlanFacts, Scope, ScopeKind, UndoStep
 from epochfence.calls.rollback.reports import Obstacle, WhyNotUndone
 from epochfence.calls.rollback.rollbacks import RollbackRange, Rollbacks, rollback_id
-from epochfence.calls.unfinished import Unfinished
 from epochfence.clients.outcomes import Cancelled, Committed, Compensating, Escalated, Kept, Permit
 from epochfence.clients.round_trip import pauses_s
 from epochfence.errors import UsageError

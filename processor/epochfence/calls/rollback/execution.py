@@ -17,9 +17,10 @@ from functools import partial
 from typing import NamedTuple
 
 from epochfence.calls.call_log import NOBODY, CallLog, Opened, Standing, is_absent, is_over, known, ref_of
-from epochfence.calls.giving_up import give_up
+from epochfence.calls.cancellation import give_up
 from epochfence.calls.identity import again_id
 from epochfence.calls.labels import of_user
+from epochfence.calls.open_calls import Unfinished
 from epochfence.calls.resources import Resources
 from epochfence.calls.rollback import holding
 from epochfence.calls.rollback.fact_loading import PlanLoader
@@ -27,14 +28,13 @@ from epochfence.calls.rollback.holding import HoldsLedger
 from epochfence.calls.rollback.plan import Gone, KnownCall, Listed, Scope, ScopeKind, UndoStep, left_to_others
 from epochfence.calls.rollback.reports import Obstacle, TakenBack, UndoResult, WhyNotUndone, report_of
 from epochfence.calls.rollback.retention import for_each, note_inner_call, note_undo
-from epochfence.calls.runs import Run
+from epochfence.calls.run_state import Run
 from epochfence.calls.tools import PersonNeeded
-from epochfence.calls.unfinished import Unfinished
 from epochfence.clients.call_state import CallHistory
+from epochfence.clients.cluster_retries import retry
 from epochfence.clients.operator import NothingToResolveError, Operator
 from epochfence.clients.outcomes import Cancelled, Committed, Compensating, Escalated, Failed, Kept, Permit
 from epochfence.clients.planner import Terms
-from epochfence.clients.retries import retry
 from epochfence.clients.round_trip import CallConflictError, end_tasks, new_id
 from epochfence.errors import LogError, UsageError
 from epochfence.protocol.conventions import ledgers

@@ -6,7 +6,7 @@ from epochfence.calls.call_log import CallLog, ref_of
 from epochfence.calls.resources import BusyError
 from epochfence.calls.rollback.plan import KnownCall
 from epochfence.calls.rollback.retention import note_of
-from epochfence.calls.runs import Run
+from epochfence.calls.run_state import Run
 from epochfence.clients.outcomes import Committed
 from epochfence.errors import EpochfenceError
 from epochfence.protocol.conventions import holds, ledgers

@@ -30,9 +30,9 @@ from typing import TypeVar
 
 from epochfence.calls.call_log import CallLog, Standing, TypedLedger, is_absent, is_over, ref_of
 from epochfence.calls.rollback.plan import Gone, KnownCall, PlanFacts, Scope, ScopeKind
-from epochfence.calls.runs import Run
+from epochfence.calls.run_state import Run
+from epochfence.clients.cluster_retries import retry
 from epochfence.clients.outcomes import Cancelled, Committed, Compensating, Escalated, Failed
-from epochfence.clients.retries import retry
 from epochfence.errors import ClusterError, LogError
 from epochfence.protocol.conventions import holds, ledgers
 from epochfence.protocol.conventions.ledgers import (

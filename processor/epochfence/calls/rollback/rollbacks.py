@@ -12,16 +12,16 @@ from datetime import UTC, datetime
 from typing import NamedTuple
 
 from epochfence.calls.call_log import ROLLBACK, CallLog, Numbered, read
+from epochfence.calls.open_calls import Unfinished
 from epochfence.calls.rollback.execution import RollbackExecutor
 from epochfence.calls.rollback.fact_loading import PlanLoader
 from epochfence.calls.rollback.plan import Listed, Scope, ScopeKind
 from epochfence.calls.rollback.reports import Obstacle, TakenBack, UndoResult, WhyNotUndone, report_of
 from epochfence.calls.tools import PersonNeeded
-from epochfence.calls.unfinished import Unfinished
 from epochfence.clients import call_ids
 from epochfence.clients.call_state import CallHistory
+from epochfence.clients.cluster_retries import retry
 from epochfence.clients.outcomes import Compensating
-from epochfence.clients.retries import retry
 from epochfence.clients.round_trip import end_tasks
 from epochfence.errors import LogError, UsageError, must_be
 from epochfence.logger import Log

@@ -14,26 +14,26 @@ from dataclasses import dataclass, replace
 from functools import partial
 
 from epochfence.calls.call_log import KEEP_WHILE_UNDONE_MS, CallLog, kind_of
-from epochfence.calls.finishing.ledger import TriesLedger, first_try
 from epochfence.calls.finishing.opened_call import OpenedCall, pause_ms
 from epochfence.calls.finishing.reconciler import Reconciler
 from epochfence.calls.finishing.rules import quiet_ms
+from epochfence.calls.finishing.tries_ledger import TriesLedger, first_try
 from epochfence.calls.identity import raise_newest_run
 from epochfence.calls.labels import of_user
+from epochfence.calls.open_calls import UnfinishedCall, target_of
 from epochfence.calls.recovery import CallRecovery
 from epochfence.calls.request import Services
 from epochfence.calls.rollback import Rollbacks, WhyNotUndone
-from epochfence.calls.runs import Phase, RunEvent
+from epochfence.calls.run_state import Phase, RunEvent
 from epochfence.calls.tools import CannotUndoNow, Effect, PersonNeeded, Tool, UndoFailedError
 from epochfence.calls.undoing import rules
 from epochfence.calls.undoing.rules import Removal, Stage, UndoAction
 from epochfence.calls.undoing.undo_lock import Turns
-from epochfence.calls.unfinished import UnfinishedCall, target_of
-from epochfence.clients import spans
+from epochfence.clients import tracing
+from epochfence.clients.cluster_retries import retry
 from epochfence.clients.compensator import CompensationRun
-from epochfence.clients.handlers import NoEffect
+from epochfence.clients.function_runner import NoEffect
 from epochfence.clients.outcomes import Escalated
-from epochfence.clients.retries import retry
 from epochfence.clients.token import FenceToken
 from epochfence.errors import LogError
 from epochfence.protocol.conventions import ledgers
@@ -381,7 +381,7 @@ class CompensationTry:
         """
         tool = self._tool
         effect = replace(self._effect, is_last=is_last)
-        with spans.span("undo", tool.name, of_call=self._undone.labels, call_id=effect.call_id):
+        with tracing.span("undo", tool.name, of_call=self._undone.labels, call_id=effect.call_id):
             try:
                 effect = await self._with_lost_answer(effect)
             except NoEffect:

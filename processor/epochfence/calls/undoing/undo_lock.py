@@ -10,12 +10,12 @@ from dataclasses import replace
 from functools import partial
 
 from epochfence.calls.call_log import CallLog
+from epochfence.calls.open_calls import UnfinishedCall
 from epochfence.calls.recovery import CallRecovery
 from epochfence.calls.tools import PersonNeeded, Tool, UndoFailedError
 from epochfence.calls.undoing.rules import Stage, TurnState, awaits_report, next_turn
-from epochfence.calls.unfinished import UnfinishedCall
+from epochfence.clients.cluster_retries import retry
 from epochfence.clients.compensator import CompensationRun, NoAnswer, NotCompensated
-from epochfence.clients.retries import retry
 from epochfence.clients.round_trip import pauses_s
 from epochfence.logger import Log
 from epochfence.protocol.conventions import ledgers

@@ -10,11 +10,11 @@ from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
+from epochfence.clients.cluster_retries import pauses_s
 from epochfence.clients.connections import file_reading
 from epochfence.clients.connections.file_reading import SentEvent
 from epochfence.clients.connections.file_searches import Searches
 from epochfence.clients.connections.interface import Appended, Batch, ConnectionClosedError, Home, LogConnection
-from epochfence.clients.retries import pauses_s
 from epochfence.errors import ClusterError, EpochfenceError, LogError
 from epochfence.log.committed_decision import CommittedDecision, decision_of
 from epochfence.log.file import messages

@@ -12,15 +12,16 @@ from typing import Any, TypeVar
 from confluent_kafka import IsolationLevel, KafkaError, KafkaException, Message, TopicPartition
 from confluent_kafka.admin import OffsetSpec
 
+from epochfence.clients.cluster_retries import pauses_s
 from epochfence.clients.connections.interface import Appended, Batch, ConnectionClosedError, Home, LogConnection
 from epochfence.clients.connections.kafka_feed import Feed
 from epochfence.clients.connections.log_reader import BatchPastVoid
 from epochfence.clients.reading.epoch_table import read_table
 from epochfence.clients.reading.group_reading import PositionsOf, SharedReading
-from epochfence.clients.retries import pauses_s
 from epochfence.errors import AccessError, ClusterError, EpochfenceError
 from epochfence.log.committed_decision import CommittedDecision, decision_of
 from epochfence.log.interface import CommittedRecord, look_back_from
+from epochfence.log.kafka.acls_by_role import TOPIC, Right, in_words, missing_rights, refuse_without
 from epochfence.log.kafka.admin_requests import ANSWER_TIMEOUT_S, list_offsets, missing_right
 from epochfence.log.kafka.archive_location import noted_folder
 from epochfence.log.kafka.async_reader import CommittedReading
@@ -35,7 +36,6 @@ from epochfence.log.kafka.point_lookup import PointLookup
 from epochfence.log.kafka.producer import EventProducer
 from epochfence.log.kafka.reader import Fetched, KafkaHistory
 from epochfence.log.kafka.reconnect import close_admin
-from epochfence.log.kafka.rights_by_role import TOPIC, Right, in_words, missing_rights, refuse_without
 from epochfence.log.kafka.schemas import TopicSchemaLookup
 from epochfence.log.kafka.topic_facts import topic_facts
 from epochfence.log.recent_records import RecentRecords

@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Generic, TypeVar
 
-from epochfence.clients.retries import pauses_s
+from epochfence.clients.cluster_retries import pauses_s
 from epochfence.errors import ClusterError
 from epochfence.logger import Log
 from epochfence.system.threads import in_thread

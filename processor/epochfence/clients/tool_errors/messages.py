@@ -9,7 +9,7 @@ from contextlib import suppress
 
 from epochfence.clients.tool_errors.classification import classify
 from epochfence.protocol.conventions.remarks import bounded
-from epochfence.text.secret_patterns import without_credentials
+from epochfence.text.secret_masking import without_credentials
 
 _WITHHELD = "__withheld_from_the_log__"
 _ADVICE = "__advice_for_the_log__"

@@ -34,7 +34,7 @@ still be on its way. The cluster then refuses all requests of the old producer. 
 A new producer also begins after a long pause. The cluster or a proxy may have closed the old connections or forgotten
 the id, and librdkafka does not recover from that.
 
-pace.py keeps transactions small enough for their timeout. Some cannot be smaller: those that forget many calls or write
+`Pace` keeps transactions small enough for their timeout. Some cannot be smaller: those that forget many calls or write
 a table. They get a producer with a long timeout.
 """
 
@@ -49,7 +49,7 @@ from typing import Any, Final, NoReturn
 from confluent_kafka import KafkaError, KafkaException, Producer, ThrottleEvent, TopicPartition
 
 from epochfence.engine.kafka.hang_guard import Overseer
-from epochfence.engine.kafka.pace import Pace
+from epochfence.engine.kafka.transaction_size import Pace
 from epochfence.errors import AccessError, ClusterError, EpochfenceError, FencedError, UsageError
 from epochfence.log.interface import SNAPSHOT_HEADER, TopicFacts
 from epochfence.log.kafka.admin_requests import compression_advice, missing_right

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable
 from time import monotonic as now_s
 from typing import NamedTuple
 
-from epochfence.engine.kafka.pace import THROTTLED_FOR_S
+from epochfence.engine.kafka.transaction_size import THROTTLED_FOR_S
 from epochfence.logger import Log
 from epochfence.settings import Settings
 

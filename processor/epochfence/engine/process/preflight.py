@@ -4,19 +4,19 @@ from contextlib import suppress
 
 from confluent_kafka.admin import AdminClient
 
-from epochfence.engine.copied_events import sign_of_a_copy
+from epochfence.engine.mirrored_events import sign_of_a_copy
 from epochfence.errors import LogError, UsageError
 from epochfence.log.interface import TopicFacts
+from epochfence.log.kafka.acls_by_role import GROUP, TOPIC, Right, may, missing_rights, refuse_without
 from epochfence.log.kafka.admin_requests import ANSWER_TIMEOUT_S, ask
-from epochfence.log.kafka.broker_needs import broker_faults, broker_settings
+from epochfence.log.kafka.broker_requirements import broker_faults, broker_settings
 from epochfence.log.kafka.first_connection import open_admin
 from epochfence.log.kafka.options import reader_config, sender_config
 from epochfence.log.kafka.reader import KafkaHistory
-from epochfence.log.kafka.rights_by_role import GROUP, TOPIC, Right, may, missing_rights, refuse_without
 from epochfence.log.kafka.schema_writing import missing_schemas, pin_partition_count, write_schemas
 from epochfence.log.kafka.schemas import TopicSchemaLookup
 from epochfence.log.kafka.topic_facts import describe_topics, topic_facts
-from epochfence.log.kafka.topic_needs import TopicNeeds
+from epochfence.log.kafka.topic_requirements import TopicNeeds
 from epochfence.log.kafka.topic_setup import TopicDifference, compare_topics, in_one_line
 from epochfence.log.topics import CALL_TOPICS, SCHEMAS, topic_name
 from epochfence.logger import Log

@@ -16,7 +16,7 @@ from epochfence.log.kafka.admin_requests import ANSWER_TIMEOUT_S, ask
 from epochfence.log.kafka.first_connection import open_admin
 from epochfence.log.kafka.options import reader_config, sender_config
 from epochfence.log.kafka.propagation import wait_for_every_broker
-from epochfence.log.kafka.topic_needs import TopicNeeds
+from epochfence.log.kafka.topic_requirements import TopicNeeds
 from epochfence.log.kafka.topic_setup import apply_topics, load_topic_specs, topic_name
 from epochfence.settings import Settings
 

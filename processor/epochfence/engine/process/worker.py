@@ -4,7 +4,7 @@ It connects the tasks (task.py) to Kafka in a loop:
 
 1. *Fetch.* Records go to the merges of their tasks. End-of-partition events say that an input has no more records.
 2. *Decide.* Each task decides the next records. Its first write opens a transaction.
-   Under a quota, the next transaction may have to wait (pace.py).
+   Under a quota, the next transaction may have to wait (transaction_size.py).
 3. *Commit* if no input waits, the transaction is full, or its time is over (commit_interval.py). Each task seals. The
    offsets of the inputs are sent with the group's generation. Most transactions leave `epoch-table` for later
    (table_writing.py).
@@ -36,9 +36,9 @@ from epochfence.engine.kafka.hang_guard import Overseer
 from epochfence.engine.kafka.membership import Membership
 from epochfence.engine.kafka.transactions import ProducerSink, TransactionAbortedError, Transactions
 from epochfence.engine.process.assignment import Restorer, group_offsets
+from epochfence.engine.process.extra_partition_watch import StrayWatch
 from epochfence.engine.process.health import Health
 from epochfence.engine.process.metrics import Metrics
-from epochfence.engine.process.stray_watch import StrayWatch
 from epochfence.engine.process.supervisor import Duty
 from epochfence.engine.process.watchdog_sender import open_watchdogs
 from epochfence.engine.rejection_log import RejectionLog

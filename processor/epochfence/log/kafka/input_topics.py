@@ -13,6 +13,7 @@ from confluent_kafka.admin import AdminClient
 from epochfence.errors import EpochfenceError, UsageError
 from epochfence.log.interface import INPUT_MESSAGE_MAX_BYTES
 from epochfence.log.interface import TooLargeError as TooLargeError
+from epochfence.log.kafka.acls_by_role import may
 from epochfence.log.kafka.admin_requests import (
     as_person_reads,
     lost_topic,
@@ -25,7 +26,6 @@ from epochfence.log.kafka.errors import NO_TOPIC
 from epochfence.log.kafka.first_connection import open_admin
 from epochfence.log.kafka.options import reader_config
 from epochfence.log.kafka.partition_count import PinnedCount
-from epochfence.log.kafka.rights_by_role import may
 from epochfence.log.kafka.topic_facts import describe_topics, descriptions_of, message_limits
 from epochfence.log.topics import DECISIONS, topic_name
 from epochfence.protocol.events import Event

@@ -13,7 +13,7 @@ from confluent_kafka import KafkaError, KafkaException
 
 from epochfence.errors import ClusterError, UsageError
 from epochfence.log.interface import INPUT_MESSAGE_MAX_BYTES
-from epochfence.log.kafka.tokens import token_provider
+from epochfence.log.kafka.oauth_tokens import token_provider
 from epochfence.log.topics import BESIDE_BODIES_BYTES, needed_message_bytes
 from epochfence.logger import PrintableLines
 from epochfence.settings import Settings

@@ -11,10 +11,10 @@ from typing import Any
 from confluent_kafka import KafkaError, Message, Producer
 from confluent_kafka.admin import AdminClient
 
+from epochfence.log.kafka.acls_by_role import may
 from epochfence.log.kafka.admin_requests import ANSWER_TIMEOUT_S, as_person_reads, no_answer
 from epochfence.log.kafka.options import open_client
 from epochfence.log.kafka.partition_count import PinnedCount, pin_record
-from epochfence.log.kafka.rights_by_role import may
 from epochfence.log.kafka.schemas import read_schemas
 from epochfence.log.kafka.topic_facts import descriptions_of
 from epochfence.log.topics import CALL_TOPICS, DECISIONS, SCHEMAS, topic_name

@@ -20,6 +20,7 @@ from confluent_kafka.admin import (
 )
 
 from epochfence.errors import UsageError
+from epochfence.log.kafka.acls_by_role import may
 from epochfence.log.kafka.admin_requests import (
     ANSWER_TIMEOUT_S,
     failed_with,
@@ -30,9 +31,8 @@ from epochfence.log.kafka.admin_requests import (
 )
 from epochfence.log.kafka.partition_count import PinnedCount
 from epochfence.log.kafka.propagation import wait_for_every_broker
-from epochfence.log.kafka.rights_by_role import may
 from epochfence.log.kafka.schema_writing import missing_schemas, pin_partition_count, write_schemas
-from epochfence.log.kafka.topic_needs import MESSAGE_LIMIT, TopicNeeds, stops_processor
+from epochfence.log.kafka.topic_requirements import MESSAGE_LIMIT, TopicNeeds, stops_processor
 from epochfence.log.topics import (
     CALL_TOPICS,
     DECISIONS,
@@ -241,7 +241,7 @@ def compare_topics(
     replication: int | None = None,
     needs: TopicNeeds = _USUAL,
 ) -> TopicComparison:
-    """Compare the cluster with topics/*.yaml. A value that is good enough (topic_needs.py) is no difference.
+    """Compare the cluster with topics/*.yaml. A value that meets topic_requirements.py is no difference.
 
     Raises ClusterError if the cluster does not answer.
     """

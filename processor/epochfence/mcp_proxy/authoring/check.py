@@ -17,12 +17,12 @@ from epochfence.mcp_proxy.authoring.observed import seen_in
 from epochfence.mcp_proxy.authoring.resource_guessing import by_kind, named_things, resource_of, shared_resource
 from epochfence.mcp_proxy.authoring.undo_guessing import UndoGuess, undo_of
 from epochfence.mcp_proxy.config import Config, ToolConfig, config_of, read_config
-from epochfence.mcp_proxy.paths import uses
+from epochfence.mcp_proxy.json_paths import uses
 from epochfence.mcp_proxy.state_directory import place_of
 from epochfence.mcp_proxy.transport.messages import RealServer
 from epochfence.mcp_proxy.transport.servers import Greeting, server_of, with_user
 from epochfence.mcp_proxy.transport.session import PassThrough, ServerGoneError, Session, SessionFence
-from epochfence.mcp_proxy.transport.tool_list import NOTHING_SEEN, ListedTool
+from epochfence.mcp_proxy.transport.tool_hints import NOTHING_SEEN, ListedTool
 from epochfence.system.asyncio_compat import timeout
 from epochfence.text.input import read_file
 from epochfence.text.toml_text import key_lines

@@ -7,9 +7,9 @@ from typing import Any
 
 from epochfence.mcp_proxy.authoring.undo_guessing import expiry_in
 from epochfence.mcp_proxy.config import ToolConfig
-from epochfence.mcp_proxy.paths import EACH, MAKE, is_optional, is_path, parts_of, paths_in, steps_of, uses
+from epochfence.mcp_proxy.json_paths import EACH, MAKE, is_optional, is_path, parts_of, paths_in, steps_of, uses
 from epochfence.mcp_proxy.patterns import is_slow
-from epochfence.mcp_proxy.transport.tool_list import ListedTool
+from epochfence.mcp_proxy.transport.tool_hints import ListedTool
 
 _LIKE_A_PATH = re.compile(r"(?<![\w/-])(arguments|args|result|before|meta|item)[.\[]['\"\w*]|^\$(result|before|item)$")
 _IN_AN_ANSWER = ("content", "structuredContent", "json", "text", "isError", "_meta", "resultType")

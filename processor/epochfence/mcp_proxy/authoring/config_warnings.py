@@ -9,7 +9,7 @@ from epochfence.logger import Log
 from epochfence.mcp_proxy.authoring import config_mistakes, proofs
 from epochfence.mcp_proxy.config import Config, ToolConfig
 from epochfence.mcp_proxy.state_directory import DaemonFiles
-from epochfence.mcp_proxy.transport.tool_list import ListedTool
+from epochfence.mcp_proxy.transport.tool_hints import ListedTool
 from epochfence.text.printable import printable
 
 log = Log()

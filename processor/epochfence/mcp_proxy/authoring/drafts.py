@@ -18,8 +18,8 @@ from epochfence.errors import UsageError
 from epochfence.mcp_proxy.authoring.generated_config import server_table
 from epochfence.mcp_proxy.authoring.undo_guessing import UndoGuess
 from epochfence.mcp_proxy.config import config_of
-from epochfence.mcp_proxy.paths import is_optional, paths_in, steps_of, uses
-from epochfence.mcp_proxy.transport.tool_list import ListedTool
+from epochfence.mcp_proxy.json_paths import is_optional, paths_in, steps_of, uses
+from epochfence.mcp_proxy.transport.tool_hints import ListedTool
 from epochfence.system.files import replace_file
 from epochfence.text.toml_text import as_key, key_lines
 

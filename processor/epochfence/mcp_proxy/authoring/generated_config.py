@@ -12,7 +12,7 @@ from pathlib import Path, PurePath
 from urllib.parse import urlsplit
 
 from epochfence.errors import UsageError
-from epochfence.mcp_proxy.client_context import MASK, SERVER_VARIABLE
+from epochfence.mcp_proxy.client_environment import MASK, SERVER_VARIABLE
 from epochfence.mcp_proxy.state_directory import written_configs_folder
 from epochfence.system.files import replace_file
 from epochfence.text.toml_text import key_lines

@@ -9,9 +9,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from epochfence.mcp_proxy.paths import json_in, step
+from epochfence.mcp_proxy.json_paths import json_in, step
 from epochfence.mcp_proxy.transport.messages import ServerAnswer
-from epochfence.mcp_proxy.transport.tool_list import NOTHING_SEEN, ObservedCalls
+from epochfence.mcp_proxy.transport.tool_hints import NOTHING_SEEN, ObservedCalls
 from epochfence.system.files import replace_file
 
 _DEPTH = 4

@@ -1,6 +1,6 @@
 """`epochfence mcp probe`: makes a late call on the user's own server, once without the fence and once with it.
 
-The call is held back until the client has given up, as in a slow network. Then it reaches the server. `trial` judges
+The call is held back until the client has given up, as in a slow network. Then it reaches the server. `Trial` judges
 the undo.
 """
 
@@ -20,14 +20,14 @@ from epochfence.errors import EpochfenceError, UsageError
 from epochfence.mcp_proxy.authoring.check import described, greeted
 from epochfence.mcp_proxy.authoring.findings import ProbeRecorder
 from epochfence.mcp_proxy.authoring.proofs import remember_proof
-from epochfence.mcp_proxy.authoring.readings import answer_to, difference, read_state, steady
-from epochfence.mcp_proxy.authoring.trial import Trial, WrongUndoError, not_restored
+from epochfence.mcp_proxy.authoring.server_state import answer_to, difference, read_state, steady
 from epochfence.mcp_proxy.authoring.undo_guessing import undo_of
+from epochfence.mcp_proxy.authoring.undo_trial import Trial, WrongUndoError, not_restored
 from epochfence.mcp_proxy.config import read_config
+from epochfence.mcp_proxy.fence.model_messages import error_of
 from epochfence.mcp_proxy.fence.proxy_fence import ProxyFence
-from epochfence.mcp_proxy.fence.replies import error_of
 from epochfence.mcp_proxy.fence.undo_plan import ToolRequest
-from epochfence.mcp_proxy.paths import text_of
+from epochfence.mcp_proxy.json_paths import text_of
 from epochfence.mcp_proxy.state_directory import DaemonFiles
 from epochfence.mcp_proxy.transport.messages import Message, RealServer, ServerAnswer, message_in, to_line
 from epochfence.mcp_proxy.transport.session import Session, SessionFence

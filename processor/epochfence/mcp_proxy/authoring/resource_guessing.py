@@ -4,8 +4,8 @@ from collections.abc import Iterable
 from typing import Final
 
 from epochfence.mcp_proxy.authoring.undo_guessing import UndoGuess, from_and_to
-from epochfence.mcp_proxy.paths import is_path, paths_in, step, steps_of, uses
-from epochfence.mcp_proxy.transport.tool_list import BODIES, NAMES, ListedTool, as_object, properties_of, words_of
+from epochfence.mcp_proxy.json_paths import is_path, paths_in, step, steps_of, uses
+from epochfence.mcp_proxy.transport.tool_hints import BODIES, NAMES, ListedTool, as_object, properties_of, words_of
 
 _SAYS_WHICH_ONE: Final = frozenset(
     ["dest", "destination", "dst", "from", "new", "old", "output", "parent", "source", "src", "target", "to"]

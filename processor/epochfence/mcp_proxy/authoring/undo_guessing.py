@@ -7,8 +7,8 @@ import re
 from collections.abc import Iterator, Mapping
 from typing import Any, Final, NamedTuple
 
-from epochfence.mcp_proxy.paths import step, steps_of, uses
-from epochfence.mcp_proxy.transport.tool_list import (
+from epochfence.mcp_proxy.json_paths import step, steps_of, uses
+from epochfence.mcp_proxy.transport.tool_hints import (
     BODIES,
     NAMES,
     ListedTool,

@@ -23,9 +23,9 @@ from functools import lru_cache
 
 from epochfence.compat.mcp_state import is_digest_of_0_4_ambiguous
 from epochfence.mcp_proxy.config import ServerConfig
-from epochfence.mcp_proxy.transport.credentials import claims_of, digest, user_in, without_digest
 from epochfence.mcp_proxy.transport.servers import Greeting, environment_for, headers_for
 from epochfence.mcp_proxy.transport.session import Account
+from epochfence.mcp_proxy.transport.token_owners import claims_of, digest, user_in, without_digest
 
 _OF_THE_PROCESS = re.compile(
     r"_|PATH|MANPATH|INFOPATH|OLDPWD|SHLVL|SHELL|LANG|LANGUAGE|LC_(ALL|CTYPE)|COLUMNS|LINES|WINDOWID|EDITOR|VISUAL"

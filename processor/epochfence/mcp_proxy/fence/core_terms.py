@@ -19,7 +19,7 @@ from typing import Any
 from epochfence.calls import Tool
 from epochfence.mcp_proxy.config import ServerConfig, ToolConfig
 from epochfence.mcp_proxy.fence.undo_plan import Values
-from epochfence.mcp_proxy.paths import MISSING, fill, uses
+from epochfence.mcp_proxy.json_paths import MISSING, fill, uses
 from epochfence.mcp_proxy.transport.session import PERSON_S
 
 _PAUSE_MS = PERSON_S * 1000

@@ -10,16 +10,16 @@ from dataclasses import dataclass
 
 from epochfence.calls import Calls
 from epochfence.calls.call_log import CallLog, Standing, is_absent
-from epochfence.calls.runs import Run
+from epochfence.calls.run_state import Run
 from epochfence.clients import Committed, Escalated, Failed, Permit
 from epochfence.errors import ClusterError
 from epochfence.mcp_proxy.config import ServerConfig
-from epochfence.mcp_proxy.fence import replies
+from epochfence.mcp_proxy.fence import model_messages
 from epochfence.mcp_proxy.fence.undo_plan import Values
-from epochfence.mcp_proxy.transport.credentials import digest
 from epochfence.mcp_proxy.transport.messages import Message
 from epochfence.mcp_proxy.transport.session import Session, SignInNeededError
 from epochfence.mcp_proxy.transport.tasks import RUNNING, ServerTask
+from epochfence.mcp_proxy.transport.token_owners import digest
 from epochfence.system.asyncio_compat import timeout
 
 _ENTRIES = 16
@@ -91,19 +91,19 @@ async def earlier_task(
             return None
         result = read_body(state.payload)
     else:
-        result = replies.error_result(_words(entry["tool"].partition("/")[2], state, undo))
+        result = model_messages.error_result(_words(entry["tool"].partition("/")[2], state, undo))
     return EarlierTask(task | {"status": "completed", "result": {"resultType": "complete", **result}}, lambda: None)
 
 
 def _words(tool: str, state: Standing | None, undo: Standing | None) -> str:
     """The text for the model about a task whose call does not count. `undo`: the call that has taken it back."""
     if state is None:
-        return replies.forgotten(tool)
+        return model_messages.forgotten(tool)
     if isinstance(state, Failed):
         return f"{tool} has failed. Nothing was done."
     why = "it was given up" if undo is None else "it was taken back"
     if isinstance(undo or state, Escalated):
-        return replies.nobody_knows(tool, why)
+        return model_messages.nobody_knows(tool, why)
     if is_absent(undo or state):
-        return replies.undone(tool, why)
-    return replies.being_undone(tool, why)
+        return model_messages.undone(tool, why)
+    return model_messages.being_undone(tool, why)

@@ -11,13 +11,13 @@ from functools import cached_property
 from typing import Any
 
 from epochfence.calls import Ended, Identity, RunningCall
-from epochfence.calls.call import Call
-from epochfence.calls.runs import Run
+from epochfence.calls.lifecycle import Call
+from epochfence.calls.run_state import Run
 from epochfence.clients import Cancelled, Committed, Compensated, Escalated, Failed, NoEffect
 from epochfence.mcp_proxy.config import ServerConfig, ToolConfig
-from epochfence.mcp_proxy.fence import replies
+from epochfence.mcp_proxy.fence import model_messages
 from epochfence.mcp_proxy.fence.bodies import Bodies
-from epochfence.mcp_proxy.fence.masking import Secrets
+from epochfence.mcp_proxy.fence.secret_masking import Secrets
 from epochfence.mcp_proxy.fence.undo_plan import NeedsPersonError, Values, old_state, undo_for
 from epochfence.mcp_proxy.fence.undo_tool_calls import Sent
 from epochfence.mcp_proxy.patterns import matches
@@ -113,7 +113,7 @@ class ProxiedCall(ABC):
             self.has_tool_ended = True
             self._end_waiting()
         stored = ServerAnswer(self.secrets.mask(self.answer.message), b"")
-        error = replies.error_of(stored)
+        error = model_messages.error_of(stored)
         if self.had_no_effect:
             self.payload = None if error is None else error.encode(errors="replace")  # it may have half a character
             raise NoEffect(self.payload)
@@ -133,12 +133,12 @@ class ProxiedCall(ABC):
     @property
     def had_no_effect(self) -> bool:
         """Whether the server has answered that the call did nothing."""
-        return self.answer is not None and replies.had_no_effect(self.answer, self.tool, self.name)
+        return self.answer is not None and model_messages.had_no_effect(self.answer, self.tool, self.name)
 
     @property
     def has_succeeded(self) -> bool:
         """Whether the server has answered with a success. The log may still reject it as too late."""
-        return self.answer is not None and replies.error_of(self.answer) is None and not self.had_no_effect
+        return self.answer is not None and model_messages.error_of(self.answer) is None and not self.had_no_effect
 
     @property
     def can_be_undone(self) -> bool:
@@ -161,12 +161,14 @@ class ProxiedCall(ABC):
 
     def _as_line(self, reply: bytes | str) -> bytes:
         """The line for the client. A text becomes an error result of the tool, and a line stays as it is."""
-        return replies.refusal(self.request, reply, self.session.sender_meta) if isinstance(reply, str) else reply
+        return (
+            model_messages.refusal(self.request, reply, self.session.sender_meta) if isinstance(reply, str) else reply
+        )
 
     def line_for(self, answer: Message) -> bytes:
         """The answer of another request, or the end of a task, as the answer to this request."""
         if "result" in answer:
-            return replies.result_line(self.request, answer["result"], self.session.sender_meta)
+            return model_messages.result_line(self.request, answer["result"], self.session.sender_meta)
         return to_line({"jsonrpc": "2.0", "id": self.request["id"], "error": answer.get("error")})
 
     def servers_line(self) -> bytes:
@@ -177,8 +179,8 @@ class ProxiedCall(ABC):
     def not_started(self, why: str) -> str:
         """The text if this request has not reached the server."""
         if self.tool.key is None:
-            return replies.nothing_done(self.name, why)
-        return replies.perhaps_by_another(self.name, why)
+            return model_messages.nothing_done(self.name, why)
+        return model_messages.perhaps_by_another(self.name, why)
 
     def reply_for(self, ended: Ended, read_body: ReadBody) -> bytes | str:
         """The line or the text for the call's outcome in the log."""
@@ -190,13 +192,13 @@ class ProxiedCall(ABC):
         if self.had_no_effect:
             return self.servers_line()
         if isinstance(outcome, Failed | Cancelled) or (self.run is None and ended.run is not None):
-            return replies.nothing_done(self.name, "it was given up before it began")
+            return model_messages.nothing_done(self.name, "it was given up before it began")
         why = self._why_it_does_not_count()
         if isinstance(outcome, Compensated) and not outcome.unsettled:
-            return replies.undone(self.name, why)
+            return model_messages.undone(self.name, why)
         if isinstance(outcome, Escalated) or not self.can_be_undone:
-            return replies.nobody_knows(self.name, why)
-        return replies.being_undone(self.name, why)
+            return model_messages.nobody_knows(self.name, why)
+        return model_messages.being_undone(self.name, why)
 
     def _why_it_does_not_count(self) -> str:
         """The reason, in words for the model, why the log has not accepted a success of this call."""
@@ -207,7 +209,7 @@ class ProxiedCall(ABC):
         if self.has_succeeded:
             return "it came too late"
         if self.answer is not None:
-            return f"it failed: {replies.error_of(self.answer)}"
+            return f"it failed: {model_messages.error_of(self.answer)}"
         if self.has_tool_ended:
             return "its server has ended"
         return "it did not answer in time"

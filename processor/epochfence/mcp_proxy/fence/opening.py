@@ -9,7 +9,7 @@ from functools import partial
 from weakref import WeakValueDictionary
 
 from epochfence.calls import BusyError, Calls, Ended, Identity, Request, RunningCall
-from epochfence.calls.finishing.remote_try import report_late_end
+from epochfence.calls.finishing.remote_attempt import report_late_end
 from epochfence.clients import Committed
 from epochfence.clients.ledgers import LedgersUnavailableError
 from epochfence.mcp_proxy.config import ServerConfig
@@ -21,7 +21,7 @@ from epochfence.mcp_proxy.fence.fenced_call import ProxiedCall, ToolError
 from epochfence.mcp_proxy.fence.resources import resources_of
 from epochfence.mcp_proxy.fence.undo_plan import Values, values_of_request
 from epochfence.mcp_proxy.fence.undo_tool_calls import Undoer
-from epochfence.mcp_proxy.paths import MISSING, fill
+from epochfence.mcp_proxy.json_paths import MISSING, fill
 from epochfence.mcp_proxy.transport.session import ServerGoneError, Session, SignInNeededError
 from epochfence.system.tasks import RunningTasks, first_of
 from epochfence.wire.jsonl import canonical_json

@@ -8,7 +8,7 @@ from typing import Any
 from weakref import WeakKeyDictionary, WeakSet
 
 from epochfence.calls import Calls, Ended
-from epochfence.calls.unfinished import UnfinishedCall, as_target
+from epochfence.calls.open_calls import UnfinishedCall, as_target
 from epochfence.clients import FileJournal, connect
 from epochfence.clients.attention import with_all_clear
 from epochfence.clients.round_trip import end_tasks
@@ -16,14 +16,14 @@ from epochfence.compat.mcp_state import ReleasedNotes
 from epochfence.errors import EpochfenceError
 from epochfence.logger import Log
 from epochfence.mcp_proxy.config import Config, ToolConfig
-from epochfence.mcp_proxy.fence import core_terms, replies, resources, takeover, unconfigured_tools
+from epochfence.mcp_proxy.fence import core_terms, model_messages, resources, takeover, unconfigured_tools
 from epochfence.mcp_proxy.fence.account_keys import PerhapsRepeatedError
 from epochfence.mcp_proxy.fence.bodies import Bodies
 from epochfence.mcp_proxy.fence.call_order import CallOrder
+from epochfence.mcp_proxy.fence.client_retries import Finishing
 from epochfence.mcp_proxy.fence.core_terms import PausingTool
 from epochfence.mcp_proxy.fence.earlier_tasks import EarlierTask, earlier_task
 from epochfence.mcp_proxy.fence.fenced_call import DECISION_S, ProxiedCall
-from epochfence.mcp_proxy.fence.finishing import Finishing
 from epochfence.mcp_proxy.fence.finishing_call import FinishingCall
 from epochfence.mcp_proxy.fence.opening import CallOpener, why_key_is_unfit
 from epochfence.mcp_proxy.fence.owed_calls import Owed
@@ -32,7 +32,7 @@ from epochfence.mcp_proxy.fence.undoable_call import UndoableCall
 from epochfence.mcp_proxy.state_directory import DaemonFiles
 from epochfence.mcp_proxy.transport.messages import Message
 from epochfence.mcp_proxy.transport.session import Session, SessionFence
-from epochfence.operations.receivers import Command
+from epochfence.operations.watch_webhooks import Command
 from epochfence.protocol.conventions.relations import undo_id
 from epochfence.settings import Settings
 from epochfence.stories import Story
@@ -347,20 +347,22 @@ class ProxyFence(SessionFence):
             if self.config.finishes:
                 await self._prepare(call.session, call.name)
             if (why := why_key_is_unfit(call)) is not None:
-                call.tell(replies.nothing_done(call.name, why))
+                call.tell(model_messages.nothing_done(call.name, why))
             elif isinstance(call, FinishingCall):
                 await self._finish(call)
             elif "task" in call.request["params"]:
-                call.tell(replies.nothing_done(call.name, "it is fenced, and a fenced tool cannot run as a task"))
+                call.tell(
+                    model_messages.nothing_done(call.name, "it is fenced, and a fenced tool cannot run as a task")
+                )
             else:
                 self._note_write(call)
                 call.tell(call.reply_for(await self._run_in_core(call), self._read_body))
         except PerhapsRepeatedError as error:
-            call.tell(replies.perhaps_another_account(call.name, str(error)))
+            call.tell(model_messages.perhaps_another_account(call.name, str(error)))
         except Exception as error:  # noqa: BLE001 - such as a full disk
             log.warning("a call was not decided", tool=call.name, kind=type(error).__name__)
             why = str(error) if isinstance(error, EpochfenceError | OSError) else type(error).__name__
-            call.tell(call.not_started(why) if call.run is None else replies.not_recorded(call.name))
+            call.tell(call.not_started(why) if call.run is None else model_messages.not_recorded(call.name))
         finally:
             if isinstance(call, FinishingCall):
                 call.place_in_line.leave()

@@ -11,7 +11,7 @@ from epochfence.calls.call_log import is_over
 from epochfence.clients import Escalated, Permit
 from epochfence.mcp_proxy.config import ToolConfig
 from epochfence.mcp_proxy.fence.core_terms import digest_of
-from epochfence.mcp_proxy.paths import fill
+from epochfence.mcp_proxy.json_paths import fill
 from epochfence.protocol.conventions import ledgers
 from epochfence.stories.commands import command
 

@@ -5,7 +5,7 @@ import secrets
 from pathlib import PurePosixPath
 from typing import Any
 
-from epochfence.mcp_proxy.transport.tool_list import NAMES
+from epochfence.mcp_proxy.transport.tool_hints import NAMES
 
 _NOTHING = re.compile(
     r"not? (\w+ )?found|n[o']t (be found|find|exist|set)|no such|no (value|data|entry|result)|unknown (key|id|name)"

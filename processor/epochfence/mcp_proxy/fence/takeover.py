@@ -5,11 +5,11 @@ import json
 from functools import partial
 
 from epochfence.calls import Calls
+from epochfence.calls.finishing.client_retries import Fate
 from epochfence.calls.finishing.deliveries import Deliveries, Delivery
-from epochfence.calls.finishing.remote_try import end_dead_try
-from epochfence.calls.finishing.repeats import Fate
+from epochfence.calls.finishing.remote_attempt import end_dead_try
 from epochfence.clients import Permit
-from epochfence.clients.retries import retry
+from epochfence.clients.cluster_retries import retry
 from epochfence.compat.mcp_state import ReleasedNotes, UntoldCall, untold_calls_of_0_4
 from epochfence.mcp_proxy.fence.core_terms import call_digest
 from epochfence.mcp_proxy.fence.fenced_call import ReadBody

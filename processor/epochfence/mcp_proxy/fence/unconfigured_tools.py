@@ -13,7 +13,7 @@ from epochfence.errors import EpochfenceError
 from epochfence.logger import Log
 from epochfence.mcp_proxy.config import ToolConfig
 from epochfence.mcp_proxy.transport.session import ServerGoneError, Session
-from epochfence.mcp_proxy.transport.tool_list import ListedTool
+from epochfence.mcp_proxy.transport.tool_hints import ListedTool
 from epochfence.system.asyncio_compat import timeout
 from epochfence.system.files import replace_file
 

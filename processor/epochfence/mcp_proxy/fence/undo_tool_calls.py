@@ -10,11 +10,11 @@ from epochfence.calls.tools import CannotUndoNow
 from epochfence.clients import NotCompensated
 from epochfence.compat.mcp_state import ReleasedNotes
 from epochfence.errors import EpochfenceError
-from epochfence.mcp_proxy.client_context import MASK
+from epochfence.mcp_proxy.client_environment import MASK
 from epochfence.mcp_proxy.config import ServerConfig, ToolConfig
 from epochfence.mcp_proxy.fence.bodies import Bodies
 from epochfence.mcp_proxy.fence.lookups import Evidence, Lookup, compared_evidence, declared_evidence
-from epochfence.mcp_proxy.fence.replies import error_of
+from epochfence.mcp_proxy.fence.model_messages import error_of
 from epochfence.mcp_proxy.fence.server_wording import control_arguments, pattern_for, with_another_name
 from epochfence.mcp_proxy.fence.undo_plan import (
     NeedsPersonError,
@@ -27,7 +27,7 @@ from epochfence.mcp_proxy.fence.undo_plan import (
     undo_request,
 )
 from epochfence.mcp_proxy.fence.undo_sessions import NoClientError
-from epochfence.mcp_proxy.paths import MISSING, fill, paths_in, text_of
+from epochfence.mcp_proxy.json_paths import MISSING, fill, paths_in, text_of
 from epochfence.mcp_proxy.patterns import matches
 from epochfence.mcp_proxy.transport.messages import ServerAnswer
 from epochfence.mcp_proxy.transport.session import ServerGoneError, Session, SignInNeededError

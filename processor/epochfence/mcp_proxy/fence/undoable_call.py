@@ -10,9 +10,9 @@ from collections.abc import Callable
 from functools import partial
 
 from epochfence.calls import Calls
-from epochfence.calls.runs import Run
+from epochfence.calls.run_state import Run
 from epochfence.mcp_proxy.config import ServerConfig, ToolConfig
-from epochfence.mcp_proxy.fence import replies
+from epochfence.mcp_proxy.fence import model_messages
 from epochfence.mcp_proxy.fence.earlier_tasks import enter_task
 from epochfence.mcp_proxy.fence.fenced_call import DECISION_S, ProxiedCall
 from epochfence.mcp_proxy.transport.messages import OWN_ID, Message, ServerAnswer, to_line
@@ -75,7 +75,7 @@ class UndoableCall(ProxiedCall):
         loop = asyncio.get_running_loop()
         left_s = run.deadline_s + DECISION_S - loop.time()
         if left_s <= 0:
-            self.tell(replies.not_recorded(self.name))
+            self.tell(model_messages.not_recorded(self.name))
         elif not self._is_told:
             self._watching_log = loop.call_later(left_s + 0.01, self._watch_log, run)  # the deadline may move meanwhile
 

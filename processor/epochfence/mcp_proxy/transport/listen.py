@@ -18,7 +18,6 @@ from typing import Any, Final
 from epochfence.errors import EpochfenceError, UsageError, extra
 from epochfence.mcp_proxy.config import read_config
 from epochfence.mcp_proxy.transport import messages
-from epochfence.mcp_proxy.transport.credentials import NEW_TOKEN, has_own_authorization
 from epochfence.mcp_proxy.transport.invalid_unicode import masked
 from epochfence.mcp_proxy.transport.listen_link import Receive, Send, User, open_link, refusal
 from epochfence.mcp_proxy.transport.listen_requests import SessionlessRequests
@@ -35,6 +34,7 @@ from epochfence.mcp_proxy.transport.messages import (
     too_long,
 )
 from epochfence.mcp_proxy.transport.servers import Greeting, headers_for
+from epochfence.mcp_proxy.transport.token_owners import NEW_TOKEN, has_own_authorization
 
 with extra("mcp-http"):
     import uvicorn

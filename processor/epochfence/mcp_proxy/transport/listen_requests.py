@@ -45,7 +45,7 @@ from epochfence.mcp_proxy.transport.open_requests import (
     progress_token_of,
     remove_request_key,
 )
-from epochfence.mcp_proxy.transport.tool_list import MAX_TOOL_PAGES
+from epochfence.mcp_proxy.transport.tool_hints import MAX_TOOL_PAGES
 from epochfence.system.asyncio_compat import timeout
 
 with extra("mcp-http"):

@@ -17,7 +17,6 @@ from pydantic import ValidationError
 from epochfence.errors import EpochfenceError, extra
 from epochfence.logger import Log
 from epochfence.mcp_proxy.transport.client_presence import presence_notice, stream_notice
-from epochfence.mcp_proxy.transport.credentials import NEW_TOKEN
 from epochfence.mcp_proxy.transport.invalid_unicode import unmasked
 from epochfence.mcp_proxy.transport.listen_link import Challenge, Connect, Link, Send, User, refusal, servers_refusal
 from epochfence.mcp_proxy.transport.messages import (
@@ -34,6 +33,7 @@ from epochfence.mcp_proxy.transport.open_requests import (
     progress_token_of,
     remove_request_key,
 )
+from epochfence.mcp_proxy.transport.token_owners import NEW_TOKEN
 from epochfence.system.asyncio_compat import timeout
 from epochfence.system.tasks import RunningTasks
 

@@ -11,10 +11,10 @@ from typing import Any, Final
 from urllib.parse import urljoin, urlsplit
 
 from epochfence.errors import extra
-from epochfence.mcp_proxy.transport.credentials import claims_of, digest, user_in
 from epochfence.mcp_proxy.transport.listen_link import User, json_response, refusal
 from epochfence.mcp_proxy.transport.listen_sessions import SESSION_HEADER
 from epochfence.mcp_proxy.transport.messages import OURSELVES, SENDER_KEYS, TRANSPORT_ERROR, protocol_error
+from epochfence.mcp_proxy.transport.token_owners import claims_of, digest, user_in
 from epochfence.mcp_proxy.transport.url_exchange import certificates
 from epochfence.system.bounded_dict import BoundedDict
 

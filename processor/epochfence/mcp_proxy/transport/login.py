@@ -9,9 +9,9 @@ from pathlib import Path
 
 from epochfence.errors import EpochfenceError, UsageError, extra
 from epochfence.mcp_proxy.config import ServerConfig, read_config
-from epochfence.mcp_proxy.transport.credentials import claims_of, has_own_authorization, login_of, user_in
+from epochfence.mcp_proxy.transport.oauth_refresh import REDIRECT_URI, auth_of
 from epochfence.mcp_proxy.transport.servers import Greeting, secret_for
-from epochfence.mcp_proxy.transport.url_exchange import REDIRECT_URI, auth_of
+from epochfence.mcp_proxy.transport.token_owners import claims_of, has_own_authorization, login_of, user_in
 from epochfence.text.input import at_home
 
 with extra("mcp-http"):

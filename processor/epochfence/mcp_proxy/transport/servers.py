@@ -9,8 +9,8 @@ from typing import Any, BinaryIO, NamedTuple
 from epochfence.errors import EpochfenceError
 from epochfence.logger import Log
 from epochfence.mcp_proxy.config import ServerConfig
-from epochfence.mcp_proxy.transport.credentials import Passed, has_own_authorization, login_of
 from epochfence.mcp_proxy.transport.messages import MESSAGE_MAX_BYTES, RealServer, lines_of
+from epochfence.mcp_proxy.transport.token_owners import Passed, has_own_authorization, login_of
 from epochfence.system.process_groups import end_group, start_group
 
 log = Log()

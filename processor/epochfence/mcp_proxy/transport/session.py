@@ -34,7 +34,7 @@ from epochfence.mcp_proxy.transport.messages import (
     to_line,
 )
 from epochfence.mcp_proxy.transport.open_requests import OpenRequest, OpenRequests, progress_token_of
-from epochfence.mcp_proxy.transport.tool_list import MAX_TOOL_PAGES, ListedTool, tool_of
+from epochfence.mcp_proxy.transport.tool_hints import MAX_TOOL_PAGES, ListedTool, tool_of
 from epochfence.system.asyncio_compat import timeout
 from epochfence.system.tasks import RunningTasks
 

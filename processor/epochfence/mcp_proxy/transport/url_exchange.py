@@ -5,7 +5,6 @@ know whether a tool may have run. Needs `epochfence[mcp-http]`.
 """
 
 import json
-import logging
 import re
 from collections.abc import AsyncGenerator, Mapping
 from contextlib import suppress
@@ -14,30 +13,19 @@ from functools import cache
 from ssl import SSLContext
 from typing import Any, Final
 
-from epochfence.errors import UsageError, extra
-from epochfence.mcp_proxy.config import ServerConfig
+from epochfence.errors import extra
 from epochfence.mcp_proxy.transport import messages
-from epochfence.mcp_proxy.transport.credentials import Login, Passed, login_of
 from epochfence.mcp_proxy.transport.invalid_unicode import masked_stream, unmasked
 from epochfence.mcp_proxy.transport.messages import OWN_ID, Message, TransportFault, fault_error, too_long
+from epochfence.mcp_proxy.transport.oauth_refresh import LoginAuth
 from epochfence.mcp_proxy.transport.open_requests import OpenRequest
+from epochfence.mcp_proxy.transport.token_owners import Login, Passed
 from epochfence.system.asyncio_compat import timeout
 
 with extra("mcp-http"):
     import httpx2
-    from mcp.client.oauth import (
-        AuthorizationRequiredError,
-        FileOAuthStore,
-        OAuthApp,
-        OAuthError,
-        RegisteredClient,
-        ServerSettings,
-        UserAuth,
-    )
+    from mcp.client.oauth import AuthorizationRequiredError, OAuthError, UserAuth
     from mcp_types import JSONRPCError, JSONRPCRequest
-
-# The SDK logs messages that it cannot parse, with their arguments and answers.
-logging.getLogger("mcp.client").setLevel(logging.CRITICAL + 1)
 
 _CONNECT_S: Final = 30.0
 _OLD_TRANSPORT_S: Final = 5.0
@@ -49,8 +37,6 @@ _SDK_NO_BODY: Final = ("Server returned an error response", "Session terminated"
 """The beginnings of the errors that the SDK makes up: for an answer that it cannot read, and for a bare status."""
 _SCOPE: Final = re.compile(r'(?<![\w-])scope\s*=\s*(?:"([^"]*)"|([^\s,]*))', re.IGNORECASE)
 _LOGIN: Final = "run `epochfence mcp login` with the config or the server's URL"
-REDIRECT_URI: Final = "http://127.0.0.1:8766/callback"
-"""The default for a registered client. A provider compares it with the registration, so its port is fixed."""
 OLD_TRANSPORT: Final = (
     "the URL speaks only HTTP+SSE, the transport of MCP 2024-11-05, which epochfence does not. "
     "Use the server's URL for streamable HTTP, which often ends in /mcp"
@@ -119,7 +105,7 @@ class HttpAccess:
             self._auth = _PassedAuth(token)
         elif token is not None:
             self.login = token[0]
-            self._auth = _LoginAuth(user, *token)
+            self._auth = LoginAuth(user, *token)
 
     def client(self) -> httpx2.AsyncClient:
         """A new HTTP client with these rights."""
@@ -147,28 +133,6 @@ class HttpAccess:
         if any(name.lower() == "authorization" for name in self._headers):
             return "renew the token in `headers` of the config, and start the client again"
         return f"sign in with OAuth: {_LOGIN}. Or put a token into `headers` of the config. Then start the client again"
-
-
-def auth_of(server: ServerConfig, secret: str | None) -> UserAuth:
-    """The SDK's object that sends the stored token and renews it. It never opens a browser. Raises EpochfenceError."""
-    assert server.url is not None, "only a server behind a URL has a login"
-    oauth = server.oauth
-    client = None
-    redirect_uri = oauth.redirect_uri or (REDIRECT_URI if oauth.client_id else None)
-    try:
-        if oauth.client_id is not None and oauth.issuer is not None:
-            client = RegisteredClient(issuer=oauth.issuer, client_id=oauth.client_id, client_secret=secret)
-        settings = ServerSettings(
-            client=client,
-            scopes=oauth.scopes,
-            redirect_uri=redirect_uri,
-            allow_fixed_redirect_uri=client is not None,  # this client is only used with its issuer
-        )
-        store = FileOAuthStore(login_of(server).folder, encryption_key=None)
-        app = OAuthApp("epochfence", store=store, server_settings={server.url: settings})
-        return app.auth(server.url, user_id="owner")
-    except (ValueError, OAuthError) as error:
-        raise UsageError(f"the URL or [server.oauth] cannot be used: {str(error).splitlines()[0]}") from None
 
 
 @cache
@@ -214,22 +178,6 @@ class _PassedAuth(httpx2.Auth):
         if response.status_code == 401 and is_ours and newest is not None and newest != sent:
             request.headers["Authorization"] = newest
             yield request
-
-
-class _LoginAuth(httpx2.Auth):
-    """Sends the token of a login, as long as the login belongs to the user with whom the session began."""
-
-    def __init__(self, user: str, login: Login, auth: UserAuth) -> None:
-        self._user = user
-        self._login = login
-        self._auth = auth
-
-    def async_auth_flow(self, request: httpx2.Request) -> AsyncGenerator[httpx2.Request, httpx2.Response]:
-        """Send the request with the token. Raises AuthorizationRequiredError if another user has signed in."""
-        if self._login.user != self._user:
-            raise AuthorizationRequiredError
-        flow: AsyncGenerator[httpx2.Request, httpx2.Response] = self._auth.async_auth_flow(request)
-        return flow
 
 
 def missing_scopes(challenge: str) -> list[str]:

@@ -11,7 +11,6 @@ from epochfence.errors import extra
 from epochfence.logger import Log
 from epochfence.mcp_proxy.config import ServerConfig
 from epochfence.mcp_proxy.transport import messages
-from epochfence.mcp_proxy.transport.credentials import NEW_TOKEN, Passed, login_of
 from epochfence.mcp_proxy.transport.invalid_unicode import masked, unmasked
 from epochfence.mcp_proxy.transport.messages import (
     OWN_ID,
@@ -27,15 +26,16 @@ from epochfence.mcp_proxy.transport.messages import (
     to_line,
     too_long,
 )
+from epochfence.mcp_proxy.transport.oauth_refresh import auth_of
 from epochfence.mcp_proxy.transport.open_requests import OpenRequests
-from epochfence.mcp_proxy.transport.tool_list import MAX_TOOL_PAGES
+from epochfence.mcp_proxy.transport.token_owners import NEW_TOKEN, Passed, login_of
+from epochfence.mcp_proxy.transport.tool_hints import MAX_TOOL_PAGES
 from epochfence.mcp_proxy.transport.url_exchange import (
     EXCHANGE,
     OLD_TRANSPORT,
     Exchange,
     HttpAccess,
     Token,
-    auth_of,
     fault_in,
     speaks_old_transport,
 )

@@ -31,6 +31,7 @@ from epochfence.log.interface import (
     PartitionHistory,
     look_back_from,
 )
+from epochfence.log.kafka.acls_by_role import TOPIC, missing_rights, refuse_without
 from epochfence.log.kafka.admin_requests import ANSWER_TIMEOUT_S, as_person_reads, lost_topic, to_describe, wait
 from epochfence.log.kafka.errors import NO_TOPIC
 from epochfence.log.kafka.first_connection import open_admin
@@ -38,10 +39,9 @@ from epochfence.log.kafka.options import reader_config, sender_config
 from epochfence.log.kafka.producer import Delivered, EventProducer
 from epochfence.log.kafka.reader import CommittedReader, KafkaHistory, Stopped
 from epochfence.log.kafka.reconnect import close_admin
-from epochfence.log.kafka.rights_by_role import TOPIC, missing_rights, refuse_without
 from epochfence.log.kafka.schemas import TopicSchemaLookup
 from epochfence.log.kafka.topic_facts import describe_topics, smallest_message_limit, topic_facts
-from epochfence.log.kafka.topic_needs import TopicNeeds
+from epochfence.log.kafka.topic_requirements import TopicNeeds
 from epochfence.log.kafka.topic_setup import provide_outcomes
 from epochfence.log.sealed_records import SealedRecords
 from epochfence.logger import Log

@@ -7,16 +7,16 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from epochfence.agents.calls import stored_before
-from epochfence.agents.core_tools import tool_in_core
-from epochfence.agents.declared import NOT_SAID, FencedTool
-from epochfence.agents.identity.identities import ids_of_key
+from epochfence.agents.fenced_call import stored_before
+from epochfence.agents.identity.call_identity import ids_of_key
+from epochfence.agents.tool_options import NOT_SAID, FencedTool
+from epochfence.agents.undo_and_lookup import tool_in_core
 from epochfence.agents.values.answers import stored_answer
 from epochfence.agents.values.arguments import Given
 from epochfence.calls.tools import Effect, PersonNeeded
 from epochfence.clients.bodies import as_bytes
 from epochfence.clients.compensator import CompensationRun
-from epochfence.clients.handlers import NoEffect
+from epochfence.clients.function_runner import NoEffect
 from epochfence.clients.token import FenceToken
 from epochfence.errors import MisplacedError, UsageError
 from epochfence.system.event_loops import running_loop

@@ -7,7 +7,7 @@ from functools import partial
 from importlib import import_module
 from typing import Any
 
-from epochfence.agents.declared import FencedTool, tool_of
+from epochfence.agents.tool_options import FencedTool, tool_of
 from epochfence.errors import UsageError
 from epochfence.testing.probing.workers import call_detached, run_detached
 

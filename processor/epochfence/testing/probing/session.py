@@ -24,7 +24,7 @@ from epochfence.testing.probing.calls import ProbedCall, reach_function
 from epochfence.testing.probing.invoking import Arguments, Invoker
 from epochfence.testing.probing.states import contrasted, shortened, snapshot
 from epochfence.testing.probing.workers import call_detached
-from epochfence.text.secret_patterns import without_credentials
+from epochfence.text.secret_masking import without_credentials
 
 Value = TypeVar("Value")
 

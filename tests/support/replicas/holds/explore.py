@@ -20,7 +20,7 @@ from unittest import mock
 import structlog
 
 from epochfence.agents import NotDone
-from epochfence.clients import call_run
+from epochfence.clients import planner_call
 from epochfence.clients.ledgers import Ledgers
 from tests.support.replicas.holds.world import BLOCKS, Replica, Request, World, effects_of, model_of
 from tests.support.replicas.machines import MachinesLoop, RightsOfEachMachine, outside
@@ -79,7 +79,7 @@ def _in_virtual_time(scene):
     try:
         with (
             mock.patch.object(os, "urandom", random.Random(0).randbytes),
-            mock.patch.object(call_run, "ABANDONED", RightsOfEachMachine()),
+            mock.patch.object(planner_call, "ABANDONED", RightsOfEachMachine()),
             asyncio.Runner(loop_factory=MachinesLoop) as runner,
         ):
             return runner.run(play())

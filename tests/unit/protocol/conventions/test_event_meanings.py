@@ -16,7 +16,7 @@ from epochfence.protocol.conventions.questions import question_event
 from epochfence.protocol.conventions.relations import Order
 from epochfence.protocol.conventions.remarks import Remark, Why
 from epochfence.protocol.vocabulary import Outcome
-from epochfence.text.secret_patterns import without_credentials
+from epochfence.text.secret_masking import without_credentials
 from tests.support.logs.builders import CALL_ID, Log, call, compensation, result, timeout
 
 CHANCE = "0" * 32

@@ -13,7 +13,7 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from epochfence.errors import EpochfenceError, UsageError
-from epochfence.operations.rejection_alarms import RejectionAlarm
+from epochfence.operations.watch_rejections import RejectionAlarm
 from epochfence.stories import Story
 from epochfence.text.printable import printable
 

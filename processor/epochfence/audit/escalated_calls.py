@@ -5,9 +5,9 @@ from contextlib import suppress
 from dataclasses import replace
 
 from epochfence.audit.archive import Archive, ClusterArchive, read_decisions_in
-from epochfence.audit.listed_stories import read_listed_stories
+from epochfence.audit.snapshot_stories import read_listed_stories
 from epochfence.audit.stories import CLOCKS_DIFFER_MS, read_stories
-from epochfence.audit.times import offset_at
+from epochfence.audit.time_ranges import offset_at
 from epochfence.errors import EpochfenceError, LogError
 from epochfence.log.interface import Bounds, LiveHistory, LogRecord, SearchableHistory
 from epochfence.protocol.decisions import Decision

@@ -5,13 +5,13 @@ import warnings
 from contextlib import suppress
 from typing import Any
 
-from epochfence.agents.declared import NOT_SAID, FenceInterface, OfArguments
 from epochfence.agents.history.model_messages import RepeatedCallWarning
-from epochfence.agents.identity.keys import SECRET, earlier_key_texts, key_text
+from epochfence.agents.identity.changed_tools import Comparison
+from epochfence.agents.identity.key_text import SECRET, earlier_key_texts, key_text
 from epochfence.agents.identity.method_objects import is_by_texts, texts_of
-from epochfence.agents.identity.same_call import Comparison
 from epochfence.agents.scope import call_sites
 from epochfence.agents.scope.call_sites import CallSite, ModelCall
+from epochfence.agents.tool_options import NOT_SAID, FenceInterface, OfArguments
 from epochfence.agents.values.arguments import Given, Values
 from epochfence.agents.values.stored_arguments import OBJECT, StoredArguments
 from epochfence.calls import Identity, Key

@@ -6,7 +6,7 @@ import re
 from typing import Any
 
 from epochfence.mcp_proxy.config import ToolConfig
-from epochfence.mcp_proxy.paths import text_of
+from epochfence.mcp_proxy.json_paths import text_of
 from epochfence.mcp_proxy.patterns import matches
 from epochfence.mcp_proxy.transport.messages import Message, ServerAnswer, object_in, to_line
 

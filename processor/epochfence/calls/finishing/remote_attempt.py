@@ -10,13 +10,13 @@ from functools import partial
 
 from epochfence.calls.call_log import CallLog, ref_of
 from epochfence.calls.finishing import rules
-from epochfence.calls.finishing.ledger import TriesLedger
 from epochfence.calls.finishing.opened_call import OpenedCall
-from epochfence.calls.runs import Run
+from epochfence.calls.finishing.tries_ledger import TriesLedger
+from epochfence.calls.run_state import Run
 from epochfence.calls.tools import Tool
-from epochfence.clients.handlers import NoEffect
+from epochfence.clients.cluster_retries import retry
+from epochfence.clients.function_runner import NoEffect
 from epochfence.clients.outcomes import Escalated, Kept, Permit
-from epochfence.clients.retries import retry
 from epochfence.clients.round_trip import new_id
 from epochfence.protocol.conventions.finishing import FinishedBy
 from epochfence.protocol.conventions.ledgers import CallRef

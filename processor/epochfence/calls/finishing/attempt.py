@@ -10,16 +10,16 @@ from functools import partial
 from typing import Protocol
 
 from epochfence.calls.finishing import rules
-from epochfence.calls.finishing.after_error import FailedTry, Reaction, reaction_to
 from epochfence.calls.finishing.lease import Lease
 from epochfence.calls.finishing.opened_call import OpenedCall, retry_delay_ms
+from epochfence.calls.finishing.retry_rules import FailedTry, Reaction, reaction_to
 from epochfence.calls.inner_calls import InnerCallsStandError, is_caused_by, take_back_inner_calls
 from epochfence.calls.request import Request, Services
-from epochfence.calls.runs import RunEvent, RunningCall
-from epochfence.clients import spans
+from epochfence.calls.run_state import RunEvent, RunningCall
+from epochfence.clients import tracing
 from epochfence.clients.bodies import NoBodyError
-from epochfence.clients.handlers import NoEffect, end_of, records_messages, warn_of_outcome, with_message
-from epochfence.clients.retries import retry
+from epochfence.clients.cluster_retries import retry
+from epochfence.clients.function_runner import NoEffect, end_of, records_messages, warn_of_outcome, with_message
 from epochfence.clients.tool_errors.classification import classify
 from epochfence.errors import ClusterError
 from epochfence.protocol.conventions.finishing import FinishedBy
@@ -148,7 +148,7 @@ class OneTry:
         if self._running.attempt > 1:
             await self._call.send_answer(answer, FinishedBy.ANOTHER_TRY, is_resent=not self._is_retry)
         elif run.is_late:
-            with spans.span("late answer", run.tool.name, call_id=run.call_id):
+            with tracing.span("late answer", run.tool.name, call_id=run.call_id):
                 await self._call.send_answer(answer, FinishedBy.LATE_ANSWER)
         else:
             await self._call.send_answer(answer, None)

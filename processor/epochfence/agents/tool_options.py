@@ -7,8 +7,8 @@ from functools import cached_property
 from typing import Any, NoReturn, Protocol
 
 from epochfence.agents.values.answers import may_mean_absent
-from epochfence.agents.values.conversion import Form, StoredValue, ValueChangedError, json_form, secrets_in
 from epochfence.agents.values.parameters import ToolParameters
+from epochfence.agents.values.serialization import Form, StoredValue, ValueChangedError, json_form, secrets_in
 from epochfence.agents.values.stored_arguments import StoredArguments
 from epochfence.agents.values.undo_arguments import MisfitConsequence, undo_arguments
 from epochfence.calls.call_log import read

@@ -10,22 +10,22 @@ from collections.abc import Coroutine
 from typing import Any
 
 from epochfence.call_view.progress import cancels
-from epochfence.calls.before_start import Prerequisites
 from epochfence.calls.call_log import Standing, is_over, known
 from epochfence.calls.finishing import rules
-from epochfence.calls.finishing.after_error import Reaction
+from epochfence.calls.finishing.attempt import OneTry, report_refusal
 from epochfence.calls.finishing.lease import Lease
-from epochfence.calls.finishing.ledger import Reading, TriesLedger, first_try
-from epochfence.calls.finishing.one_try import OneTry, report_refusal
 from epochfence.calls.finishing.opened_call import Lookups, OpenedCall
+from epochfence.calls.finishing.retry_rules import Reaction
 from epochfence.calls.finishing.rules import Doubt, NextAction
+from epochfence.calls.finishing.tries_ledger import Reading, TriesLedger, first_try
+from epochfence.calls.prerequisites import Prerequisites
 from epochfence.calls.request import Outcome, Request, Services
 from epochfence.calls.resources import Free
-from epochfence.calls.runs import Phase, Run, RunEvent, RunningCall, effect_of
-from epochfence.clients.call_run import next_now
+from epochfence.calls.run_state import Phase, Run, RunEvent, RunningCall, effect_of
 from epochfence.clients.call_state import CallHistory
-from epochfence.clients.handlers import NoEffect
+from epochfence.clients.function_runner import NoEffect
 from epochfence.clients.outcomes import Committed, Compensated, Compensating, Escalated, Failed, Permit, UnderWay
+from epochfence.clients.planner_call import next_now
 from epochfence.clients.round_trip import new_id, question
 from epochfence.clients.token import FenceToken
 from epochfence.log.committed_decision import CommittedDecision

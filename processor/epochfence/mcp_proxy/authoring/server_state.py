@@ -6,14 +6,14 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from epochfence.errors import EpochfenceError
-from epochfence.mcp_proxy.fence.replies import error_of
+from epochfence.mcp_proxy.fence.model_messages import error_of
 from epochfence.mcp_proxy.fence.server_wording import escaped, pattern_for
 from epochfence.mcp_proxy.fence.undo_plan import ToolRequest
-from epochfence.mcp_proxy.paths import IN, MATCH, MISSING, fill, json_in, parts_of, step, text_of
+from epochfence.mcp_proxy.json_paths import IN, MATCH, MISSING, fill, json_in, parts_of, step, text_of
 from epochfence.mcp_proxy.transport.messages import ServerAnswer, object_in
 from epochfence.mcp_proxy.transport.session import Session
 from epochfence.mcp_proxy.transport.tasks import call_to_the_end
-from epochfence.mcp_proxy.transport.tool_list import BODIES, NAMES, ListedTool
+from epochfence.mcp_proxy.transport.tool_hints import BODIES, NAMES, ListedTool
 from epochfence.system.asyncio_compat import timeout
 
 ServerState = dict[str, str]

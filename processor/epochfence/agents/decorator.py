@@ -7,8 +7,10 @@ from dataclasses import replace
 from functools import partial, wraps
 from typing import Any, TypeVar, overload
 
-from epochfence.agents import ready_made
-from epochfence.agents.declared import (
+from epochfence.agents import framework_tools
+from epochfence.agents.history.recorded_answer import RECORDED, Recorded
+from epochfence.agents.scope.call_sites import CallIdentity, ErrorAnswer, current, this_call
+from epochfence.agents.tool_options import (
     NOT_SAID,
     OPEN_FENCES,
     STAND_INS,
@@ -18,8 +20,6 @@ from epochfence.agents.declared import (
     Undo,
     tool_of,
 )
-from epochfence.agents.history.recorded_answer import RECORDED, Recorded
-from epochfence.agents.scope.call_sites import CallIdentity, ErrorAnswer, current, this_call
 from epochfence.agents.whole_runs import PENDING_EXECUTION, AnsweredWithError, StartedTwiceError
 from epochfence.calls.tools import SETTLE_MS, InDoubt, require_in_doubt
 from epochfence.clients.tool_errors.classification import is_refusal
@@ -226,10 +226,10 @@ def _refuse_unfit(undo: Any, lookup: Any, of_arguments: dict[str, Any], name: st
 
 
 def _behind_the_fence(tool: FencedTool) -> Any:
-    if ready_made.is_tool_object(tool.function):
-        return ready_made.fenced_copy(tool.function, ready_made.FenceOptions(tool, _behind_the_fence))
+    if framework_tools.is_tool_object(tool.function):
+        return framework_tools.fenced_copy(tool.function, framework_tools.FenceOptions(tool, _behind_the_fence))
     function = tool.function
-    if ready_made.has_many_tools(function):
+    if framework_tools.has_many_tools(function):
         raise UsageError(f"a {type(function).__name__} has many tools: load them, and fence each that has an effect")
     if not inspect.isroutine(function):
         raise UsageError(f"{function!r:.60} is not a function: write @fenced below the framework's own decorator")

@@ -11,22 +11,22 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from epochfence.calls import repetition_rules
-from epochfence.calls.before_start import Prerequisites
 from epochfence.calls.call_log import Opened, Standing, is_absent, is_over, kind_of, known, ref_of
 from epochfence.calls.conversations import has_later_effect
 from epochfence.calls.earlier_call_wait import Waiting
-from epochfence.calls.finishing.caller import Caller
-from epochfence.calls.finishing.ledger import START_DELAY_MS, stored_ending
 from epochfence.calls.finishing.opened_call import finish_options
+from epochfence.calls.finishing.retry_loop import Caller
 from epochfence.calls.finishing.rules import may_run_anew
+from epochfence.calls.finishing.tries_ledger import START_DELAY_MS, stored_ending
 from epochfence.calls.identity import Identity, raise_newest_run
 from epochfence.calls.opening_event import opening_event
+from epochfence.calls.prerequisites import Prerequisites
 from epochfence.calls.repetition_rules import TAKEN_BACK, NextStep, Outcome, RunEnd
 from epochfence.calls.request import Ended, OuterCallEndedError, Request, Services
 from epochfence.calls.resources import Free
 from epochfence.calls.rollback import TakenBackInPartError
-from epochfence.calls.runs import Lineage, Phase, Run
-from epochfence.calls.single_try import SingleTry
+from epochfence.calls.run_state import Lineage, Phase, Run
+from epochfence.calls.run_until_deadline import SingleTry
 from epochfence.clients.call_state import CallHistory
 from epochfence.clients.outcomes import (
     Cancelled,

@@ -11,11 +11,11 @@ from collections.abc import Callable, Coroutine
 from typing import Any
 
 from epochfence.clients.call_state import ABANDONED, CallHistory, DecisionFacts, asking_id, holder
+from epochfence.clients.cluster_retries import retry
 from epochfence.clients.compensator import MissingCompensators
 from epochfence.clients.connections.interface import Connection, Watch
-from epochfence.clients.handlers import OfLoop, ToolFunction, ToolRun, records_messages, run_tool
+from epochfence.clients.function_runner import OfLoop, ToolFunction, ToolRun, records_messages, run_tool
 from epochfence.clients.outcomes import Answer, CallOutcome, Permit, Unknown
-from epochfence.clients.retries import retry
 from epochfence.clients.round_trip import end_tasks, new_id, question
 from epochfence.errors import ClusterError, EpochfenceError
 from epochfence.log.committed_decision import CommittedDecision

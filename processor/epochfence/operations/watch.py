@@ -13,10 +13,10 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from epochfence.audit.calls_needing_a_person import CallsNeedingAPerson
+from epochfence.audit.escalated_calls import CallsNeedingAPerson
 from epochfence.errors import UsageError
-from epochfence.operations.receivers import AlarmSubject, NotTakenError, Receiver
-from epochfence.operations.rejection_alarms import RejectionAlarm, RejectionWatch
+from epochfence.operations.watch_rejections import RejectionAlarm, RejectionWatch
+from epochfence.operations.watch_webhooks import AlarmSubject, NotTakenError, Receiver
 from epochfence.protocol.conventions.relations import undo_id
 from epochfence.stories import Story
 from epochfence.system.backoff import backoff

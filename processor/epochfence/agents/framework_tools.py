@@ -18,8 +18,8 @@ from functools import partial, wraps
 from importlib import import_module
 from typing import Any
 
-from epochfence.agents.declared import FencedTool, Undo, tool_of
-from epochfence.clients.handlers import call_function
+from epochfence.agents.tool_options import FencedTool, Undo, tool_of
+from epochfence.clients.function_runner import call_function
 from epochfence.errors import UsageError
 
 FENCED_AS = "epochfence_tool"

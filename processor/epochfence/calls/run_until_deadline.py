@@ -9,23 +9,23 @@ from collections.abc import Callable
 from contextlib import nullcontext, suppress
 from functools import partial
 
-from epochfence.calls.before_start import Prerequisites
 from epochfence.calls.call_log import Standing, known, ref_of
 from epochfence.calls.finishing import rules
-from epochfence.calls.finishing.lease import Lease
-from epochfence.calls.finishing.ledger import TriesLedger
+from epochfence.calls.finishing.lease import Lease, lease_ms
+from epochfence.calls.finishing.tries_ledger import TriesLedger
 from epochfence.calls.inner_calls import take_back_inner_calls
 from epochfence.calls.large_answers import fitted_answer
+from epochfence.calls.open_calls import target_of
+from epochfence.calls.prerequisites import Prerequisites
 from epochfence.calls.request import Outcome, Request, Services
 from epochfence.calls.resources import Free
-from epochfence.calls.runs import Phase, Run, RunEvent, RunningCall, effect_of
+from epochfence.calls.run_state import Phase, Run, RunEvent, RunningCall, effect_of
 from epochfence.calls.tools import Effect, Tool
-from epochfence.calls.unfinished import target_of
-from epochfence.clients import spans
+from epochfence.clients import tracing
 from epochfence.clients.call_state import CallHistory
-from epochfence.clients.handlers import NoEffect, ToolRun
+from epochfence.clients.cluster_retries import retry
+from epochfence.clients.function_runner import NoEffect, ToolRun
 from epochfence.clients.outcomes import Committed, Failed, Permit
-from epochfence.clients.retries import retry
 from epochfence.clients.round_trip import end_tasks, pauses_s, question
 from epochfence.clients.tool_errors.classification import is_refusal
 from epochfence.errors import ClusterError, EpochfenceError
@@ -75,8 +75,8 @@ class SingleTry:
         self._ledger: TriesLedger | None = None
         """Set if the call can have more than one try."""
         if run.tool.idempotent and CLAIMS not in opening.labels:
-            lease_ms = rules.lease_ms(run.tool.timeout_ms, finishes=False)
-            first = Tries(runs_until_ms=services.opened_ms(run.call_id) + lease_ms)
+            length_ms = lease_ms(run.tool.timeout_ms, finishes=False)
+            first = Tries(runs_until_ms=services.opened_ms(run.call_id) + length_ms)
             self._ledger = TriesLedger(self._calls, ref_of(permit), first, finishes=False)
         self._call_run = services.call_run(history)
 
@@ -182,7 +182,7 @@ class SingleTry:
             async with lease or nullcontext():
                 answer = await self._execute(RunningCall.of(given, run), free)
             if run.is_late:
-                with spans.span("late answer", run.tool.name, call_id=run.call_id):
+                with tracing.span("late answer", run.tool.name, call_id=run.call_id):
                     return answer
             return answer
         finally:

@@ -8,10 +8,10 @@ import json
 from collections.abc import Mapping
 from typing import Any
 
-from epochfence.mcp_proxy.client_context import MASK
+from epochfence.mcp_proxy.client_environment import MASK
 from epochfence.mcp_proxy.config import ServerConfig, ToolConfig
-from epochfence.mcp_proxy.transport.tool_list import ListedTool, as_object, properties_of
-from epochfence.text.secret_patterns import is_secret_name, secrets_in_command, secrets_in_text
+from epochfence.mcp_proxy.transport.tool_hints import ListedTool, as_object, properties_of
+from epochfence.text.secret_masking import is_secret_name, secrets_in_command, secrets_in_text
 
 _SHORTEST_ECHO = 4
 """A shorter value is masked only as an argument, because it occurs in most texts."""

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 from epochfence.calls.tools import Effect, Tool
 from epochfence.clients.compensator import CompensationRun
-from epochfence.clients.handlers import ToolRun
+from epochfence.clients.function_runner import ToolRun
 
 HEARTBEATS_APART_MS = 2_000
 """The log gets at most one heartbeat of a call in this time."""

@@ -19,10 +19,10 @@ from epochfence.engine.process.preflight import rights_missing_for_work
 from epochfence.engine.process.supervisor import Duty
 from epochfence.engine.process.worker import Worker
 from epochfence.errors import AccessError, ClusterError
+from epochfence.log.kafka.acls_by_role import in_words
 from epochfence.log.kafka.options import admin_config
 from epochfence.log.kafka.reader import Stopped
 from epochfence.log.kafka.reconnect import lasting_admin
-from epochfence.log.kafka.rights_by_role import in_words
 from epochfence.logger import Log
 from epochfence.settings import Settings
 

@@ -8,7 +8,7 @@ from functools import partial
 from hashlib import sha256
 
 from epochfence.call_view.progress import CallProgress, asks_for_new_undo, ends_call
-from epochfence.calls.runs import Run
+from epochfence.calls.run_state import Run
 from epochfence.calls.tools import Tool
 from epochfence.clients.call_state import DecisionFacts, facts_of
 from epochfence.clients.token import FenceToken

@@ -7,24 +7,23 @@ from functools import partial
 from typing import NamedTuple
 
 from epochfence.calls import conversations
-from epochfence.calls.call import Call
 from epochfence.calls.call_log import ROLLBACK, TRANSACTION, CallLog, known
-from epochfence.calls.finishing.equal_calls import EqualCalls
-from epochfence.calls.giving_up import give_up
+from epochfence.calls.cancellation import give_up
+from epochfence.calls.finishing.duplicate_calls import EqualCalls
 from epochfence.calls.labels import MOST_OF_A_USER, require_fit
+from epochfence.calls.lifecycle import Call
+from epochfence.calls.open_calls import Unfinished
 from epochfence.calls.recovery import CallRecovery
 from epochfence.calls.repetition_rules import TAKEN_BACK
 from epochfence.calls.request import Ended, Request, Services
 from epochfence.calls.resources import Resources
 from epochfence.calls.rollback import RollbackExecutor, Rollbacks, TakenBack
-from epochfence.calls.runs import Run, RunEvent
+from epochfence.calls.run_state import Run, RunEvent
 from epochfence.calls.tools import Effect, Tool
 from epochfence.calls.transactions import Transaction
 from epochfence.calls.undoing.compensation import CompensationRunner
-from epochfence.calls.unfinished import Unfinished
-from epochfence.clients import spans
+from epochfence.clients import tracing
 from epochfence.clients.attention import AttentionFunction
-from epochfence.clients.call_run import RunningTools
 from epochfence.clients.connections.interface import (
     Connection,
     ConnectionClosedError,
@@ -36,6 +35,7 @@ from epochfence.clients.journal.file import MemoryJournal
 from epochfence.clients.journal.interfaces import Journal
 from epochfence.clients.outcomes import Committed, Compensating, Escalated, state_of
 from epochfence.clients.planner import DEFAULT_TIMEOUT_MS
+from epochfence.clients.planner_call import RunningTools
 from epochfence.clients.round_trip import end_tasks
 from epochfence.errors import ClusterError, EpochfenceError, UsageError, must_be
 from epochfence.logger import Log
@@ -60,10 +60,10 @@ async def _nothing_of_its_own(effect: Effect) -> None:
 
 async def _run_in_span(call: Call) -> Ended:
     """Run a call within a span of OpenTelemetry, which gets its call_id and its outcome."""
-    with spans.span("call", call.request.tool.name):
+    with tracing.span("call", call.request.tool.name):
         ended = await call.run()
         state = state_of(ended.outcome)
-        spans.note(call_id=ended.outcome.call_id, outcome=state.value, is_error=state is not State.DONE)
+        tracing.note(call_id=ended.outcome.call_id, outcome=state.value, is_error=state is not State.DONE)
     return ended
 
 
@@ -299,7 +299,7 @@ class Calls:
             if call.request.tool.finishes and not self._has_seen_ledgers:
                 await self.log.ledger(tries(CallRef("", 0))).require_head('in_doubt="finish"')
                 self._has_seen_ledgers = True
-            if spans.is_tracing():
+            if tracing.is_tracing():
                 ended = await _run_in_span(call)
             else:
                 ended = await call.run()

@@ -7,8 +7,7 @@ from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import partial
 from typing import Any, NoReturn, TypeVar
 
-from epochfence.agents.core_access import CoreHandle
-from epochfence.agents.declared import NOT_SAID, FencedTool, FenceInterface
+from epochfence.agents.event_loop_bridge import CoreHandle
 from epochfence.agents.history.model_messages import (
     FenceAwayError,
     NotDone,
@@ -16,15 +15,16 @@ from epochfence.agents.history.model_messages import (
     given_up,
     no_effect,
 )
-from epochfence.agents.identity.identities import identity_of, what_of
-from epochfence.agents.identity.keys import key_text
-from epochfence.agents.identity.same_call import ToolChangedError
+from epochfence.agents.identity.call_identity import identity_of, what_of
+from epochfence.agents.identity.changed_tools import ToolChangedError
+from epochfence.agents.identity.key_text import key_text
 from epochfence.agents.scope import call_sites
 from epochfence.agents.scope.awaiters import Waits, future_of_this_thread, is_forsaken, running_future
 from epochfence.agents.scope.host_warnings import warn_of_unknown_site
+from epochfence.agents.tool_options import NOT_SAID, FencedTool, FenceInterface
 from epochfence.agents.values.answers import CONVERTED, NOT_STORED, TOO_LARGE, AnswerNotStoredError, stored_answer
 from epochfence.agents.values.arguments import Given
-from epochfence.agents.values.conversion import (
+from epochfence.agents.values.serialization import (
     StoredValue,
     ValueChangedError,
     json_form,
@@ -33,10 +33,10 @@ from epochfence.agents.values.conversion import (
 from epochfence.agents.values.stored_errors import rebuilt_error, stored_error, text_for_model
 from epochfence.calls import BusyError, Calls, Ended, OuterCallEndedError, Request, RunningCall, Tool
 from epochfence.calls.call_log import read
-from epochfence.calls.core import Started
-from epochfence.calls.runs import Phase, Run
+from epochfence.calls.run_state import Phase, Run
+from epochfence.calls.runtime import Started
 from epochfence.calls.transactions import InnerCall
-from epochfence.clients.handlers import NoEffect, OfLoop, end_of, records_messages
+from epochfence.clients.function_runner import NoEffect, OfLoop, end_of, records_messages
 from epochfence.clients.ledgers import EntryTooLargeError
 from epochfence.clients.outcomes import Committed, Compensating, Failed
 from epochfence.clients.round_trip import CallRefusedError

@@ -6,15 +6,15 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from epochfence.agents.declared import FencedTool, Undo
 from epochfence.agents.scope import call_sites
+from epochfence.agents.tool_options import FencedTool, Undo
 from epochfence.agents.values.answers import TOO_LARGE, stored_finding
 from epochfence.agents.values.arguments import target_of
 from epochfence.agents.values.stored_arguments import UNLOGGED, StoredArguments
 from epochfence.agents.values.undo_arguments import UndoArguments
 from epochfence.calls import Effect, Tool
 from epochfence.clients.bodies import NoBodyError
-from epochfence.clients.handlers import NoEffect, call_function
+from epochfence.clients.function_runner import NoEffect, call_function
 from epochfence.clients.tool_errors.messages import withhold_message
 from epochfence.errors import UsageError
 

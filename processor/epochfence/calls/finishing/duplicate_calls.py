@@ -19,11 +19,11 @@ from dataclasses import dataclass, field
 from hashlib import sha256
 
 from epochfence.calls.call_log import CallLog, Numbered, Standing, is_absent, ref_of
-from epochfence.calls.finishing.ledger import stored_ending
 from epochfence.calls.finishing.opened_call import finish_options
 from epochfence.calls.finishing.rules import LEASE_MARGIN_MS, may_stay
+from epochfence.calls.finishing.tries_ledger import stored_ending
+from epochfence.calls.open_calls import Unfinished
 from epochfence.calls.tools import Tool
-from epochfence.calls.unfinished import Unfinished
 from epochfence.clients.ledgers import LedgerHead
 from epochfence.clients.outcomes import Committed, Compensating, Escalated, Failed, KeptAnswer, Permit
 from epochfence.protocol.conventions import ledgers

@@ -12,14 +12,14 @@ from contextlib import suppress
 from typing import Any, NamedTuple
 
 from epochfence.errors import EpochfenceError, UsageError
-from epochfence.mcp_proxy.authoring import readings
+from epochfence.mcp_proxy.authoring import server_state
 from epochfence.mcp_proxy.authoring.config_mistakes import dropped_options, is_write_back, lost_by_write_back
 from epochfence.mcp_proxy.authoring.drafts import Table
 from epochfence.mcp_proxy.authoring.findings import ProbeRecorder
-from epochfence.mcp_proxy.authoring.readings import ServerState, answer_to, difference, read_state, words_in
+from epochfence.mcp_proxy.authoring.server_state import ServerState, answer_to, difference, read_state, words_in
 from epochfence.mcp_proxy.authoring.undo_guessing import UndoGuess
 from epochfence.mcp_proxy.config import ToolConfig
-from epochfence.mcp_proxy.fence.replies import error_of, had_no_effect
+from epochfence.mcp_proxy.fence.model_messages import error_of, had_no_effect
 from epochfence.mcp_proxy.fence.server_wording import pattern_for, with_another_name
 from epochfence.mcp_proxy.fence.undo_plan import (
     NeedsPersonError,
@@ -33,10 +33,10 @@ from epochfence.mcp_proxy.fence.undo_plan import (
     values_before,
     was_absent,
 )
-from epochfence.mcp_proxy.paths import MISSING, fill, is_optional, paths_in, steps_of, uses
+from epochfence.mcp_proxy.json_paths import MISSING, fill, is_optional, paths_in, steps_of, uses
 from epochfence.mcp_proxy.transport.messages import ServerAnswer
 from epochfence.mcp_proxy.transport.session import Session
-from epochfence.mcp_proxy.transport.tool_list import BODIES, ListedTool
+from epochfence.mcp_proxy.transport.tool_hints import BODIES, ListedTool
 from epochfence.stories.probe_report import ProbeCheck
 from epochfence.text.toml_text import key_lines
 
@@ -116,7 +116,7 @@ class Trial:
     def readings_for(self, arguments: Arguments) -> list[ToolRequest]:
         """The calls that read the state around a call."""
         before = self._before_request(arguments)
-        return [*self._asked, *filter(None, [before]), *readings.readings_for(arguments, self._readers)]
+        return [*self._asked, *filter(None, [before]), *server_state.readings_for(arguments, self._readers)]
 
     def _before_request(self, arguments: Arguments) -> ToolRequest | None:
         """The call of the table's tool `before` for a call with these arguments. None if there is none."""
@@ -282,9 +282,9 @@ class Trial:
         from_answer = [
             request.arguments[name] for name, template in self.fenced.undo_arguments.items() if uses(template, "result")
         ]
-        given = readings.single_values(values["arguments"])
-        for value in readings.single_values(from_answer):
-            if readings.names_an_old_thing(value, given, before, after):
+        given = server_state.single_values(values["arguments"])
+        for value in server_state.single_values(from_answer):
+            if server_state.names_an_old_thing(value, given, before, after):
                 if after == before:
                     advice = "The call changed nothing"
                 else:
@@ -305,7 +305,7 @@ class Trial:
         if (
             undo_arguments is not MISSING
             and self._tools[self._name].makes_something
-            and readings.is_named_in(state, undo_arguments)
+            and server_state.is_named_in(state, undo_arguments)
         ):
             raise UsageError(f"this thing seems to exist, and {self.fenced.undo} would remove it. Name a new one")
 
@@ -336,7 +336,7 @@ class Trial:
     async def _try(self, arguments: Arguments, call: MakeCall) -> None:
         """Call the tool, call it again on the thing that exists then, and undo both calls."""
         values = await self._values_for_undo(arguments)
-        state_readings, state_before = await readings.steady(self._session, self.readings_for(arguments))
+        state_readings, state_before = await server_state.steady(self._session, self.readings_for(arguments))
         self._require_a_safe_start(state_before, values)
         answer = await call(arguments)
         state_after = await read_state(self._session, state_readings)
@@ -349,11 +349,11 @@ class Trial:
         values["result"] = answer.result
         self._require_only_new_things(values, state_before, state_after)
         if "needs_answer" in self.learned:
-            self.learned["needs_answer"] = readings.pattern_for_success(words_in(answer), arguments)
+            self.learned["needs_answer"] = server_state.pattern_for_success(words_in(answer), arguments)
         if (
             state_after == state_before
             and self._is_from_arguments
-            and readings.is_named_in(state_before, self._undo_request(values).arguments)
+            and server_state.is_named_in(state_before, self._undo_request(values).arguments)
         ):
             raise EpochfenceError(
                 f"{self._name} changed nothing that a tool reads, so it is not undone. Nothing is proved"
@@ -455,7 +455,7 @@ class Trial:
             name for name in template if name in BODIES and name in arguments and uses(template[name], "before")
         ]
         for name in (name for name in contents if fill(template[name], read_now) != arguments[name]):
-            source = readings.place_of_value(arguments[name], read_now.get("before", {}), reading.arguments)
+            source = server_state.place_of_value(arguments[name], read_now.get("before", {}), reading.arguments)
             if source is not None and self.guess is not None:
                 self.learned["undo_arguments"] = template | {name: source}
             elif source is not None:

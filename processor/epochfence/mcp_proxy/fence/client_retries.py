@@ -13,11 +13,11 @@ from collections.abc import Iterable
 from functools import partial
 
 from epochfence.calls import Ended
+from epochfence.calls.finishing.client_retries import Fate, Repeat, RepeatAction
 from epochfence.calls.finishing.deliveries import Deliveries, Delivery
-from epochfence.calls.finishing.repeats import Fate, Repeat, RepeatAction
 from epochfence.clients.outcomes import Committed, UnderWay
 from epochfence.logger import Log
-from epochfence.mcp_proxy.fence import replies
+from epochfence.mcp_proxy.fence import model_messages
 from epochfence.mcp_proxy.fence.fenced_call import DECISION_S, ReadBody
 from epochfence.mcp_proxy.fence.finishing_call import FinishingCall
 from epochfence.mcp_proxy.fence.recipients import Recipients, is_recipient, may_repeat
@@ -98,12 +98,14 @@ class Finishing:
         """Do what the rule says. `first` is the earlier call if the repeat has waited for it in this daemon."""
         if facts.action is RepeatAction.REPLAY:
             answer = {"result": self._read_body(earlier.payload)}
-            if replies.can_take_notes(answer):
-                note = replies.repeated_answer_note(repeat.name, is_of_this_client=earlier.client() is repeat.session)
-                answer = replies.with_notes(answer, [note])
+            if model_messages.can_take_notes(answer):
+                note = model_messages.repeated_answer_note(
+                    repeat.name, is_of_this_client=earlier.client() is repeat.session
+                )
+                answer = model_messages.with_notes(answer, [note])
             self._tell(repeat, earlier, repeat.line_for(answer))
         elif facts.action is RepeatAction.WAIT:
-            repeat.tell(replies.under_way(repeat.name))
+            repeat.tell(model_messages.under_way(repeat.name))
         elif facts.action is RepeatAction.REFUSE:
             self._refuse_once(repeat, earlier, facts)
         elif facts.is_retry and first and first.answer and first.had_no_effect and not first.is_cancellation_sent:
@@ -116,9 +118,9 @@ class Finishing:
     def _refuse_once(self, repeat: FinishingCall, earlier: Delivery, facts: Repeat) -> None:
         """Refuse a repeat, so that the next equal call runs. Another account does not learn the outcome."""
         outcome = self._outcome_of(earlier) if facts.is_same_account else None
-        refusal = replies.not_a_retry(repeat.name, earlier.age_s, outcome)
+        refusal = model_messages.not_a_retry(repeat.name, earlier.age_s, outcome)
         if facts.is_retry:
-            self._tell(repeat, earlier, replies.not_repeated(repeat.name))
+            self._tell(repeat, earlier, model_messages.not_repeated(repeat.name))
         elif facts.is_same_account and earlier.fate is not Fate.RUNNING:
             self._tell(repeat, earlier, refusal)
         else:
@@ -159,7 +161,7 @@ class Finishing:
     def _say_under_way(self, call: FinishingCall) -> None:
         if not call.reply.done():
             call.is_told_to_wait = True
-            call.tell(replies.under_way(call.name))
+            call.tell(model_messages.under_way(call.name))
             self.note_left(call)
 
     def note_left(self, call: FinishingCall) -> None:
@@ -171,7 +173,7 @@ class Finishing:
         """Set the call's fate, and answer its client if that still waits. `ended` is None if the log is silent."""
         delivery = call.delivery
         outcome = None if ended is None else ended.outcome
-        reply = replies.not_recorded(call.name) if ended is None else call.reply_for(ended, self._read_body)
+        reply = model_messages.not_recorded(call.name) if ended is None else call.reply_for(ended, self._read_body)
         if isinstance(outcome, Committed):
             delivery.end(Fate.SUCCEEDED, outcome.payload)
         elif call.evident_fate is not None:
@@ -207,22 +209,22 @@ class Finishing:
             return line
         ended = [other for other in pending if other.fate is not Fate.RUNNING and is_recipient(session, other)]
         answer = message_in(line) if ended else None
-        if answer is None or not replies.can_take_notes(answer):
+        if answer is None or not model_messages.can_take_notes(answer):
             return line
         notes = []
         for delivery in ended[:_NOTES_IN_AN_ANSWER]:
             arguments = self._read_body(delivery.arguments).get("arguments")
-            notes.append(replies.note(delivery.tool.partition("/")[2], arguments, self._outcome_of(delivery)))
+            notes.append(model_messages.note(delivery.tool.partition("/")[2], arguments, self._outcome_of(delivery)))
             self.recipients.note_sent(delivery, session, request_id)
-        return to_line(replies.with_notes(answer, notes))
+        return to_line(model_messages.with_notes(answer, notes))
 
     def _outcome_of(self, delivery: Delivery) -> str:
         """The outcome of a call, in words for the model."""
         if delivery.fate is Fate.SUCCEEDED:
-            return replies.has_succeeded(self._read_body(delivery.payload))
+            return model_messages.has_succeeded(self._read_body(delivery.payload))
         if delivery.fate is Fate.FAILED:
-            return replies.has_failed(delivery.payload)
-        return replies.IS_RUNNING if delivery.fate is Fate.RUNNING else replies.IS_UNKNOWN
+            return model_messages.has_failed(delivery.payload)
+        return model_messages.IS_RUNNING if delivery.fate is Fate.RUNNING else model_messages.IS_UNKNOWN
 
 
 async def _decision(call: FinishingCall, core: "asyncio.Future[Ended]") -> Ended | None:

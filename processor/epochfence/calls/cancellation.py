@@ -8,7 +8,7 @@ import asyncio
 from contextlib import aclosing
 
 from epochfence.calls.call_log import CallLog, Opened, Standing, is_over, known, ref_of
-from epochfence.calls.finishing.ledger import TriesLedger
+from epochfence.calls.finishing.tries_ledger import TriesLedger
 from epochfence.clients.call_state import CallHistory
 from epochfence.clients.outcomes import Committed, Compensating, Failed, Permit
 from epochfence.clients.round_trip import new_id

@@ -27,7 +27,7 @@ from epochfence.agents.values.classes import classes_in, fields_of, find_class, 
 from epochfence.agents.values.classes import is_secret as is_secret
 from epochfence.agents.values.classes import parts_of as parts_of
 from epochfence.agents.values.differences import Difference, differences
-from epochfence.agents.values.kinds import is_of_kind, kind_of
+from epochfence.agents.values.type_tags import is_of_kind, kind_of
 from epochfence.clients.bodies import NoBodyError, as_bytes
 from epochfence.errors import UsageError
 

@@ -14,14 +14,14 @@ from collections.abc import Awaitable
 from typing import Any
 
 from epochfence.calls.earlier_call_wait import Waiting
-from epochfence.calls.finishing.equal_calls import target_digest
-from epochfence.calls.finishing.ledger import bar_older_replicas
+from epochfence.calls.finishing.duplicate_calls import target_digest
+from epochfence.calls.finishing.tries_ledger import bar_older_replicas
 from epochfence.calls.identity import Identity, newest_run
+from epochfence.calls.open_calls import target_of
 from epochfence.calls.request import OuterCallEndedError, Request, Services
 from epochfence.calls.resources import Free
-from epochfence.calls.runs import Phase, Run, RunEvent
-from epochfence.calls.unfinished import target_of
-from epochfence.clients.handlers import NoEffect
+from epochfence.calls.run_state import Phase, Run, RunEvent
+from epochfence.clients.function_runner import NoEffect
 from epochfence.clients.ledgers import LedgerHead
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import (

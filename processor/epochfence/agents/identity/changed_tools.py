@@ -20,10 +20,10 @@ from uuid import UUID
 from epochfence.agents.identity.method_objects import id_in, is_by_texts
 from epochfence.agents.values.arguments import Given, comparable, json_of
 from epochfence.agents.values.classes import find_class, short_name
-from epochfence.agents.values.conversion import BYTES, classes_by_place
 from epochfence.agents.values.differences import Difference, differences
-from epochfence.agents.values.kinds import has_enum
+from epochfence.agents.values.serialization import BYTES, classes_by_place
 from epochfence.agents.values.stored_arguments import ASKED, OBJECT, UNLOGGED, StoredArguments
+from epochfence.agents.values.type_tags import has_enum
 from epochfence.errors import UsageError
 from epochfence.protocol.conventions.relations import CONVERSATION
 from epochfence.protocol.events import ToolCall

@@ -1,0 +1,65 @@
+"""Sends the OAuth token of a stored login, and lets the SDK refresh it. Needs `epochfence[mcp-http]`."""
+
+import logging
+from collections.abc import AsyncGenerator
+from typing import Final
+
+from epochfence.errors import UsageError, extra
+from epochfence.mcp_proxy.config import ServerConfig
+from epochfence.mcp_proxy.transport.token_owners import Login, login_of
+
+with extra("mcp-http"):
+    import httpx2
+    from mcp.client.oauth import (
+        AuthorizationRequiredError,
+        FileOAuthStore,
+        OAuthApp,
+        OAuthError,
+        RegisteredClient,
+        ServerSettings,
+        UserAuth,
+    )
+
+# The SDK logs messages that it cannot parse, with their arguments and answers.
+logging.getLogger("mcp.client").setLevel(logging.CRITICAL + 1)
+
+REDIRECT_URI: Final = "http://127.0.0.1:8766/callback"
+"""The default for a registered client. A provider compares it with the registration, so its port is fixed."""
+
+
+def auth_of(server: ServerConfig, secret: str | None) -> UserAuth:
+    """The SDK's object that sends the stored token and renews it. It never opens a browser. Raises EpochfenceError."""
+    assert server.url is not None, "only a server behind a URL has a login"
+    oauth = server.oauth
+    client = None
+    redirect_uri = oauth.redirect_uri or (REDIRECT_URI if oauth.client_id else None)
+    try:
+        if oauth.client_id is not None and oauth.issuer is not None:
+            client = RegisteredClient(issuer=oauth.issuer, client_id=oauth.client_id, client_secret=secret)
+        settings = ServerSettings(
+            client=client,
+            scopes=oauth.scopes,
+            redirect_uri=redirect_uri,
+            allow_fixed_redirect_uri=client is not None,  # this client is only used with its issuer
+        )
+        store = FileOAuthStore(login_of(server).folder, encryption_key=None)
+        app = OAuthApp("epochfence", store=store, server_settings={server.url: settings})
+        return app.auth(server.url, user_id="owner")
+    except (ValueError, OAuthError) as error:
+        raise UsageError(f"the URL or [server.oauth] cannot be used: {str(error).splitlines()[0]}") from None
+
+
+class LoginAuth(httpx2.Auth):
+    """Sends the token of a login, as long as the login belongs to the user with whom the session began."""
+
+    def __init__(self, user: str, login: Login, auth: UserAuth) -> None:
+        self._user = user
+        self._login = login
+        self._auth = auth
+
+    def async_auth_flow(self, request: httpx2.Request) -> AsyncGenerator[httpx2.Request, httpx2.Response]:
+        """Send the request with the token. Raises AuthorizationRequiredError if another user has signed in."""
+        if self._login.user != self._user:
+            raise AuthorizationRequiredError
+        flow: AsyncGenerator[httpx2.Request, httpx2.Response] = self._auth.async_auth_flow(request)
+        return flow
