@@ -1,7 +1,7 @@
 """The errors of this program. Their class says who can solve the problem.
 
 A mistake in a sender's event leads to a decision, never to an error. Each class has its exit code of the command line
-(docs/reference/cli.md). The message is for a person: it names the topic, partition and offset if there is one, and what
+(docs/reference/cli.md). The message is for a user: it names the topic, partition and offset if there is one, and what
 to do next.
 """
 
@@ -30,7 +30,7 @@ def _put_together(kind: type[Exception], args: tuple[object, ...], found: dict[s
 
 
 class EpochfenceError(PortableError):
-    """An error with a message of one line for a person."""
+    """An error with a message of one line for a user."""
 
     exit_code: ClassVar[int] = 1
 
@@ -46,7 +46,7 @@ class MisplacedError(UsageError):
 
 
 class AccessError(UsageError):
-    """The cluster refuses the user or the request. The message names the setting or the missing right."""
+    """The cluster refuses the user or the request. The message names the setting or the missing permission."""
 
 
 class PlatformError(UsageError, ImportError):

@@ -128,7 +128,7 @@ class Fence(WholeRuns):
         - `name`: the same for all processes of one agent. Two agents that share a log need different names.
         - `answer_timeout_ms`: time to wait for a log that does not answer.
         - `wait_timeout_ms`: time that a call waits for earlier calls on its resource.
-        - `on_attention`: gets the `epochfence.stories.Story` of each call that needs a person, at least once.
+        - `on_attention`: gets the `epochfence.stories.Story` of each call that needs an operator, at least once.
 
         At the end it waits for running tools, and for up to a minute for the undos. Raises UsageError if a function is
         not under `fenced`, or if its `undo` is missing.
@@ -339,7 +339,7 @@ class Fence(WholeRuns):
         return answer_or_raise(site.asked[-1], answer, error, told)
 
     async def missed(self, conversation: str, *, bookmark: str | None = None, is_known: IsKnown = knows_all) -> Missed:
-        """The news that the model must get before it is asked again: lost calls, and calls that were taken back.
+        """The news that the model must get before it is asked again: lost calls, and calls that were rolled back.
 
         `is_known(tool_call_id, name)` says whether the history has the answer to a call of the model or of a step. By
         default a step's call after the bookmark is lost unless this process has just returned it, or a process that

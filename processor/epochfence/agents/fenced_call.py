@@ -363,7 +363,7 @@ class FencedCall:
                 open_calls.discard(self._give_up_soon)
 
     def _abandon(self) -> None:
-        """The caller has stopped waiting. Its transaction takes the call back, and so does `on_cancel="undo"`."""
+        """The caller has stopped waiting. Its transaction rolls the call back, and so does `on_cancel="undo"`."""
         self.is_abandoned = True
         if self._site is not None and self._site.undone_if_cancelled is not None:
             self._give_up_soon()
@@ -587,7 +587,7 @@ class FencedCall:
 
 
 async def _take_back(calls: Calls, started: Started) -> Ended | None:
-    """Take back a call of a transaction. A given-up call may be finishing, so its undo is asked for as well."""
+    """Roll back a call of a transaction. A given-up call may be finishing, so its undo is asked for as well."""
     ended = await calls.take_back(started)
     if ended is not None and isinstance(ended.outcome, Compensating):
         await calls.undo(ended.outcome.call_id, wait=False)

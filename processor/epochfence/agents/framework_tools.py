@@ -55,7 +55,7 @@ class ToolReportedError(Exception):
 
 @dataclass(frozen=True)
 class Question:
-    """The answer with which a tool of ADK asks a person, or reports the person's refusal. The tool had no effect."""
+    """The answer with which a tool of ADK asks a user, or reports the user's refusal. The tool had no effect."""
 
     answer: Any
 

@@ -57,7 +57,7 @@ _SIGNATURE = b"skip_thought_signature_validator"
 class FencePlugin(BasePlugin):
     """Fences the tools that the fence was opened with. Other tools run without a fence.
 
-    Before each request to the model it adds the calls that the history lacks, and says which calls were taken back.
+    Before each request to the model it adds the calls that the history lacks, and says which calls were rolled back.
     `restore`: "notes" adds the calls as a text, and "nothing" leaves the history as it is.
     """
 
@@ -178,7 +178,7 @@ class FencedToolset(BaseToolset):
 
 
 async def rewind(fence: Fence, runner: Runner, *, user_id: str, session_id: str, before_invocation_id: str) -> Any:
-    """`runner.rewind_async`, which also takes back the calls that it cuts off, and reports them."""
+    """`runner.rewind_async`, which also rolls back the calls that it cuts off, and reports them."""
     await runner.rewind_async(user_id=user_id, session_id=session_id, rewind_before_invocation_id=before_invocation_id)
     session = await runner.session_service.get_session(app_name=runner.app_name, user_id=user_id, session_id=session_id)
     assert session is not None
@@ -215,7 +215,7 @@ async def _run_in_the_fence(tool: BaseTool, run: Any, *, args: dict[str, Any], t
 
 
 def _identity_of(context: Context, asked: tuple[str, dict[str, Any]]) -> CallIdentity:
-    """The session and the model's event. A tool that asks a person returns, so each question begins a new call."""
+    """The session and the model's event. A tool that asks a user returns, so each question begins a new call."""
     conversation = conversation_of(context.session)
     call_id = context.function_call_id or "none"
     questions = 0

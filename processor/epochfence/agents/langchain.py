@@ -91,7 +91,7 @@ class _BookmarkState(AgentState[Any]):
 class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
     """Fences the tools that the fence was opened with. Other tools run without a fence.
 
-    Before each request to the model it adds the calls that the history lacks, and says which calls were taken back.
+    Before each request to the model it adds the calls that the history lacks, and says which calls were rolled back.
     `restore`: "notes" adds the calls as a text, and "nothing" leaves the history as it is.
     """
 
@@ -280,7 +280,7 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
 
 
 def only_new_calls(asking: HumanInTheLoopMiddleware[Any, Any, Any]) -> HumanInTheLoopMiddleware[Any, Any, Any]:
-    """A copy of the middleware that asks no person about a restored call, which was done long ago.
+    """A copy of the middleware that asks no user about a restored call, which was done long ago.
 
     Use it only in an agent that has FenceMiddleware, because that keeps the tool of a restored call from running.
     """
@@ -299,7 +299,7 @@ def _needs_a_person(when: Callable[[ToolCallRequest], bool] | None, request: Too
 
 
 async def rollback_to(fence: Fence, checkpoint: StateSnapshot) -> TakenBack:
-    """Take back the thread's calls after a checkpoint, which is one of `get_state_history`, and report them."""
+    """Roll back the thread's calls after a checkpoint, which is one of `get_state_history`, and report them."""
     return await restoring.rollback_to(fence, history_of(checkpoint.values, checkpoint.config))
 
 

@@ -179,7 +179,7 @@ class McpToolRequest:
             )
 
     async def notes(self) -> list[TextContent]:
-        """Texts for the end of the answer, about the conversation's calls that were taken back since its last one."""
+        """Texts for the end of the answer, about the conversation's calls that were rolled back since its last one."""
         if self.conversation is None:
             return []
         bookmarks = self._bookmarks.setdefault(self._fence, BoundedDict(_MOST_BOOKMARKS))

@@ -220,7 +220,7 @@ def fenced_run(
 ) -> RunConfig:
     """A RunConfig that names the conversation. It takes the options of RunConfig.
 
-    Before each request to the model it adds the calls that the history lacks, and says which calls were taken back.
+    Before each request to the model it adds the calls that the history lacks, and says which calls were rolled back.
 
     - `session`: the session of the run. The additions are stored in it, and a call that it has is never missing, even
       if the run reads only its newest items. Without a session, the additions are stored in the log.
@@ -237,7 +237,7 @@ def fenced_run(
 
 
 async def rollback_to(fence: Fence, conversation: str, items: Sequence[Any]) -> TakenBack:
-    """Take back the conversation's calls after these items, and report them. The items are an earlier history, from its
+    """Roll back the conversation's calls after these items, and report them. The items are an earlier history, from its
     beginning."""
     whole = openai_agents_items.with_additions(items, await openai_agents_items.stored_additions(fence, conversation))
     return await restoring.rollback_to(fence, openai_agents_items.history_of(conversation, None, whole, whole))

@@ -92,7 +92,7 @@ _CONTENT: TypeAdapter[Any] = TypeAdapter(ToolReturnContent)
 class FenceCapability(AbstractCapability[Any]):
     """Fences the tools that the fence was opened with. Other tools run without a fence.
 
-    Before each request to the model it adds the calls that the history lacks, and says which calls were taken back.
+    Before each request to the model it adds the calls that the history lacks, and says which calls were rolled back.
     `restore`: "notes" adds the calls as a text, and "nothing" leaves the history as it is.
     """
 
@@ -270,7 +270,7 @@ class FencedToolset(WrapperToolset[Any]):
 async def rollback_to(
     fence: Fence, messages: Sequence[ModelMessage], *, conversation_id: str | None = None
 ) -> TakenBack:
-    """Take back the conversation's calls after these messages, which are an earlier history, and report them."""
+    """Roll back the conversation's calls after these messages, which are an earlier history, and report them."""
     named = conversation_id or next((one.conversation_id for one in reversed(messages) if one.conversation_id), None)
     return await restoring.rollback_to(fence, _history_of(named, messages))
 

@@ -184,7 +184,7 @@ def _recording(fence: Fence, history: History, bookmark: str | None) -> Callable
 
 
 async def rollback_to(fence: Fence, history: History) -> TakenBack:
-    """Take back the calls that were made after the end of an earlier history. See `Fence.rollback`.
+    """Roll back the calls that were made after the end of an earlier history. See `Fence.rollback`.
 
     A conversation without a fenced call is no error here. The log may have forgotten its calls, and the report says so.
     """

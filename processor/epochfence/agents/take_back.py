@@ -1,4 +1,4 @@
-"""A ready-made tool, with which a model takes back a call of its own conversation."""
+"""A ready-made tool, with which a model rolls back a call of its own conversation."""
 
 import json
 from collections.abc import Callable, Sequence

@@ -33,7 +33,7 @@ class Undo(HasUuid):
     """The call to undo. When the undo returns, the effect of the call must be absent.
 
     - `args`: the values that the tool got, with defaults, and without the `unlogged` ones. If the tool has changed so
-      that a value is not known any more, reading it ends the undo, and a person is asked.
+      that a value is not known any more, reading it ends the undo, and the call is escalated.
     - `result`: the tool's answer as JSON values, or None if it never came or could not be stored.
     - `uuid`, `key`: the `this_call().uuid` and `this_call().idempotency_key` of the call.
     - `before`: the value of the tool's `before`.

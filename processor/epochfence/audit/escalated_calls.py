@@ -1,4 +1,4 @@
-"""The calls that need a person now. A snapshot or the epoch table gives them, and new decisions keep them current."""
+"""The calls that are escalated now. A snapshot or the epoch table gives them, and new decisions keep them current."""
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
@@ -47,7 +47,7 @@ class NewDecisions:
 
 
 class CallsNeedingAPerson:
-    """The calls that need a person, as `refresh` last saw them. For the thread of its archive.
+    """The calls that need an operator, as `refresh` last saw them. For the thread of its archive.
 
     Raises ClusterError if the cluster does not answer, and LogError if a record cannot be read.
     """
@@ -55,7 +55,7 @@ class CallsNeedingAPerson:
     def __init__(self, archive: Archive) -> None:
         self._archive = archive
         self._stories: dict[str, Story] = {}
-        """The stories by the id of the call that a person resolves."""
+        """The stories by the id of the call that an operator resolves."""
         self._changed: dict[str, int] = {}
         """call_id -> a time at which the call has a decision."""
         self._new = NewDecisions(archive, {number: self._begin(number) for number in archive.partitions})

@@ -50,7 +50,7 @@ class Wanted(NamedTuple):
     tool: str | None = None
     state: State | None = None
     unanswered: bool = False
-    """Only calls whose tool has not said how it ended, and which no person has closed."""
+    """Only calls whose tool has not said how it ended, and which no operator has closed."""
     finished: bool = False
     """Only calls that were in doubt, and that a fence has finished or kept."""
 
@@ -187,7 +187,7 @@ class Overview:
         return buckets
 
     def groups(self) -> list[Group]:
-        """The calls that are neither running nor simply done, in groups. Calls that need a person come first."""
+        """The calls that are neither running nor simply done, in groups. Calls that need an operator come first."""
         statement = (
             "SELECT tool, state, reason, count(*), call_id, max(at_ms) FROM calls WHERE reason != '' GROUP BY 1, 2, 3"
         )

@@ -177,7 +177,7 @@ class Late(NamedTuple):
 
 
 class WaitingCall(NamedTuple):
-    """A call that waits for an answer or a person at the end of the range."""
+    """A call that waits for an answer or an operator at the end of the range."""
 
     call: CallName
     status: Status | None

@@ -40,7 +40,7 @@ def read_stories(archive: Archive, call_ids: Collection[str], since_ms: int | No
 
 
 def _with_outer_states(archive: Archive, stories: list[Story]) -> list[Story]:
-    """Note in each succeeded inner call whether a call around it is being taken back."""
+    """Note in each succeeded inner call whether a call around it is being rolled back."""
     inner = [(story, story.outer) for story in stories if story.is_success and story.outer is not None]
     known: list[Story] = []
     asked: set[str] = set()

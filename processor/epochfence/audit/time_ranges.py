@@ -1,4 +1,4 @@
-"""Reads and writes times for people. Inside they are the broker's: milliseconds since 1970, UTC."""
+"""Reads and writes times for users. Inside they are the broker's: milliseconds since 1970, UTC."""
 
 import re
 from collections.abc import Iterator
@@ -18,7 +18,7 @@ _OTHER_NUMBERS = {4: "a year", 8: "a date", 10: "in seconds", 16: "in microsecon
 
 
 def parse_time_ms(text: str, now: datetime | None = None) -> int:
-    """Read a time as people write it. Returns milliseconds since 1970.
+    """Read a time as users write it. Returns milliseconds since 1970.
 
     These are accepted: `10m` ago, the last `00:10` of the local clock, an ISO 8601 time with its zone such as
     `2026-12-01T10:00:00Z`, and milliseconds since 1970. `now` is by default the wall clock. Raises UsageError for other
@@ -90,7 +90,7 @@ def _iso(text: str) -> datetime:
 
 
 def duration_words(duration_ms: int) -> str:
-    """A duration for a person: `40 ms`, `12.3 s`, `4 min 5 s`, `3 h 12 min`, `2 d 3 h`; below zero with its sign."""
+    """A duration for a user: `40 ms`, `12.3 s`, `4 min 5 s`, `3 h 12 min`, `2 d 3 h`; below zero with its sign."""
     if duration_ms < 0:
         return f"-{duration_words(-duration_ms)}"
     if duration_ms < 10_000:

@@ -133,7 +133,7 @@ class Timeline:
     decided: tuple[Decision, ...] = ()
     """All decisions that were read for this call_id, also those that `moments` leaves out."""
     story: Story | None = None
-    """The newest call with this id in people's words, or None if no decision gives its state."""
+    """The newest call with this id in plain words, or None if no decision gives its state."""
 
     @property
     def broken(self) -> str | None:
@@ -276,7 +276,7 @@ def _newest_story(moments: Iterable[Moment]) -> Story | None:
 
 
 def _with_undos(archive: Archive, timelines: dict[str, Timeline]) -> dict[str, Timeline]:
-    """The timelines, with the stories of succeeded calls that were taken back since, alone or with an outer call."""
+    """The timelines, with the stories of succeeded calls that were rolled back since, alone or with an outer call."""
     done = {
         timeline.call_id: timeline.story
         for timeline in timelines.values()

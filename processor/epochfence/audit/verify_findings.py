@@ -117,7 +117,7 @@ class FindingKind(StrEnum):
     """A rollback or an outer call began an undo before the undo of a later call was over, or the brokers' clocks
     differ. The log does not contradict itself."""
     UNDONE_TWICE = "UNDONE_TWICE"
-    """Two calls have taken back one success. The log does not contradict itself."""
+    """Two calls have rolled back one success. The log does not contradict itself."""
 
 
 OF_SENDERS = frozenset({FindingKind.ANSWERED_EARLY, FindingKind.UNDONE_EARLY, FindingKind.UNDONE_TWICE})

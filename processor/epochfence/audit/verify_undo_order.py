@@ -54,7 +54,7 @@ class UndoCalls:
 
 
 def second_undos(undos: Iterable[UndoCall]) -> Iterator[tuple[UndoCall, UndoCall]]:
-    """Yield each undo call with an earlier undo call that has taken back the same success."""
+    """Yield each undo call with an earlier undo call that has rolled back the same success."""
     first: dict[tuple[str, int], UndoCall] = {}
     for undo in undos:
         earlier = first.setdefault((undo.call_id, undo.order.incarnation), undo)

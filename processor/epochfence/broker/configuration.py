@@ -34,9 +34,9 @@ SINGLE_NODE: Mapping[str, str] = {
 HEAP_OPTIONS = ("-Xms128m", "-Xmx512m")
 
 BROKER_NAME = "epochfence-broker"
-"""The common name in the secure broker's certificate. Its owner has all rights."""
+"""The common name in the secure broker's certificate. Its owner has all permissions."""
 SUPERUSER = "superuser"
-"""The user of the secure broker with all rights."""
+"""The user of the secure broker with all permissions."""
 SCRAM = "SCRAM-SHA-512"
 
 # Users connect to the listener CLIENTS with a password. The broker and its controller use the certificate.

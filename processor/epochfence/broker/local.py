@@ -109,7 +109,7 @@ class LocalBroker:
         return self._files.status()
 
     def admin(self) -> AdminClient:
-        """A client with all rights on the running broker, even a secure one."""
+        """A client with all permissions on the running broker, even a secure one."""
         return self._files.admin()
 
     def missing(self) -> str | None:

@@ -1,10 +1,10 @@
 """The state of a call as a reader sees it. Nothing here reads a log or a clock.
 
 - `view`: `CallView`, the one fold of a call's decisions.
-- `states`: the seven words for people, from one decision or from a record of the table.
+- `states`: the seven words for users, from one decision or from a record of the table.
 - `dispatches`: when the dispatch of a decision is open.
 
-Stories, reports, alarms and the clients' answers are projections of a `CallView`. The audit's proof does not use it,
+Stories, reports, alerts and the clients' answers are projections of a `CallView`. The audit's proof does not use it,
 because a proof must not depend on the code whose results it checks.
 """
 

@@ -29,5 +29,5 @@ def ends_dispatch(decision: Decision, action: Action, token: tuple[int | None, i
 
 
 def waits_for_compensator(record: CallRecord) -> bool:
-    """Whether the record's live epoch waits for a compensator. An escalated call waits for a person instead."""
+    """Whether the record's live epoch waits for a compensator. An escalated call waits for an operator instead."""
     return record.kind is Kind.COMPENSATION and (record.status is Status.COMPENSATING or record.cleanup_in_flight)

@@ -1,6 +1,6 @@
 """How far an unfinished call has come, for the clients that must end it: `CallProgress.take(decision, at_ms)`.
 
-`CallView` has the times of the events, which people ask for. A deadline or a backoff begins with a decision, which may
+`CallView` has the times of the events, which users ask for. A deadline or a backoff begins with a decision, which may
 come much later than its event. So the times here are those of the decisions.
 """
 

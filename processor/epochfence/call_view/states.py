@@ -10,7 +10,7 @@ from epochfence.protocol.vocabulary import CommittedBy, EventType, Outcome, Reas
 
 
 class State(StrEnum):
-    """The state of a call in people's words."""
+    """The state of a call in plain words."""
 
     RUNNING = "running"
     """The tool has not answered yet, or a fence that finishes the call still waits for its answer."""
@@ -19,17 +19,17 @@ class State(StrEnum):
     FAILED = "failed"
     """The tool had no effect, or did not start."""
     BEING_UNDONE = "being undone"
-    """The call was given up or taken back, and its undo has not succeeded yet."""
+    """The call was given up or rolled back, and its undo has not succeeded yet."""
     UNDONE = "undone"
-    """The undo has succeeded, or a person has undone the effect."""
+    """The undo has succeeded, or an operator has undone the effect."""
     KEPT = "kept"
-    """The call was given up, and its effect stays: a person has decided so, or a fence has kept its late success."""
+    """The call was given up, and its effect stays: an operator has decided so, or a fence has kept its late success."""
     NEEDS_A_PERSON = "needs a person"
     """An effect may stand, and the processor sends no further undo."""
 
     @property
     def is_open(self) -> bool:
-        """Whether a program or a person still has to act."""
+        """Whether a program or an operator still has to act."""
         return self in (State.RUNNING, State.BEING_UNDONE, State.NEEDS_A_PERSON)
 
 
@@ -79,7 +79,7 @@ def state_after(decision: Decision) -> State | None:
 def state_of_record(record: CallRecord) -> State:
     """The state of a call by its record in the table.
 
-    A record does not show whether the last try of a clean-up has failed. So that try already needs a person.
+    A record does not show whether the last try of a clean-up has failed. So that try already needs an operator.
     """
     if record.status is not Status.COMMITTED:
         return _OF_STATUS.get(record.status, State.NEEDS_A_PERSON)

@@ -68,7 +68,7 @@ class CallView:
     """The time of the last change of `state`."""
     given_up_at_ms: int | None = None
     given_up_by: str | None = None
-    """`timeout`, `watchdog`, `cancelled`, `operator`, `error`, or `request` if a succeeded call was taken back."""
+    """`timeout`, `watchdog`, `cancelled`, `operator`, `error`, or `request` if a succeeded call was rolled back."""
     tool_outcome: Outcome | None = None
     """SUCCESS or FAILURE if the tool has answered, in time or late. UNKNOWN if it has raised."""
     answered_at_ms: int | None = None
@@ -83,14 +83,14 @@ class CallView:
     is_only_flagged: bool = False
     """Whether no command can undo a reported effect, because rules 1 have decided it or dropped the arguments."""
     resolved_by: str | None = None
-    """The name that a person gave with `resolve --done` or `--keep`. The log does not prove it."""
+    """The name that an operator gave with `resolve --done` or `--keep`. The log does not prove it."""
     note: str | None = None
     undo_call_id: str | None = None
     """The call that undoes this succeeded call."""
     holds_up_others: bool = False
     """Whether its undo is one of a rollback or an outer call, which undo their calls one after another."""
     outer_state: State | None = None
-    """The state of a call around this succeeded one, if that is being undone or needs a person."""
+    """The state of a call around this succeeded one, if that is being undone or needs an operator."""
     log_options: str = ""
     """The options by which a command finds the log, such as `--log file:shop.epochfence`."""
     seq: int = 0
@@ -126,7 +126,7 @@ class CallView:
     closed_by: Closer | None = None
     """The sender of the OK that has closed the live epoch. None if the view has seen no such OK."""
     has_needed_a_person: bool = False
-    """Whether the call has needed a person since it opened, or since a late effect opened it again."""
+    """Whether the call has needed an operator since it opened, or since a late effect opened it again."""
 
     # An effect that is reported after the commit, with `orphans = REPORT`.
     reported_in_epoch: int | None = None
@@ -173,7 +173,7 @@ class CallView:
 
     @property
     def is_unchecked(self) -> bool:
-        """Whether the tool has not said how it ended, and no person has looked at the effect and closed the call."""
+        """Whether the tool has not said how it ended, and no operator has looked at the effect and closed the call."""
         return not self.is_answered and self.closed_by is not Closer.PERSON
 
     @property
@@ -183,7 +183,7 @@ class CallView:
 
     @property
     def is_success(self) -> bool:
-        """Whether the call has an answer and an effect that a rollback can take back."""
+        """Whether the call has an answer and an effect that a rollback can roll back."""
         return self.state is State.DONE or self.kept_by is Closer.FENCE
 
     @property
@@ -441,7 +441,7 @@ def _given_up_why(decision: Decision) -> str:
 
 
 def _error_in(decision: Decision) -> str | None:
-    """The error in the remark of an event, for a person."""
+    """The error in the remark of an event, for an operator."""
     why, detail = remarks.remark_of(decision.input.event_id)
     if why == Why.SIZE:
         return "its answer is too large for the log"
@@ -454,7 +454,7 @@ def _error_in(decision: Decision) -> str | None:
 
 
 def _refusal_in(payload: bytes | None) -> str | None:
-    """Why nothing was done, by the payload of an answer, for a person."""
+    """Why nothing was done, by the payload of an answer, for an operator."""
     if not payload:
         return None
     reason = no_effect_reason(payload)

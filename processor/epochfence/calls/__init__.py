@@ -1,7 +1,7 @@
 """One fenced call, for agents and the proxy: its identity, its resources, its undo, and its conversation.
 
-`epochfence.agents` and the MCP proxy only translate to it. A planner's program can use `Calls` itself: see
-docs/clients/planner.md.
+`epochfence.agents` and the MCP proxy build on it. A planner's program can use `Calls` itself: see
+docs/clients/planner.md. Start reading at `Call.run` in `lifecycle.py`.
 """
 
 from epochfence.calls.identity import Identity, Key

@@ -19,7 +19,7 @@ class Bookmark:
 
     seen: int = 0
     untold: list[int] = field(default_factory=list)
-    """Entries up to `seen` whose calls were still open, and are told at their ends or if they need a person."""
+    """Entries up to `seen` whose calls were still open, and are told at their ends or if they need an operator."""
     without_end: list[int] = field(default_factory=list)
     """Entries up to `seen` whose calls were told before their ends. They are told again at their ends."""
 

@@ -246,7 +246,7 @@ class CallLog:
                 return
 
     async def with_undo(self, state: Standing | None) -> tuple[Standing | None, Opened | None]:
-        """The state of a call, and the state of the call that takes back its success, or None if there is none.
+        """The state of a call, and the state of the call that rolls back its success, or None if there is none.
 
         The two calls may be in different partitions, and a partition forgets old calls only when it decides something.
         So the first state may show a success whose undo is forgotten already. Therefore the success is asked for again,

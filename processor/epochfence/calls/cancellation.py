@@ -1,7 +1,7 @@
-"""Gives up a call that is being taken back, in whichever state it is.
+"""Gives up a call that is being rolled back, in whichever state it is.
 
 An open call is cancelled. A finishing call may be fenced already, and still wait for its answer. The ledger of its
-tries decides between this request and that answer: the call is taken back, or it is kept and undone like any success.
+tries decides between this request and that answer: the call is rolled back, or it is kept and undone like any success.
 """
 
 import asyncio
@@ -35,7 +35,7 @@ async def give_up(calls: CallLog, state: Opened, call: ToolCall) -> Standing:
 
 
 async def _cancel_live_epoch(calls: CallLog, state: Compensating) -> Standing:
-    """The decision wakes all who wait for the call's answer, and it shows people that the call is not wanted."""
+    """The decision wakes all who wait for the call's answer, and it shows users that the call is not wanted."""
     now_ms = calls.connection.now_ms()
     cancel = Timeout(new_id(), state.call_id, state.epoch, state.incarnation, Cause.CANCELLED, calls.source, now_ms)
     with CallHistory(calls.connection, state.call_id, with_reason=False) as history:

@@ -1,9 +1,9 @@
 """Reads the news of a conversation for a history. Each call is told until its end, and each fact once:
 
 1. A call that the history lacks is told as it stands.
-2. A call that was told as under way, being undone or not known is told again at its end. If it needs a person
+2. A call that was told as under way, being undone or not known is told again at its end. If it needs an operator
    before that, and its text did not say so, it is also told then.
-3. A success that is taken back is told when its undo begins, and again at the end of the undo.
+3. A success that is rolled back is told when its undo begins, and again at the end of the undo.
 4. A call that has ended without an effect may be made again, unless the conversation has done that already.
 5. A conversation that is told the success of another one's keyed call is also told its undo.
 
@@ -72,7 +72,7 @@ _IN_DOUBT = (None, Ending.KEPT)
 
 
 class Seen(NamedTuple):
-    """A call of a conversation. `undo` is the state of the call that takes back its success, or None.
+    """A call of a conversation. `undo` is the state of the call that rolls back its success, or None.
 
     That is its undo, or a given-up call around it whose undo has not reached it yet.
     """
@@ -98,10 +98,10 @@ class Unseen:
     lost: list[Seen] = field(default_factory=list)
     """Calls whose effect may stand, and that the history lacks."""
     lost_and_undone: list[Seen] = field(default_factory=list)
-    """Calls that the history lacks, and whose success was taken back. An earlier note may have told of them."""
+    """Calls that the history lacks, and whose success was rolled back. An earlier note may have told of them."""
     taken_back: list[Seen] = field(default_factory=list)
     ends: list[Seen] = field(default_factory=list)
-    """Calls that the history has as under way, being undone or not known, and that have ended or need a person."""
+    """Calls that the history has as under way, being undone or not known, and that have ended or need an operator."""
     made_again: set[str] = field(default_factory=set)
     """The call_ids of the `ends` without an effect for which a later, equal call stands or may stand."""
 
@@ -164,7 +164,7 @@ class _ConversationReading:
         self._new = Bookmark(head.count)
         self._unseen = Unseen(None)
         self._undos_of_lost: dict[str, Opened | None] = {}
-        """Each call that the history lacks -> the state of the call that takes back its success."""
+        """Each call that the history lacks -> the state of the call that rolls back its success."""
 
     async def read(self, entries: list[Numbered[ConversationEntry]], agent: str, is_lost: IsLost) -> Unseen:
         """Sort the calls of these entries into the lists of `Unseen`."""
@@ -308,7 +308,7 @@ class _ConversationReading:
         return False
 
     async def _read_taken_back(self, told: Numbered[CallTakenBack | CallAwaited]) -> None:
-        """Add to the news that a success was taken back. If its undo is not over, the next reading tells its end."""
+        """Add to the news that a success was rolled back. If its undo is not over, the next reading tells its end."""
         call_id = told.entry.call_id
         if call_id in self._undos_of_lost:
             undo = self._undos_of_lost[call_id]

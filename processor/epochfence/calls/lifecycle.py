@@ -396,7 +396,7 @@ class Call:
     async def _hold_or_wait_for_undo_call(self, success: Committed) -> None:
         """Take a hold on a keyed call, so that it stays while this caller needs it.
 
-        If the hold is refused, the call is being taken back, and this waits until its undo has opened. Raises
+        If the hold is refused, the call is being rolled back, and this waits until its undo has opened. Raises
         TakenBackInPartError if none does.
         """
         if await self._services.rollback.hold(success, self.request.conversation, self.request.outer):
@@ -516,5 +516,5 @@ def _is_opened(state: Standing | None) -> bool:
 
 
 def _has_no_undo_to_come(state: Standing | None) -> bool:
-    """Whether no further undo of a call will run by itself: it is over, or it is left to a person."""
+    """Whether no further undo of a call will run by itself: it is over, or it is escalated."""
     return is_over(state) or isinstance(state, Escalated | Kept)

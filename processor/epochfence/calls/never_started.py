@@ -1,8 +1,8 @@
 """Closes a call that has opened after its caller had left, for instance while the processor was away.
 
-Nobody has started the tool of such a call. At its deadline it would be undone, or need a person, for nothing. So after
-half of its timeout a replica takes the right to start the tool, and does not use it. That proves that the tool has not
-started and never will. The call then fails as "not started", and a repetition runs the tool.
+Nobody has started the tool of such a call. At its deadline it would be undone, or need an operator, for nothing. So
+after half of its timeout a replica takes the right to start the tool, and does not use it. That proves that the tool
+has not started and never will. The call then fails as "not started", and a repetition runs the tool.
 """
 
 from functools import partial

@@ -1,7 +1,8 @@
 """Watches the decisions for the mistakes of released versions, whose code cannot change.
 
 A replica of version 0.2.0 knows nothing of `settle`. It undoes each given-up call of its tools at once, and answers OK.
-A request that lands after that would stay. Nothing in the log stops such a replica, so the maker of the call mends it:
+A request that lands after that would stay. Nothing in the log stops such a replica, so the maker of the call repairs
+it:
 
 1. The maker sees an OK for a call whose tool has ended without an answer, before the last undo was due.
 2. It lets equal calls know, as it does for a tool that may still answer.
@@ -9,9 +10,9 @@ A request that lands after that would stay. Nothing in the log stops such a repl
 
 This also covers a replica whose tool has a shorter `settle`.
 
-Two other mistakes cannot be mended, so each replica that reads of one logs an error:
+Two other mistakes cannot be repaired, so each replica that reads of one logs an error:
 
-- Version 0.2.0 gives the answer of a success that was taken back. It reads only the call's own record, and no event
+- Version 0.2.0 gives the answer of a success that was rolled back. It reads only the call's own record, and no event
   changes the record of a success.
 - An older replica undoes a finishing call. Version 0.2.0 ignores the bar, and version 0.3.0 may come before it.
 """
@@ -55,10 +56,10 @@ class OlderReplicas:
         self._calls = calls
         self._unfinished = unfinished
         self._undo_calls: BoundedDict[str, int] = BoundedDict(_MOST_UNDO_CALLS)
-        """The newest calls that take back a success of this agent, each with the time of its fence."""
+        """The newest calls that roll back a success of this agent, each with the time of its fence."""
 
     def work_after(self, found: CommittedDecision) -> Work | None:
-        """Take a decision. Returns the work that mends or reports a mistake, if the decision may show one."""
+        """Take a decision. Returns the work that repairs or reports a mistake, if the decision may show one."""
         decision = found.decision
         if decision.event is EventType.TIMEOUT:
             self._note_undo_call(found)
@@ -101,7 +102,7 @@ class OlderReplicas:
         )
         await retry(lambda: calls.connection.append(event))
 
-    # ---- the answer of a success that was taken back ----------------------------------------------------------------
+    # ---- the answer of a success that was rolled back ----------------------------------------------------------------
 
     def _note_undo_call(self, found: CommittedDecision) -> None:
         call_id = found.decision.call_id

@@ -90,9 +90,9 @@ class Unfinished:
         self.runs: dict[str, Run] = {}
         """The runs of this process, until their calls are over and their tools have answered."""
         self.followed: Counter[str] = Counter()
-        """The calls that a task of this process opens, follows or takes back."""
+        """The calls that a task of this process opens, follows or rolls back."""
         self.lacking_tools: set[str] = set()
-        """The tools that this process lacks, and for whose calls it has asked a person."""
+        """The tools that this process lacks, and whose calls it has escalated."""
         self._opened_without_finishing_ms: dict[str, int] = {}
         """For a tool that finishes here: the time of its newest call that was opened to be undone in doubt."""
         self._with_target: dict[Target, set[str]] = {}
@@ -244,7 +244,7 @@ class Unfinished:
             self._opened_without_finishing_ms[call.tool.name] = max(newest_ms, opened_ms)
 
     def _answered_after_its_alarm(self, found: CommittedDecision) -> UnfinishedCall | None:
-        """Take up a finishing call that was left to a person, and whose answer has come after all."""
+        """Take up a finishing call that was escalated, and whose answer has come after all."""
         decision = found.decision
         tool = self.tools.get(decision.tool or "")
         if tool is None or decision.incarnation is None:

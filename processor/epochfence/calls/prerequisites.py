@@ -254,7 +254,7 @@ class Prerequisites:
         """Enter this call into the ledger of its target, if an equal, earlier call may still answer.
 
         A late answer causes another undo, perhaps in a process that has not read of this call yet. That undo finds the
-        entry, and asks a person in place of removing this call's effect.
+        entry, and escalates in place of removing this call's effect.
         """
         arguments = self._request.arguments
         follows_an_undo = self._waiting.follows_an_undo or self._replaces is not None

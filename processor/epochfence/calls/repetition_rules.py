@@ -4,11 +4,11 @@ A call has one *run* after another, each with a call_id of its own. A request go
 decides at the end of each:
 
 1. A request that has started the tool of the run gets that run's end, whatever it is.
-2. A success is the answer, unless it is taken back.
+2. A success is the answer, unless it is rolled back.
 3. A run that has not started, or has asked a question, is followed by the next run.
 4. A run that only stands for an earlier, equal call leads to that call.
 5. A run that the tool has refused is followed by the next run.
-6. A run that was given up or taken back is the end. But a key, and a finishing call whose work is still wanted, wait
+6. A run that was given up or rolled back is the end. But a key, and a finishing call whose work is still wanted, wait
    for the undo, and the next run follows if the effect is gone.
 7. Rules 5 and 6 begin no run if the step has had an effect since. Its program has then relied on the failure.
 """
@@ -41,7 +41,7 @@ class RunEnd:
 
     outcome: Outcome
     undo: Opened | None = None
-    """For a success: the state of the call that takes it back."""
+    """For a success: the state of the call that rolls it back."""
     is_forgotten: bool = False
     """The log has forgotten the run since it gave the outcome."""
     is_wanted: bool = False
@@ -99,7 +99,7 @@ def next_step(end: RunEnd) -> NextStep:
 
 
 def answer_of(end: RunEnd, *, is_undo_refused: bool) -> Outcome:
-    """The outcome for the caller. A success that is taken back has the state of its undo, under its own call_id."""
+    """The outcome for the caller. A success that is rolled back has the state of its undo, under its own call_id."""
     state = end.given_up
     if isinstance(state, Compensated) and is_undo_refused:
         state = Escalated(state.call_id, state.incarnation, state.epoch, state.reason)
@@ -125,7 +125,7 @@ def is_final(outcome: Outcome) -> bool:
 
 
 def speaks_of_person(outcome: Outcome, *, has_undo: bool) -> bool:
-    """Whether the text for an outcome that is not final says that a person was asked, or may be asked."""
+    """Whether the text for an outcome that is not final says that the call was escalated, or may be asked."""
     if isinstance(outcome, UnderWay):
         return False
     return isinstance(outcome, Escalated) or not has_undo

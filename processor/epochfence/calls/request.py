@@ -22,7 +22,7 @@ from epochfence.protocol.conventions.ledgers import CallRef, Heartbeat
 
 
 class OuterCallEndedError(EpochfenceError):
-    """The call, transaction or conversation around a call has ended or was taken back. No tool has started."""
+    """The call, transaction or conversation around a call has ended or was rolled back. No tool has started."""
 
     def __init__(self, why: str = "the call or transaction around it has ended") -> None:
         super().__init__(why)

@@ -293,7 +293,7 @@ class Calls:
             self._end_if_cancelled(call)
 
     async def _run(self, call: Call) -> Ended:
-        """Take one request to its end, after checking that the log has the rights and the rules that it needs."""
+        """Take one request to its end, after checking that the log has the permissions and the rules that it needs."""
         try:
             await require_right_to_write(self.log.connection, Result)
             if call.request.tool.finishes and not self._has_seen_ledgers:
@@ -343,7 +343,7 @@ class Calls:
                 run.apply(RunEvent.GIVEN_UP)
 
     async def _cancel(self, call_id: str) -> None:
-        """Give a call up. While the log does not answer, try again, unless the fence is closing."""
+        """Give a call up. While the log does not answer, retry, unless the fence is closing."""
         while True:
             try:
                 state = known(await self.log.planner.cancel(call_id))
@@ -398,7 +398,7 @@ class Calls:
         is_lost: conversations.IsLost,
         within: Run | None = None,
     ) -> conversations.Unseen:
-        """The news of a conversation after a bookmark: lost calls, ends of calls, and calls that were taken back.
+        """The news of a conversation after a bookmark: lost calls, ends of calls, and calls that were rolled back.
 
         `is_lost` gets the entry of each request, and says whether the history lacks its answer. `within`: the tool or
         transaction in which the reader runs. Give the calls that the model is told to `record_told`.

@@ -21,7 +21,7 @@ _SHORT_SETTLE_MS = 25_000
 
 
 class PersonNeeded(NotCompensated):
-    """Raised by an undo that cannot succeed by being tried again. A person is asked at once, and told the reason."""
+    """Raised by an undo that cannot succeed on a retry. The call is escalated at once, with the reason."""
 
     remark = Why.REFUSED
 
@@ -60,7 +60,7 @@ class Effect:
 class Tool:
     """A tool whose calls are fenced. `name` is its name in the log.
 
-    - `undo`: removes an effect, and returns when it is absent. None: a person is asked instead.
+    - `undo`: removes an effect, and returns when it is absent. None: the call is escalated instead.
     - `settle_ms`: time after the deadline in which a request without an answer can still land.
     - `max_timeout_ms`: heartbeats move the deadline up to this time after the start.
     - `lookup`: returns the answer of a call whose own answer was lost, or None. It raises NoEffect for a refusal.

@@ -2,10 +2,10 @@
 
 A transaction commits with nothing in flight:
 
-1. If a caller stops waiting for a call, the call is taken back at once. Later calls of the block wait until that is
+1. If a caller stops waiting for a call, the call is rolled back at once. Later calls of the block wait until that is
    durable, so that its undo cannot remove their effects.
 2. The end waits for each call whose caller still waits.
-3. The end takes back each call that may still get an effect of which no caller knows.
+3. The end rolls back each call that may still get an effect of which no caller knows.
 
 A block may also stop waiting for a task or a thread, and not cancel it. That caller gets its answer, and the block may
 still read it. So the effect stands, and the commit names the call in a warning.
@@ -149,7 +149,7 @@ class Transaction:
     # ---- the calls of the block -------------------------------------------------------------------------------------
 
     async def until_calls_may_start(self) -> None:
-        """Wait until the abandoned calls are durably taken back."""
+        """Wait until the abandoned calls are durably rolled back."""
         self._check_callers()
         while pending := [task for task in self._takings_back if not task.done()]:
             await asyncio.wait(pending)
@@ -240,7 +240,7 @@ class Transaction:
         return unknown
 
     def _check_taken_back(self, call: InnerCall) -> None:
-        """Raise the error of a taking back that has not reached the log. The transaction must not commit then."""
+        """Raise the error of a rollback that has not reached the log. The transaction must not commit then."""
         if call.taking_back is None or not call.taking_back.done() or call.taking_back.cancelled():
             return
         error = call.taking_back.exception()

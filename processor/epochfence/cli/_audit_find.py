@@ -26,7 +26,7 @@ AsJson = Annotated[bool, typer.Option("--json", help="Print each call as one lin
 
 
 def register(audit: typer.Typer) -> None:
-    """Add the verbs to `audit`."""
+    """Add the subcommands to `audit`."""
     audit.command(epilog="Example: epochfence audit find 4711 --since 2h")(find)
     audit.command(epilog="Example: epochfence audit conversation thread-7")(conversation)
 

@@ -1,7 +1,7 @@
 """Prints lines with columns, and JSON Lines. Colours are used only on a terminal.
 
-A rich Table needs all rows at once. These lines are printed one by one, also while a verb follows the log. On a narrow
-terminal, a row takes several lines.
+A rich Table needs all rows at once. These lines are printed one by one, also while a subcommand follows the log. On a
+narrow terminal, a row takes several lines.
 """
 
 import io
@@ -52,7 +52,7 @@ STATE_CELLS = max(map(len, State))
 class Cell(NamedTuple):
     """One column of a line. `text` must be printable. `width` 0 means the width of the text.
 
-    `yields` marks the id that people copy. At most one cell of a line has it. The id is never cropped.
+    `yields` marks the id that users copy. At most one cell of a line has it. The id is never cropped.
     """
 
     text: str
@@ -176,7 +176,7 @@ def broken(line: Text, width: int) -> Iterable[Text]:
 
 
 def to_copy(line: str) -> Text:
-    """A line that people copy, such as a command. It is never broken."""
+    """A line that users copy, such as a command. It is never broken."""
     return Text(line, no_wrap=True)
 
 

@@ -1,4 +1,4 @@
-"""The options that choose what a verb reads: a log or an export, and a range of time."""
+"""The options that choose what a subcommand reads: a log or an export, and a range of time."""
 
 import logging
 import os
@@ -58,7 +58,7 @@ def _time_ms(option: str, text: str | None) -> int | None:
 
 
 def log_options(bootstrap_servers: str | None, prefix: str | None) -> str:
-    """The options that let a printed command use the same log. --config and --log reach a verb as variables."""
+    """The options that let a printed command use the same log. --config and --log reach a subcommand as variables."""
     log_file = None
     if bootstrap_servers is None:
         log_file = os.environ.get("EPOCHFENCE_LOG") or None
@@ -72,7 +72,7 @@ def log_options(bootstrap_servers: str | None, prefix: str | None) -> str:
 
 
 def log_options_for_any_folder(bootstrap_servers: str | None, prefix: str | None) -> str:
-    """The options that name the log in any shell and folder, for example for the reader of an alarm."""
+    """The options that name the log in any shell and folder, for example for the reader of an alert."""
     settings = load_settings(bootstrap_servers=bootstrap_servers, topic_prefix=prefix)
     config = at_home(Path(os.environ.get(CONFIG_VARIABLE) or "epochfence.toml"))
     address = find_log(settings)

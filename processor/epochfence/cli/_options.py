@@ -1,4 +1,4 @@
-"""Options that several verbs have, each with one definition and one help text."""
+"""Options that several subcommands have, each with one definition and one help text."""
 
 from typing import Annotated
 

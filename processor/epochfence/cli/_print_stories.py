@@ -45,7 +45,7 @@ def fact_lines(story: Story, *, conversation: bool = True, whole: bool = False) 
 
 
 def step_lines(story: Story) -> Iterator[Text]:
-    """The commands among which a person chooses."""
+    """The commands among which a user chooses."""
     for step in next_steps(story):
         yield Text(f"  {step.when}:")
         yield to_copy(f"    {step.command}")

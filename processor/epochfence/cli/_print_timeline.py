@@ -18,7 +18,7 @@ from epochfence.text.printable import printable
 _LABEL = 12
 _FOREIGN = 48
 _TO_COPY = 1_000
-"""People copy keys and the names of tools. No key that epochfence makes is this long."""
+"""Users copy keys and the names of tools. No key that epochfence makes is this long."""
 
 
 def timeline_lines(timeline: Timeline) -> Iterator[Text]:
@@ -36,7 +36,7 @@ def timeline_lines(timeline: Timeline) -> Iterator[Text]:
     unsettled = ""
     if last is not None and last.unsettled:
         unsettled = ", unsettled"
-    call = f"call {printable(timeline.call_id)}"  # never cropped, because people copy it
+    call = f"call {printable(timeline.call_id)}"  # never cropped, because users copy it
     known = f"partition {timeline.partition}: {len(timeline.moments)} decisions, {stands}{unsettled}"
     fits = cell_len(call) + 2 + cell_len(known) <= room()
     yield from map(Text, [f"{call}, {known}"] if fits else [call, known])

@@ -1,4 +1,4 @@
-"""Shows the progress of a long verb on standard error."""
+"""Shows the progress of a long subcommand on standard error."""
 
 import time
 from collections.abc import Callable, Iterator

@@ -1,6 +1,6 @@
-"""Standard input, output and error for all verbs. They may be a terminal, a pipe, a full disk or closed.
+"""Standard input, output and error for all subcommands. They may be a terminal, a pipe, a full disk or closed.
 
-`main` connects them once. After that a verb prints as usual.
+`main` connects them once. After that a subcommand prints as usual.
 """
 
 import codecs
@@ -36,11 +36,11 @@ class ReaderLeftError(EpochfenceError):
 
 
 class Loss(Enum):
-    """The reaction of a verb to lost output."""
+    """The reaction of a subcommand to lost output."""
 
     ENDS_IT = auto()
     IS_TOLD_AT_THE_END = auto()
-    """The verb has other work than printing, so it goes on."""
+    """The subcommand has other work than printing, so it goes on."""
     IS_IGNORED = auto()
 
 
@@ -117,7 +117,7 @@ def _legible(error: UnicodeError) -> tuple[str, int]:
 
 
 def output_loss(loss: Loss) -> None:
-    """Set the reaction of this verb to lost output. The default is to end."""
+    """Set the reaction of this subcommand to lost output. The default is to end."""
     descriptor = _output()
     if descriptor is not None:
         descriptor.loss = loss
@@ -136,7 +136,7 @@ def finished() -> EpochfenceError | None:
 
 
 def end_if_reader_left() -> None:
-    """Raise ReaderLeftError if the output is a pipe without a reader. A verb that waits has no write to notice it."""
+    """Raise ReaderLeftError if the output is a pipe without a reader. An idle subcommand would not notice it."""
     descriptor = _output()
     if descriptor is not None:
         poll = select.poll()
@@ -164,7 +164,7 @@ def input_lines(busy: Callable[[], bool] = lambda: False) -> Iterator[bytes | No
 
 
 def notify(line: str) -> None:
-    """Print a message for a person to standard error."""
+    """Print a message for a user to standard error."""
     print(f"epochfence: {printable(line)}", file=sys.stderr, flush=True)
 
 

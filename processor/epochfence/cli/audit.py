@@ -1,4 +1,4 @@
-"""`epochfence audit`: verifies the log, and shows what happened. Each of its verbs is a module `_audit_*`."""
+"""`epochfence audit`: verifies the log, and shows what happened. Each of its subcommands is a module `_audit_*`."""
 
 import typer
 

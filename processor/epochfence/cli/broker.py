@@ -90,6 +90,6 @@ def _print(running: RunningBroker, as_json: bool) -> None:
     else:
         typer.echo(f"running at {running.bootstrap_servers} (pid {running.pid}, data in {running.directory})")
         if running.clients is not None:
-            typer.echo(f"it needs a user: give --config {running.clients}/ROLE.toml to the other verbs")
+            typer.echo(f"it needs a user: give --config {running.clients}/ROLE.toml to the other subcommands")
         elif running.directory != default_directory().expanduser().resolve():
-            typer.echo(f"other verbs find it with EPOCHFENCE_BROKER_DIR={quote(str(running.directory))}")
+            typer.echo(f"other subcommands find it with EPOCHFENCE_BROKER_DIR={quote(str(running.directory))}")

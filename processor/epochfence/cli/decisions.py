@@ -213,7 +213,7 @@ def decision_cells(committed: CommittedDecision) -> list[Cell]:
 
 
 def decision_notes(decision: Decision) -> str:
-    """Alarms about a decision in words, or an empty text."""
+    """Warnings about a decision in words, or an empty text."""
     notes = []
     if decision.orphaned_effect:
         notes.append("an effect that no commit covers")

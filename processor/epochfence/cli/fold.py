@@ -94,7 +94,7 @@ def parameters_in_force(options: Mapping[str, int | None], *, may_be_set: bool =
     has_variables = any(name.upper().startswith("EPOCHFENCE_") for name in os.environ)
     if not may_be_set or not (has_variables or os.path.lexists("epochfence.toml")):
         return Parameters(**given)
-    # Loading the settings takes longer than the rest of this verb, so it is only done if there are any.
+    # Loading the settings takes longer than the rest of this subcommand, so it is only done if there are any.
     from epochfence.settings import load_settings
 
     settings = load_settings()
@@ -102,6 +102,6 @@ def parameters_in_force(options: Mapping[str, int | None], *, may_be_set: bool =
 
 
 def _shown() -> bool:
-    """Called when no input is there. A person who typed the last line must see its decision now."""
+    """Called when no input is there. A user who typed the last line must see its decision now."""
     sys.stdout.flush()
     return False

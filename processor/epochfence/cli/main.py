@@ -1,6 +1,6 @@
 """The command line.
 
-Each verb is a module without logic of its own. docs/reference/cli.md is generated from the help texts.
+Each subcommand is a module without logic of its own. docs/reference/cli.md is generated from the help texts.
 """
 
 import gc
@@ -36,12 +36,12 @@ GROUPS = {
     "Connect other programs": ("send", "decisions", "publish"),
     "Try the protocol": ("demo", "simulate", "fold", "explore"),
 }
-"""The reader's job -> its verbs. The help and docs/reference/cli.md have this order, with the everyday jobs first."""
+"""The reader's job -> its subcommands. The help and docs/reference/cli.md have this order, everyday jobs first."""
 VERBS = {verb: group for group, verbs in GROUPS.items() for verb in verbs}
-"""Verb -> its group. The verb's module in this package has the same name."""
+"""Subcommand -> its group. The subcommand's module in this package has the same name."""
 
 _OF_KAFKA = ("epochfence.cli.topics", "epochfence.cli.demo", "epochfence.cli.publish")
-"""Verbs that need a cluster, so they have no `--log`."""
+"""Subcommands that need a cluster, so they have no `--log`."""
 
 
 @contextmanager
@@ -66,13 +66,13 @@ def _settings_in(config: str | None, log: str | None = None) -> Iterator[None]:
 
 
 def _as_every_verb(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Add `--config` to a verb's function, and `--log` if the verb can use a log in a file.
+    """Add `--config` to a subcommand's function, and `--log` if the subcommand can use a log in a file.
 
-    It also replaces `~` in the verb's paths, because a shell does not do this in `--html=~/a`.
+    It also replaces `~` in the subcommand's paths, because a shell does not do this in `--html=~/a`.
     """
     signature = inspect.signature(function)
     if "config" in signature.parameters:
-        return function  # already done: the commands of some verbs are created once for all calls
+        return function  # already done: the commands of some subcommands are created once for all calls
     options: dict[str, Any] = {"config": ConfigFile}
     if "bootstrap_servers" in signature.parameters and function.__module__ not in _OF_KAFKA:
         options["log"] = LogFile
@@ -122,7 +122,7 @@ def unwrapped(text: str) -> str:
 
 
 class _Verbs(TyperGroup):
-    """Imports a verb's module when the verb is used. So `run` does not import the explorer or the demo.
+    """Imports a subcommand's module when the subcommand is used. So `run` does not import the explorer or the demo.
 
     Newer releases of Typer contain their own click, so no type name fits all releases.
     """
@@ -172,7 +172,7 @@ def _root(
     ),
 ) -> None:
     context.with_resource(_settings_in(config))
-    # This runs after the import of the verb's module, and before its function. See main().
+    # This runs after the import of the subcommand's module, and before its function. See main().
     _leave_to_the_end()
     gc.enable()
 
@@ -183,10 +183,10 @@ def _leave_to_the_end() -> None:
 
 
 def main() -> None:
-    """Run a verb. A user's mistake or a fault of the cluster gives one line on standard error and an exit code."""
+    """Run a subcommand. A user's mistake or a fault of the cluster gives one line on stderr and an exit code."""
     connect()
     # Imported modules stay in memory until the end. Searching them for garbage would take a quarter of the time of a
-    # short verb.
+    # short subcommand.
     gc.disable()
     code: Any = 0
     failure: EpochfenceError | None = None

@@ -134,7 +134,7 @@ def _resolution(*, done: bool, keep: bool) -> Resolution:
 async def _resolve_one(
     settings: Settings, call_id: str, chosen: _CallSelection, resolution: Resolution, note: str, as_json: bool
 ) -> None:
-    """Resolve one call and print its state. A call whose tool has no undo goes back to a person at once."""
+    """Resolve one call and print its state. A call whose tool has no undo goes back to an operator at once."""
     undoless_tools = set[str]()
     async with connect(settings) as connection:
         operator = Operator(connection, f"operator {user_name()}")
@@ -183,7 +183,7 @@ def _print_decision(as_json: bool, committed: CommittedDecision) -> None:
 async def _resolve_all(
     settings: Settings, chosen: _CallSelection, resolution: Resolution, note: str, as_json: bool, *, apply: bool
 ) -> None:
-    """Resolve the chosen calls that need a person. Without `apply`, only list them."""
+    """Resolve the chosen calls that need an operator. Without `apply`, only list them."""
     async with connect(settings) as connection:
         operator = Operator(connection, f"operator {user_name()}")
         calls = await operator.standing(

@@ -1,4 +1,4 @@
-"""`epochfence topics`: creates the topics that topics/ describes, checks them, and prints the rights of each role."""
+"""`epochfence topics`: creates the topics that topics/ describes, checks them, and prints the ACLs of each role."""
 
 import json
 from dataclasses import asdict
@@ -47,7 +47,7 @@ Replication = Annotated[
 
 
 class AclFormat(StrEnum):
-    """The form in which rights are printed."""
+    """The form in which ACLs are printed."""
 
     KAFKA_ACLS = "kafka-acls"
     STRIMZI = "strimzi"

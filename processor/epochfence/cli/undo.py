@@ -1,4 +1,4 @@
-"""`epochfence undo`: takes back a call or the calls of a conversation."""
+"""`epochfence undo`: rolls back a call or the calls of a conversation."""
 
 import asyncio
 import json

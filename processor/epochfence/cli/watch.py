@@ -1,4 +1,4 @@
-"""`epochfence watch`: tells people about each call that needs one."""
+"""`epochfence watch`: sends an alert for each escalated call."""
 
 import time
 from pathlib import Path

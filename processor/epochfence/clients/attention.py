@@ -1,13 +1,13 @@
-"""Tells a program about the calls that need a person: in its own log, and through its function `on_attention`.
+"""Tells a program about the calls that need an operator: in its own log, and through its function `on_attention`.
 
 Each call is told at least once, through a crash at any line:
 
-1. The decision after which a call needs a person waits here, until the function has returned for it.
+1. The decision after which a call needs an operator waits here, until the function has returned for it.
 2. Meanwhile the position where the next start begins to read stays at that decision.
 3. Nothing is told before all committed decisions were read, because a later one may have closed the call.
 
 An *all-clear* says that such a call has ended. It takes the same three steps, and is only sent if the program asks for
-it with `with_all_clear`: a function of an earlier release would take it for an alarm.
+it with `with_all_clear`: a function of an earlier release would take it for an alert.
 """
 
 import asyncio
@@ -47,7 +47,7 @@ _RETRY_MAX_S = 60.0
 
 @dataclass(frozen=True, slots=True)
 class _WithAllClear:
-    """Two functions of the user as one: the first gets the alarms, and the second the all-clears."""
+    """Two functions of the user as one: the first gets the alerts, and the second the all-clears."""
 
     on_attention: AttentionFunction
     on_all_clear: AttentionFunction
@@ -57,10 +57,10 @@ class _WithAllClear:
 
 
 def with_all_clear(on_attention: AttentionFunction, on_all_clear: AttentionFunction) -> AttentionFunction:
-    """A value for the option `on_attention` that also tells when a call needs no person any more.
+    """A value for the option `on_attention` that also tells when a call needs no operator any more.
 
-    `on_all_clear` gets the `Story` of a call that has needed a person, when the call is undone or kept. If it raises,
-    it is called again later. Raises UsageError if one of the two is no function.
+    `on_all_clear` gets the `Story` of a call that has needed an operator, when the call is undone or kept. If it
+    raises, it is called again later. Raises UsageError if one of the two is no function.
 
     Example:
 
@@ -82,7 +82,7 @@ def with_all_clear(on_attention: AttentionFunction, on_all_clear: AttentionFunct
 
 
 class Attention:
-    """Tells the calls that need a person, of the tools for which `is_ours` is true.
+    """Sends alerts for the escalated calls, of the tools for which `is_ours` is true.
 
     `function` is the user's `on_attention`. `moved` is called when a call was told, because the position in `held` may
     then move on.
@@ -105,15 +105,15 @@ class Attention:
         self._is_resumed = False
         self._has_caught_up = False
         self._troubled: dict[str, CallView] = {}
-        """The calls that have needed a person, until they end."""
+        """The calls that have needed an operator, until they end."""
         self._alarmed: set[str] = set()
-        """The calls whose alarm may have reached a person, until their all-clear has."""
+        """The calls whose alert may have reached an operator, until their all-clear has."""
         self._given_up: set[str] = set()
-        """The open calls whose giving up this start has read. No earlier start has raised an alarm for them."""
+        """The open calls whose giving up this start has read. No earlier start has raised an alert for them."""
         self._unlogged: dict[str, str] = {}
-        """The tool of each call whose alarm the program has not logged yet, by call_id."""
+        """The tool of each call whose alert the program has not logged yet, by call_id."""
         self._untold: dict[str, CommittedDecision] = {}
-        """The decision that raises the alarm of each call, or that ends the call."""
+        """The decision that raises the alert of each call, or that ends the call."""
         self._untried: set[str] = set()
         """The calls in `_untold` for which the user's function has not been called yet."""
         self._wake = asyncio.Event()
@@ -121,7 +121,7 @@ class Attention:
         self._telling: asyncio.Task[None] | None = None
 
     def begin_at(self, positions: Mapping[int, int]) -> None:
-        """Note the positions that an earlier start has stored. That start may have raised alarms."""
+        """Note the positions that an earlier start has stored. That start may have raised alerts."""
         self._is_resumed = bool(positions)
 
     @property
@@ -139,9 +139,9 @@ class Attention:
             self._follow_change(call, committed)
 
     def _take_untroubled(self, committed: CommittedDecision) -> None:
-        """Begin to follow a call if it needs a person now.
+        """Begin to follow a call if it needs an operator now.
 
-        After a restart, a call that ends may have had its alarm from the earlier start. So it is queued for an
+        After a restart, a call that ends may have had its alert from the earlier start. So it is queued for an
         all-clear, unless this start has read that it was given up.
         """
         decision = committed.decision
@@ -154,14 +154,14 @@ class Attention:
                 self._given_up.add(decision.call_id)
             elif decision.event is EventType.COMPENSATION and not state.is_open:
                 if decision.call_id not in self._given_up:
-                    self._queue(committed)  # its story will show whether it has needed a person
+                    self._queue(committed)  # its story will show whether it has needed an operator
                 self._given_up.discard(decision.call_id)
 
     def _follow_change(self, call: CallView, committed: CommittedDecision) -> None:
         """Handle a change of a followed call.
 
-        If it needs a person now, its alarm is queued. Otherwise a waiting alarm is dropped, and at the call's end its
-        all-clear is queued.
+        If it needs an operator now, its alert is queued. Otherwise a waiting alert is dropped, and at the call's end
+        its all-clear is queued.
         """
         call_id = call.call_id
         if call.state is State.NEEDS_A_PERSON:
@@ -181,7 +181,7 @@ class Attention:
             self._queue(committed)
 
     def _note_alarm(self, call_id: str) -> None:
-        """Remember that a person may have got an alarm for this call, so that it gets an all-clear."""
+        """Remember that an operator may have got an alert for this call, so that it gets an all-clear."""
         if self._gives_all_clear:
             self._alarmed.add(call_id)
 

@@ -17,7 +17,7 @@ RETRY_MAX_S = 5.0
 
 
 def pauses_s() -> Iterator[float]:
-    """The pauses between attempts, in seconds: each is twice the one before it, up to 5 s."""
+    """The exponential backoff between attempts, in seconds: each is twice the one before it, up to 5 s."""
     return backoffs(RETRY_FIRST_S, RETRY_MAX_S)
 
 

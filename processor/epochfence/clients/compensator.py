@@ -115,7 +115,7 @@ class Compensator(DispatchLoop):
     - `concurrency`: the largest number of functions that run at the same time.
     - `is_ours`: for several processes with the same handlers. It says whether this process has made the call with a
       call_id. The others leave the call to this process for 3 s, or half of the call's `timeout_ms`.
-    - `on_attention`: gets the `epochfence.stories.Story` of each call of these tools that needs a person, at least
+    - `on_attention`: gets the `epochfence.stories.Story` of each call of these tools that needs an operator, at least
       once. If it raises, it is called again later.
     - `policy`: a fence gives its own, which also recovers abandoned calls. `grace_ms`: the time for the last undos at
       the end of an `async with` block.
@@ -281,7 +281,7 @@ class Compensator(DispatchLoop):
         self._policy.on_start([opened for opened in self._open if self._handler(opened.tool) is None])
 
     async def _end(self) -> None:
-        """Stop telling calls that need a person, and wait for the journal's last reads and writes."""
+        """Stop sending alerts, and wait for the journal's last reads and writes."""
         await self._policy.close()
         await self._attention.close()
         await self._looking.close()
@@ -290,7 +290,7 @@ class Compensator(DispatchLoop):
     async def _save(self, positions: Mapping[int, int]) -> None:
         """Write to the journal where the next start reads, and erase the payloads that the log has accepted.
 
-        The positions stay before each call of which a person is not told yet. Old keys are forgotten once an hour.
+        The positions stay before each call of which an operator is not told yet. Old keys are forgotten once an hour.
         """
         now_ms = self._connection.now_ms()
         await in_thread(self._keys.move, self._attention.held(self._policy.held(positions)))
@@ -484,7 +484,7 @@ class Compensator(DispatchLoop):
         await self._send(replace(event, event_id=new_id(), payload=None))
 
     def _take(self, batch: Batch) -> None:
-        """Take a batch of decisions. When all are read, begin to tell the calls that need a person."""
+        """Take a batch of decisions. When all are read, begin to send alerts."""
         super()._take(batch)
         if batch.caught_up:
             self._attention.tell()

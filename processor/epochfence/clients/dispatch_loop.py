@@ -473,7 +473,7 @@ class DispatchLoop(ABC):
     # ---- saving ---------------------------------------------------------------------------------------------------
 
     async def _save_as_it_moves(self) -> None:
-        """Save the positions after they have moved, at most once in SAVE_EVERY_S. A failed save is tried again."""
+        """Save the positions after they have moved, at most once in SAVE_EVERY_S. A failed save is retried."""
         while True:
             await self._moved.wait()
             await asyncio.sleep(SAVE_EVERY_S)

@@ -1,6 +1,6 @@
 """A client of the ledgers: named, ordered lists of entries in the log (protocol, *Ledgers*).
 
-It needs the rights to write `tool-calls` and to read `decisions`, which a planner has.
+It needs the permissions to write `tool-calls` and to read `decisions`, which a planner has.
 """
 
 from collections import OrderedDict

@@ -1,4 +1,4 @@
-"""Resolves calls whose effect may still exist: a person repeats the undo, or says that it is gone or stays."""
+"""Resolves calls whose effect may still exist: an operator repeats the undo, or says that it is gone or stays."""
 
 import asyncio
 from collections.abc import AsyncIterator, Iterable
@@ -45,12 +45,12 @@ class Resolved(NamedTuple):
 
     @property
     def kept(self) -> bool:
-        """Whether a person has said that the effect stays."""
+        """Whether an operator has said that the effect stays."""
         return self.newest is not None and state_after(self.newest.decision) is State.KEPT
 
 
 class Operator:
-    """Acts for a person on calls that are ESCALATED, unsettled, or have a reported effect.
+    """Acts for an operator on calls that are ESCALATED, unsettled, or have a reported effect.
 
     `name` is written into the log as the source. The log does not prove it.
 
@@ -73,7 +73,7 @@ class Operator:
                     await planner.settled("order/42", within_ms=30_000)
                 operator = Operator(connection, "support")
                 assert [call.call_id for call in await operator.standing()] == ["order/42"]
-                async for found in operator.done("order/42"):  # a person has refunded it by hand
+                async for found in operator.done("order/42"):  # an operator has refunded it by hand
                     print(found.decision.verdict)
                 assert await operator.standing() == []
 
@@ -122,7 +122,7 @@ class Operator:
             yield await self._send_fence(watch, state)
 
     async def leave_to_a_person(self, again: Decision) -> CommittedDecision:
-        """After `compensate_again`, keep the call among those that need a person until its undo has succeeded.
+        """After `compensate_again`, keep the call among those that need an operator until its undo has succeeded.
 
         `again` is the decision that released the undo. This says at once what the watchdog says after its deadline.
         """
@@ -305,12 +305,12 @@ def _may_have_reported_effect(decision: Decision) -> bool:
 
 
 def _is_closed(decision: Decision) -> bool:
-    """Whether this decision has accepted an answer, and nothing is left for a person."""
+    """Whether this decision has accepted an answer, and nothing is left for an operator."""
     return decision.verdict in (Verdict.COMMIT, Verdict.SETTLE) and not waits_for_a_person(decision)
 
 
 def _nothing_to_resolve(decision: Decision) -> NothingToResolveError:
-    """The error for a call that needs no person. It says how the call has ended, as far as one decision shows."""
+    """The error for a call that needs no operator. It says how the call has ended, as far as one decision shows."""
     if decision.status is not Status.COMMITTED:
         outcome = _OPEN.get(decision.status, "failed")
     elif decision.committed_by is CommittedBy.COMPENSATION:
@@ -331,9 +331,9 @@ def waits_for_a_person(decision: Decision) -> bool:
 
 
 def is_what_was_wanted(decision: Decision, *, done: bool) -> bool:
-    """Whether the last decision did what the person asked for.
+    """Whether the last decision did what the operator asked for.
 
-    With `done` the person wanted to close the call, and otherwise to have its compensation released again.
+    With `done` the operator wanted to close the call, and otherwise to have its compensation released again.
     """
     if done:
         return not waits_for_a_person(decision)

@@ -3,7 +3,7 @@
 Each of them was read from a committed decision, except `Unknown`: no decision was read in time. An unknown outcome is
 not a failure, because the call may have opened, run or committed. Ask again with the same ids.
 
-`reason` says in a few words why the call was given up. It is for people and models. Two outcomes that differ only in
+`reason` says in a few words why the call was given up. It is for users and models. Two outcomes that differ only in
 their reasons are equal. docs/clients/planner.md has a table of the states.
 """
 
@@ -61,7 +61,7 @@ class Committed:
 class KeptAnswer(Committed):
     """A finishing call has answered after its fence. Its result was rejected, and the fence has kept its effect.
 
-    It is a `Committed`, because its answer is final and its effect can be taken back like that of any success.
+    It is a `Committed`, because its answer is final and its effect can be rolled back like that of any success.
     """
 
 
@@ -113,7 +113,7 @@ class Cancelled:
 
 @dataclass(frozen=True, slots=True)
 class Escalated:
-    """No epochs are left, so a person must resolve the call (`epochfence resolve`).
+    """No epochs are left, so an operator must resolve the call (`epochfence resolve`).
 
     A late OK of the compensator still commits it.
     """
@@ -126,7 +126,7 @@ class Escalated:
 
 @dataclass(frozen=True, slots=True)
 class Kept(Escalated):
-    """The call was given up, and a person has decided that its effect stays (`epochfence resolve --keep`).
+    """The call was given up, and an operator has decided that its effect stays (`epochfence resolve --keep`).
 
     It is an `Escalated`, so a program that does not know this class never takes the effect for undone.
     """
@@ -134,7 +134,7 @@ class Kept(Escalated):
 
 @dataclass(frozen=True, slots=True)
 class Unknown:
-    """No committed decision came in time. `why` is for a person. Ask again with the same ids."""
+    """No committed decision came in time. `why` is for an operator. Ask again with the same ids."""
 
     call_id: str
     why: str
@@ -160,7 +160,7 @@ _STATES = {
 
 
 def state_of(outcome: Committed | Failed | Compensated | Compensating | Cancelled | Escalated) -> State:
-    """An outcome in people's words."""
+    """An outcome in plain words."""
     if getattr(outcome, "unsettled", False):
         return State.BEING_UNDONE
     return _STATES[type(outcome)]

@@ -54,7 +54,7 @@ def new_id(why: str = "") -> str:
     """A new event_id or execution_id.
 
     `why` becomes its first part. The decision repeats the id, so readers see the reason. A second line of `why` is a
-    detail for people: see `epochfence.protocol.conventions.remarks`.
+    detail for users: see `epochfence.protocol.conventions.remarks`.
     """
     random_part = os.urandom(16).hex()  # a fifth of the time of uuid.uuid4, and a call takes four
     if not why:

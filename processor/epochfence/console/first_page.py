@@ -46,7 +46,7 @@ class FirstPage(NamedTuple):
 class LogFollower:
     """Follows a log while its `with` block lasts. Each thread opens an archive of its own.
 
-    Entering returns when the calls that need a person are known. It raises the errors of `CallsNeedingAPerson`.
+    Entering returns when the calls that need an operator are known. It raises the errors of `CallsNeedingAPerson`.
     """
 
     def __init__(self, open_archive: Callable[[], Archive], window_ms: int) -> None:
@@ -100,7 +100,7 @@ class LogFollower:
                 self._over.wait(5 * _LOOK_EVERY_S)
 
     def _follow_waiting(self) -> None:
-        """Read the calls that need a person once a second, until the follower is closed."""
+        """Read the calls that need an operator once a second, until the follower is closed."""
         waiting = CallsNeedingAPerson(self._open_archive())
         while True:
             waiting.refresh()

@@ -39,7 +39,7 @@ class Pages:
         self._log_options = log_options
 
     def first(self, query: Query) -> str:
-        """The first page: the calls that need a person, then the counts."""
+        """The first page: the calls that need an operator, then the counts."""
         view = self._live.view()
         self._set_log_options(view.waiting[:_FIRST_PAGE_STORIES])
         tools = Counter[str | None](story.tool for story in view.waiting if not story.is_only_flagged)
@@ -60,7 +60,7 @@ class Pages:
         )
 
     def waiting(self, query: Query) -> str:
-        """All calls that need a person."""
+        """All calls that need an operator."""
         return self._list("Calls that need a person", self._live.view().waiting)
 
     def find(self, archive: Archive, query: Query) -> str:
@@ -128,7 +128,7 @@ class Pages:
 
 
 def _groups(waiting: Sequence[Story]) -> list[Group]:
-    """The calls that need a person, by tool and reason. The largest group comes first."""
+    """The calls that need an operator, by tool and reason. The largest group comes first."""
     examples: dict[tuple[str, str], list[str]] = {}
     for story in waiting:
         examples.setdefault((story.tool, reason_of(story)), []).append(story.call_id)

@@ -28,7 +28,7 @@ _SCENE_TIMEOUT_S = 45.0
 
 
 class _QuietCompensator(Compensator):
-    """The story itself tells of the late success, and that the seat has refused it. So no person is called."""
+    """The story itself tells of the late success, and that the seat has refused it. So no alert is sent."""
 
     def _has_function(self, tool: str) -> bool:
         return False

@@ -36,7 +36,7 @@ class RecordPlace(NamedTuple):
 
 @dataclass(frozen=True)
 class SceneStep:
-    """An action of a participant. `at_ms` counts from the beginning of the scene."""
+    """An action of a participant. `at_ms` counts from the beginning of the scenario."""
 
     at_ms: int
     call_id: str
@@ -48,7 +48,7 @@ class SceneStep:
 
 
 class SceneJournal:
-    """The steps of a scene. `show` gets each step as it happens. `check` raises if the scene cannot continue."""
+    """The steps of a scenario. `show` gets each step as it happens. `check` raises if the scenario cannot continue."""
 
     def __init__(
         self, world: World, show: Callable[[SceneStep], None], check: Callable[[], None] = lambda: None
@@ -100,13 +100,13 @@ class SceneJournal:
         self._changed.notify_all()
 
     def fail(self, error: EpochfenceError) -> None:
-        """A participant has failed, so the scene ends."""
+        """A participant has failed, so the scenario ends."""
         with self._changed:
             self._failure = self._failure or error
             self._changed.notify_all()
 
     def raise_if_over(self) -> None:
-        """Raise the error that ended the scene, if there is one."""
+        """Raise the error that ended the scenario, if there is one."""
         self._check()
         if self._failure is not None:
             raise self._failure

@@ -1,4 +1,4 @@
-"""Lets a person interrupt the demo safely, and gives it a topic prefix of its own."""
+"""Lets a user interrupt the demo safely, and gives it a topic prefix of its own."""
 
 import asyncio
 import signal
@@ -26,7 +26,7 @@ class Interrupted(KeyboardInterrupt):
 def interruptible() -> Iterator[None]:
     """Raise Interrupted at the first signal to end. Later signals wait until everything is cleaned up.
 
-    People press Ctrl-C twice. Without this, the second signal would stop the clean-up and leave a processor or a broker
+    Users press Ctrl-C twice. Without this, the second signal would stop the clean-up and leave a processor or a broker
     behind. The clean-up takes a limited time.
     """
 

@@ -1,4 +1,4 @@
-"""Says whether the hot path, the code between the fetch of a record and its decision, runs as machine code."""
+"""Says whether the hot path, the code between the fetch of a record and its decision, runs as compiled code."""
 
 from functools import cache
 from importlib.machinery import EXTENSION_SUFFIXES
@@ -7,7 +7,7 @@ from importlib.util import find_spec
 
 @cache
 def is_compiled() -> bool:
-    """Whether this installation has the machine code that hatch_build.py makes. It does not load that code."""
+    """Whether this installation has the compiled code that hatch_build.py makes. It does not load that code."""
     spec = find_spec("epochfence.engine.task")
     return spec is not None and str(spec.origin).endswith(tuple(EXTENSION_SUFFIXES))
 

@@ -47,7 +47,7 @@ class InputRecord:
 
 
 class _Queue:
-    """The waiting records of one input. It is a list, because machine code reads a list much faster than a deque."""
+    """The waiting records of one input. It is a list, because compiled code reads a list much faster than a deque."""
 
     def __init__(self, position: int) -> None:
         self.records: list[InputRecord] = []

@@ -72,7 +72,7 @@ class Recovered:
 
 
 class GapError(LogError):
-    """Inputs were deleted before they were decided. A person may accept that."""
+    """Inputs were deleted before they were decided. An operator may accept that."""
 
 
 class Recovery:

@@ -152,7 +152,7 @@ def timeout_of(record: CallRecord, source: str, now_ms: int) -> Timeout:
 
 
 def is_open(record: CallRecord) -> bool:
-    """Whether an answer is expected in the live epoch. An ESCALATED call waits for a person instead."""
+    """Whether an answer is expected in the live epoch. An ESCALATED call waits for an operator instead."""
     return record.status is Status.INFLIGHT or record.status is Status.COMPENSATING or record.cleanup_in_flight
 
 

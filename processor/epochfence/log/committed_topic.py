@@ -53,7 +53,7 @@ def open_topic(
     """Open a topic by its name without the prefix. `epochfence.log.choice.find_log` gives the address.
 
     While it reads, it calls `stop` at least every 100 ms; True ends the reading. It calls `notify` with a line for a
-    person if it has to wait. Raises UsageError if the topic is missing, ClusterError if no broker answers.
+    user if it has to wait. Raises UsageError if the topic is missing, ClusterError if no broker answers.
     """
     if is_file(address):
         return FileCommittedLog(path_of(address), settings.topic_prefix, name, stop)

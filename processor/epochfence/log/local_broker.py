@@ -92,14 +92,14 @@ class BrokerDirectory:
         return RunningBroker(f"127.0.0.1:{state.port}", pid, self.path, clients)
 
     def admin(self) -> "AdminClient":
-        """A client with all rights on the running broker, even a secure one."""
+        """A client with all permissions on the running broker, even a secure one."""
         from confluent_kafka.admin import AdminClient
 
         bootstrap_servers, options = self.own_access()
         return AdminClient({"bootstrap.servers": bootstrap_servers, **options}, logger=LIBRDKAFKA_LOGGER)
 
     def own_access(self) -> tuple[str, dict[str, Any]]:
-        """The address for this program's own connections, with all rights, and librdkafka's settings for it."""
+        """The address for this program's own connections, with all permissions, and librdkafka's settings for it."""
         state = self.read_state()
         assert state is not None, "it was written before the process was started"
         if state.internal_port is None:

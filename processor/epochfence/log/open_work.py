@@ -60,7 +60,7 @@ def _key_of(ledger: str) -> str:
 
 
 def _undone_by(undo: CallRecord) -> str:
-    """The call_id of the success that this undo takes back.
+    """The call_id of the success that this undo rolls back.
 
     The undo's own id may be a hash, so this reads its idempotency key, which is the success's call_id or its CallRef.
     """

@@ -10,7 +10,7 @@ from epochfence.log.interface import CommittedRecord
 class TimeMerge:
     """Takes the records of each partition in order, and gives all of them in the order of their timestamps.
 
-    Partitions have no common order, but people read a list by time. If two timestamps are equal, the lower partition
+    Partitions have no common order, but users read a list by time. If two timestamps are equal, the lower partition
     comes first. A record waits until every partition has a record or has reached its end. A partition that was once at
     its end is not waited for again.
     """

@@ -95,7 +95,7 @@ class ToolConfig(_TomlTable):
     """The rules for one fenced tool."""
 
     in_doubt: Literal["undo", "finish"] = "undo"
-    """The end of a call whose client waits no longer. "undo": it is undone, or a person is asked if the tool has
+    """The end of a call whose client waits no longer. "undo": it is undone, or the call is escalated if the tool has
     no undo. "finish": it runs to its end, its effect is kept, and the model is told."""
     timeout_s: float = Field(default=30, gt=0, le=86_400)
     """The deadline of a call, after which it is undone. A call that is finished only waits this long for its start."""
@@ -111,7 +111,7 @@ class ToolConfig(_TomlTable):
     """The tool that removes the effect."""
     undo_arguments: Arguments = {}
     undo_covers: list[str] | None = None
-    """The arguments that `undo` is right for. If a call has another one, such as `overwrite`, a person is asked."""
+    """The arguments that `undo` is right for. If a call has another one, such as `overwrite`, the call is escalated."""
     undo_only_if: dict[str, Any] = {}
     """Argument -> the one value that `undo` and `undo_new` are right for. With `?` after its name, a call may also
     leave the argument out."""
@@ -119,7 +119,7 @@ class ToolConfig(_TomlTable):
     """The tool that removes the effect if `before` has found nothing."""
     undo_new_arguments: Arguments = {}
     needs_answer: Pattern | None = None
-    """If set, the undo runs only after a successful answer that matches this. Otherwise a person is asked."""
+    """If set, the undo runs only after a successful answer that matches this. Otherwise the call is escalated."""
     absent: Pattern | None = None
     """If an error of the undo matches this, there is nothing to undo."""
     undo_failed: Pattern | None = None
@@ -253,9 +253,9 @@ class ServerConfig(_TomlTable):
     settle_s: float = Field(default=10, ge=0, le=86_400)
     """Time in which a dead server's call may still have an effect elsewhere. After it, the call is undone again."""
     on_attention: str | None = Field(default=None, pattern=r"^[^\x00]*[^\s\x00][^\x00]*$")
-    """A shell command for each call that needs a person, as with `epochfence watch --exec`."""
+    """A shell command for each call that needs an operator, as with `epochfence watch --exec`."""
     all_clear: bool = False
-    """Whether `on_attention` also runs when a call needs a person no longer."""
+    """Whether `on_attention` also runs when a call needs an operator no longer."""
 
     @model_validator(mode="after")
     def _is_somewhere(self) -> "ServerConfig":

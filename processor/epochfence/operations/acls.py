@@ -1,4 +1,4 @@
-"""Gives the roles their rights on a cluster: as commands, as users for Strimzi, or directly."""
+"""Gives the roles their ACLs on a cluster: as commands, as users for Strimzi, or directly."""
 
 import re
 import shlex
@@ -82,7 +82,7 @@ def principals_of(roles: Sequence[Role], named: Sequence[str]) -> dict[Role, lis
 
 
 def grants_of(principals: Mapping[Role, Sequence[str]], prefix: str) -> list[Grant]:
-    """All rights that these principals need."""
+    """All ACLs that these principals need."""
     return [
         Grant(role, principal, right)
         for role, all_of_it in principals.items()
@@ -92,7 +92,7 @@ def grants_of(principals: Mapping[Role, Sequence[str]], prefix: str) -> list[Gra
 
 
 def _by_resource(grants: Iterable[Grant]) -> dict[Right, list[str]]:
-    """The resources (as rights without an operation), with the operations on each."""
+    """The resources (as ACLs without an operation), with the operations on each."""
     operations: dict[Right, list[str]] = {}
     for right in dict.fromkeys(grant.right for grant in grants):
         operations.setdefault(right._replace(operation=""), []).append(right.operation)
@@ -160,9 +160,9 @@ def _camel(operation: str) -> str:
 
 
 def apply_grants(admin: AdminClient, grants: Sequence[Grant]) -> list[Grant]:
-    """Set the missing rights on the cluster and return them. It removes none.
+    """Set the missing ACLs on the cluster and return them. It removes none.
 
-    Raises AccessError if this client may not set rights, ClusterError if the cluster does not answer.
+    Raises AccessError if this client may not set ACLs, ClusterError if the cluster does not answer.
     """
     there = _rights_on_cluster(admin)
     lacking = {_binding(grant): grant for grant in grants if _binding(grant) not in there}
@@ -186,7 +186,7 @@ def _rights_on_cluster(admin: AdminClient) -> set[AclBinding]:
         AclPermissionType.ALLOW,
     )
     listed = admin.describe_acls(anything, request_timeout=ANSWER_TIMEOUT_S)
-    return set(wait("read the rights on the cluster", listed, "DESCRIBE on the cluster"))
+    return set(wait("read the ACLs on the cluster", listed, "DESCRIBE on the cluster"))
 
 
 def _binding(grant: Grant) -> AclBinding:

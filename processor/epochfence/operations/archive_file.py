@@ -81,7 +81,7 @@ class FileArchiver:
         steady_ms = now_ms if self._trust_clock else steady_ms_of(self._log, now_ms)
         forget_ms = safe_to_forget_before_ms(self._log, self._decoder, steady_ms - age_ms)
         held_by = self._held_by(now_ms - age_ms)
-        # Behind a call that needs a person, all records would be kept. They stay in their packs, which are smaller.
+        # Behind a call that needs an operator, all records would be kept. They stay in their packs, which are smaller.
         done = Archived(forget_ms if held_by else steady_ms - age_ms, held_by=held_by)
         done.kept = [call_id for call_id in self._not_over(now_ms - age_ms) if call_id not in held_by]
         done.delayed = sum(self._log.count_closed_between(n, forget_ms, now_ms - age_ms) for n in self._numbers)

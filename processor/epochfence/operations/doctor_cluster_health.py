@@ -22,9 +22,9 @@ _NEWEST: OffsetSpec = OffsetSpec.max_timestamp()  # type: ignore[no-untyped-call
 
 
 def refuse_missing_rights(admin: AdminClient, role: Role, prefix: str, kinds: Sequence[str] = (TOPIC, GROUP)) -> None:
-    """Raise AccessError if the role lacks a right for an examination or a repair.
+    """Raise AccessError if the role lacks an ACL for an examination or a repair.
 
-    Rights to write are only needed for `resolve`, so they are not checked.
+    ACLs to write are only needed for `resolve`, so they are not checked.
     """
     for_resolve = {right for right in rights_of("operator", prefix) if right.operation == "WRITE"}
     refuse_without(role, [right for right in missing_rights(admin, role, prefix, kinds) if right not in for_resolve])

@@ -88,7 +88,7 @@ def _call(partition: int, record: CallRecord, now_ms: int) -> _CallSummary:
         record.tool,
         record.opened_at_ms,
         record.live_since_ms,
-        waits=is_open and is_old,  # an escalated call waits for a person instead
+        waits=is_open and is_old,  # an escalated call waits for an operator instead
         may_stand=record.may_stand or is_flagged,
         is_late=record.has_reported_effect or is_flagged,
         is_flagged=is_flagged,

@@ -1,4 +1,4 @@
-"""`epochfence resolve` closes one call, or all chosen calls, in the way that a person says."""
+"""`epochfence resolve` closes one call, or all chosen calls, in the way that an operator says."""
 
 import getpass
 import os
@@ -21,7 +21,7 @@ OnDecision = Callable[[CommittedDecision], None]
 
 
 class Resolution(Enum):
-    """The way in which a person closes a call. The value is the state of a call right after it."""
+    """The way in which an operator closes a call. The value is the state of a call right after it."""
 
     UNDO_AGAIN = State.BEING_UNDONE
     DONE = State.UNDONE
@@ -35,7 +35,7 @@ class Resolution(Enum):
         return State.UNDONE
 
     def is_recorded_by(self, decision: Decision) -> bool:
-        """Whether the last decision of `Resolver.resolve` has done what the person asked for."""
+        """Whether the last decision of `Resolver.resolve` has done what the operator asked for."""
         if self is Resolution.KEEP:
             return state_after(decision) is State.KEPT
         return is_what_was_wanted(decision, done=self is Resolution.DONE)
@@ -71,7 +71,7 @@ def require_one_tool(name: str, calls: Iterable[CallRecord]) -> None:
 
 
 class Resolver:
-    """Resolves calls in one way. `on_decision` gets the decisions that a person should see, as they come."""
+    """Resolves calls in one way. `on_decision` gets the decisions that an operator should see, as they come."""
 
     def __init__(self, operator: Operator, resolution: Resolution, note: str, on_decision: OnDecision) -> None:
         self._operator = operator
@@ -84,7 +84,7 @@ class Resolver:
         try:
             return await self._resolve_exactly(call_id)
         except (NothingToResolveError, NoSuchCallError) as error:
-            try:  # a succeeded call needs a person if the call that undoes it does
+            try:  # a succeeded call needs an operator if the call that undoes it does
                 return await self._resolve_exactly(undo_id(call_id))
             except (NothingToResolveError, NoSuchCallError):
                 raise error from None
@@ -92,7 +92,7 @@ class Resolver:
     async def resolve_all(self, calls: Sequence[CallRecord], without_undo: Container[str] = ()) -> ResolvedCalls:
         """Resolve these calls, and wait for their undos. An error of one call does not stop the others.
 
-        A call of a tool `without_undo` that no compensator has answered is left to a person again.
+        A call of a tool `without_undo` that no compensator has answered is escalated again.
         """
         call_ids = [record.call_id for record in calls if record.may_stand]
         closed = 0

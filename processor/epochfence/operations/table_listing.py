@@ -1,4 +1,4 @@
-"""`epochfence table` lists the records that fit its options, each with its outcome in people's words."""
+"""`epochfence table` lists the records that fit its options, each with its outcome in plain words."""
 
 from collections.abc import Callable, Iterator, Mapping
 from typing import NamedTuple

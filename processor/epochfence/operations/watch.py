@@ -1,10 +1,10 @@
-"""Tells people about each call that needs one, at least once: by a line, a command or a webhook.
+"""Sends an alert for each escalated call, at least once: by a line, a command or a webhook.
 
-A start tells all calls that need a person at that moment, so nothing is lost while no watcher runs. A state file only
-prevents repetitions. A call enters it after all receivers have taken the call.
+A start alerts on all calls that need an operator at that moment, so nothing is lost while no watcher runs. A state file
+only prevents repetitions. A call enters it after all receivers have taken the call.
 
-An *all-clear* says that a call has ended after its alarm. A receiver of an earlier release would take it for an alarm,
-so it is only sent on request. The state file remembers the alarms that still lack their all-clear.
+An *all-clear* says that a call has ended after its alert. A receiver of an earlier release would take it for an alert,
+so it is only sent on request. The state file remembers the alerts that still lack their all-clear.
 """
 
 import json
@@ -25,13 +25,13 @@ from epochfence.system.files import replace_file
 _RETRY_FIRST_S = 1.0
 _RETRY_MAX_S = 60.0
 _NO_CALL = "\0"
-"""Begins the name of an alarm about a sender, which has no all-clear. No call_id begins with it."""
+"""Begins the name of an alert about a sender, which has no all-clear. No call_id begins with it."""
 _FAILURES_IN_A_ROW = 3
 """After this many a receiver counts as away, and the other calls wait for its next turn."""
 
 
 class _Alarm(NamedTuple):
-    """Names an alarm. A call that needs a person again has a new alarm, with a later time."""
+    """Names an alert. A call that needs an operator again has a new alert, with a later time."""
 
     incarnation: int | None
     since_ms: int
@@ -62,13 +62,13 @@ class _AlarmState(NamedTuple):
     """The content of the state file."""
 
     told: set[_Alarm]
-    """The present alarms that all receivers have taken."""
+    """The present alerts that all receivers have taken."""
     uncleared: set[_Alarm]
-    """The alarms that a receiver has taken without their all-clear."""
+    """The alerts that a receiver has taken without their all-clear."""
 
 
 class _ReceiverQueue:
-    """The alarms that one receiver has taken, and its pause after a failure."""
+    """The alerts that one receiver has taken, and its backoff after a failure."""
 
     def __init__(self, receiver: Receiver, memory: _AlarmState) -> None:
         self.receiver = receiver
@@ -124,8 +124,8 @@ class Alarms:
         self._queues = [_ReceiverQueue(receiver, self._saved) for receiver in receivers]
         self._ended: dict[_Alarm, Story] = {}
         self._seen_open: set[_Alarm] = set()
-        """Earlier alarms whose calls were being undone again at the last look. Only an OK can end them."""
-        self._save(self._saved)  # a file that cannot be written is refused before the first alarm
+        """Earlier alerts whose calls were being undone again at the last look. Only an OK can end them."""
+        self._save(self._saved)  # a file that cannot be written is refused before the first alert
 
     def tell(self, log_options: str = "", stopping: Callable[[], bool] = lambda: False) -> int:
         """Read the new decisions, and tell the calls that are due. Returns the number of calls that are not told."""
@@ -152,11 +152,11 @@ class Alarms:
         return {alarm for queue in self._queues for alarm in queue.uncleared.values()}
 
     def _look_again_at(self, call_id: str) -> None:
-        """A call or its undo has a new decision, so its alarms may have ended."""
+        """A call or its undo has a new decision, so its alerts may have ended."""
         self._seen_open -= {alarm for alarm in self._seen_open if call_id in (alarm.call_id, undo_id(alarm.call_id))}
 
     def _find_ended(self, waiting: Mapping[_Alarm, AlarmSubject]) -> None:
-        """Read what has become of the calls that had an alarm and do not wait any more."""
+        """Read what has become of the calls that had an alert and do not wait any more."""
         still_waiting = {alarm.call for alarm in waiting}
         left = {alarm for alarm in self._uncleared() if alarm.call not in still_waiting}
         self._ended = {alarm: story for alarm, story in self._ended.items() if alarm in left}
@@ -176,7 +176,7 @@ class Alarms:
                 self._ended[alarm] = story
 
     def _drop(self, alarm: _Alarm) -> None:
-        """Forget an alarm whose call is no longer in the log, and say so."""
+        """Forget an alert whose call is no longer in the log, and say so."""
         self._notify(f"call {alarm.call_id!r} gets no all-clear: its decisions are not in the log any more")
         for queue in self._queues:
             queue.uncleared.pop(alarm.call, None)

@@ -1,4 +1,4 @@
-"""Follows the inputs of misconfigured senders for `watch`. Each kind raises one alarm an hour while it goes on."""
+"""Follows the inputs of misconfigured senders for `watch`. Each kind raises one alert an hour while it goes on."""
 
 import time
 from dataclasses import dataclass
@@ -19,7 +19,7 @@ _LOOK_EVERY_S = 3.0
 
 @dataclass
 class RejectionAlarm:
-    """Has the fields of a `Story` that a receiver of alarms uses."""
+    """Has the fields of a `Story` that a receiver of alerts uses."""
 
     group: RejectionGroup
     log_options: str = ""
@@ -33,7 +33,7 @@ class RejectionAlarm:
 
     @property
     def dedup_key(self) -> str:
-        """32 hex digits that all alarms of this kind share."""
+        """32 hex digits that all alerts of this kind share."""
         return sha256("\0".join(self.group.kind).encode()).hexdigest()[:32]
 
     @property
@@ -55,7 +55,7 @@ class RejectionAlarm:
         return f"Inputs are rejected. {self.cause} To list the calls: {self.command}"
 
     def to_json(self) -> dict[str, Any]:
-        """The alarm as JSON data."""
+        """The alert as JSON data."""
         shared = {name: getattr(self, name) for name in ("call_id", "tool", "conversation", "cause", "command")}
         return shared | self.group.to_json()
 
@@ -70,7 +70,7 @@ class RejectionWatch:
         self._next_look_s = 0.0
 
     def refresh(self) -> list[RejectionAlarm]:
-        """Read on if that is due. Returns an alarm for each kind of the last day. Raises ClusterError."""
+        """Read on if that is due. Returns an alert for each kind of the last day. Raises ClusterError."""
         if time.monotonic() >= self._next_look_s:
             self._read_on()
             self._next_look_s = time.monotonic() + _LOOK_EVERY_S

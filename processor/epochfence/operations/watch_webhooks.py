@@ -1,4 +1,4 @@
-"""The ways by which an alarm leaves the program: a shell command and a webhook."""
+"""The ways by which an alert leaves the program: a shell command and a webhook."""
 
 import json
 import os
@@ -26,11 +26,11 @@ Receiver = Callable[[AlarmSubject], None]
 
 
 class NotTakenError(EpochfenceError):
-    """A receiver has not taken an alarm. The message has no address, because a webhook's address is its password."""
+    """A receiver has not taken an alert. The message has no address, because a webhook's address is its password."""
 
 
 def alarm_type(story: AlarmSubject) -> str:
-    """`attention` for a call, `all_clear` for a call that has ended since its alarm, or `rejected_inputs`."""
+    """`attention` for a call, `all_clear` for a call that has ended since its alert, or `rejected_inputs`."""
     if isinstance(story, RejectionAlarm):
         return "rejected_inputs"
     if story.state.is_open:
@@ -39,14 +39,14 @@ def alarm_type(story: AlarmSubject) -> str:
 
 
 def alarm_text(story: AlarmSubject) -> str:
-    """The alarm or the all-clear in one line."""
+    """The alert or the all-clear in one line."""
     if alarm_type(story) != "all_clear":
         return str(story)
     return f"All clear. {story}"
 
 
 def alarm_json(story: AlarmSubject) -> bytes:
-    """The alarm or the all-clear as a line of JSON. It has no arguments and no answer."""
+    """The alert or the all-clear as a line of JSON. It has no arguments and no answer."""
     # Chat programs show `text`, and take <…> in it for a mention or a link.
     fields = {"type": alarm_type(story), "text": alarm_text(story).replace("<", "&lt;"), **story.to_json()}
     fields["dedup_key"] = story.dedup_key
@@ -58,7 +58,7 @@ class Command:
 
     def __init__(self, command: str) -> None:
         if not command.strip():
-            raise UsageError("the command for alarms is empty")
+            raise UsageError("the command for alerts is empty")
         self._command = command
 
     def __call__(self, story: AlarmSubject) -> None:
@@ -92,14 +92,14 @@ class Command:
 
 
 class _NoRedirect(urllib.request.HTTPRedirectHandler):
-    """The library would follow with a GET, and the alarm would be lost."""
+    """The library would follow with a GET, and the alert would be lost."""
 
     def redirect_request(self, *_: Any, **__: Any) -> None:
         return None
 
 
 class Webhook:
-    """Posts the alarm as JSON. A status from 200 to 299 means that it is taken."""
+    """Posts the alert as JSON. A status from 200 to 299 means that it is taken."""
 
     def __init__(self, url: str) -> None:
         try:

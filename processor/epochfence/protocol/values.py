@@ -1,4 +1,4 @@
-"""How a value that is made for each record is written, so that it is fast as machine code too.
+"""How a value that is made for each record is written, so that it is fast as compiled code too.
 
     @mypyc_attr(acyclic=True)
     @dataclass(slots=True, init=False)

@@ -1,8 +1,8 @@
-"""The story of a call in people's words. The terminal, the pages, JSON and the alarms all render this one model.
+"""The story of a call in plain words. The terminal, the pages, JSON and the alerts all render this one model.
 
 - `story`: a `CallView` with its arguments, its answer and its texts.
 - `sentences`: the outcome of a call, in sentences.
-- `commands`: the commands that a person can type.
+- `commands`: the commands that an operator can type.
 - `bodies`: arguments and answers as JSON values.
 
 Nothing here reads a log or a clock.

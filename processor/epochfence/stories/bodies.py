@@ -28,7 +28,7 @@ def value_of(body: bytes | None) -> Any:
 
 
 def as_text(value: Any, indent: int | None = None) -> str:
-    """A value of `value_of` for a person."""
+    """A value of `value_of` for an operator."""
     if isinstance(value, str):
         return value
     return json.dumps(value, ensure_ascii=False, indent=indent)

@@ -1,4 +1,4 @@
-"""The commands that a person can type for a call. A sender's text in them is safe to paste into a shell."""
+"""The commands that an operator can type for a call. A sender's text in them is safe to paste into a shell."""
 
 import shlex
 from typing import NamedTuple
@@ -7,14 +7,14 @@ from epochfence.call_view import CallView, State
 
 
 class Advice(NamedTuple):
-    """A command for a person, and the case in which it is right."""
+    """A command for an operator, and the case in which it is right."""
 
     when: str
     command: str
 
 
 def next_steps(story: CallView) -> list[Advice]:
-    """The commands among which a person chooses. Empty if the call needs no person."""
+    """The commands among which an operator chooses. Empty if the call needs no operator."""
     if story.state is not State.NEEDS_A_PERSON:
         return []
     call_id = story.undo_call_id or story.call_id
@@ -51,7 +51,7 @@ def tool_option(tool: str) -> str:
 
 
 def shell_word(text: str) -> str:
-    """Quote a word for a shell, so that a person can copy it. Control characters are escaped as bash reads them."""
+    """Quote a word for a shell, so that an operator can copy it. Control characters are escaped as bash reads them."""
     if text.isprintable():
         return shlex.quote(text)
     return f"$'{''.join(map(_escape, text))}'"

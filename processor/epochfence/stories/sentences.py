@@ -1,4 +1,4 @@
-"""The sentences about a call for a person. A text claims no more than the log knows.
+"""The sentences about a call for an operator. A text claims no more than the log knows.
 
 A story has up to four parts: what the tool did, what the undo did, what is known of the effect, and which other calls
 wait for this one.
@@ -69,12 +69,12 @@ def function_name(tool: str) -> str:
 
 
 def is_named(tool: str, name: str) -> bool:
-    """Whether a person means this tool by this name. The name of its agent or server may be left out."""
+    """Whether an operator means this tool by this name. The name of its agent or server may be left out."""
     return tool == name or tool.endswith(f"/{name}")
 
 
 def headline_of(story: CallView) -> str:
-    """The state in a few words. For a kept or finished call, it also names the fence or the person."""
+    """The state in a few words. For a kept or finished call, it also names the fence or the operator."""
     if story.kept_by is not None:
         return _KEPT[story.kept_by]
     if story.state is State.DONE and story.is_finished:
@@ -100,7 +100,7 @@ def cause_of(story: CallView) -> str:
 
 
 def notice_of(story: CallView) -> str:
-    """One line for an alarm. It names no argument."""
+    """One line for an alert. It names no argument."""
     where = ""
     if story.conversation is not None:
         where = f" in conversation {printable(story.conversation)}"
@@ -298,7 +298,7 @@ def _about_undo(story: CallView) -> str:
 
 
 def _about_effect(story: CallView) -> str:
-    """A sentence about the effect. A fence or a person knows more than the answers do, so they come first."""
+    """A sentence about the effect. A fence or an operator knows more than the answers do, so they come first."""
     return _kept_or_finished_by_fence(story) or _closed_by_person(story) or _effect_by_the_answers(story)
 
 
@@ -314,7 +314,7 @@ def _kept_or_finished_by_fence(story: CallView) -> str:
 
 
 def _closed_by_person(story: CallView) -> str:
-    """The sentence about a call that a person has kept or undone. Empty for other calls."""
+    """The sentence about a call that an operator has kept or undone. Empty for other calls."""
     person = printable(story.resolved_by or "A person")
     if person.startswith("operator "):
         person = f"O{person[1:]}"
@@ -373,7 +373,7 @@ def _about_other_calls(story: CallView) -> str:
 
 
 def counted(states: Mapping[State, int]) -> str:
-    """Calls by state, as `5 calls: 4 done, 1 needs a person`."""
+    """Calls by state, as `5 calls: 4 done, 1 needs an operator`."""
     total = sum(states.values())
     calls = "1 call" if total == 1 else f"{total:,} calls"
     parts = [f"{states[state]:,} {_plural(state, states[state])}" for state in State if states.get(state)]

@@ -1,4 +1,4 @@
-"""The story of a call: its `CallView`, with the texts for a person."""
+"""The story of a call: its `CallView`, with the texts for an operator."""
 
 from hashlib import sha256
 from typing import Any
@@ -10,14 +10,14 @@ from epochfence.stories.commands import first_command
 
 
 class Story(CallView):
-    """One call in people's words. `str()` gives one line for an alarm, which names no argument."""
+    """One call in plain words. `str()` gives one line for an alert, which names no argument."""
 
     __slots__ = ()
     KEEPS_BODIES = True
 
     @property
     def headline(self) -> str:
-        """The state in a few words. It says whether a fence or a person has kept the call."""
+        """The state in a few words. It says whether a fence or an operator has kept the call."""
         return sentences.headline_of(self)
 
     @property
@@ -32,7 +32,7 @@ class Story(CallView):
 
     @property
     def command(self) -> str | None:
-        """The first command for a person, or None if the call needs no person."""
+        """The first command for an operator, or None if the call needs no operator."""
         return first_command(self)
 
     @property

@@ -14,7 +14,7 @@ def replace_file(path: Path, text: str, *, private: bool = False, durable: bool 
     """Write a text file completely or not at all. Raises OSError, and then the old file is unchanged.
 
     The text goes into a new file beside `path`, which then takes its name. Only the owner can read a `private` file.
-    Any other file keeps the rights that it had. A `durable` file also survives a loss of power.
+    Any other file keeps the permissions that it had. A `durable` file also survives a loss of power.
     """
     beside = path.with_name(f".{path.name}.{os.urandom(4).hex()}.new")
     if private:

@@ -3,13 +3,13 @@
     from epochfence.testing import MemoryCluster, run
 
     def test_a_slow_tool_is_compensated() -> None:
-        async def scene() -> None:
+        async def scenario() -> None:
             cluster = MemoryCluster()
             async with cluster.connect() as connection, Planner(connection, "agent") as planner:
                 ...
             assert cluster.prove().holds
 
-        run(scene())
+        run(scenario())
 
 `pytest_plugins = ["epochfence.testing.plugin"]` adds fixtures, among them a real broker in a container
 (docs/clients/testing.md).

@@ -1,10 +1,10 @@
-"""Scenes that every adapter for an agent framework must pass: see docs/guides/adapters.md.
+"""Scenarios that every adapter for an agent framework must pass: see docs/guides/adapters.md.
 
-    @pytest.mark.parametrize("scene", SCENES)
-    def test_my_adapter(scene):
-        play(scene, MyDriver)
+    @pytest.mark.parametrize("scenario", SCENES)
+    def test_my_adapter(scenario):
+        play(scenario, MyDriver)
 
-A scene runs the real framework with a scripted model, a log in memory and virtual time. It judges the world, and the
+A scenario runs the real framework with a scripted model, a log in memory and virtual time. It judges the world, and the
 texts that the model has read.
 """
 
@@ -91,7 +91,7 @@ class Driver(ABC):
         raise NotImplementedError
 
     async def rewind(self, fence: Fence, saved: Any) -> None:
-        """Go on from a copy of the history, and take back the later calls."""
+        """Go on from a copy of the history, and roll back the later calls."""
         raise NotImplementedError
 
 
@@ -161,13 +161,13 @@ _DO_NOT_REPEAT = "Do not call it again"
 _TAKEN_BACK = "taken back"
 
 SCENES: dict[str, Callable[[_SceneSetup], Awaitable[None]]] = {}
-"""The scenes by their names."""
+"""The scenarios by their names."""
 
 
 def play(scene: str, driver_of: Callable[[str], Driver]) -> None:
-    """Play a scene. `driver_of` makes a driver from the id of a conversation.
+    """Play a scenario. `driver_of` makes a driver from the id of a conversation.
 
-    Raises AssertionError if the adapter fails, and unittest's SkipTest if the scene needs a history that it lacks.
+    Raises AssertionError if the adapter fails, and unittest's SkipTest if the scenario needs a history that it lacks.
     """
 
     async def played() -> None:
@@ -409,7 +409,7 @@ async def _the_lost_call_of_a_sub_agent_is_restored_as_a_note(stage: _SceneSetup
     _expect_read(script, "is yours", 0)
 
 
-# ---- taking back ----------------------------------------------------------------------------------------------------
+# ---- rolling back ----------------------------------------------------------------------------------------------------
 
 
 @_scene
@@ -427,7 +427,7 @@ async def _a_sub_agent_is_told_that_its_call_was_taken_back(stage: _SceneSetup) 
     stage.need_history()
 
     async def cancel() -> str:
-        """Let the program take back the newest call."""
+        """Let the program roll back the newest call."""
         calls = await fence.calls_of(stage.driver.conversation)
         await fence.undo(calls[-1].call_id)
         return "cancelled"

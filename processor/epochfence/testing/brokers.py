@@ -52,7 +52,7 @@ def provide(directory: Path, default: str = "container") -> Iterator[Cluster]:
 
 @contextmanager
 def local(directory: Path) -> Iterator[Cluster]:
-    """A local broker in a directory of its own. It is never the one that a person uses on this machine."""
+    """A local broker in a directory of its own. It is never the one that a user uses on this machine."""
     broker = LocalBroker(directory)
     missing = broker.missing()
     if missing:

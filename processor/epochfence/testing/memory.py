@@ -49,12 +49,12 @@ class MemoryCluster:
         async def reserve(tool_run):
             await asyncio.sleep(60)  # in virtual time
 
-        async def scene(cluster):
+        async def scenario(cluster):
             async with cluster.connect() as connection, Planner(connection, "agent") as planner:
                 return await planner.run(reserve, timeout_ms=1_000)
 
         cluster = MemoryCluster()
-        assert not isinstance(run(scene(cluster)), Committed)
+        assert not isinstance(run(scenario(cluster)), Committed)
         assert cluster.prove().holds
     """
 

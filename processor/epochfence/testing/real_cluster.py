@@ -25,11 +25,11 @@ class RealCluster:
         from epochfence.clients import Committed, Planner
 
         def test_a_call_commits(epochfence_cluster):  # a fixture of epochfence.testing.plugin
-            async def scene():
+            async def scenario():
                 async with epochfence_cluster.connect() as connection, Planner(connection, "agent") as planner:
                     return await planner.run(lambda run: "seat 12", tool="reserve")
 
-            assert isinstance(asyncio.run(scene()), Committed)
+            assert isinstance(asyncio.run(scenario()), Committed)
             assert epochfence_cluster.prove().holds
     """
 

@@ -1,1 +1,1 @@
-"""Text that people type (`input.py`), and text that a terminal shows them (`printable.py`)."""
+"""Text that users type (`input.py`), and text that a terminal shows them (`printable.py`)."""

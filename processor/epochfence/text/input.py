@@ -1,4 +1,4 @@
-"""Reads text that people type and save: it handles byte order marks and all line ends, and limits the length.
+"""Reads text that users type and save: it handles byte order marks and all line ends, and limits the length.
 
 Events on standard input, trace files and settings are all read here. Records from Kafka are not text (see `wire/`).
 """
@@ -57,7 +57,7 @@ def at_home(path: Path) -> Path:
 
 
 def read_file(path: Path) -> str:
-    """The text of a file that a person writes. Each line ends with a line feed.
+    """The text of a file that a user writes. Each line ends with a line feed.
 
     Raises UsageError with the name of the file if it cannot be read.
     """

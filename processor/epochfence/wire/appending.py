@@ -1,4 +1,4 @@
-"""Functions for an encoder in machine code: each appends a value to one buffer.
+"""Functions for an encoder in compiled code: each appends a value to one buffer.
 
 Interpreted, they take four times as long as looking up finished bytes and joining them (compiler_write.py). So only
 code that hatch_build.py compiles imports this module.

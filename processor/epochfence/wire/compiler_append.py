@@ -1,4 +1,4 @@
-"""Writes the source of an encoder for machine code. It has one call for each field, and all append to the same buffer.
+"""Writes the source of an encoder for compiled code. It has one call for each field, and all append to the same buffer.
 
 It gives the same bytes as compiler_write.py, whose source is faster if it is interpreted.
 """

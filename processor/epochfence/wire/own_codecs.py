@@ -64,7 +64,7 @@ def encoder_source(schema: str) -> EncoderSource:
 
 @cache
 def appending_source(schema: str) -> "AppendingSource":
-    """The text of the same encoder for machine code, and the objects that it names."""
+    """The text of the same encoder for compiled code, and the objects that it names."""
     from epochfence.wire.compiler_append import AppendingSource
 
     return AppendingSource(parse_record(load_schema(schema)), ENUMS, _version(schema))

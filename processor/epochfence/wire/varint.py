@@ -50,7 +50,7 @@ def read_long(buffer: bytes, i: int) -> tuple[int, int]:
         if shift == 63 and byte > 1:  # the tenth byte may hold only one bit
             raise DecodeError(f"the number that ends at byte {i} has more than 64 bits")
         shift += 7
-    # Machine code treats the 64th bit as a sign and would repeat it in the shift.
+    # Compiled code treats the 64th bit as a sign and would repeat it in the shift.
     return (n >> 1 & _ALL_BUT_SIGN) ^ -(n & 1), i + 1
 
 

@@ -293,7 +293,7 @@ def _rest_of_carrier(carrier: AIMessage, later: Sequence[BaseMessage]) -> list[T
 
 
 def _is_restored_answer(message: ToolMessage) -> bool:
-    """An error of other middleware, such as a person's refusal, says nothing about a call that was done long ago."""
+    """An error of other middleware, such as a user's refusal, says nothing about a call that was done long ago."""
     return message.status != "error" or ANSWERED in message.response_metadata
 
 

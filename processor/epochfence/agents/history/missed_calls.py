@@ -399,7 +399,7 @@ def _answer_of(state: Committed, tool: FencedTool | None) -> Any:
 
 
 def _error_of(seen: Seen, tool: FencedTool | None) -> NotDone:
-    """The error of a call that was given up, or whose success is being taken back."""
+    """The error of a call that was given up, or whose success is being rolled back."""
     state = seen.state
     outcome: Escalated | Compensated | Compensating
     if isinstance(seen.undo, Escalated):

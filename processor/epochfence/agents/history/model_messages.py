@@ -105,7 +105,7 @@ def given_up(
 def _facts_of(tool: str, outcome: Compensated | Compensating | Escalated, *, has_undo: bool) -> str:
     """The facts for the model's message about this outcome.
 
-    Only an escalated call has raised an alarm. Another call without an undo may still turn out to be absent.
+    Only an escalated call has raised an alert. Another call without an undo may still turn out to be absent.
     """
     why = _why(outcome.reason)
     if isinstance(outcome, UnderWay):
@@ -144,7 +144,7 @@ def made_again(call: str) -> str:
 
 
 def taken_back(call: str, undo: object) -> str:
-    """The sentence about a call that succeeded and was then taken back. `undo`: the state of its undo."""
+    """The sentence about a call that succeeded and was then rolled back. `undo`: the state of its undo."""
     if isinstance(undo, Kept):
         return f"{call} was done and was to be taken back, but a person has decided that its effect stays."
     if isinstance(undo, Escalated):

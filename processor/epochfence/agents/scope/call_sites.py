@@ -57,7 +57,7 @@ class ModelCall:
     - `name`, `tool_call_id`, `arguments`: as the model gave them. Other arguments make a new call.
     - `tool`: the fenced tool that this call is known to be. A second start of it is a repetition. Each other fenced
       function that runs inside is a call of its own.
-    - `asks`: types of questions to a person, which a tool raises or returns before it has an effect.
+    - `asks`: types of questions to a user, which a tool raises or returns before it has an effect.
     - `undo_if_cancelled`: end a call if its request is cancelled, because the request will not be repeated.
     - `refuse_changes`: other arguments under the same identity raise CallConflictError.
     - `rebuild`: converts the JSON of a repeated answer to the framework's type, if the function has no annotation.

@@ -1,4 +1,4 @@
-"""The end of a model's tool call: the fenced calls that must be taken back, and the answer or error for the model."""
+"""The end of a model's tool call: the fenced calls that must be rolled back, and the answer or error for the model."""
 
 from typing import Any
 

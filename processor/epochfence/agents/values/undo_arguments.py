@@ -1,6 +1,6 @@
 """`undo.args`: the values that a tool got, as today's code of that tool can have them.
 
-An undo gets the value that the tool got, or it gets none and a person is asked:
+An undo gets the value that the tool got, or it gets none and the call is escalated:
 
 1. A stored name that is no parameter any more stops the whole undo, because the undo cannot know that it needs it.
 2. A value that today's annotation would change stops the undo when it reads that value.

@@ -1,1 +1,1 @@
-"""Shows the results of an audit to people: pages, diagrams, sentences."""
+"""Shows the results of an audit to users: pages, diagrams, sentences."""

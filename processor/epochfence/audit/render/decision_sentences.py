@@ -213,7 +213,7 @@ def alarm(
 
 
 def only_flagged(count: int) -> str:
-    """How a person can undo the effects of calls that cannot be compensated again."""
+    """How an operator can undo the effects of calls that cannot be compensated again."""
     if count == 1:
         those = "One of them was"
     else:

@@ -60,7 +60,7 @@ def _source(file: str) -> str:
 
 @cache
 def _environment() -> Environment:
-    """Imported here, because most verbs make no page."""
+    """Imported here, because most subcommands make no page."""
     from jinja2 import Environment, PackageLoader, StrictUndefined
 
     environment = Environment(

@@ -30,7 +30,7 @@ log = Log()
 _FIRST_PAUSE_MS = 100
 _LONGEST_PAUSE_MS = 5_000
 _LOOKS_IN_A_DOUBT = 10
-"""The pauses between lookups stay short enough for this many of them within `timeout + settle`."""
+"""The delays between lookups stay short enough for this many of them within `timeout + settle`."""
 _SHORTEST_LOOKUP_MS = 30_000
 _ANSWERS = "finishing"
 """The execution_id of every success. So the fold takes a second answer for the first one, and dispatches no undo."""
@@ -89,7 +89,7 @@ class OpenedCall:
         await self._send(Outcome.UNKNOWN, None, why, new_id())
 
     async def drop(self, why: str) -> None:
-        """End the finishing, so that the call is undone or needs a person."""
+        """End the finishing, so that the call is undone or needs an operator."""
         tries = await retry(partial(self.ledger.end, Ending.DROPPED))
         if tries.ending is not Ending.KEPT:
             await self.send_unknown(why)
@@ -138,7 +138,7 @@ class Lookups:
         self._found_nothing_ms = 0
 
     def begin_at(self, at_ms: int) -> None:
-        """Let the next lookup be due at this time, with short pauses after it."""
+        """Let the next lookup be due at this time, with a short backoff after it."""
         self._next_ms = at_ms
         self._count = 0
 

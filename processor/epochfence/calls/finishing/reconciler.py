@@ -81,7 +81,7 @@ class Reconciler:
             await self._take_step(self._lookups.added_to(doubt), reading, with_before)
 
     async def _take_step(self, doubt: Doubt, reading: Reading, effect: Effect) -> None:
-        """Do what the rules say next: wait, ask `lookup`, ask a person, or record how the finishing has ended."""
+        """Do what the rules say next: wait, ask `lookup`, escalate, or record how the finishing has ended."""
         action, until_ms = rules.next_step(self._call.options, doubt)
         quiet_ms = rules.quiet_ms(doubt.tries, self._call.tool.settle_ms)
         if action is NextAction.WAIT:

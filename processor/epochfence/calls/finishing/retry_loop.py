@@ -164,7 +164,7 @@ class Caller:
         return self._has_own_try and not self.run.is_late and self._loop.time() < self._until_s
 
     def _has_outdated_alarm(self, state: Standing) -> bool:
-        """Whether the call needs a person only until a replica closes it, as after a time in which no replica ran."""
+        """Whether the call is escalated only until a replica closes it, as after a time in which no replica ran."""
         return isinstance(state, Escalated) and rules.will_be_closed(self._call.options, self._reading.tries.ending)
 
     def _on_loop_clock_s(self, at_ms: int | None) -> float:

@@ -47,7 +47,7 @@ class Reaction(Enum):
     LOOK_ONLY = auto()
     """Wait on, but begin no further try."""
     LEAVE = auto()
-    """Stop waiting. The call stays in doubt, and a later caller may try again."""
+    """Stop waiting. The call stays in doubt, and a later caller may retry."""
     GO_ON = auto()
 
 

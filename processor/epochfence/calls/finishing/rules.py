@@ -6,8 +6,8 @@ answer is known.
 3. Only a waiting caller begins a try, and only if the try cannot double the effect. Either the backend honours the
    idempotency key and still knows it, or `lookup` has found nothing after the last moment at which a request could
    land. No try begins before the time that the backend has named in `Retry-After`.
-4. If nothing can end the doubt, the call is undone or needs a person. The fence never guesses.
-5. The first ending in the ledger is final, except that a call which is not kept can still be taken back.
+4. If nothing can end the doubt, the call is undone or needs an operator. The fence never guesses.
+5. The first ending in the ledger is final, except that a call which is not kept can still be rolled back.
 6. An `idempotent` tool that is undone in doubt has tries too. A repetition begins one only while the call is open, and
    only after the lease of the newest try has expired.
 
@@ -186,7 +186,7 @@ def may_stay(options: FinishOptions, ending: Ending | None) -> bool:
 
 
 def will_be_closed(options: FinishOptions, ending: Ending | None) -> bool:
-    """Whether a replica closes the call without a person, so that a repetition can run anew. An alarm may be older."""
+    """Whether a replica closes the call by itself, so that a repetition can run anew. An alert may be older."""
     return may_run_anew(options, ending) and (ending is Ending.ABSENT or options.has_undo)
 
 

@@ -1,4 +1,4 @@
-"""A person's undo or rollback. This process has no tools: it makes the request durable, and watches the agent do it."""
+"""An operator's undo or rollback. This process has no tools: it stores the request, and watches the agent do it."""
 
 import asyncio
 from collections.abc import AsyncIterator, Collection
@@ -128,7 +128,7 @@ class PersonsUndo:
         """The rows of the preview, by call_id."""
 
     def _act_for(self, agent: str) -> None:
-        """Take calls back from now on as the agent whose tools begin with this prefix."""
+        """Roll calls back from now on as the agent whose tools begin with this prefix."""
         unfinished = Unfinished({})
         self._rollback = RollbackExecutor(self._calls, agent, unfinished, lambda tool: True)
         self._rollbacks = Rollbacks(self._calls, agent, unfinished, self._rollback)

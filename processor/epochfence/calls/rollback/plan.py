@@ -1,12 +1,12 @@
-"""Which calls are taken back, and in which order. All rules are in this file.
+"""Which calls are rolled back, and in which order. All rules are in this file.
 
     decide(scope, facts) -> plan
 
-1. To take a call back is to release it. A call without a key has one holder, so it goes at once. A keyed call goes with
+1. To roll a call back is to release it. A call without a key has one holder, so it goes at once. A keyed call goes with
    its last release (`epochfence.protocol.conventions.holds`).
 2. A call that goes closes the ledger of its inner calls. Then it releases all calls in that ledger: those that it has
    opened, and the keyed calls whose answers it has got.
-3. A keyed call is taken back whole or not at all. Its inner calls go when it goes, or when its running tool asks.
+3. A keyed call is rolled back whole or not at all. Its inner calls go when it goes, or when its running tool asks.
 4. The calls that go are undone newest first.
 
 `decide` is pure. Its plan lists what is *pending*: facts to read, ledgers to close, and releases to write. The caller
@@ -56,7 +56,7 @@ class Listed(NamedTuple):
     belongs: Callable[[ToolCall], bool] = lambda _: True
     number: int = 0
     may_have_an_undo: bool = True
-    """False if its conversation shows that nobody has begun to take it back."""
+    """False if its conversation shows that nobody has begun to roll it back."""
 
 
 class KnownCall(NamedTuple):
@@ -111,7 +111,7 @@ class PlanFacts:
 
 
 class ScopeKind(Enum):
-    """The three requests to take calls back."""
+    """The three requests to roll calls back."""
 
     ROLLBACK = auto()
     INNER_CALLS = auto()

@@ -84,7 +84,7 @@ def limit_in_words(complete_since: datetime) -> str:
 
 
 class UndoResult(NamedTuple):
-    """The end of taking back a call that has or had an effect. Without an obstacle it is undone."""
+    """The end of rolling back a call that has or had an effect. Without an obstacle it is undone."""
 
     call_id: str
     tool: str

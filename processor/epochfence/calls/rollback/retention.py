@@ -66,7 +66,8 @@ async def for_each(items: Iterable[Item], action: Callable[[Item], Awaitable[obj
 def note_of(state: Standing) -> int | None:
     """The note of an ended call: the seq of the decision with its answer, or None if that is not known.
 
-    A call that was given up gets NOTHING_TO_UNDO, because the log forgets it only after its undo or a person's closing.
+    A call that was given up gets NOTHING_TO_UNDO, because the log forgets it only after its undo or an operator's
+    closing.
     """
     if isinstance(state, Committed | Failed):
         return state.seq or None
@@ -74,7 +75,7 @@ def note_of(state: Standing) -> int | None:
 
 
 async def note_inner_call(calls: CallLog, outer: Run, tool: str, ended: Standing) -> None:
-    """Note the end of an inner call. Without the note, a forgotten inner call needs a person."""
+    """Note the end of an inner call. Without the note, a forgotten inner call needs an operator."""
     if calls.forgets_by_time:
         entry = InnerCallEntry(ended.call_id, tool, outer.lineage.call_id, note_of(ended))
         with suppress(ClusterError):

@@ -1,4 +1,4 @@
-"""Takes back the calls of a conversation.
+"""Rolls back the calls of a conversation.
 
 A rollback is a call that is opened and cancelled at once. Its compensation does the work, so any replica finishes it.
 """
@@ -238,7 +238,7 @@ class Rollbacks:
 
     async def open(self, chosen: RollbackRange, call_id: str) -> Begun:
         """Make a rollback durable."""
-        # Calls that entered before this entry are taken back. A call that still waits sees it, and does not start.
+        # Calls that entered before this entry are rolled back. A call that still waits sees it, and does not start.
         ledger = self._calls.ledger(ledgers.conversation(chosen.conversation))
         keep_ms = KEEP_WHILE_UNDONE_MS if self._calls.forgets_by_time else 0
         mark = await ledger.append(RollbackBegun(call_id, self._agent), keep_ms=keep_ms)
@@ -266,7 +266,7 @@ class Rollbacks:
     # ---- the work ---------------------------------------------------------------------------------------------------
 
     async def run(self, chosen: RollbackRange) -> TakenBack:
-        """Take back the calls of a conversation. If this is cancelled, the rollback goes on.
+        """Roll back the calls of a conversation. If this is cancelled, the rollback goes on.
 
         A report that leaves a call comes from a plan that was made after this request.
         """

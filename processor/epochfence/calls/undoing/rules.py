@@ -4,7 +4,7 @@
 2. If the tool has answered, its effect is there, and one undo removes it.
 3. Otherwise a request may still land. The undo runs at once, and a last time when no request can land any more.
 4. It runs once in between: when `lookup` finds the effect, or `settle` after the tool has raised.
-5. A tool without an undo needs a person, unless `lookup` finds nothing at the time of the last undo.
+5. A tool without an undo needs an operator, unless `lookup` finds nothing at the time of the last undo.
 
 Each run of the undo is a *stage*, and one process at a time runs a stage: see `next_turn`.
 """

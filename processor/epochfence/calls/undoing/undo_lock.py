@@ -135,7 +135,7 @@ class Turns:
         """
         began_ms = self._calls.now_ms()
         try_seq = call.try_seq
-        # An undo that hangs is tried again. Each try gets twice the time, so that a slow undo ends too.
+        # An undo that hangs is retried. Each try gets twice the time, so that a slow undo ends too.
         most_ms = max(self._lease_ms, _SHORTEST_TRY_MS) << min(call.failures, 10)
         try:
             async with timeout(most_ms / 1000):

@@ -238,7 +238,7 @@ class FileConnection(LogConnection):
                 for reader in self._readers:
                     reader.wake()
                 return
-            except Exception as error:  # noqa: BLE001 - the system may be out of threads or rights for a while
+            except Exception as error:  # noqa: BLE001 - the system may be out of threads or permissions for a while
                 if not isinstance(error, EpochfenceError):
                     error = ClusterError(f"the processor of {self._path} cannot be reached: {error!r}")
                 log.warning("the log cannot be written at the moment", why=str(error))
@@ -285,7 +285,7 @@ class FileConnection(LogConnection):
                 return self._greeting.result()
             if not done:
                 raise ClusterError(f"the processor of {self._path} does not answer: it was stopped, or its disk is")
-        raise ClusterError(f"the processor of {self._path} ends again and again: see the log beside the file")
+        raise ClusterError(f"the processor of {self._path} keeps exiting: see the log beside the file")
 
     async def _catch_up(self, decisions_topic_id: str) -> None:
         """Read from the file the decisions that were made while there was no socket, and send lost events again.

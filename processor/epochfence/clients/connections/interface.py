@@ -192,11 +192,11 @@ class KnowsRights(Protocol):
         """
 
     async def check_rights(self, role: "Role") -> None:
-        """Log the rights on topics that the role lacks. Raises AccessError if an agent may not write its events."""
+        """Log the ACLs on topics that the role lacks. Raises AccessError if an agent may not write its events."""
 
 
 async def check_rights(connection: Connection, role: "Role") -> None:
-    """Name missing rights at the start of a client. Some of them are first needed when a call goes wrong."""
+    """Name missing ACLs at the start of a client. Some of them are first needed when a call goes wrong."""
     check = getattr(connection, "check_rights", None)  # `isinstance` with a Protocol takes 50 µs
     if check is not None:
         await check(role)
@@ -223,7 +223,7 @@ class LogConnection(LogReader, ABC):
     error_messages = True
     """The setting of this name."""
     log_options = ""
-    """The options by which a command finds this log, for a message to a person."""
+    """The options by which a command finds this log, for a message to a user."""
     _facts: TopicFacts
     _recent: RecentRecords
     _max_body_bytes: int

@@ -60,8 +60,8 @@ _POLLING_S = 1.0
 _FULL_PAUSE_S = 0.01
 _GIVE_UP_S = 60.0
 _RIGHT_ASKED_EVERY_S = 2.0
-"""Time after which the rights are asked for again, before a tool starts. A refused write also reports a missing
-right."""
+"""Time after which the ACLs are asked for again, before a tool starts. A refused write also reports a missing
+ACL."""
 _READ_IN_FULL = 2_000
 """So many offsets are read sooner than a snapshot is found."""
 _LATEST: OffsetSpec = OffsetSpec.latest()  # type: ignore[no-untyped-call]
@@ -77,7 +77,7 @@ class KafkaConnection(LogConnection):
     def __init__(self, settings: Settings, bootstrap: str) -> None:
         """Connect to the cluster. This blocks, so call it in a thread.
 
-        Raises UsageError if a topic is missing, AccessError if a right is missing, and ClusterError.
+        Raises UsageError if a topic is missing, AccessError if an ACL is missing, and ClusterError.
         """
         super().__init__(settings.topic_prefix)
         self.error_messages = settings.error_messages
@@ -222,11 +222,11 @@ class KafkaConnection(LogConnection):
         self._inputs.require_right_to_write(kind)
 
     async def check_rights(self, role: Role) -> None:
-        """Log the rights on topics that the role lacks. Raises AccessError if an agent may not write its events."""
+        """Log the ACLs on topics that the role lacks. Raises AccessError if an agent may not write its events."""
         await self._in_lookup_thread(self._check_rights, role)
 
     def _check_rights(self, role: Role) -> None:
-        """Ask the cluster once for each role which rights it lacks, and warn.
+        """Ask the cluster once for each role which ACLs it lacks, and warn.
 
         Raises AccessError if an agent may not write.
         """
@@ -242,7 +242,7 @@ class KafkaConnection(LogConnection):
         self._warn_of(role, [right for right in missing if right != writing_results])
 
     def _warn_of(self, role: Role, missing: list[Right]) -> None:
-        """Log each missing right once."""
+        """Log each missing ACL once."""
         if new := [right for right in missing if right not in self._rights_warned_of]:
             self._rights_warned_of.update(new)
             log.warning("a right is missing, and work that needs it will fail", why=in_words(role, new))

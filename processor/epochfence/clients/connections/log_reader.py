@@ -65,7 +65,7 @@ class LogReader:
     async def skip_finished(self, start: Mapping[int, int]) -> Batch:
         """A first batch of `read` that ends near the end of the log.
 
-        It has only the decisions about calls that are open or need a person. The default skips nothing.
+        It has only the decisions about calls that are open or need a user. The default skips nothing.
         """
         return Batch([], {}, caught_up=False)
 

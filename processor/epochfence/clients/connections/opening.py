@@ -81,7 +81,7 @@ def _settings_and_address(given: "Settings | str | None") -> "tuple[Settings, st
 
 
 def _on_kafka(settings: "Settings", address: str) -> "KafkaConnection":
-    """Connect to a cluster, and try again while its brokers elect a leader. This blocks."""
+    """Connect to a cluster, and retry while its brokers elect a leader. This blocks."""
     from epochfence.clients.connections.kafka import KafkaConnection
     from epochfence.log.kafka.elections import despite_an_election
 

@@ -455,16 +455,16 @@ def _absolute(path: str) -> str:
 def _create_for_owner(path: str) -> None:
     """Create the file, if it is missing, so that only its owner can read its keys and answers.
 
-    SQLite gives the files beside it the same rights.
+    SQLite gives the files beside it the same permissions.
     """
     with suppress(OSError):  # it exists, or SQLite reports the cause
         os.close(os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600))
 
 
 def _keep_from_others(path: str) -> None:
-    """Take away the rights of users who can only read the journal, which earlier versions gave them.
+    """Take away the permissions of users who can only read the journal, which earlier versions gave them.
 
-    Users who may write share the journal on purpose, so they keep their rights.
+    Users who may write share the journal on purpose, so they keep their permissions.
     """
     for file in (Path(path + ending) for ending in ("", "-wal", "-shm")):
         with suppress(OSError):  # it is missing, or another user's

@@ -80,7 +80,7 @@ class Grouped(Generic[Item, Value]):
                 written.set_result(value)
 
     async def _write_until_it_works(self, items: list[Item]) -> Sequence[Value]:
-        """Write the items in a thread. While the journal is blocked, try again with pauses, until `close` is called."""
+        """Write the items in a thread. While the journal is blocked, retry with backoff, until `close` is called."""
         pauses = pauses_s()
         while True:
             try:

@@ -174,7 +174,7 @@ class SqlStartJournal:
     def _begin(self, execute: Execute, start: Start, again: bool) -> Entry | None:
         """Record one start, and return what `begin` returns for it. `again`: this transaction has run before."""
         while not self._insert(execute, start):
-            # Its owner may have deleted the entry between the two statements. Then the insert is tried again.
+            # Its owner may have deleted the entry between the two statements. Then the insert is retried.
             for row in execute(f"{_ENTRY} WHERE {_TOKEN}", self._values(start)).fetchall():
                 entry = _entry(row)
                 if again and (entry.start.execution_id, entry.owner) == (start.execution_id, self._own["owner"]):

@@ -127,7 +127,7 @@ def read_table(
 ) -> Iterator[TablePartition]:
     """Read the table, one partition after the other.
 
-    Only one partition is in memory, with the records that are `wanted` (None: all). `notify` gets a line for a person
+    Only one partition is in memory, with the records that are `wanted` (None: all). `notify` gets a line for a user
     when this waits. Raises UsageError if the topic is missing, ClusterError if the cluster does not answer, and
     LogError if a record cannot be read.
     """

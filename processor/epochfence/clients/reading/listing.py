@@ -77,7 +77,7 @@ def list_decisions(
     - `start`: for some partitions, the offset before which nothing is read.
     - `position`: where to continue. It moves behind each decision before that is yielded.
     - `stop`: called at least every 100 ms.
-    - `notify`: gets a line for a person when this waits.
+    - `notify`: gets a line for a user when this waits.
 
     Raises UsageError if the topic or partition does not exist, ClusterError if the cluster does not answer, and
     LogError if a decision cannot be read.

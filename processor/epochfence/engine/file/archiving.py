@@ -45,9 +45,9 @@ def needs_of_open_work(log: LogFile, decoder: OutputDecoder, wanted_ms: int) -> 
 def safe_to_forget_before_ms(log: LogFile, decoder: OutputDecoder, wanted_ms: int) -> int:
     """The latest stream time up to `wanted_ms` before which every closed call may be forgotten.
 
-    The fold forgets by time alone. So a call that needs a person holds back all later ones. So does a call or a ledger
-    that is younger than its closing time says, because stream time stands still after a step of the clock. So does open
-    work that needs closed calls or ledgers.
+    The fold forgets by time alone. So a call that needs an operator holds back all later ones. So does a call or a
+    ledger that is younger than its closing time says, because stream time stands still after a step of the clock. So
+    does open work that needs closed calls or ledgers.
     """
     times, doubtful = [wanted_ms], "closed_at_ms < ?1 AND (is_late OR time_ms >= ?1)"
     times += [need.since_ms for need in needs_of_open_work(log, decoder, wanted_ms)]

@@ -77,7 +77,7 @@ class Decider:
 
     def _note_identity(self) -> None:
         """Warn if the file is a copy. A copy that is used beside its original gives the same keys to other calls, and
-        only a person knows whether the original is still in use."""
+        only an operator knows whether the original is still in use."""
         here = identity_of(self._path)
         before = self._log.note(_IDENTITY, here)
         if before not in (None, here):

@@ -8,7 +8,7 @@ from librt.strings import BytesWriter, write_i64_be
 from epochfence.protocol.records import body_digest
 
 _SHA256: Final[Any] = sha256
-"""Machine code looks up an imported name at each call, but not a constant."""
+"""Compiled code looks up an imported name at each call, but not a constant."""
 
 
 def digest_of(data: bytes) -> bytes:

@@ -101,7 +101,7 @@ _NEEDS: Final = {
     KafkaError.TOPIC_AUTHORIZATION_FAILED: "WRITE on the topic decisions or epoch-table",
     KafkaError.GROUP_AUTHORIZATION_FAILED: "READ on the processors' group",
 }
-"""The rights that a transaction needs, by Kafka's error."""
+"""The ACLs that a transaction needs, by Kafka's error."""
 
 
 def patience_s(transaction_timeout_ms: int) -> float:
@@ -263,7 +263,7 @@ class Transactions:
             self._take_over(f"no transaction for {silent_s:.0f} s")
 
     def _poll(self) -> None:
-        """Take the producer's reports. Raises AccessError if the producer has failed because a right is missing."""
+        """Take the producer's reports. Raises AccessError if the producer has failed because an ACL is missing."""
         try:
             self._producer.poll(0)
         except KafkaException as error:

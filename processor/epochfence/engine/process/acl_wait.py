@@ -1,9 +1,9 @@
-"""Waits for missing rights: if a worker loses a right, it pauses until the right is back.
+"""Waits for missing ACLs: if a worker loses an ACL, it pauses until the ACL is back.
 
-1. Every LOOK_EVERY_S a thread checks the rights on topics. `/ready` reports a missing one at once. A missing right to
+1. Every LOOK_EVERY_S a thread checks the ACLs on topics. `/ready` reports a missing one at once. A missing ACL to
    the group or the transactional ids shows at the next commit.
-2. The worker stops. It commits if its rights allow that, and gives up its partitions.
-3. When the rights are back, a new worker begins with new clients, because librdkafka's old ones may not look again for
+2. The worker stops. It commits if its ACLs allow that, and gives up its partitions.
+3. When the ACLs are back, a new worker begins with new clients, because librdkafka's old ones may not look again for
    minutes.
 """
 
@@ -46,7 +46,7 @@ def work(
     """Run a worker until it must stop. `has_worked` says that this slot has worked before in another process. For
     `tell` see Worker.
 
-    Raises AccessError if it lacks a right and has never worked, and the errors of Worker.run.
+    Raises AccessError if it lacks an ACL and has never worked, and the errors of Worker.run.
     """
     health = metrics.health
     asked = health.turning(stopping)
@@ -62,7 +62,7 @@ def work(
                     raise
                 health.lacks(str(error))
             except ClusterError:
-                if not watch.missing:  # otherwise the missing right is the cause
+                if not watch.missing:  # otherwise the missing ACL is the cause
                     raise
             if asked():
                 return
@@ -74,11 +74,11 @@ def work(
 
 
 class _RightsWatch:
-    """Checks the rights in a thread and reports them at /ready. A context manager."""
+    """Checks the ACLs in a thread and reports them at /ready. A context manager."""
 
     def __init__(self, settings: Settings, bootstrap: str, health: Health) -> None:
         self.missing = ""
-        """The missing rights at the last check, in words."""
+        """The missing ACLs at the last check, in words."""
         self._settings, self._health = settings, health
         self._admin = lasting_admin(admin_config(settings, bootstrap))
         self._over = threading.Event()
@@ -94,7 +94,7 @@ class _RightsWatch:
         while not self._over.wait(LOOK_EVERY_S):
             try:
                 missing = in_words("processor", rights_missing_for_work(self._admin, self._settings))
-            except Exception as error:  # noqa: BLE001 - without this thread a worker would wait for ever for a right
+            except Exception as error:  # noqa: BLE001 - without this thread a worker would wait for ever for an ACL
                 log.warning("the rights could not be checked", why=str(error), kind=type(error).__name__)
                 continue
             if missing != self.missing:

@@ -29,7 +29,7 @@ class CallCounts:
         self._may_stand: dict[str, str] = {}
         """The tool of each call whose effect may still exist."""
         self._for_a_person: set[str] = set()
-        """The calls of `_may_stand` that need a person. The others are being undone."""
+        """The calls of `_may_stand` that need an operator. The others are being undone."""
         self._tools: set[str] = set()
         """All tools that ever had such a call. They are reported as 0, so that an alert can end."""
         self._observe(records)
@@ -79,7 +79,7 @@ class CallCounts:
 
     @property
     def escalated(self) -> int:
-        """Calls that wait for a person."""
+        """Calls that wait for an operator."""
         return len(self._escalated)
 
     def may_stand(self) -> Counter[str]:
@@ -89,7 +89,7 @@ class CallCounts:
         return counted
 
     def needing_a_person(self) -> Counter[str]:
-        """The number of calls that need a person, by tool. Calls that are being undone do not count."""
+        """The number of calls that need an operator, by tool. Calls that are being undone do not count."""
         counted = Counter(dict.fromkeys(self._tools, 0))
         counted.update(self._may_stand[call_id] for call_id in self._for_a_person)
         return counted

@@ -1,4 +1,4 @@
-"""Checks the topics, the rights and the brokers before a processor on Kafka starts its workers."""
+"""Checks the topics, the ACLs and the brokers before a processor on Kafka starts its workers."""
 
 from contextlib import suppress
 
@@ -28,7 +28,7 @@ log = Log()
 
 def refuse_unfit_topics(settings: Settings, bootstrap: str) -> None:
     """Raise UsageError if a topic cannot be used as it is, and log all other differences. Write missing schemas, if
-    the rights allow that. Raises LogError for a copy of a log, and ClusterError if no broker answers."""
+    the ACLs allow that. Raises LogError for a copy of a log, and ClusterError if no broker answers."""
     prefix, needs = settings.topic_prefix, TopicNeeds.of(settings)
     admin, reader = open_admin(settings, bootstrap), reader_config(settings, bootstrap)
     refuse_without("processor", rights_missing_for_work(admin, settings, starting=True))
@@ -75,7 +75,7 @@ def refuse_copied_events(admin: AdminClient, settings: Settings, bootstrap: str,
 
 
 def rights_missing_for_work(admin: AdminClient, settings: Settings, *, starting: bool = False) -> list[Right]:
-    """The rights that a processor needs and lacks.
+    """The ACLs that a processor needs and lacks.
 
     `starting` includes the right to the group, and the right to see the topics' settings, which only a start needs.
     """

@@ -2,7 +2,7 @@
 
 | exit code of a worker | what the parent does |
 |---|---|
-| 2 or 4 | A person must act. All workers stop, and the parent ends with this code |
+| 2 or 4 | An operator must act. All workers stop, and the parent ends with this code |
 | 5 | Another process has the slot. A single worker is not restarted; one of several waits, longer each time |
 | 3 | The cluster did not answer. The worker starts again after a short wait |
 | any other | The worker starts again after a wait that grows each time |
@@ -137,7 +137,7 @@ class _Child:
         return code
 
     def _start(self, now: float) -> None:
-        # With --again a worker waits for a missing right. A first start reports it to the person instead.
+        # With --again a worker waits for a missing ACL. A first start reports it to the operator instead.
         command = [*self._command, *(["--again"] if self._started_at else [])]
         try:
             self._link, theirs = socket.socketpair()

@@ -281,7 +281,7 @@ class LogFile:
     def require_side_files(self) -> None:
         """If the writer's lock or one of SQLite's files was deleted, save all commits and raise DiskError."""
         if self._side_files is not None and (deleted := self._side_files.deleted()) is not None:
-            with sqlite_use, suppress(sqlite3.Error):  # `close` tries again
+            with sqlite_use, suppress(sqlite3.Error):  # `close` retries
                 self._db.rollback()
                 self._side_files.save()
             raise DiskError(f"{deleted} was deleted while the log was in use. Leave the files beside a log alone")
@@ -531,7 +531,7 @@ class DiskError(ClusterError):
 
 
 def _operational(path: Path, error: sqlite3.OperationalError) -> EpochfenceError:
-    """The error for a person that SQLite's error stands for, such as a full disk or a missing right."""
+    """The error for a user that SQLite's error stands for, such as a full disk or a missing permission."""
     name = getattr(error, "sqlite_errorname", "")
     if name.startswith("SQLITE_FULL"):
         return _full(path)
@@ -573,7 +573,7 @@ def _too_many_open(path: Path) -> ClusterError:
 
 
 def _may_open(path: Path) -> bool:
-    """Whether the rights allow to open the file and those that SQLite has beside it."""
+    """Whether the permissions allow to open the file and those that SQLite has beside it."""
     beside = [path.with_name(f"{path.name}{end}") for end in ("-wal", "-shm")]
     return os.access(path, os.R_OK) and all(os.access(file, os.R_OK) for file in beside if file.exists())
 

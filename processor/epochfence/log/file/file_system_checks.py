@@ -41,7 +41,7 @@ def _refuse_unfit(path: Path) -> None:
     if not os.access(folder, os.W_OK | os.X_OK) or (path.exists() and not os.access(path, os.R_OK | os.W_OK)):
         raise UsageError(
             f"{path}, or a file beside it, cannot be written, and the log needs both. Name another file, or check the "
-            "owner and the rights of the folder"
+            "owner and the permissions of the folder"
         )
     kind = file_system_of(folder)
     if _NETWORK_KINDS.fullmatch(kind):

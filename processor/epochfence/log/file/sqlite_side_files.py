@@ -1,6 +1,6 @@
 """Notices that a file beside an open SQLite database was deleted, and saves the commits in it.
 
-The newest commits are in `-wal`, and `-shm` is its index. A person or a script may delete them. SQLite does so too:
+The newest commits are in `-wal`, and `-shm` is its index. A user or a script may delete them. SQLite does so too:
 
 1. A program copies its own database. POSIX releases all of a process's locks on a file when any descriptor closes.
 2. Another program reads the database and finds no lock. It takes itself for the last user and deletes both files.

@@ -29,7 +29,7 @@ _START_S = 60.0
 _ASK_AGAIN_S = 0.01
 _ANSWER_S = 2.0
 _STARTS = 3
-"""A start that was killed is tried again."""
+"""A start that was killed is retried."""
 
 
 class _KilledError(ClusterError):
@@ -167,7 +167,7 @@ def connect_to_processor(path: Path, options: ProcessorOptions) -> socket.socket
 
 
 def _connect(connection: socket.socket, path: Path, until_s: float) -> None:
-    """Connect, and try again while other clients fill the processor's queue. Raises OSError."""
+    """Connect, and retry while other clients fill the processor's queue. Raises OSError."""
     while True:
         try:
             reach(path, connection.connect)

@@ -1,6 +1,6 @@
-"""The rights that each role needs on a cluster, and which of them are missing.
+"""The ACLs that each role needs on a cluster, and which of them are missing.
 
-The rights on topics come from topics/*.yaml, the others are here. No role needs any other right. The names are Kafka's:
+The ACLs on topics come from topics/*.yaml, the others are here. No role needs any other ACL. The names are Kafka's:
 `READ`, `DESCRIBE_CONFIGS`. Kafka lets every reader or writer also describe.
 """
 
@@ -51,7 +51,7 @@ class Right(NamedTuple):
 
 
 def rights_of(role: Role, prefix: str) -> list[Right]:
-    """The rights of a role for topics with this prefix, in the order of the topics."""
+    """The ACLs of a role for topics with this prefix, in the order of the topics."""
     roles = {role}
     if role == "repair":
         roles.add("operator")
@@ -61,7 +61,7 @@ def rights_of(role: Role, prefix: str) -> list[Right]:
 
 
 def _on_topics(roles: Set[str], prefix: str) -> Iterator[Right]:
-    """The rights on the topics that a user with these roles needs."""
+    """The ACLs on the topics that a user with these roles needs."""
     for name, spec in load_topic_specs().items():
         operations = ["READ"] if roles & set(spec.readers) else []
         if roles & set(spec.writers):
@@ -100,7 +100,7 @@ def may(admin: AdminClient, operation: str, topic: str) -> bool:
 
 
 def missing_rights(admin: AdminClient, role: Role, prefix: str, kinds: Sequence[str] = (TOPIC, GROUP)) -> list[Right]:
-    """The rights on topics and groups that a role needs and this client lacks.
+    """The ACLs on topics and groups that a role needs and this client lacks.
 
     The cluster does not answer about transactional ids and about groups that do not exist yet. A right without an
     answer does not count as missing. Do not ask about groups repeatedly: if the connection is lost meanwhile,
@@ -117,14 +117,14 @@ def _lacks(allowed: frozenset[str] | None, right: Right) -> bool:
 
 
 def in_words(role: Role, missing: Sequence[Right]) -> str:
-    """The missing rights in words, or an empty text."""
+    """The missing ACLs in words, or an empty text."""
     if not missing:
         return ""
     return f"the cluster does not give the {role} the right {', '.join(map(str, missing))}"
 
 
 def refuse_without(role: Role, missing: Sequence[Right]) -> None:
-    """Raise AccessError if a right is missing."""
+    """Raise AccessError if an ACL is missing."""
     if missing:
         raise AccessError(f"{in_words(role, missing)}. `epochfence topics acls --role {role}` prints what it needs")
 

@@ -1,4 +1,4 @@
-"""Sends requests to a cluster with a time limit, and turns Kafka's errors into messages for people."""
+"""Sends requests to a cluster with a time limit, and turns Kafka's errors into messages for users."""
 
 import time
 from collections.abc import Callable, Mapping
@@ -31,7 +31,7 @@ _WRONG_REQUESTS = {
     KafkaError.INVALID_CONFIG,
     KafkaError.INVALID_REQUEST,
     KafkaError.POLICY_VIOLATION,
-    KafkaError.SECURITY_DISABLED,  # a request about rights to a cluster without access control
+    KafkaError.SECURITY_DISABLED,  # a request about ACLs to a cluster without access control
 }
 
 
@@ -86,7 +86,7 @@ def look_up(
     """Ask the leaders of partitions for offsets, each with the timestamp of its record.
 
     An admin client keeps its list of leaders for minutes, even after an answer that the list is old. After an election
-    it would get the same error again and again. So this function first makes it look up the leaders.
+    it would get the same error repeatedly. So this function first makes it look up the leaders.
 
     A broker that was killed stays the leader until its session has ended, by default after 9 seconds. Until then it
     does not answer. So while another broker answers, this waits for three times `timeout_s`.
@@ -173,7 +173,7 @@ def lost_topic(topic: str, why: str) -> ClusterError | UsageError:
     """The error to raise if the cluster does not know a topic that was there when the client began.
 
     A broker that has just started may say so for a moment about any topic. So for a minute this is a ClusterError, and
-    callers try again.
+    callers retry.
     """
     now_s = time.monotonic()
     first_s, last_s = _absent.get(topic, (now_s, now_s))

@@ -46,7 +46,7 @@ class CommittedLog:
     """Reads one topic of the processor. As a context manager it closes its consumer at the end.
 
     While it reads, it calls `stop` at least every 100 ms; True ends the reading. It calls `notify` with a line for a
-    person if it has to wait. Raises UsageError if the topic is missing, ClusterError if no broker answers.
+    user if it has to wait. Raises UsageError if the topic is missing, ClusterError if no broker answers.
     """
 
     def __init__(

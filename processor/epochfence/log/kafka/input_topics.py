@@ -77,7 +77,7 @@ class InputTopics:
         self._described = describe_topics(admin, wanted)
         self._counts: dict[str, int] = {}
         for topic in wanted:
-            with suppress(UsageError):  # a missing right matters only if an event goes to that topic
+            with suppress(UsageError):  # a missing permission matters only if an event goes to that topic
                 self._count(topic)
         if partition_count is None:
             partition_count = sender_partition_count(settings, bootstrap, admin, self._counts.values())
@@ -134,7 +134,7 @@ class InputTopics:
         return self._counts[topic]
 
     def error(self, outgoing: Outgoing, error: KafkaError) -> EpochfenceError:
-        """The error for a record that was not acknowledged. After a ClusterError the caller may try again."""
+        """The error for a record that was not acknowledged. After a ClusterError the caller may retry."""
         topic = outgoing.topic
         code = error.code()
         self._writable_s.pop(topic, None)  # the right may have been taken away

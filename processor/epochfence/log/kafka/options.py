@@ -276,7 +276,7 @@ def open_client(kind: Callable[[dict[str, Any]], Client], config: dict[str, Any]
 
 
 _QUICK_TO_FAIL = {
-    # The defaults are 30 s to connect and 60 s for an answer, too long for a person at a terminal.
+    # The defaults are 30 s to connect and 60 s for an answer, too long for a user at a terminal.
     "socket.connection.setup.timeout.ms": 5_000,
     "socket.timeout.ms": 10_000,
 }

@@ -101,7 +101,7 @@ class EventProducer(ClientOwner):
             record.on_delivery(error, message)
 
     def poll(self, timeout_s: float) -> None:
-        """Wait for results, and call `on_delivery` for each. After a ClusterError the next call tries again."""
+        """Wait for results, and call `on_delivery` for each. After a ClusterError the next call retries."""
         if self._ended is not None:
             producer, why = self._ended
             self._replace(producer, open_client(Producer, self._config), why)

@@ -1,4 +1,4 @@
-"""Waits until the brokers know of a change to topics, settings, rights or users.
+"""Waits until the brokers know of a change to topics, settings, ACLs or users.
 
 The controller confirms a change before the brokers hear of it. Until then they answer with the old state. The change is
 stored in any case, so a wait that reaches its time limit raises no error.

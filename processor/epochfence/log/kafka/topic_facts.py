@@ -22,7 +22,7 @@ from epochfence.protocol.decisions import Checkpoint
 from epochfence.settings import Settings
 
 _KNOWN_WITHIN_S = 1.0
-"""How long a broker that has just started may not know the topics. A person waits for the error."""
+"""How long a broker that has just started may not know the topics. A user waits for the error."""
 _ASK_AGAIN_S = 0.25
 
 
@@ -34,7 +34,7 @@ def describe_topics(
 ) -> "dict[str, Future[TopicDescription]]":
     """A request about each topic. Raises UsageError if the cluster does not know one of them, or Stopped.
 
-    A broker that has just started may not know any topic yet. So this asks again and again for `known_within_s`.
+    A broker that has just started may not know any topic yet. So this polls for `known_within_s`.
     """
     deadline = time.monotonic() + known_within_s
     while True:

@@ -1,1 +1,1 @@
-"""Helps a person to write a config: `check`, `probe`, `serve --observe`, and the warnings about mistakes."""
+"""Helps a user to write a config: `check`, `probe`, `serve --observe`, and the warnings about mistakes."""

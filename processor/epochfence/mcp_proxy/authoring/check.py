@@ -181,7 +181,7 @@ def _finding(
     if guess is not None:
         proven = proofs.proof_of(path, config.server, tool.name, guess)
     if proven is None and table is not None and not drafts.is_untouched(text, tool.name):
-        guess = None  # a person has removed the suggestion
+        guess = None  # a user has removed the suggestion
     comment = [] if proven else drafts.comment_lines(path, tool, guess)
     if table is None:
         return ToolAssessment(tool, None, guess, [], proven or {}, comment)

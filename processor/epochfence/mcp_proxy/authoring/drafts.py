@@ -29,7 +29,7 @@ Table = dict[str, Any]
 _SHORTEST_S = 10
 """The shortest deadline in a draft."""
 FINISH = 'in_doubt = "finish"  # until an undo is proven'
-"""The line of a new table without an undo. It is removed when the table gets one, unless a person has changed it."""
+"""The line of a new table without an undo. It is removed when the table gets one, unless a user has changed it."""
 _OTHER_TOOLS = 'other_tools = "finish"  # a tool without a table passes through only if it certainly reads'
 """So a draft fences all that is fenced without a config: `open_ticket`, and a tool that the server gets later."""
 _NO_UNDO = "# No undo is known."
@@ -103,7 +103,7 @@ def _example(schema: Mapping[str, Any]) -> Any:
 
 
 def is_untouched(text: str, name: str) -> bool:
-    """Whether a table still has the comment of an earlier check. A person who removes it wants no suggestion."""
+    """Whether a table still has the comment of an earlier check. A user who removes it wants no suggestion."""
     lines = text.splitlines()
     return any(_OUR_COMMENT.fullmatch(lines[index]) for index in _lines_of_table(lines, name))
 

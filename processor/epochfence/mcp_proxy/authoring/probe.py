@@ -213,7 +213,7 @@ class Probe:
     # ---- with -------------------------------------------------------------------------------------------------------
 
     async def fenced(self) -> bool:
-        """The half with a fence and a temporary log. Returns whether a person must look. Raises WrongUndoError."""
+        """The half with a fence and a temporary log. Returns whether an operator must look. Raises WrongUndoError."""
         timeout_s = DEADLINE_S + 2 * self._trial.slowest_reading_s  # `before` must answer within the timeout too
         changes = {"in_doubt": "undo", "timeout_s": timeout_s, "max_timeout_s": None, "key": None}
         tool = self._trial.fenced.model_copy(update=changes)

@@ -191,7 +191,7 @@ class Trial:
     async def _read_made_up(self, reading: ToolRequest, name: str) -> _Absence | None:
         """Make a reading with a made-up value for the argument `name`. None if its answer is no notice of absence.
 
-        An error may have any cause, so it counts only if it reads like "not found" to a person.
+        An error may have any cause, so it counts only if it reads like "not found" to an operator.
         """
         made_up = with_another_name(reading.arguments, [name])
         if made_up is None:
@@ -225,7 +225,7 @@ class Trial:
                 )
 
     def _has_an_undo(self, values: Values) -> bool:
-        """Whether the fence would send an undo for a call with these values, and would not ask a person."""
+        """Whether the fence would send an undo for a call with these values, and would not escalate."""
         with suppress(NeedsPersonError):
             return undo_request(self.fenced, values) is not None
         return False
@@ -314,7 +314,8 @@ class Trial:
         """Whether the undo is made from the call's arguments alone, without a reading and without the answer."""
         return self.fenced.before is None and not uses(self.fenced.undo_arguments, "result")
 
-    # ---- the scenes -------------------------------------------------------------------------------------------------
+    # ---- the scenarios
+    # -------------------------------------------------------------------------------------------------
 
     async def _call(self, arguments: Arguments) -> ServerAnswer:
         """Call the tool under trial at once, without a delay."""

@@ -4,7 +4,7 @@ A new token looks like a new account, and the key would run twice. So the ledger
 that have used a key. If another account's call with the key stands, the new call is
 
 1. refused, if the two accounts differ only in a token, the arguments are equal, and the other token is out of use
-2. run otherwise, with a warning for a person.
+2. run otherwise, with a warning for an operator.
 """
 
 import asyncio

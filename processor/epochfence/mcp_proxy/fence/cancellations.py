@@ -2,10 +2,10 @@
 
 A server that gets a cancellation gives no answer, even if its tool runs to the end. Then nobody knows the effect.
 
-1. A person's cancellation goes to the server at once.
+1. A user's cancellation goes to the server at once.
 2. A client's timeout is held back, because the user still wants the work, and the model is likely to ask again. It goes
    to the server if no equal call has come for `linger_s`.
-3. After the server has got the cancellation, the fence waits `linger_s` for an answer. Then a person is asked.
+3. After the server has got the cancellation, the fence waits `linger_s` for an answer. Then a user is asked.
 
 Both waits end after `settle_s` if another call waits for one of the call's resources.
 """
@@ -21,7 +21,7 @@ _TIMEOUT = re.compile(
     r"(time[d _-]*out(error)?|deadline exceeded)( exceeded)?($|[.:]| after | for | while | waiting | \()",
     re.IGNORECASE,
 )
-"""The SDKs' clients write "Request timed out", "timed out after 60s" and "context deadline exceeded". A person's words
+"""The SDKs' clients write "Request timed out", "timed out after 60s" and "context deadline exceeded". A user's words
 that only mention a deadline must not hold a cancellation back."""
 
 
@@ -61,7 +61,7 @@ def next_step(call: CancelledCall, linger_s: float, settle_s: float) -> Cancella
 
 
 def is_timeout(cancellation: Message) -> bool:
-    """Whether a cancellation's reason says that the client's time is over, and not that a person has stopped it."""
+    """Whether a cancellation's reason says that the client's time is over, and not that a user has stopped it."""
     return _TIMEOUT.search(str(object_in(cancellation, "params").get("reason", ""))) is not None
 
 

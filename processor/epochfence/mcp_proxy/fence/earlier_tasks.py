@@ -96,7 +96,7 @@ async def earlier_task(
 
 
 def _words(tool: str, state: Standing | None, undo: Standing | None) -> str:
-    """The text for the model about a task whose call does not count. `undo`: the call that has taken it back."""
+    """The text for the model about a task whose call does not count. `undo`: the call that has rolled it back."""
     if state is None:
         return model_messages.forgotten(tool)
     if isinstance(state, Failed):

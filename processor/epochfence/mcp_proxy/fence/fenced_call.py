@@ -142,7 +142,7 @@ class ProxiedCall(ABC):
 
     @property
     def can_be_undone(self) -> bool:
-        """False if it is known already that a person will be asked."""
+        """False if it is known already that the call will be escalated."""
         if self.run is None:
             return self.tool.has_undo
         try:

@@ -216,7 +216,7 @@ class FinishingCall(ProxiedCall):
                 first.take_cancellation_of(self)
 
     def take_cancellation_of(self, repeat: "FinishingCall") -> None:
-        """A repeat of this call waits no longer. If a person has cancelled the repeat, the person means this call."""
+        """A repeat of this call waits no longer. If a user has cancelled the repeat, the user means this call."""
         if repeat.cancellation is not None and self.reply.done() and not self.is_cancellation_sent:
             params = repeat.cancellation["params"] | {"requestId": self.request["id"]}
             self.cancellation = repeat.cancellation | {"params": params}

@@ -89,7 +89,7 @@ class ProxyFence(SessionFence):
     # ---- open and close ---------------------------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Hold the fence until `leave` is called. If the log cannot be reached, try again."""
+        """Hold the fence until `leave` is called. If the log cannot be reached, retry."""
         while not self._leaving.is_set():
             try:
                 await self._hold()
@@ -136,12 +136,12 @@ class ProxyFence(SessionFence):
                     await end_tasks(list(deleting))
 
     async def _run_on_attention(self, story: Story) -> None:
-        """Run the config's command for a call that needs a person."""
+        """Run the config's command for a call that needs an operator."""
         if self.config.server.on_attention is not None:
             await in_thread(Command(self.config.server.on_attention), story)
 
     async def _run_all_clear(self, story: Story) -> None:
-        """Run the same command for a call that needs a person no longer, if the config asks for that."""
+        """Run the same command for a call that needs an operator no longer, if the config asks for that."""
         if self.config.server.all_clear:
             await self._run_on_attention(story)
 

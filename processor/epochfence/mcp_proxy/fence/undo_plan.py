@@ -1,4 +1,4 @@
-"""Decides from the config and the values of a call which request undoes it, or that a person must look.
+"""Decides from the config and the values of a call which request undoes it, or that an operator must look.
 
 The daemon and `probe` both use this, so a probe tries the same undo that the daemon would send.
 """

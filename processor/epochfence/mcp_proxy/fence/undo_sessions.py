@@ -74,10 +74,10 @@ class UndoSessions:
             self._locks.pop(oldest, None)
 
     async def session_for(self, environment: str | None) -> Session:
-        """A session with the rights of an account. None stands for a call of version 0.2.0, which stored no account.
+        """A session with an account's credentials. None stands for a call of version 0.2.0, which stored no account.
 
         Raises NoClientError. Raises EpochfenceError, ServerGoneError or TimeoutError if the server does not begin a
-        session. The next undo tries again.
+        session. The next undo retries.
         """
         if environment is None:
             accounts = {client.session.account.environment for client in self._clients.values()}

@@ -44,7 +44,7 @@ _ANSWER_S = 60.0
 _ASK_AGAIN_S = 15.0
 """The longest pause between two tries with a token that the server has refused."""
 _TELL_AFTER_MS = 900_000
-"""After this wait for an account, an undo counts as failed until a person was asked. Then it waits again."""
+"""After this wait for an account, an undo counts as failed until the call was escalated. Then it waits again."""
 _REMEMBERED = 10_000
 """The number of requests whose sessions are known, also for a later `epochfence undo`."""
 
@@ -56,7 +56,7 @@ class NoReplyError(Exception):
 class WaitingUndo(NamedTuple):
     """An undo that waits for a client of its account, or for a sign-in.
 
-    `why` is the sentence for people. The undo is not tried before `until_s` on the event loop's clock. `refusals`
+    `why` is the sentence for users. The undo is not tried before `until_s` on the event loop's clock. `refusals`
     counts the refused tokens, for the backoff.
     """
 
@@ -110,11 +110,11 @@ class Undoer:
     # ---- the account ------------------------------------------------------------------------------------------------
 
     async def can_undo(self, calls: Calls, server: ServerConfig, effect: Effect, call_id: str) -> bool:
-        """Whether the undo can be sent with the rights of the call's account.
+        """Whether the undo can be sent with the credentials of the call's account.
 
         Another machine's call is left to that machine for half an hour, because the server's data may be on it.
         After that, only a URL or the config's `account` says that this machine reaches the same data.
-        Raises NotCompensated if a person must be told of the wait.
+        Raises NotCompensated if an operator must be told of the wait.
         """
         values = self._values(effect)
         earlier = self.waiting.get(effect.call_id)
@@ -166,7 +166,7 @@ class Undoer:
         return await self._session_for(values.get("environment"))
 
     async def _send(self, effect: Effect, values: Values, asked: ToolRequest) -> ServerAnswer:
-        """Call a tool for the undo or the lookup of this effect, with the rights of its account.
+        """Call a tool for the undo or the lookup of this effect, with the credentials of its account.
 
         Raises CannotUndoNow if it must wait for a client or a sign-in, NotCompensated if the request was not sent, and
         NoReplyError.

@@ -59,7 +59,7 @@ class UndoableCall(ProxiedCall):
             self.session.on_progress.pop(token, None)
 
     def _tick(self, run: Run, ticked_s: float, pause_left_s: float) -> None:
-        """Stop the deadline's clock while the server waits for the client, its model or a person."""
+        """Stop the deadline's clock while the server waits for the client, its model or a user."""
         if run.is_given_up:
             return
         loop = asyncio.get_running_loop()

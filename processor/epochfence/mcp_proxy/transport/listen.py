@@ -155,7 +155,7 @@ class HttpClients:
         except EpochfenceError as error:
             if "id" in body and (is_sessionless or body.get("method") == "initialize"):
                 return refusal(200, TRANSPORT_ERROR, str(error), body["id"])
-            users = self._users  # open sessions go on while a person edits the config
+            users = self._users  # open sessions go on while a user edits the config
         if self._guarded_url is not None and (users is None or users.url != self._guarded_url):
             return refusal(503, TRANSPORT_ERROR, "the config names another server now: start the command again")
         own_url = self._public_url or f"{request.url.scheme}://{request.url.netloc}{PATH}"

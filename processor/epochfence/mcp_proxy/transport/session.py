@@ -39,7 +39,7 @@ from epochfence.system.asyncio_compat import timeout
 from epochfence.system.tasks import RunningTasks
 
 PERSON_S = 1_800
-"""The longest time for an answer of a person whom the server asks. The deadline does not run meanwhile."""
+"""The longest time for an answer of a user whom the server asks. The deadline does not run meanwhile."""
 _DISCOVER_S = 15.0
 _ABOUT_A_TASK = ("tasks/get", "tasks/cancel")
 _ABOUT_TOOLS = ("tools/call", "tools/list")
@@ -143,7 +143,7 @@ PassThrough = SessionFence
 
 
 class _ServerQuestions:
-    """The server's open requests to the client, such as a question for a person.
+    """The server's open requests to the client, such as a question for a user.
 
     Each is forgotten after PERSON_S, because some servers give up without a message, and some clients never answer.
     """
@@ -231,7 +231,7 @@ class Session:
         self.on_unfenced_answer: Callable[[str, float, ServerAnswer], None] = lambda *_: None
         """Gets the tool, the seconds and the answer of each call that has passed through."""
         self.warn: Callable[[str], None] = lambda _: None
-        """Gets a warning for a person, such as that a call may take effect twice."""
+        """Gets a warning for a user, such as that a call may take effect twice."""
 
     @property
     def has_client(self) -> bool:
@@ -255,7 +255,7 @@ class Session:
 
     @property
     def asks_client(self) -> bool:
-        """Whether the server waits for an answer of the client, its model or a person."""
+        """Whether the server waits for an answer of the client, its model or a user."""
         return bool(self._questions)
 
     # ---- from the client ------------------------------------------------------------------------------------------

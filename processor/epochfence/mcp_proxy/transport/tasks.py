@@ -121,7 +121,7 @@ class ServerTask:
 
     @property
     def waits_for_input(self) -> bool:
-        """Whether the task waits for the client's model or a person."""
+        """Whether the task waits for the client's model or a user."""
         return self.state.get("status") == "input_required"
 
     # ---- towards the client -----------------------------------------------------------------------------------------

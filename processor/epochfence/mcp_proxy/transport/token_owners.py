@@ -118,8 +118,8 @@ _NEWEST: "WeakValueDictionary[tuple[str | None, str], _Newest]" = WeakValueDicti
 class Passed:
     """The header `Authorization` of a client behind `--listen`. It is only kept in memory.
 
-    A client's requests always go with its own token, because another token of its user may have more rights. An undo
-    may also use the user's newest token.
+    A client's requests always go with its own token, because another token of its user may have more permissions. An
+    undo may also use the user's newest token.
     """
 
     def __init__(self, url: str | None, user: str, authorization: str | None) -> None:

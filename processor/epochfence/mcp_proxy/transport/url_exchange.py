@@ -92,7 +92,7 @@ class _MaskingClient(httpx2.AsyncClient):
 
 
 class HttpAccess:
-    """The rights with which a server is called: headers of the config, and a login or a client's own token."""
+    """The credentials with which a server is called: headers of the config, and a login or a client's own token."""
 
     def __init__(self, headers: Mapping[str, str], user: str, token: Token) -> None:
         self._headers = headers
@@ -108,12 +108,12 @@ class HttpAccess:
             self._auth = LoginAuth(user, *token)
 
     def client(self) -> httpx2.AsyncClient:
-        """A new HTTP client with these rights."""
+        """A new HTTP client with these credentials."""
         return _MaskingClient(
             headers=dict(self._headers),
             auth=self._auth,
             verify=certificates(),
-            timeout=httpx2.Timeout(_CONNECT_S, read=None),  # the server may ask a person before it answers
+            timeout=httpx2.Timeout(_CONNECT_S, read=None),  # the server may ask a user before it answers
             limits=httpx2.Limits(max_connections=None),  # a cancelled call may keep its connection for ever
             event_hooks={"request": [_note_request], "response": [_note_response, self._note_missing_scopes]},
         )
@@ -125,7 +125,7 @@ class HttpAccess:
                 self.login.add_wanted_scopes(missing_scopes(response.headers.get("www-authenticate", "")))
 
     def who_must_sign_in(self) -> str:
-        """A sentence for a person, after the server has asked for a token."""
+        """A sentence for a user, after the server has asked for a token."""
         if self.passed is not None:
             return f"{self._user if self.passed.authorization else 'the user'} must sign in, in their MCP client"
         if self._auth is not None:

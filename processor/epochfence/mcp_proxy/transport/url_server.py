@@ -159,7 +159,7 @@ class UrlServer:
     1. A new link sends the client's `initialize` again. The client's messages wait for the answer.
     2. The old link stays until each of its requests has an answer, because some may still run. Only refused requests
        are sent again.
-    3. If the server does not begin a session, each waiting request gets an error. The next request tries again.
+    3. If the server does not begin a session, each waiting request gets an error. The next request retries.
 
     `names_requests`: a log message names the request on whose stream it came, because clients share this connection.
     """
@@ -437,7 +437,7 @@ def url_server_of(
     *,
     names_requests: bool,
 ) -> UrlServer:
-    """The server behind the URL of a config, with the rights of one client. Raises EpochfenceError."""
+    """The server behind the URL of a config, with the credentials of one client. Raises EpochfenceError."""
     assert config.url is not None, "the config was checked"
     token: Token = passed
     if user and passed is None:

@@ -69,7 +69,7 @@ _POLL_S = 0.1
 
 
 class PublisherOptions(NamedTuple):
-    """The choices of the person who starts a publisher."""
+    """The choices of the user who starts a publisher."""
 
     is_avro: bool = False
     with_answers: bool = False
@@ -103,7 +103,7 @@ def publish(settings: Settings, bootstrap: str, options: PublisherOptions, stopp
 
 
 class _EventHistory:
-    """Wraps a KafkaHistory. The wheel has that as machine code, from which Python cannot inherit."""
+    """Wraps a KafkaHistory. The wheel has that as compiled code, from which Python cannot inherit."""
 
     def __init__(self, history: KafkaHistory) -> None:
         self._history = history
@@ -115,7 +115,7 @@ class _EventHistory:
     def read(self, topic: str, start: int, end: int) -> Iterator[LogRecord]:
         """The records from offset `start` to before `end`.
 
-        A missing right makes the publisher wait, because its records would lack the labels.
+        A missing permission makes the publisher wait, because its records would lack the labels.
         """
         try:
             yield from self._history.read(topic, start, end)

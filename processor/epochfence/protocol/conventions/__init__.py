@@ -1,7 +1,7 @@
 """Conventions for the fields of an event. Clients write them and readers read them, but the fold ignores them.
 
 - `remarks`: a reason or an error in the id of an event.
-- `closings`: the OK by which a person or a fence says that an effect is gone, or stays.
+- `closings`: the OK by which an operator or a fence says that an effect is gone, or stays.
 - `failed_undos`: a tool without an undo, and an undo that another try cannot help.
 - `finishing`: a call that a fence finishes when it is in doubt.
 - `no_effect`: the payload of a tool that had no effect.

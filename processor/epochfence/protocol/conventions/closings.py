@@ -2,9 +2,9 @@
 
 | execution_id | WHY of its remark   | meaning                                        |
 |--------------|---------------------|------------------------------------------------|
-| `kept`       | `kept`              | a person has decided that the effect stays     |
+| `kept`       | `kept`              | an operator has decided that the effect stays  |
 | `kept`       | `kept by the fence` | a fence has kept a late success                |
-| any other    | `undone by hand`    | a person says that the effect is gone          |
+| any other    | `undone by hand`    | an operator says that the effect is gone       |
 | any other    | any other           | the undo has succeeded                         |
 
 The record of a call has only the digest of the execution_id. So the table shows that a call is kept, and only the
@@ -33,7 +33,7 @@ class Closer(StrEnum):
 
 
 class Closing(NamedTuple):
-    """The meaning of an OK. `name` and `note` are a person's, and may be empty."""
+    """The meaning of an OK. `name` and `note` are an operator's, and may be empty."""
 
     by: Closer
     effect_stays: bool
@@ -42,7 +42,7 @@ class Closing(NamedTuple):
 
 
 def signed_note(name: str, note: str) -> str:
-    """The DETAIL of a person's OK."""
+    """The DETAIL of an operator's OK."""
     return f"{name.replace(': ', ' ')}: {note}".removesuffix(": ")
 
 

@@ -12,7 +12,7 @@ from epochfence.protocol.conventions.remarks import Remark, Why
 from epochfence.protocol.events import ToolCall
 
 EPOCHS_WITHOUT_UNDO = 2
-"""The `max_epochs` that a fence gives to a tool without an undo. So a person is asked after one try."""
+"""The `max_epochs` that a fence gives to a tool without an undo. So the call is escalated after one try."""
 
 # Releases up to 0.3.0 stored these two facts only as sentences. Nothing else reads the sentences.
 _NO_UNDO_PAYLOADS = (b"no undo", b"no tool undoes it: a person must look")
@@ -25,7 +25,7 @@ class UndoFailure(Enum):
     PASSING = auto()
     """Another try may succeed."""
     REFUSED = auto()
-    """Another try cannot help before a person has acted."""
+    """Another try cannot help before an operator has acted."""
     INNER_NO_UNDO = auto()
     """Refused, and the effect that is left belongs to an inner call without an undo."""
     NO_UNDO = auto()

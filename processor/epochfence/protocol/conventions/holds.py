@@ -3,7 +3,7 @@
 1. The *opener* holds the call from its start. That is its outer call, or else its conversation.
 2. A tool or a transaction that gets the answer by the key adds a hold. Any other repetition holds nothing, and its
    conversation is only told of an undo.
-3. A holder that is taken back releases its hold. The *last* release says that the call is to be undone.
+3. A holder that is rolled back releases its hold. The *last* release says that the call is to be undone.
 4. An *override* says so too, whoever holds the call.
 5. A repetition that comes after the last release or an override gets no answer, and holds nothing.
 

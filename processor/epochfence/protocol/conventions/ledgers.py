@@ -5,7 +5,7 @@ and it skips an entry that has none of the ledger's types.
 
 | ledger | its entries |
 |---|---|
-| `conversation` | the calls of a conversation, those that were taken back, and its rollbacks |
+| `conversation` | the calls of a conversation, those that were rolled back, and its rollbacks |
 | `receipts` | how much of its conversation a model had received at the end of each turn |
 | `added` | the items that an adapter has added to a history which it cannot store |
 | `inner` | the calls within a call. The undo closes the ledger |
@@ -38,7 +38,7 @@ KEEP_WHILE_OPEN_MS: Final = 7 * 24 * 3600 * 1000
 No request can shorten this time after the call has ended. So a longer one would cost memory and delay archives.
 """
 KEEP_WHILE_UNDONE_MS: Final = 30 * 24 * 3600 * 1000
-"""An undo or a rollback that has begun keeps its ledgers this long, again and again, because a person may need days."""
+"""An undo or a rollback that has begun keeps its ledgers this long, repeatedly, because an operator may need days."""
 KEEP_CONVERSATION_MS: Final = 30 * 24 * 3600 * 1000
 """A conversation may rest this long beyond `retention_ms`, and a rollback still knows each of its calls."""
 NOTHING_TO_UNDO: Final = 0
@@ -146,7 +146,7 @@ class CallRequested:
 
 @dataclass(frozen=True, slots=True)
 class CallTakenBack:
-    """A success that is taken back. The entry comes before the undo, so that a model is always told."""
+    """A success that is rolled back. The entry comes before the undo, so that a model is always told."""
 
     call_id: str
     tool: str
@@ -171,7 +171,7 @@ class CallWaits:
 
 @dataclass(frozen=True, slots=True)
 class RollbackBegun:
-    """The start of a rollback. It takes back calls that have entered before."""
+    """The start of a rollback. It rolls back calls that have entered before."""
 
     call_id: str
     agent: str
@@ -192,7 +192,7 @@ class CallAwaited:
     note: Fields = field(default_factory=dict)
     """The fields that an adapter or the proxy has added to the request."""
     expects_person: bool = False
-    """Whether the caller has read that a person was asked, or may be asked."""
+    """Whether the caller has read that the call was escalated, or may be asked."""
 
     def to_fields(self) -> dict[str, Any]:
         """The JSON object that is stored."""
@@ -356,7 +356,7 @@ class Claim:
     position: ClaimPosition
     undoes: CallRef | None = None
     free_after_ms: int | None = None
-    """A call without an undo holds the resource at most this long after it has been left to a person."""
+    """A call without an undo holds the resource at most this long after it has been escalated."""
 
     def to_fields(self) -> dict[str, Any]:
         """The JSON object that is stored."""

@@ -98,7 +98,7 @@ def _step_of(call_id: str) -> _StepId | None:
 
 
 class Order(NamedTuple):
-    """The success that an undo call takes back, and its place among the calls that are taken back together."""
+    """The success that an undo call rolls back, and its place among the calls that are rolled back together."""
 
     incarnation: int
     """The incarnation of the succeeded call."""

@@ -4,7 +4,7 @@ A decision repeats the id of its event, so every reader of decisions sees the re
 because the payload of a tool's unknown outcome is evidence for the undo. DETAIL has no slash, so a reader that takes
 the text before the last slash gets WHY alone.
 
-Programs compare WHY with the members of `Why`. DETAIL is for people.
+Programs compare WHY with the members of `Why`. DETAIL is for users.
 """
 
 import re
@@ -20,7 +20,7 @@ class Why(StrEnum):
     """The reasons that readers act on. Any other WHY is only shown, such as `error: TimeoutError`."""
 
     KEPT = "kept"
-    """Marks an OK by which a person says that the effect stays."""
+    """Marks an OK by which an operator says that the effect stays."""
     KEPT_BY_THE_FENCE = "kept by the fence"
     """Marks an OK by which a fence keeps the late success of a call that it finishes."""
     KEEPING = "keeping"
@@ -30,7 +30,7 @@ class Why(StrEnum):
     LATE_ANSWER = "late answer"
     """Marks the Timeout by which a fence takes up an escalated call, because its answer has come."""
     BY_HAND = "undone by hand"
-    """Marks an OK by which a person says that the effect is gone."""
+    """Marks an OK by which an operator says that the effect is gone."""
     NO_UNDO = "no undo"
     """Marks a failed compensation whose tool has no undo."""
     REFUSED = "refused"

@@ -31,9 +31,9 @@ class Ending(StrEnum):
     ABSENT = "absent"
     """No try has had an effect, and none can still have one."""
     DROPPED = "dropped"
-    """The doubt cannot be ended. The call is undone, or it needs a person."""
+    """The doubt cannot be ended. The call is undone, or it needs an operator."""
     TAKEN_BACK = "taken back"
-    """The effect is not wanted any more. The call is undone, or it needs a person."""
+    """The effect is not wanted any more. The call is undone, or it needs an operator."""
 
 
 @dataclass(frozen=True, slots=True)
