@@ -15,7 +15,9 @@ def test_the_backend_holds_what_the_conversations_were_told(first):
     assert {seed: faults for seed in range(first, first + 20) if (faults := play(seed).faults)} == {}
 
 
-@pytest.mark.parametrize("seed", [103, 999], ids=["a resource is held for ever", "only a tool gets an awaited answer"])
+@pytest.mark.parametrize(
+    "seed", [103, 999, 4381], ids=["a resource is held for ever", "only a tool gets an awaited answer", "a deadlock"]
+)
 def test_a_seed_that_has_found_a_fault(seed):
     assert play(seed).faults == []
 
@@ -48,8 +50,3 @@ async def undoes_everything(backend, *_):
 def test_the_judge_notices(fault, kind):
     with fault:
         assert any(kind in dict(play(seed).faults) for seed in range(100))
-
-
-@pytest.mark.xfail(reason="the holder waits for the shared call's undo, which waits for the holder's resource")
-def test_a_given_up_last_holder_does_not_block_the_undo_of_a_shared_call_on_its_resource():
-    assert play(4381).faults == []

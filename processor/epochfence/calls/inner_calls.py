@@ -3,9 +3,11 @@
 from collections.abc import Container
 
 from epochfence.calls.request import Services
+from epochfence.calls.rollback.wait_limits import OuterCall
 from epochfence.calls.run_state import Run
 from epochfence.clients.function_runner import NoEffect
 from epochfence.errors import EpochfenceError
+from epochfence.protocol.conventions.ledgers import CallRef
 from epochfence.protocol.conventions.no_effect import NoEffectKind, no_effect_reason
 
 
@@ -31,10 +33,11 @@ async def take_back_inner_calls(services: Services, run: Run, refusal: NoEffect)
     """
     if no_effect_reason(refusal.payload).kind is not NoEffectKind.REFUSED:
         return
+    outer = OuterCall(CallRef(run.call_id, run.incarnation), str(run.lineage), run.lineage.call_id != run.call_id)
     # An earlier run, or an earlier try in another process, may have made inner calls.
-    may_have_others = run.lineage.call_id != run.call_id or run.tool.finishes
+    may_have_others = outer.is_continued or run.tool.finishes
     if not run.inner and not may_have_others:
         return
-    inner = await services.rollback.inner_calls(str(run.lineage), run.inner)
+    inner = await services.rollback.inner_calls(outer, run.inner)
     if inner.refusal is not None:
         raise InnerCallsStandError(inner.refusal.reason)

@@ -6,7 +6,8 @@
    effect, and waits again.
 3. It reads the old state, and writes it into its `start` ledger. Only then the tool starts.
 4. An undo claims the resources again. It is refused if another call has had an effect since, or if an outer call
-   on the resource keeps its effect, because its tool may have written after its inner call.
+   on the resource keeps its effect, because its tool may have written after its inner call. It first waits for
+   a later call that is being undone. `rollback.wait_limits` shows why these waits end.
 
 A claim names the claim `below` it: the newest one whose effect may stand. So step 4 reads no list of claims.
 """
@@ -19,19 +20,19 @@ from contextlib import aclosing, suppress
 from functools import partial
 from typing import Any, NamedTuple
 
-from epochfence.calls.call_log import CallLog, Standing, TypedLedger, is_absent, is_over
+from epochfence.calls.call_log import CallLog, Standing, TypedLedger, is_absent, is_over, ref_of
 from epochfence.calls.resource_queue import Ticket, is_ticket_of_another, watch_queue
 from epochfence.calls.run_state import Run
 from epochfence.calls.tools import PersonNeeded
 from epochfence.clients.connections.interface import Watch
 from epochfence.clients.ledgers import LedgerHead
-from epochfence.clients.outcomes import Committed, Compensated, Escalated, Kept
+from epochfence.clients.outcomes import Cancelled, Committed, Compensated, Compensating, Escalated, Kept, Permit
 from epochfence.clients.planner_call import next_now
 from epochfence.clients.round_trip import new_id
-from epochfence.errors import EpochfenceError
+from epochfence.errors import EpochfenceError, LogError
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import CallRef, Claim, ClaimPosition
-from epochfence.protocol.conventions.relations import LINEAGE
+from epochfence.protocol.conventions.relations import CLAIMS, LINEAGE, OUTER, undo_id
 from epochfence.system.asyncio_compat import timeout_at
 from epochfence.system.bounded_dict import BoundedDict
 
@@ -56,6 +57,12 @@ class Free(NamedTuple):
     name: str
     entries: int
     top: CallRef | None
+
+
+class _LaterEffect(NamedTuple):
+    """A change that an undo must not overwrite. `call` is None if the claims cannot be followed to it."""
+
+    call: CallRef | None
 
 
 class Resources:
@@ -233,15 +240,63 @@ class Resources:
     async def _unchanged(self, name: str, undo: CallRef, call: CallRef, position: ClaimPosition) -> Free:
         """Wait until a resource is free for an undo. Raises PersonNeeded if a later call has or may have changed it."""
         own = {undo.call_id, call.call_id, *(outer.call_id for outer in position.under)}
-        free = await self.free(name, own, math.inf)
-        assert free is not None
-        if not free.entries:
-            raise PersonNeeded("the log has forgotten the later calls on the resource")
-        if await self._has_later_effect(name, free.top, call, position.below, ()):
-            raise PersonNeeded(CHANGED_SINCE)
+        awaited: list[CallRef] = []
+        while True:
+            free = await self.free(name, own, math.inf)
+            assert free is not None
+            if not free.entries:
+                raise PersonNeeded("the log has forgotten the later calls on the resource")
+            later = await self._later_effect(name, free.top, call, position.below, ())
+            if later is None:
+                break
+            if later.call is None or later.call in awaited:
+                raise PersonNeeded(CHANGED_SINCE)
+            awaited.append(later.call)
+            await self._until_undo_ends(later.call)
         if await self._has_outer_effect(position, ()):
             raise PersonNeeded(OUTER_STAYS)
         return free
+
+    async def _until_undo_ends(self, call: CallRef) -> None:
+        """If the undo of a success has been opened, wait until it is over or escalated."""
+        async with aclosing(self._calls.states(undo_id(call.call_id))) as states:
+            async for state in states:
+                if not isinstance(state, Permit | Compensating):
+                    return
+
+    async def until_outer_calls_end(self, call: CallRef, exempt: Collection[str]) -> None:
+        """Wait for the running outer calls that share a resource with `call`. Its undo could overwrite their writes.
+
+        `exempt`: the calls whose tools ask for the undo, and those that go with it.
+        """
+        positions = await self.positions_of(call)
+        for outer in sorted({outer for position in positions.values() for outer in position.under}):
+            if outer.call_id in exempt:
+                continue
+            async with aclosing(self._calls.states(outer.call_id)) as states:
+                async for state in states:
+                    if not isinstance(state, Permit | Compensating) or await self._has_undo_begun(outer):
+                        break
+
+    async def held_around(self, call: CallRef) -> set[str]:
+        """The resources of a call and of its outer calls."""
+        names: set[str] = set()
+        seen = set()
+        with suppress(LogError):  # an archived call holds nothing
+            while call not in seen:
+                seen.add(call)
+                labels = (await self._calls.tool_call(*call)).labels
+                if CLAIMS in labels:
+                    names.update(await self.positions_of(call))
+                outer = await self._calls.state(labels[OUTER]) if OUTER in labels else None
+                if outer is None or isinstance(outer, Cancelled):
+                    break
+                call = ref_of(outer)
+        return names
+
+    async def _has_undo_begun(self, call: CallRef) -> bool:
+        lineage = (await self._calls.tool_call(*call)).labels.get(LINEAGE, str(call))
+        return await self._calls.ledger(ledgers.inner(lineage)).is_closed()
 
     async def _has_outer_effect(self, position: ClaimPosition, going: Collection[str]) -> bool:
         """Whether an outer call on the resource has succeeded or is kept, and is not being rolled back."""
@@ -249,44 +304,42 @@ class Resources:
             state = await self._calls.state(outer.call_id)
             if isinstance(state, Kept):
                 return True
-            if isinstance(state, Committed) and outer.call_id not in going:
-                lineage = (await self._calls.tool_call(*outer)).labels.get(LINEAGE, str(outer))
-                if not await self._calls.ledger(ledgers.inner(lineage)).is_closed():
-                    return True
+            if isinstance(state, Committed) and outer.call_id not in going and not await self._has_undo_begun(outer):
+                return True
         return False
 
     async def is_changed_since(self, call: CallRef, going: Collection[str]) -> bool:
         """Whether an undo of the call would be refused, after the calls `going` are undone. It waits for nothing."""
-        for name, position in (await self._positions_of(call)).items():
+        for name, position in (await self.positions_of(call)).items():
             claim = await self._calls.ledger(ledgers.resource(name)).read_newest()
             top = None
             if claim is not None:
                 top = claim.undoes or claim.call
             is_within = claim is not None and call in claim.position.under
-            if not is_within and await self._has_later_effect(name, top, call, position.below, going):
+            if not is_within and await self._later_effect(name, top, call, position.below, going) is not None:
                 return True
             if await self._has_outer_effect(position, going):
                 return True
         return False
 
-    async def _has_later_effect(
+    async def _later_effect(
         self, name: str, top: CallRef | None, call: CallRef, below: CallRef | None, going: Collection[str]
-    ) -> bool:
-        """Whether a call after `call` may have changed the resource `name`. A forgotten call counts as such a call.
+    ) -> _LaterEffect | None:
+        """The newest change that a call after `call` may have made to the resource. A forgotten call counts as one.
 
         This follows the claims down from `top`, the newest one, until it meets `call` or the claim `below` it. The
         calls `going` are about to be undone, so they do not count.
         """
         while top not in (call, below):
             if top is None or (top.call_id not in going and await self._calls.has_effect(top.call_id) is not False):
-                return True
-            position = (await self._positions_of(top)).get(name)
+                return _LaterEffect(top)
+            position = (await self.positions_of(top)).get(name)
             if position is None:
-                return True
+                return _LaterEffect(None)
             top = position.below
-        return False
+        return None
 
-    async def _positions_of(self, call: CallRef) -> Mapping[str, ClaimPosition]:
+    async def positions_of(self, call: CallRef) -> Mapping[str, ClaimPosition]:
         """The place of a call among the claims of each of its resources, by their names.
 
         Empty if it has not started.

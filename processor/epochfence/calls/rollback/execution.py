@@ -10,6 +10,7 @@ A *lineage* is the name of an outer call in its ledger of inner calls. An *obsta
 """
 
 import asyncio
+import math
 from collections.abc import AsyncGenerator, Callable, Collection, Sequence
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, field, replace
@@ -28,6 +29,7 @@ from epochfence.calls.rollback.holding import HoldsLedger
 from epochfence.calls.rollback.plan import Gone, KnownCall, Listed, Scope, ScopeKind, UndoStep, left_to_others
 from epochfence.calls.rollback.reports import Obstacle, TakenBack, UndoResult, WhyNotUndone, report_of
 from epochfence.calls.rollback.retention import for_each, note_inner_call, note_undo
+from epochfence.calls.rollback.wait_limits import OuterCall, possibly_older, wait_limits_s
 from epochfence.calls.run_state import Run
 from epochfence.calls.tools import PersonNeeded
 from epochfence.clients.call_state import CallHistory
@@ -45,6 +47,7 @@ from epochfence.protocol.conventions.relations import (
     CLAIMS,
     CONVERSATION,
     ORDER,
+    OUTER,
     SUCCESS,
     UNDOES,
     order_of,
@@ -87,6 +90,9 @@ class _Work:
     wait: bool = True
     asks_again: bool = True
     """Whether an undo that was refused gets another try."""
+    outer: OuterCall | None = None
+    """The call whose inner calls the plan takes back."""
+    wait_limits_s: dict[str, float] = field(default_factory=dict)
     told_until_s: dict[str, float] = field(default_factory=dict)
     """By call_id: until when its conversations count as told."""
     with_calls_left: set[str | None] = field(default_factory=set)
@@ -170,7 +176,9 @@ class RollbackExecutor:
         """
         listed = Listed(await self.newest_run(call_id))
         planning = PlanLoader(self._calls, Scope(ScopeKind.ONE_CALL, listed=[listed], asking=asking), is_preview=True)
-        step = next((step for step in await planning.steps() if step.listed.call_id == listed.call_id), None)
+        steps = await planning.steps()
+        await self._until_outer_calls_end(steps, asking)
+        step = next((step for step in steps if step.listed.call_id == listed.call_id), None)
         if step is None:
             return TakenBack()
         found = step.found
@@ -195,48 +203,53 @@ class RollbackExecutor:
         call = await self._calls.tool_call(given_up.call_id, given_up.incarnation)
         result = UndoResult(call.call_id, call.tool, await self._end(self._calls.states(call.call_id), call))
         inner = self._preview_of_inner_calls(KnownCall(given_up, call))
-        released = await self._end_released_calls(inner)
+        transaction = OuterCall(ref_of(given_up), inner.scope.group, is_continued=False)
+        may_be_blocked = await self._read_wait_limits_s(transaction, await inner.steps())  # by the tool around it
+        released = await self._end_released_calls(inner, left_out=may_be_blocked)
         return report_of([result, *released, *left_to_others(await inner.steps(), inner.facts)])
 
     def _preview_of_inner_calls(self, outer: KnownCall) -> PlanLoader:
         """A plan for the inner calls of a call that only reads the log."""
         return PlanLoader(self._calls, Scope(ScopeKind.INNER_CALLS, outer.lineage), is_preview=True)
 
-    async def _end_released_calls(self, inner: PlanLoader) -> list[UndoResult]:
+    async def _end_released_calls(self, inner: PlanLoader, left_out: Collection[str] = ()) -> list[UndoResult]:
         """The results for the keyed inner calls of an outer call whose undo has ended.
 
         These are the calls that stay for their other holders, and those of other openers that went with this last
         holder. If the undo of such a call was refused, it gets another try here, because the outer call's own undo is
-        over.
+        over. This also waits for the undos that the outer call's undo has not awaited.
         """
         work = _Work(inner)
         results = []
         for step in await inner.steps():
-            if step.found is None:
+            if step.found is None or step.listed.call_id in left_out:
                 continue
             is_held = step.obstacle is not None and step.obstacle.reason is WhyNotUndone.HELD
-            if is_held or (step.within is None and await self._has_undo_call(step.found.call.call_id)):
+            if is_held or await self._is_undone_separately(step):
                 results.append(await self._take_back(step, work))
         return [result for result in results if result is not None]
 
-    async def _has_undo_call(self, call_id: str) -> bool:
-        """Whether the log has a call that takes this one back."""
-        return await self._calls.state(undo_id(call_id)) is not None
+    async def _is_undone_separately(self, step: UndoStep) -> bool:
+        """Whether a step has an undo whose end the finished undo of the outer call does not report."""
+        undo = await self._calls.state(undo_id(step.listed.call_id))
+        return undo is not None and (step.within is None or isinstance(undo, Compensating))
 
-    async def inner_calls(self, lineage: str, known_here: Sequence[str], *, asks_again: bool = True) -> InnerCalls:
-        """Refuse further inner calls of the outer call `lineage`, and take back those that it has.
+    async def inner_calls(self, outer: OuterCall, known_here: Sequence[str], *, asks_again: bool = True) -> InnerCalls:
+        """Refuse further inner calls of an outer call, and take back those that it has.
 
         `known_here`: the inner calls that this process has seen, for a log without ledgers. With `asks_again`, an undo
         that was refused gets another try.
         """
-        lineage = as_label(lineage)
+        lineage = as_label(outer.lineage)
         planning = PlanLoader(
             self._calls, Scope(ScopeKind.INNER_CALLS, lineage), is_preview=False, known_here=known_here
         )
-        ends = await self.carry_out(planning, asks_again=asks_again)
+        ends = await self.carry_out(planning, outer._replace(lineage=lineage), asks_again=asks_again)
         return InnerCalls(not planning.facts.inner_calls[lineage], _refusal(lineage, ends))
 
-    async def carry_out(self, planning: PlanLoader, *, asks_again: bool = True) -> list[tuple[UndoStep, UndoResult]]:
+    async def carry_out(
+        self, planning: PlanLoader, outer: OuterCall | None = None, *, asks_again: bool = True
+    ) -> list[tuple[UndoStep, UndoResult]]:
         """Make a plan, and undo its steps. This waits while the log does not answer."""
         steps = await retry(planning.steps)
         if not steps:
@@ -244,9 +257,13 @@ class RollbackExecutor:
         await retry(partial(self._end_finishing, steps))
         await retry(partial(planning.memory.renew, planning.facts))
         renewing = asyncio.create_task(planning.memory.renew_while_waiting(planning.facts))
-        work = _Work(planning, asks_again=asks_again)
+        work = _Work(planning, asks_again=asks_again, outer=outer)
         ends = []
         try:
+            if outer is None:
+                await retry(partial(self._until_outer_calls_end, steps, planning.scope.asking))
+            else:
+                work.wait_limits_s = await retry(partial(self._read_wait_limits_s, outer, steps))
             for index, step in enumerate(steps):
                 if index % _TOLD_AHEAD == 0:
                     await retry(partial(self._tell_ahead, steps[index : index + _TOLD_AHEAD], work))
@@ -259,6 +276,25 @@ class RollbackExecutor:
         finally:
             await end_tasks([renewing])
         return ends
+
+    async def _until_outer_calls_end(self, steps: Sequence[UndoStep], asking: Collection[str]) -> None:
+        """Wait for the running outer calls that share a resource with a step, and neither ask for it nor go with it."""
+        going = [step.found for step in steps if step.found is not None and step.obstacle is None]
+        exempt = {*asking, *(found.call.call_id for found in going)}
+        inner = [found for found in going if CLAIMS in found.call.labels and OUTER in found.call.labels]
+        if any(found.call.labels[OUTER] not in exempt for found in going if OUTER in found.call.labels):
+            await for_each(inner, lambda found: self._resources.until_outer_calls_end(ref_of(found.state), exempt))
+
+    async def _read_wait_limits_s(self, outer: OuterCall, steps: Sequence[UndoStep]) -> dict[str, float]:
+        """Read the facts for `wait_limits_s`, and apply it. Most plans need no read."""
+        older = possibly_older(outer, steps)
+        if not older:
+            return {}
+        held = await self._resources.held_around(outer.ref)
+        if not held:
+            return {}
+        claims = {found.call.call_id: await self._resources.positions_of(ref_of(found.state)) for found in older}
+        return wait_limits_s(outer, steps, held, claims)
 
     async def _end_finishing(self, steps: Sequence[UndoStep]) -> None:
         """Give up all finishing calls of a plan at once, so that none is sent again while it waits for its undo."""
@@ -313,6 +349,9 @@ class RollbackExecutor:
         found = step.found
         if isinstance(found.state, Committed) and has_no_undo(found.call):
             return Obstacle(WhyNotUndone.NO_UNDO)
+        limit_s = work.wait_limits_s.get(found.call.call_id, math.inf)
+        if limit_s < math.inf:
+            step = step._replace(group="")  # the next undo may begin before this one ends
         with CallHistory(self._calls.connection, undo_id(found.call.call_id), with_reason=False) as history:
             compensated: Standing = found.state
             if isinstance(found.state, Committed):
@@ -321,6 +360,9 @@ class RollbackExecutor:
                 await self._ask_again(compensated)
             if not work.wait:
                 return None
+            if limit_s < math.inf:
+                until_s = asyncio.get_running_loop().time() + limit_s
+                return await self._end(self._calls.states(compensated.call_id, until_s), found.call)
             if not self._has_tool(found.call.tool) and not await self._is_begun_elsewhere(compensated, found, work):
                 await self._ask_a_person(compensated.call_id, found.call.tool)
                 return Obstacle(WhyNotUndone.NO_PROCESS_HAS_THE_TOOL)
@@ -385,7 +427,7 @@ class RollbackExecutor:
     async def _end(self, states: AsyncGenerator[Standing | None, None], call: ToolCall) -> Obstacle | None:
         """Follow the `states` of the compensation of `call` to its end.
 
-        Returns the obstacle if the effect may stand.
+        Returns the obstacle if it meets one. If the states end at a time limit, the undo goes on by itself.
         """
         async with aclosing(states):
             async for state in states:
@@ -400,7 +442,7 @@ class RollbackExecutor:
                         return Obstacle(WhyNotUndone.REFUSED, refusal)
                     if has_no_undo(call):
                         return Obstacle(WhyNotUndone.NO_UNDO)
-        raise AssertionError("the states of a call do not end")
+        return None
 
     # ---- conversations ----------------------------------------------------------------------------------------------
 
@@ -443,7 +485,10 @@ class RollbackExecutor:
             return False
         if CLAIMS not in found.call.labels:
             return True
-        return not await self._resources.is_changed_since(ref_of(found.state), ())
+        going = []
+        if work.outer is not None and found.call.call_id in work.wait_limits_s:
+            going = [work.outer.ref.call_id, *work.wait_limits_s]  # the undo will wait for these
+        return not await self._resources.is_changed_since(ref_of(found.state), going)
 
     async def _ask_again(self, undo: Escalated) -> None:
         """Release the compensation of an escalated call again, as `epochfence resolve` does."""

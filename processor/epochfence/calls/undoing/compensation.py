@@ -24,6 +24,7 @@ from epochfence.calls.open_calls import UnfinishedCall, target_of
 from epochfence.calls.recovery import CallRecovery
 from epochfence.calls.request import Services
 from epochfence.calls.rollback import Rollbacks, WhyNotUndone
+from epochfence.calls.rollback.wait_limits import OuterCall
 from epochfence.calls.run_state import Phase, RunEvent
 from epochfence.calls.tools import CannotUndoNow, Effect, PersonNeeded, Tool, UndoFailedError
 from epochfence.calls.undoing import rules
@@ -197,12 +198,15 @@ class CompensationTry:
         """The turns of this undo. If the call has resources, a turn claims them again first."""
         claim_resources = None
         if self._start is not None and self._start.claims:
-            compensated = CallRef(self._run.call_id, self._run.token.incarnation)
-            claim_again = self._services.resources.claim_again
-            claim_resources = partial(
-                claim_again, compensated, self._undone.ref, self._start.claims, self._tool.quiet_ms
-            )
+            claim_resources = partial(self._claim_resources, self._start)
         return Turns(self._calls, self._recovery, self._functions, self._run, self._tool, claim_resources)
+
+    async def _claim_resources(self, start: StartEntry) -> None:
+        """Wait for the call's resources, and claim them. Raises NoAnswer if an operator has closed it meanwhile."""
+        compensated = CallRef(self._run.call_id, self._run.token.incarnation)
+        await self._services.resources.claim_again(compensated, self._undone.ref, start.claims, self._tool.quiet_ms)
+        await self._recovery.until_current()
+        self._recovery.live(self._run)
 
     def _opened_ms(self, call: UnfinishedCall) -> int:
         """The log's time of the opening, or the latest that it can have been."""
@@ -256,7 +260,8 @@ class CompensationTry:
         call = self._services.unfinished.calls.get(self._run.call_id)
         # The first try may have removed the reason of a refusal. More tries would only repeat the alarms.
         asks_again = call is None or not call.is_refused or call.failures <= 1
-        inner = await self._services.rollback.inner_calls(self._undone.lineage, known_here, asks_again=asks_again)
+        outer = OuterCall(self._undone.ref, self._undone.lineage, LINEAGE in self._undone.labels)
+        inner = await self._services.rollback.inner_calls(outer, known_here, asks_again=asks_again)
         if inner.is_empty and kind_of(self._effect.call_id) == TRANSACTION and self._may_be_forgotten():
             return PersonNeeded("the log has forgotten its calls")
         return inner.refusal
