@@ -3,13 +3,13 @@
 import socket
 import time
 from collections.abc import Callable
-from concurrent.futures import Future
 from typing import Any
 
 from confluent_kafka import KafkaException, Producer
 from confluent_kafka.admin import AdminClient
 
 from epochfence.errors import ClusterError
+from epochfence.log.kafka.group_requests import request_description
 from epochfence.log.local_broker import LIBRDKAFKA_LOGGER
 
 POLL_S = 0.05
@@ -70,9 +70,8 @@ def _transactions_work(producer: Producer) -> bool:
 
 
 def _groups_work(admin: AdminClient) -> bool:
-    asked: Future[Any] = admin.describe_consumer_groups([_PROBE], request_timeout=_ASK_S)[_PROBE]
     try:
-        asked.result(timeout=2 * _ASK_S)
+        request_description(admin, _PROBE, _ASK_S).result()
     except KafkaException as error:
         # Only a coordinator can answer that the group does not exist.
         return bool(error.args[0].name() == "GROUP_ID_NOT_FOUND")

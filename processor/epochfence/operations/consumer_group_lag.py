@@ -2,12 +2,13 @@
 
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import Future
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
-from confluent_kafka import ConsumerGroupTopicPartitions, IsolationLevel, KafkaError, TopicPartition
+from confluent_kafka import IsolationLevel, KafkaError, TopicPartition
 from confluent_kafka.admin import AdminClient, ConsumerGroupDescription, MemberDescription, OffsetSpec
 
-from epochfence.log.kafka.admin_requests import ANSWER_TIMEOUT_S, failed_with, list_offsets, wait
+from epochfence.log.kafka.admin_requests import failed_with, list_offsets, wait
+from epochfence.log.kafka.group_requests import committed_offsets, request_description
 from epochfence.operations.doctor_findings import Diagnosis, DiagnosisKind, Severity
 
 InputPlace = tuple[str, int]
@@ -51,8 +52,7 @@ def has_members(admin: AdminClient, group: str) -> bool:
 def _ask_about(admin: AdminClient, group: str) -> "Future[ConsumerGroupDescription]":
     """librdkafka does not repeat this request if it meets a connection that is just being closed as idle."""
     for _ in range(_TRIES):
-        asked: Future[ConsumerGroupDescription]
-        asked = admin.describe_consumer_groups([group], request_timeout=ANSWER_TIMEOUT_S)[group]
+        asked = request_description(admin, group)
         if not failed_with(asked, KafkaError._TRANSPORT):
             break
     return asked
@@ -62,14 +62,9 @@ def _described(group: str, asked: "Future[ConsumerGroupDescription]") -> Consume
     return wait(f"describe the group {group}", asked, f"DESCRIBE on the group {group}")
 
 
-def offsets_of(admin: AdminClient, group: str, places: list[TopicPartition]) -> dict[InputPlace, Offsets]:
-    """The offsets of each input. Raises ClusterError."""
-    asked = [ConsumerGroupTopicPartitions(group, places)]
-    future = admin.list_consumer_group_offsets(asked, request_timeout=ANSWER_TIMEOUT_S)[group]
-    committed = {
-        (p.topic, p.partition): p.offset
-        for p in wait(f"ask for the offsets of {group}", future, f"DESCRIBE on the group {group}").topic_partitions
-    }
+def offsets_of(admin: AdminClient, config: dict[str, Any], places: list[TopicPartition]) -> dict[InputPlace, Offsets]:
+    """The offsets of each input. `config` is a `group_offsets_config`. Raises ClusterError."""
+    committed = {(place.topic, place.partition): place.offset for place in committed_offsets(config, places)}
     earliest = _ends(admin, places, _EARLIEST, IsolationLevel.READ_UNCOMMITTED)
     stable = _ends(admin, places, _LATEST, IsolationLevel.READ_COMMITTED)
     high_watermarks = _ends(admin, places, _LATEST, IsolationLevel.READ_UNCOMMITTED)

@@ -27,7 +27,7 @@ from epochfence.log.interface import TopicFacts
 from epochfence.log.kafka.acls_by_role import GROUP, TOPIC
 from epochfence.log.kafka.extra_partitions import extra_partitions
 from epochfence.log.kafka.first_connection import open_admin
-from epochfence.log.kafka.options import reader_config
+from epochfence.log.kafka.options import group_offsets_config, reader_config
 from epochfence.log.kafka.reader import KafkaHistory
 from epochfence.log.kafka.topic_facts import topic_facts
 from epochfence.log.kafka.topic_requirements import TopicNeeds
@@ -111,10 +111,11 @@ def _examine_twice(
     inputs = input_places(facts.partition_count, prefix)
     places = call_places(facts.partition_count, prefix)
     apart_s = APART_S + settings.commit_interval_ms / 1000
-    before = offsets_of(admin, group, inputs)
+    offsets_config = group_offsets_config(settings, bootstrap, stable=False)
+    before = offsets_of(admin, offsets_config, inputs)
     open_before, why_not = open_transactions(settings, bootstrap, places)
     time.sleep(apart_s)  # to see whether anything moves meanwhile
-    after = offsets_of(admin, group, inputs)
+    after = offsets_of(admin, offsets_config, inputs)
     open_after: list[OpenTransaction] = []
     if why_not is None:
         open_after, why_not = open_transactions(settings, bootstrap, places)

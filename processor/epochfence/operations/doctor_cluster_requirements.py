@@ -9,6 +9,7 @@ from confluent_kafka.admin import AdminClient
 from epochfence.errors import AccessError, UsageError
 from epochfence.log.kafka.admin_requests import ANSWER_TIMEOUT_S, ask, failed_with
 from epochfence.log.kafka.broker_requirements import VERIFICATION, broker_faults, broker_settings
+from epochfence.log.kafka.group_requests import request_description
 from epochfence.log.kafka.topic_requirements import TopicNeeds
 from epochfence.log.kafka.topic_setup import try_missing_topics
 from epochfence.operations.doctor_findings import Diagnosis, DiagnosisKind, Examination, Severity
@@ -87,7 +88,7 @@ def _coordinators(admin: AdminClient, settings: Settings, witness: TransactionWi
             break
         time.sleep(0.2)
     group = f"{settings.topic_prefix}processor"
-    described = admin.describe_consumer_groups([group], request_timeout=_COORDINATOR_WITHIN_S)[group]
+    described = request_description(admin, group, _COORDINATOR_WITHIN_S)
     if any(failed_with(described, code) for code in (KafkaError._TIMED_OUT, KafkaError.COORDINATOR_NOT_AVAILABLE)):
         yield _no_coordinator("groups", "__consumer_offsets", "offsets.topic")
 

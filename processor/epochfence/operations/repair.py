@@ -19,19 +19,20 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, NamedTuple
 
-from confluent_kafka import Consumer, ConsumerGroupTopicPartitions, Producer, TopicPartition
+from confluent_kafka import Consumer, Producer, TopicPartition
 
 from epochfence.engine.kafka.ownership import owned_partitions
 from epochfence.engine.kafka.transactions import ProducerSink, TransactionAbortedError, Transactions
-from epochfence.engine.process.assignment import GroupPlace, group_place, table_transactions
+from epochfence.engine.process.assignment import group_place, table_transactions
 from epochfence.engine.recovery_at_start import GapError, Recovered, Recovery, TableRewrite
 from epochfence.engine.task import PartitionTask
 from epochfence.errors import ClusterError, FencedError, LogError, TableFaultError, UsageError
 from epochfence.log.interface import PartitionHistory, Sink, TopicFacts
-from epochfence.log.kafka.admin_requests import ANSWER_TIMEOUT_S, wait
 from epochfence.log.kafka.first_connection import open_admin
 from epochfence.log.kafka.group_exit import close_member
+from epochfence.log.kafka.group_requests import committed_offsets
 from epochfence.log.kafka.options import (
+    group_offsets_config,
     open_client,
     processor_consumer_config,
     processor_producer_config,
@@ -255,23 +256,21 @@ class Repairer:
 
     def plans(self, partition: int | None = None) -> list[Plan]:
         """The plans for every partition, or for one. This writes nothing."""
-        return [self._plan(number) for number in numbers_of(self._facts, partition)]
+        numbers = numbers_of(self._facts, partition)
+        committed = self._committed_offsets(numbers)
+        return [self._plan(number, committed) for number in numbers]
 
-    def _plan(self, number: int) -> Plan:
-        return self._planner.plan(number, self._history(number), *self._group_place(number))
+    def _plan(self, number: int, committed: list[TopicPartition]) -> Plan:
+        return self._planner.plan(number, self._history(number), *group_place(self._facts, number, committed))
 
     def _history(self, number: int) -> KafkaHistory:
         return KafkaHistory(number, self._admin, reader_config(self._settings, self._bootstrap))
 
-    def _group_place(self, number: int) -> GroupPlace:
-        places = [TopicPartition(topic, number) for topic in self._facts.input_topics]
-        asked = [ConsumerGroupTopicPartitions(self._group, places)]
+    def _committed_offsets(self, numbers: Iterable[int]) -> list[TopicPartition]:
+        describe_group(self._admin, self._group)  # names a missing ACL, where a consumer would only time out
+        places = [TopicPartition(topic, number) for number in numbers for topic in self._facts.input_topics]
         # Wait for stable offsets, because the transaction of a dead process may still commit some.
-        futures = self._admin.list_consumer_group_offsets(asked, require_stable=True, request_timeout=ANSWER_TIMEOUT_S)
-        answered = wait(
-            f"ask for the offsets of {self._group}", futures[self._group], f"DESCRIBE on the group {self._group}"
-        ).topic_partitions
-        return group_place(self._facts, number, answered)
+        return committed_offsets(group_offsets_config(self._settings, self._bootstrap, stable=True), places)
 
     # ---- the repair -----------------------------------------------------------------------------------------------
 

@@ -17,10 +17,12 @@ from types import TracebackType
 from typing import Any
 
 _UNKNOWN_SERVER_ERROR = -1
+_NOT_COORDINATOR = 16
 _METADATA, _FLEXIBLE_METADATA = 3, 9
 _SAYS_NOBODY_S = 0.6
 """Long enough for every client to ask."""
 PRODUCE, FETCH, INIT_PRODUCER_ID, ADD_OFFSETS_TO_TXN, END_TXN, TXN_OFFSET_COMMIT = 0, 1, 22, 25, 26, 28
+OFFSET_FETCH, FIND_COORDINATOR = 9, 10
 
 
 class Fault(Enum):
@@ -36,6 +38,8 @@ class Fault(Enum):
     """It and all that follows on its connection reach the broker `seconds` later, though the client hang up."""
     FETCH_REFUSED = auto()
     """A fetch is answered UNKNOWN_SERVER_ERROR for its first partition."""
+    NOT_COORDINATOR = auto()
+    """An OffsetFetch is answered NOT_COORDINATOR."""
 
 
 @dataclass
@@ -287,8 +291,7 @@ class _Connection:
                     _is_over(trap)
                 if trap.fault is Fault.CUT_BEFORE_ANSWER:
                     return
-                if trap.fault is Fault.FETCH_REFUSED:
-                    frame = _refused(frame)
+                frame = _with_error(frame, trap.fault)
             if correlation_id in self._metadata:
                 self._metadata.discard(correlation_id)
                 frame = _without_brokers(frame) if self._proxy.says_nobody else frame
@@ -300,6 +303,15 @@ class _Connection:
 def _is_over(trap: Trap) -> None:
     if trap.sprung >= trap.times:
         trap.over.set()
+
+
+def _with_error(answer: bytes, fault: Fault) -> bytes:
+    if fault is Fault.FETCH_REFUSED:
+        return _refused(answer)
+    if fault is Fault.NOT_COORDINATOR:
+        # From version 8 on, the answer ends with the group's error and two empty lists of tags.
+        return answer[:-4] + struct.pack(">h", _NOT_COORDINATOR) + answer[-2:]
+    return answer
 
 
 def _refused(fetched: bytes) -> bytes:

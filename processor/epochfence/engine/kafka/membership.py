@@ -12,6 +12,7 @@ from confluent_kafka.admin import ConsumerGroupDescription
 
 from epochfence.errors import ClusterError
 from epochfence.log.kafka.admin_requests import failed_with, wait
+from epochfence.log.kafka.group_requests import request_description
 from epochfence.log.kafka.options import admin_config, processor_consumer_config
 from epochfence.log.kafka.reconnect import close_admin, lasting_admin
 from epochfence.logger import Log
@@ -83,7 +84,7 @@ class Membership:
         """The group, or None if the cluster does not know it."""
         admin = lasting_admin(self._config)
         try:
-            future = admin.describe_consumer_groups([self._group], request_timeout=_ASK_TIMEOUT_S)[self._group]
+            future = request_description(admin, self._group, _ASK_TIMEOUT_S)
             if failed_with(future, KafkaError.GROUP_ID_NOT_FOUND):
                 return None
             described: ConsumerGroupDescription = wait(f"describe the group {self._group}", future)

@@ -14,6 +14,7 @@ from epochfence.engine.process.supervisor import worker_command
 from epochfence.errors import ClusterError, EpochfenceError, FencedError, LogError, UsageError
 from epochfence.log.kafka.admin_requests import ANSWER_TIMEOUT_S, ask
 from epochfence.log.kafka.first_connection import open_admin
+from epochfence.log.kafka.group_requests import delete_group
 from epochfence.log.kafka.options import reader_config, sender_config
 from epochfence.log.kafka.propagation import wait_for_every_broker
 from epochfence.log.kafka.topic_requirements import TopicNeeds
@@ -62,16 +63,16 @@ def _delete(admin: AdminClient, prefix: str, progress: Progress) -> None:
             if failure is not None and name in listed.topics:
                 raise failure
         wait_for_every_broker(admin, listed.brokers, dict.fromkeys(names))
-        _delete_group(admin, f"{prefix}processor")
+        _delete_group_if_listed(admin, f"{prefix}processor")
     except (KafkaException, TimeoutError) as error:
         # A killed processor stays a member until its session ends. Kafka drops an empty group later.
         progress(f"could not delete everything under {prefix}: {error}")
 
 
-def _delete_group(admin: AdminClient, group: str) -> None:
+def _delete_group_if_listed(admin: AdminClient, group: str) -> None:
     listed = admin.list_consumer_groups(request_timeout=ANSWER_TIMEOUT_S).result(timeout=ANSWER_TIMEOUT_S + 1)
     if any(found.group_id == group for found in listed.valid):
-        admin.delete_consumer_groups([group], request_timeout=ANSWER_TIMEOUT_S)[group].result(ANSWER_TIMEOUT_S + 1)
+        delete_group(admin, group)
 
 
 class Processor:

@@ -14,6 +14,7 @@ from confluent_kafka.admin import AdminClient
 from epochfence.errors import AccessError
 from epochfence.log.kafka.admin_requests import ANSWER_TIMEOUT_S
 from epochfence.log.kafka.errors import NOT_ALLOWED
+from epochfence.log.kafka.group_requests import request_description
 from epochfence.log.topics import DECISIONS, INPUT_TOPICS, OUTCOMES, Role, load_topic_specs, topic_name
 
 TOPIC = "topic"
@@ -131,12 +132,12 @@ def refuse_without(role: Role, missing: Sequence[Right]) -> None:
 
 def _operations_on(admin: AdminClient, kind: str, names: list[str]) -> dict[str, frozenset[str] | None]:
     """The allowed operations on each resource; None if the cluster does not say or the resource does not exist."""
-    options: dict[str, Any] = {"include_authorized_operations": True, "request_timeout": ANSWER_TIMEOUT_S}
     answers: dict[str, Future[Any]]
     if kind == TOPIC:
-        answers = admin.describe_topics(TopicCollection(names), **options)
+        topics = TopicCollection(names)
+        answers = admin.describe_topics(topics, include_authorized_operations=True, request_timeout=ANSWER_TIMEOUT_S)
     else:
-        answers = admin.describe_consumer_groups(names, **options)
+        answers = {name: request_description(admin, name, include_authorized_operations=True) for name in names}
     return {name: _allowed(answer) for name, answer in answers.items()}
 
 

@@ -89,6 +89,15 @@ def reader_config(settings: Settings, bootstrap: str) -> dict[str, Any]:
     return _merge(settings, bootstrap, tuned={**_QUICK_TO_FAIL, **_NO_IDLE_CONNECTIONS, **_BOUNDED_FETCH}, fixed=fixed)
 
 
+def group_offsets_config(settings: Settings, bootstrap: str, *, stable: bool) -> dict[str, Any]:
+    """A consumer that only asks for the offsets of the processors' group. `stable` waits for open transactions."""
+    return {
+        **reader_config(settings, bootstrap),
+        "group.id": f"{settings.topic_prefix}processor",
+        "isolation.level": "read_committed" if stable else "read_uncommitted",
+    }
+
+
 def sharing_reader_config(settings: Settings, bootstrap: str, group: str) -> dict[str, Any]:
     """A consumer that shares the partitions of a topic with others of its group, and keeps its positions elsewhere.
 

@@ -307,6 +307,12 @@ def close_admin(admin: AdminClient) -> None:
     cast(_LastingAdmin, admin).close()
 
 
+def abandon_request(admin: object, request: "Future[Any]") -> None:
+    """Let a `lasting_admin` drop the client that still owes this answer. A plain client keeps the request."""
+    if isinstance(admin, _LastingAdmin):
+        admin.abandon(request)
+
+
 class _AdminRequests:
     """The open requests of one admin client.
 
@@ -354,6 +360,12 @@ class _LastingAdmin(ClientOwner):
         with self._lock:
             self._requests = _AdminRequests()
             self._drop_earlier()
+
+    def abandon(self, request: "Future[Any]") -> None:
+        with self._lock:
+            for requests in self._clients:
+                requests.open.discard(request)
+        self.close()
 
     def _drop_earlier(self) -> None:
         for requests in list(self._clients):
