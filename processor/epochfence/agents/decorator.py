@@ -20,10 +20,10 @@ from epochfence.agents.tool_options import (
     Undo,
     tool_of,
 )
-from epochfence.agents.whole_runs import PENDING_EXECUTION, AnsweredWithError, StartedTwiceError
 from epochfence.calls.tools import SETTLE_MS, InDoubt, require_in_doubt
 from epochfence.clients.tool_errors.classification import is_refusal
 from epochfence.clients.tool_errors.declaration import NoEffectOption, error_tests
+from epochfence.compat.agents.whole_runs import PENDING_EXECUTION, AnsweredWithError, StartedTwiceError
 from epochfence.errors import UsageError, must_be, must_be_function
 from epochfence.logger import Log
 

@@ -31,7 +31,6 @@ from epochfence.agents.tool_options import NOT_SAID, OPEN_FENCES, FencedTool, to
 from epochfence.agents.undo_and_lookup import with_earlier_names
 from epochfence.agents.values.answers import is_convertible
 from epochfence.agents.values.serialization import annotation_of
-from epochfence.agents.whole_runs import WholeRuns
 from epochfence.calls import Calls, TakenBack
 from epochfence.calls.labels import is_of_agent
 from epochfence.calls.runtime import WAIT_TIMEOUT_MS
@@ -42,6 +41,7 @@ from epochfence.clients.connections.interface import Connection, Home
 from epochfence.clients.connections.opening import connect
 from epochfence.clients.journal.file import FileJournal
 from epochfence.clients.journal.interfaces import Journal
+from epochfence.compat.agents.whole_runs import WholeRuns
 from epochfence.errors import EpochfenceError, UsageError, must_be
 from epochfence.system.asyncio_compat import timeout
 from epochfence.system.lazy_types import lazy_type

@@ -12,6 +12,7 @@ from epochfence.calls.run_state import Run
 from epochfence.calls.tools import Tool
 from epochfence.clients.call_state import DecisionFacts, facts_of
 from epochfence.clients.token import FenceToken
+from epochfence.compat.calls.undo_barrier import RecentOlderReplicas
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.protocol.conventions.finishing import finished_by
 from epochfence.protocol.conventions.ledgers import UndoTurn
@@ -24,8 +25,6 @@ _SILENT = 10_000
 """The number of targets whose late answers are looked out for."""
 _SINCE = 16
 """The number of later calls that are remembered for each of these targets."""
-_UPGRADE_MS = 7 * 24 * 3_600_000
-"""The time after its last call in which an older replica may still run, or come back."""
 
 Target = tuple[str, bytes]
 """A tool and the digest of its arguments. The undo of a call may remove the effect of a call with the same target."""
@@ -93,8 +92,7 @@ class Unfinished:
         """The calls that a task of this process opens, follows or rolls back."""
         self.lacking_tools: set[str] = set()
         """The tools that this process lacks, and whose calls it has escalated."""
-        self._opened_without_finishing_ms: dict[str, int] = {}
-        """For a tool that finishes here: the time of its newest call that was opened to be undone in doubt."""
+        self.older_replicas = RecentOlderReplicas()
         self._with_target: dict[Target, set[str]] = {}
         self._targets: dict[str, Target] = {}
         self._silent: BoundedDict[Target, list[tuple[int, str]]] = BoundedDict(_SILENT)
@@ -127,11 +125,6 @@ class Unfinished:
         """Whether the tool of the call runs in this process, or its end is not in the log yet."""
         run = self.runs.get(call_id)
         return run is not None and run.is_at_work
-
-    def may_have_older_replicas(self, tool: Tool, now_ms: int) -> bool:
-        """Whether a tool that finishes here has lately been called by a replica that may not know finishing."""
-        opened_ms = self._opened_without_finishing_ms.get(tool.name)
-        return opened_ms is not None and now_ms < opened_ms + _UPGRADE_MS
 
     def note_try(self, run: Run) -> None:
         """`run.task` is a new try of a finishing call. Its end wakes the call's compensation."""
@@ -240,8 +233,7 @@ class Unfinished:
 
     def _note_mode(self, call: UnfinishedCall, opened_ms: int) -> None:
         if call.tool.finishes and not call.finishes and not is_undo(call.call_id):
-            newest_ms = self._opened_without_finishing_ms.get(call.tool.name, 0)
-            self._opened_without_finishing_ms[call.tool.name] = max(newest_ms, opened_ms)
+            self.older_replicas.note_call(call.tool.name, opened_ms)
 
     def _answered_after_its_alarm(self, found: CommittedDecision) -> UnfinishedCall | None:
         """Take up a finishing call that was escalated, and whose answer has come after all."""

@@ -15,7 +15,6 @@ from typing import Any
 
 from epochfence.calls.earlier_call_wait import Waiting
 from epochfence.calls.finishing.duplicate_calls import target_digest
-from epochfence.calls.finishing.tries_ledger import bar_older_replicas
 from epochfence.calls.identity import Identity, newest_run
 from epochfence.calls.open_calls import target_of
 from epochfence.calls.request import OuterCallEndedError, Request, Services
@@ -23,6 +22,7 @@ from epochfence.calls.resources import Free
 from epochfence.calls.run_state import Phase, Run, RunEvent
 from epochfence.clients.function_runner import NoEffect
 from epochfence.clients.ledgers import LedgerHead
+from epochfence.compat.calls.undo_barrier import bar_older_replicas
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import (
     CallRef,
@@ -248,7 +248,7 @@ class Prerequisites:
         """The bar costs a request. So outside of an upgrade, a call gets it only when it is in doubt."""
         if not self._tool.finishes:
             return False
-        return self._services.unfinished.may_have_older_replicas(self._tool, self._calls.now_ms())
+        return self._services.unfinished.older_replicas.may_run(self._tool.name, self._calls.now_ms())
 
     async def _warn_later_undos(self, run: Run) -> None:
         """Enter this call into the ledger of its target, if an equal, earlier call may still answer.

@@ -18,10 +18,9 @@ from typing import Any, NoReturn
 from epochfence.calls.alert_deduplication import SharedAlerts
 from epochfence.calls.call_log import NOBODY, CallLog
 from epochfence.calls.finishing.rules import deadline_ms, lease_end_ms, quiet_ms
-from epochfence.calls.finishing.tries_ledger import TriesLedger, bar_older_replicas, first_try
+from epochfence.calls.finishing.tries_ledger import TriesLedger, first_try
 from epochfence.calls.labels import is_of_agent
 from epochfence.calls.never_started import close_if_never_started
-from epochfence.calls.older_replicas import OlderReplicas
 from epochfence.calls.open_calls import Target, Unfinished, UnfinishedCall
 from epochfence.calls.run_state import HEARTBEATS_APART_MS
 from epochfence.calls.skipped_calls import find_equal_calls
@@ -34,6 +33,8 @@ from epochfence.clients.open_dispatches import OpenDispatch
 from epochfence.clients.planner_call import may_have_unused_right
 from epochfence.clients.recovery_policy import RecoveryPolicy
 from epochfence.clients.round_trip import ask, end_tasks, new_id
+from epochfence.compat.calls.older_replicas import OlderReplicas
+from epochfence.compat.calls.undo_barrier import bar_older_replicas
 from epochfence.errors import ClusterError, EpochfenceError
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.logger import Log

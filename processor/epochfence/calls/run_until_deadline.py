@@ -23,10 +23,10 @@ from epochfence.calls.run_state import Phase, Run, RunEvent, RunningCall, effect
 from epochfence.calls.tools import Effect, Tool
 from epochfence.clients import tracing
 from epochfence.clients.call_state import CallHistory
-from epochfence.clients.cluster_retries import retry
+from epochfence.clients.cluster_retries import pauses_s, retry
 from epochfence.clients.function_runner import NoEffect, ToolRun
 from epochfence.clients.outcomes import Committed, Failed, Permit
-from epochfence.clients.round_trip import end_tasks, pauses_s, question
+from epochfence.clients.round_trip import end_tasks, question
 from epochfence.clients.tool_errors.classification import is_refusal
 from epochfence.errors import ClusterError, EpochfenceError
 from epochfence.logger import Log

@@ -492,8 +492,3 @@ class DispatchLoop(ABC):
         else:
             self._has_saved = True
         return self._has_saved
-
-
-# ---- programs written for release 0.1.0 may use this ------------------------------------------------------------
-
-Attendant = DispatchLoop

@@ -357,8 +357,3 @@ async def _within(timeout_s: float, action: Coroutine[Any, Any, object]) -> None
             await action
     except TimeoutError:
         raise ClusterError(f"an event was not acknowledged within {timeout_s:.0f} s") from None
-
-
-# ---- programs written for release 0.1.0 may use this ------------------------------------------------------------
-
-Course = CallRun

@@ -223,6 +223,7 @@ MOVED = {
     "agents.same_call": "agents.identity.changed_tools",
     "agents.tools": "agents.decorator",
     "agents.transactions": "agents.scope.transactions",
+    "agents.whole_runs": "compat.agents.whole_runs",
     "audit.render.words": "audit.render.decision_sentences",
     "audit.times": "audit.time_ranges",
     "calls.call": "calls.lifecycle",
@@ -266,6 +267,7 @@ ELSEWHERE = {
     "mcp_proxy.undo_guessing.tool_of": "mcp_proxy.transport.tool_hints",
     "mcp_proxy.url_exchange.auth_of": "mcp_proxy.transport.oauth_refresh",
     "mcp_proxy.url_exchange.REDIRECT_URI": "mcp_proxy.transport.oauth_refresh",
+    "engine.process.rights.refuse_unfit_topics": "engine.process.preflight",
     "mcp_proxy.readings.with_another_name": "mcp_proxy.fence.server_wording",
 }
 """Names that moved to another module than the rest of their module."""
@@ -310,9 +312,11 @@ RENAMED_IN_PLACE = {
     "audit.escalated_calls": {"Waiting": "CallsNeedingAPerson"},
     "audit.what_if": {"End": "LoggedEnd"},
     "calls.call_log": {"Said": "JsonEntry"},
+    "clients.dispatch_loop": {"Attendant": "DispatchLoop"},
     "clients.journal.interfaces": {"Answer": "RecordedAnswer"},
     "clients.journal.statements": {"Rows": "StatementResult"},
     "clients.ledgers": {"Entry": "LedgerEntry", "Head": "LedgerHead"},
+    "clients.planner_call": {"Course": "CallRun"},
     "clients.reading.listing": {"Position": "ReaderPosition"},
     "clients.reading.sql_view": {"View": "ViewPositions"},
     "clients.sql_transaction": {"Transactions": "SqlTransactions"},

@@ -1,4 +1,8 @@
-"""Finds what looks like a secret: by its name, within a text or an error, or on a command line."""
+"""Finds what looks like a secret: by its name, within a text or an error, or on a command line.
+
+There are two strengths. `secrets_in_text` searches arguments, which an undo may need, so it finds only likely secrets.
+`without_credentials` masks the texts of errors, so it also hides a URL's user and all values of its query.
+"""
 
 import re
 from itertools import pairwise
@@ -10,8 +14,10 @@ _SECRET_NAME = re.compile(
     r"|(api|access|private|secret|signing|license) ?key|\b(pass|pwd|pat|pin|t?otp|cv[cv]|auth|jwt))"
     r"( (value|string|confirmation|\d+))?$"
 )
+_ASSIGNED_NAMES = r"password|secret|token|api[_-]?key"
 _WITHIN_A_TEXT = re.compile(
-    r"(?:://[^\s:/@]{0,99}:(?=[^\s/@]{1,999}@)|Bearer |(?i:api[_-]?key|[?&]key|token|password|secret)=[\"']?)"
+    r"(?:://[^\s:/@]{0,99}:(?=[^\s/@]{1,999}@)|Bearer "
+    rf"|(?i:{_ASSIGNED_NAMES}|[?&]key)=[\"']?)"
     r"([^\s@&;\"']+)"
 )
 _NAMED_VALUES = (
@@ -23,7 +29,7 @@ _IN_AN_ERROR = re.compile(
     r"|(?<=[?&])([\w.-]{1,64}=)[^\s&'\"]+"  # a value in a query
     r"|\b((?:Bearer|Basic) )[\w.~+/=-]{8,}"
     # Password=x in a connection string, and 'password': 'x' or ['password', 'x'] in a printed value
-    r"|((?i:password|passwd|pwd|secret|token|api[_-]?key)(?:=|['\"][:,] ?))(?:'[^']*'|\"[^\"]*\"|[^\s;]+)"
+    rf"|((?i:{_ASSIGNED_NAMES}|passwd|pwd)(?:=|['\"][:,] ?))(?:'[^']*'|\"[^\"]*\"|[^\s;]+)"
 )
 _LONGEST_ERROR = 4_000
 

@@ -5,7 +5,7 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 
 from epochfence.clients.call_ids import mint
-from epochfence.clients.dispatch_loop import Attendant
+from epochfence.clients.dispatch_loop import DispatchLoop
 
 WAIT_S = 60.0
 
@@ -16,7 +16,7 @@ def own(name: str) -> str:
 
 
 @asynccontextmanager
-async def until_it_crashes(attendant: Attendant) -> AsyncIterator[None]:
+async def until_it_crashes(attendant: DispatchLoop) -> AsyncIterator[None]:
     """It runs, and at the end stops in the middle of whatever it does, as a killed process does."""
     task = asyncio.ensure_future(attendant.run())
     try:

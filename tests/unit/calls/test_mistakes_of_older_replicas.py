@@ -6,9 +6,9 @@ from contextlib import suppress
 import pytest
 
 from epochfence.calls.call_log import CallLog
-from epochfence.calls.finishing.tries_ledger import has_barred_older_replicas
-from epochfence.calls.older_replicas import _NEWS_MS
 from epochfence.clients import CallConflictError, Compensator, MemoryJournal, Planner
+from epochfence.compat.calls.older_replicas import _NEWS_MS
+from epochfence.compat.calls.undo_barrier import has_barred_older_replicas
 from epochfence.protocol.conventions.ledgers import CallRef
 from tests.support.logs.post_office import HANGS, PostOffice, answer_lost
 from tests.support.logs.shop import scene

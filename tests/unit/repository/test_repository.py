@@ -127,7 +127,11 @@ PROTOCOL_EXCEPTIONS = {"records.py": {"exec"}}
 
 
 def package_of(path: Path) -> str:
-    return path.relative_to(PACKAGE).parts[0].removesuffix(".py")
+    """The layer of a file. A folder of compat/ is on the layer of the package with its name."""
+    parts = path.relative_to(PACKAGE).parts
+    if parts[0] == "compat" and len(parts) > 2:
+        return parts[1]
+    return parts[0].removesuffix(".py")
 
 
 def name_of(path: Path) -> str:
@@ -167,6 +171,14 @@ def test_imports_point_from_the_outside_in(path: Path) -> None:
     # `from epochfence import __version__` is a name of the package itself.
     inside &= {p.name.removesuffix(".py") for p in PACKAGE.iterdir()}
     assert inside - {package} <= ARROWS[package]
+
+
+def test_a_folder_of_compat_serves_only_the_package_with_its_name() -> None:
+    modules = {module_of(path): path for path in MODULES}
+    for path in MODULES:
+        for imported in own_imports_of(path, set(modules)):
+            if imported.startswith("epochfence.compat."):
+                assert package_of(modules[imported]) in ("compat", package_of(path)), name_of(path)
 
 
 def module_of(path: Path) -> str:

@@ -7,18 +7,18 @@ from typing import Any
 
 from epochfence.agents.history.model_messages import RepeatedCallWarning
 from epochfence.agents.identity.changed_tools import Comparison
-from epochfence.agents.identity.key_text import SECRET, earlier_key_texts, key_text
+from epochfence.agents.identity.key_text import earlier_key_texts, key_text
 from epochfence.agents.identity.method_objects import is_by_texts, texts_of
 from epochfence.agents.scope import call_sites
 from epochfence.agents.scope.call_sites import CallSite, ModelCall
 from epochfence.agents.tool_options import NOT_SAID, FenceInterface, OfArguments
 from epochfence.agents.values.arguments import Given, Values
-from epochfence.agents.values.stored_arguments import OBJECT, StoredArguments
+from epochfence.agents.values.stored_arguments import OBJECT
 from epochfence.calls import Identity, Key
 from epochfence.calls.identity import InStep
 from epochfence.clients import call_ids
+from epochfence.compat.agents.legacy_identities import is_older_than_0_4_0, legacy_key_texts
 from epochfence.errors import UsageError
-from epochfence.protocol.events import ToolCall
 
 
 class NoKeyError(UsageError):
@@ -118,11 +118,7 @@ def _by_key(
             slots = site.step.slots(fence)
             slots.keyed_calls += 1
             step = slots.name
-    return Key(ids[0], earlier=ids[1:], step=step, legacy=legacy_ids, is_legacy=_is_older_than_0_4_0)
-
-
-def _is_older_than_0_4_0(call: ToolCall) -> bool:
-    return not StoredArguments.of(call.arguments).has_its_defaults
+    return Key(ids[0], earlier=ids[1:], step=step, legacy=legacy_ids, is_legacy=is_older_than_0_4_0)
 
 
 def ids_of_key(given: Given, key_of: OfArguments, earlier_names: list[str], call: ModelCall | None) -> list[str]:
@@ -149,11 +145,7 @@ def _ids_by_format(
         text = key_text(keys[0], name, hidden)
         texts = [text, *earlier_key_texts(keys[0], name, hidden, _optional_names(given, keys[0]))]
         ids += [call_ids.for_business_key(name, each) for each in texts]
-        legacy = []
-        if tool.parameters.keywords is not None:
-            legacy += [key_text(key, name, hidden) for key in keys[1:]]
-        if not text.startswith(SECRET):  # version 0.2.0 took `str` of a key
-            legacy += [plain for plain in map(str, keys) if plain and not any(secret in plain for secret in hidden)]
+        legacy = legacy_key_texts(given, keys, name, text)
         legacy_ids += [call_ids.for_business_key(name, each) for each in legacy if each not in texts]
     return list(dict.fromkeys(ids)), list(dict.fromkeys(legacy_ids))
 

@@ -24,8 +24,8 @@ from epochfence.agents.values.differences import Difference, differences
 from epochfence.agents.values.serialization import BYTES, classes_by_place
 from epochfence.agents.values.stored_arguments import ASKED, OBJECT, UNLOGGED, StoredArguments
 from epochfence.agents.values.type_tags import has_enum
+from epochfence.compat.agents.legacy_identities import is_equal_in_0_2_0
 from epochfence.errors import UsageError
-from epochfence.protocol.conventions.relations import CONVERSATION
 from epochfence.protocol.events import ToolCall
 
 _SCALARS = (Decimal, date, time, timedelta, UUID)
@@ -113,7 +113,7 @@ def likeness_of(given: Given, call: ToolCall) -> Likeness:
     ours = given.stored
     if theirs.is_of_a_newer_version:
         return Likeness.NEWER_VERSION
-    if _is_equal(given, theirs) or _is_equal_as_sent(given, theirs) or _is_equal_in_0_2_0(given, theirs, call):
+    if _is_equal(given, theirs) or _is_equal_as_sent(given, theirs) or is_equal_in_0_2_0(given, theirs, call):
         return Likeness.SAME
     is_code_same = theirs.signature == ours.signature
     found = {*_of_values(given, theirs, is_code_same), *_of_secrets(ours, theirs, is_code_same)} - _KEEP_THE_MEANING
@@ -145,16 +145,6 @@ def _is_equal_as_sent(given: Given, theirs: StoredArguments) -> bool:
     if theirs.sent:
         return theirs.sent == given.sent_digest
     return ASKED not in theirs.digests and theirs.given == given.sent_forms
-
-
-def _is_equal_in_0_2_0(given: Given, theirs: StoredArguments, call: ToolCall) -> bool:
-    """Whether version 0.2.0 has stored this call with these arguments.
-
-    That version logged the arguments as it got them, and gave the call no label.
-    """
-    if theirs.has_its_defaults or theirs.digests or CONVERSATION in call.labels:
-        return False
-    return theirs.given in (json_of(given.arguments), json_of(given.asked))
 
 
 def _of_secrets(ours: StoredArguments, theirs: StoredArguments, is_code_same: bool) -> Iterator[Difference]:

@@ -4,11 +4,11 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import NamedTuple
 
-from epochfence.calls.call_log import KEEP_WHILE_UNDONE_MS, CallLog, Numbered, TypedLedger
+from epochfence.calls.call_log import KEEP_WHILE_UNDONE_MS, CallLog, TypedLedger
 from epochfence.calls.finishing import rules
-from epochfence.protocol.conventions import ledgers
-from epochfence.protocol.conventions.ledgers import CallRef, UndoTurn
-from epochfence.protocol.conventions.tries import BARS_OLDER_REPLICAS, FIRST_LEASE, Ending, Tries, tries
+from epochfence.compat.calls.undo_barrier import bar_older_replicas
+from epochfence.protocol.conventions.ledgers import CallRef
+from epochfence.protocol.conventions.tries import FIRST_LEASE, Ending, Tries, tries
 
 START_DELAY_MS = 1_000
 """The first try has a lease without an entry, if it starts within this time after its ToolCall was sent."""
@@ -32,23 +32,6 @@ async def stored_ending(calls: CallLog, call: CallRef) -> Ending | None:
     if stored is None:
         return None
     return stored.ending
-
-
-async def bar_older_replicas(calls: CallLog, call: CallRef) -> bool:
-    """Keep version 0.3.0 from undoing the call. Returns False if it has begun. Then the call must not be finished."""
-    turns = calls.ledger(ledgers.undos(call))
-    head = await turns.append(BARS_OLDER_REPLICAS, expect=0, keep_ms=KEEP_WHILE_UNDONE_MS)
-    return _begins_with_the_bar(await turns.entries(head))
-
-
-async def has_barred_older_replicas(calls: CallLog, call: CallRef) -> bool:
-    """Whether `bar_older_replicas` has succeeded for the call."""
-    turns = calls.ledger(ledgers.undos(call))
-    return _begins_with_the_bar(await turns.entries(await turns.head()))
-
-
-def _begins_with_the_bar(turns: list[Numbered[UndoTurn]]) -> bool:
-    return bool(turns) and turns[0].entry == BARS_OLDER_REPLICAS
 
 
 class TriesLedger:

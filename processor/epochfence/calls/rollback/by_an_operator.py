@@ -14,8 +14,8 @@ from epochfence.calls.rollback.fact_loading import PlanLoader
 from epochfence.calls.rollback.plan import Gone, KnownCall, Listed, PlanFacts, Scope, ScopeKind, UndoStep
 from epochfence.calls.rollback.reports import Obstacle, WhyNotUndone
 from epochfence.calls.rollback.rollbacks import RollbackRange, Rollbacks, rollback_id
+from epochfence.clients.cluster_retries import pauses_s
 from epochfence.clients.outcomes import Cancelled, Committed, Compensating, Escalated, Kept, Permit
-from epochfence.clients.round_trip import pauses_s
 from epochfence.errors import UsageError
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.failed_undos import has_no_undo

@@ -14,9 +14,8 @@ from epochfence.calls.open_calls import UnfinishedCall
 from epochfence.calls.recovery import CallRecovery
 from epochfence.calls.tools import PersonNeeded, Tool, UndoFailedError
 from epochfence.calls.undoing.rules import Stage, TurnState, awaits_report, next_turn
-from epochfence.clients.cluster_retries import retry
+from epochfence.clients.cluster_retries import pauses_s, retry
 from epochfence.clients.compensator import CompensationRun, NoAnswer, NotCompensated
-from epochfence.clients.round_trip import pauses_s
 from epochfence.logger import Log
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import CallRef, UndoTurn

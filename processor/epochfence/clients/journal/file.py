@@ -15,7 +15,6 @@ about these locks, but not the locks. So a process has one connection for each f
 import os
 import re
 import sqlite3
-import stat
 import threading
 import time
 import weakref
@@ -33,6 +32,7 @@ from epochfence.clients.journal.statements import (
     SqlStartJournal,
     Value,
 )
+from epochfence.compat.clients.journal_permissions import revoke_read_access
 from epochfence.errors import ClusterError, EpochfenceError, UsageError
 from epochfence.log.file.sqlite_fork_lock import sqlite_use
 from epochfence.log.file.sqlite_side_files import (
@@ -321,7 +321,7 @@ class _JournalConnection:
         execute = self._connection.execute
         self._refuse_other_database(execute)  # first, so that another program's file is not changed
         if self._path != ":memory:":
-            _keep_from_others(self._path)
+            revoke_read_access(self._path)
         if self._path != ":memory:" and _is_over_a_network(Path(self._path)):
             if not self.users:  # not after each fork
                 log.warning("the journal is on a network file system: use it on one machine only", path=self._path)
@@ -459,18 +459,6 @@ def _create_for_owner(path: str) -> None:
     """
     with suppress(OSError):  # it exists, or SQLite reports the cause
         os.close(os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600))
-
-
-def _keep_from_others(path: str) -> None:
-    """Take away the permissions of users who can only read the journal, which earlier versions gave them.
-
-    Users who may write share the journal on purpose, so they keep their permissions.
-    """
-    for file in (Path(path + ending) for ending in ("", "-wal", "-shm")):
-        with suppress(OSError):  # it is missing, or another user's
-            mode = stat.S_IMODE(file.stat().st_mode)
-            if mode & 0o077 and not mode & stat.S_IWOTH:
-                file.chmod(mode & (0o770 if mode & stat.S_IWGRP else 0o700))
 
 
 def _is_over_a_network(path: Path) -> bool:

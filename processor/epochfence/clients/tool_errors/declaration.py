@@ -42,6 +42,16 @@ def is_users_class(kind: type) -> bool:
     return package not in LIBRARIES and package not in sys.stdlib_module_names
 
 
+def _apply(test: ErrorTest, error: BaseException) -> bool | type[Exception]:
+    """Whether the error passes the test. For a predicate that raises, the class of its exception."""
+    if isinstance(test, type):
+        return isinstance(error, test)
+    try:
+        return isinstance(error, Exception) and bool(test(error))
+    except Exception as failure:  # noqa: BLE001 - the user's predicate cannot tell
+        return type(failure)
+
+
 class NoEffectDeclaration:
     """The `no_effect` of the tool with this name."""
 
@@ -52,7 +62,7 @@ class NoEffectDeclaration:
 
     def covers(self, error: BaseException) -> bool:
         """Whether the tool has had no effect, if it has raised this error."""
-        matching = [test for test in self._tests if self._matches(test, error)]
+        matching = [test for test in self._tests if _apply(test, error) is True]
         if not matching:
             return False
         named = [test if isinstance(test, type) else type(error) for test in matching]
@@ -60,26 +70,21 @@ class NoEffectDeclaration:
 
     def advise_on(self, error: BaseException) -> None:
         """Tell the author what to declare, after an error that is not covered."""
-        if any(self._matches(test, error) for test in self._tests):
+        results = [_apply(test, error) for test in self._tests]
+        for result in results:
+            if isinstance(result, type):
+                self._warn_once("a predicate of no_effect has raised", result, "let it accept any exception")
+        if True in results:
             advice = "use no_effect=is_refusal"
-            self._warn_once("no_effect names the error of a lost request, so it is ignored for it", error, advice)
+            self._warn_once("no_effect names the error of a lost request, so it is ignored for it", type(error), advice)
         elif is_refusal(error):
             add_advice(error, _DECLARE_IT)
-            self._warn_once("a refused request leaves its call in doubt", error, _DECLARE_IT)
+            self._warn_once("a refused request leaves its call in doubt", type(error), _DECLARE_IT)
         elif is_refusal in self._tests and classify(error).kind is ErrorKind.UNKNOWN:
             advice = "if this error is a refusal, add its class or a predicate of your own to no_effect"
-            self._warn_once("is_refusal does not know this error, so its call is in doubt", error, advice)
+            self._warn_once("is_refusal does not know this error, so its call is in doubt", type(error), advice)
 
-    def _matches(self, test: ErrorTest, error: BaseException) -> bool:
-        if isinstance(test, type):
-            return isinstance(error, test)
-        try:
-            return isinstance(error, Exception) and bool(test(error))
-        except Exception as failure:  # noqa: BLE001 - the user's predicate cannot tell
-            self._warn_once("a predicate of no_effect has raised", failure, "let it accept any exception")
-            return False
-
-    def _warn_once(self, message: str, error: BaseException, advice: str) -> None:
+    def _warn_once(self, message: str, error_class: type, advice: str) -> None:
         if message not in self._warned:
             self._warned.add(message)
-            log.warning(message, tool=self._tool, error=type(error).__name__, what_to_do=advice)
+            log.warning(message, tool=self._tool, error=error_class.__name__, what_to_do=advice)

@@ -14,7 +14,6 @@ from collections.abc import Callable
 
 from epochfence.engine.process.health import Health
 from epochfence.engine.process.metrics import Metrics
-from epochfence.engine.process.preflight import refuse_unfit_topics as refuse_unfit_topics  # its place in 0.3.0
 from epochfence.engine.process.preflight import rights_missing_for_work
 from epochfence.engine.process.supervisor import Duty
 from epochfence.engine.process.worker import Worker

@@ -25,11 +25,12 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from epochfence.compat.log.file_format_1 import migrate_format_1
 from epochfence.errors import ClusterError, EpochfenceError, LogError, UsageError
 from epochfence.log.file.packs import Loan
 from epochfence.log.file.packs import Row as Row
 from epochfence.log.file.processor_lock import LOCK_ENDING
-from epochfence.log.file.records import ALL, PACKED_TOPICS, PACKS_FORMAT, InputEnds, Records
+from epochfence.log.file.records import ALL, PACKS_FORMAT, InputEnds, Records
 from epochfence.log.file.sqlite_fork_lock import sqlite_use
 from epochfence.log.file.sqlite_side_files import SideFiles, has_unsaved_user
 from epochfence.log.interface import TopicFacts
@@ -205,14 +206,9 @@ class LogFile:
         """Give a file of format 1 the tables of format 2, in the open transaction. No record moves yet."""
         if self.format >= FORMAT:
             return
-        execute = self._db.execute
-        for number in range(self._query_value("SELECT partitions FROM topics WHERE name = 'decisions'")):
-            self._records.create_packs(number)
-            execute(f'ALTER TABLE "epoch-table-{number}" ADD COLUMN loan BLOB')
-            # A reader of 0.2.0 may have the file open. Without this column it fails, and does not skip the packs.
-            for topic in (*PACKED_TOPICS, "epoch-table"):
-                execute(f'ALTER TABLE "{topic}-{number}" RENAME COLUMN timestamp_ms TO time_ms')
-        execute(f"PRAGMA user_version = {FORMAT}")
+        partitions = self._query_value("SELECT partitions FROM topics WHERE name = 'decisions'")
+        migrate_format_1(self._db, self._records, partitions)
+        self._db.execute(f"PRAGMA user_version = {FORMAT}")
 
     def _read_facts(self) -> None:
         if self._query_value("PRAGMA application_id") == 0:

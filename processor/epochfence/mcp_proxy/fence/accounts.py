@@ -21,7 +21,7 @@ import json
 import re
 from functools import lru_cache
 
-from epochfence.compat.mcp_state import is_digest_of_0_4_ambiguous
+from epochfence.compat.mcp_proxy.stored_state import is_digest_of_0_4_ambiguous
 from epochfence.mcp_proxy.config import ServerConfig
 from epochfence.mcp_proxy.transport.servers import Greeting, environment_for, headers_for
 from epochfence.mcp_proxy.transport.session import Account

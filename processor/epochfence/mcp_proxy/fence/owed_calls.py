@@ -4,7 +4,7 @@ import json
 from contextlib import suppress
 from typing import NamedTuple
 
-from epochfence.compat.mcp_state import ReleasedNotes
+from epochfence.compat.mcp_proxy.stored_state import ReleasedNotes
 from epochfence.mcp_proxy.state_directory import DaemonFiles
 
 

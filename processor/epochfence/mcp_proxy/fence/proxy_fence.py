@@ -12,7 +12,8 @@ from epochfence.calls.open_calls import UnfinishedCall, as_target
 from epochfence.clients import FileJournal, connect
 from epochfence.clients.attention import with_all_clear
 from epochfence.clients.round_trip import end_tasks
-from epochfence.compat.mcp_state import ReleasedNotes
+from epochfence.compat.mcp_proxy.stored_state import ReleasedNotes
+from epochfence.compat.mcp_proxy.untold_calls import import_untold_calls
 from epochfence.errors import EpochfenceError
 from epochfence.logger import Log
 from epochfence.mcp_proxy.config import Config, ToolConfig
@@ -123,7 +124,7 @@ class ProxyFence(SessionFence):
                 try:
                     await self._calls.until_log_is_read()
                     await takeover.end_lost_calls(self._calls, deliveries, notes, self._read_body)
-                    await takeover.import_untold_calls(self._calls, deliveries, self._files, server)
+                    await import_untold_calls(self._calls, deliveries, self._files, server)
                     self._ready.set()
                     self.take(self.config)
                     log.info("the fence is held", server=server)

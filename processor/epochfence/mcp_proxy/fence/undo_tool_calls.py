@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 from epochfence.calls import Calls, Effect, PersonNeeded
 from epochfence.calls.tools import CannotUndoNow
 from epochfence.clients import NotCompensated
-from epochfence.compat.mcp_state import ReleasedNotes
+from epochfence.compat.mcp_proxy.stored_state import ReleasedNotes
 from epochfence.errors import EpochfenceError
 from epochfence.mcp_proxy.client_environment import MASK
 from epochfence.mcp_proxy.config import ServerConfig, ToolConfig

@@ -23,11 +23,12 @@ from contextlib import suppress
 from typing import Any
 
 from epochfence.calls.call_log import CallLog, kind_of
-from epochfence.calls.finishing.tries_ledger import has_barred_older_replicas, stored_ending
+from epochfence.calls.finishing.tries_ledger import stored_ending
 from epochfence.calls.open_calls import Unfinished, UnfinishedCall, target_of
 from epochfence.calls.run_state import Phase, Run
 from epochfence.clients.cluster_retries import retry
 from epochfence.clients.round_trip import new_id
+from epochfence.compat.calls.undo_barrier import has_barred_older_replicas
 from epochfence.errors import EpochfenceError
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.logger import Log

@@ -1,0 +1,35 @@
+"""Recognizes the calls that 0.2.0 and 0.3.0 have stored, so that a retry after an upgrade does not run them again."""
+
+from typing import Any
+
+from epochfence.agents.identity.key_text import SECRET, key_text
+from epochfence.agents.values.arguments import Given, json_of
+from epochfence.agents.values.stored_arguments import StoredArguments
+from epochfence.protocol.conventions.relations import CONVERSATION
+from epochfence.protocol.events import ToolCall
+
+
+def is_older_than_0_4_0(call: ToolCall) -> bool:
+    """Whether a legacy id counts for this call. In a newer call, the same id may stand for another key."""
+    return not StoredArguments.of(call.arguments).has_its_defaults
+
+
+def legacy_key_texts(given: Given, keys: list[Any], tool_name: str, present_text: str) -> list[str]:
+    """The texts that a key had. `keys` has today's key, and then those made from the arguments in their old forms."""
+    hidden = given.hidden_texts
+    texts = []
+    if given.tool.parameters.keywords is not None:
+        texts += [key_text(key, tool_name, hidden) for key in keys[1:]]
+    if not present_text.startswith(SECRET):  # 0.2.0 took `str` of a key
+        texts += [plain for plain in map(str, keys) if plain and not any(secret in plain for secret in hidden)]
+    return texts
+
+
+def is_equal_in_0_2_0(given: Given, theirs: StoredArguments, call: ToolCall) -> bool:
+    """Whether version 0.2.0 has stored this call with these arguments.
+
+    That version logged the arguments as it got them, and gave the call no label.
+    """
+    if theirs.has_its_defaults or theirs.digests or CONVERSATION in call.labels:
+        return False
+    return theirs.given in (json_of(given.arguments), json_of(given.asked))

@@ -1,0 +1,1 @@
+"""The file logs of earlier releases."""

@@ -1,0 +1,1 @@
+"""The state files, calls and configs of earlier MCP proxies."""
