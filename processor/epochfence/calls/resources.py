@@ -175,11 +175,11 @@ class Resources:
     async def _has_left(self, state: Standing | None, free_at_ms: float) -> bool:
         """Whether a call holds its resources no longer.
 
-        A call that needs a person holds them only while its requests can land, or while its undo is tried again.
+        A call that needs an operator holds them only while its requests can land, or while its undo is retried.
         """
         if is_over(state):
             return True
-        if not isinstance(state, Escalated | Compensated):  # the second has a late result, which may need a person
+        if not isinstance(state, Escalated | Compensated):  # the second has a late result, which may need an operator
             return False
         return self._calls.now_ms() >= free_at_ms or await self._calls.refusal(state) is not None
 

@@ -68,7 +68,7 @@ _OTHERS_BEGIN_WITHIN_S = 10.0
 
 
 class Success(NamedTuple):
-    """A succeeded call that an undo call takes back."""
+    """A succeeded call that an undo call rolls back."""
 
     state: Committed
     call: ToolCall
@@ -76,7 +76,7 @@ class Success(NamedTuple):
 
 
 class InnerCalls(NamedTuple):
-    """The end of taking back the inner calls of a call. An inner call that another call holds causes no refusal."""
+    """The end of rolling back the inner calls of a call. An inner call that another call holds causes no refusal."""
 
     is_empty: bool
     refusal: PersonNeeded | None
@@ -91,7 +91,7 @@ class _Work:
     asks_again: bool = True
     """Whether an undo that was refused gets another try."""
     outer: OuterCall | None = None
-    """The call whose inner calls the plan takes back."""
+    """The call whose inner calls the plan rolls back."""
     wait_limits_s: dict[str, float] = field(default_factory=dict)
     told_until_s: dict[str, float] = field(default_factory=dict)
     """By call_id: until when its conversations count as told."""
@@ -101,7 +101,7 @@ class _Work:
 
 
 class RollbackExecutor:
-    """Takes calls back for one process.
+    """Rolls calls back for one process.
 
     `agent` begins the names of the agent's tools. `has_tool` says whether a tool's undo can run in this process.
     """
@@ -129,7 +129,7 @@ class RollbackExecutor:
         await note_inner_call(self._calls, outer, tool, ended)
 
     async def success_undone_by(self, undo: CallRef) -> Success | None:
-        """The success that an undo call takes back. None if the log does not have it any more.
+        """The success that an undo call rolls back. None if the log does not have it any more.
 
         That is also so if a new call has taken the id of the forgotten success. It has the same idempotency key, so the
         undo could remove its effect.
@@ -143,7 +143,7 @@ class RollbackExecutor:
         return None
 
     async def _read_success(self, undo: CallRef) -> Success | None:
-        """The succeeded call that this undo call takes back, or None if the log no longer has it."""
+        """The succeeded call that this undo call rolls back, or None if the log no longer has it."""
         with suppress(LogError):
             labels = (await self._calls.tool_call(*undo)).labels
             call_id = undone_by(undo.call_id, labels) or undo.call_id
@@ -170,7 +170,7 @@ class RollbackExecutor:
         return call_id
 
     async def undo(self, call_id: str, *, wait: bool = True, asking: Collection[str] = ()) -> TakenBack:
-        """Take back one call, in spite of its holders. Without `wait`, it counts as undone when its undo is durable.
+        """Roll back one call, in spite of its holders. Without `wait`, it counts as undone when its undo is durable.
 
         The report also lists the keyed calls that it has released: those that stay, and those that others had opened.
         """
@@ -235,7 +235,7 @@ class RollbackExecutor:
         return undo is not None and (step.within is None or isinstance(undo, Compensating))
 
     async def inner_calls(self, outer: OuterCall, known_here: Sequence[str], *, asks_again: bool = True) -> InnerCalls:
-        """Refuse further inner calls of an outer call, and take back those that it has.
+        """Refuse further inner calls of an outer call, and roll back those that it has.
 
         `known_here`: the inner calls that this process has seen, for a log without ledgers. With `asks_again`, an undo
         that was refused gets another try.
@@ -305,7 +305,7 @@ class RollbackExecutor:
     # ---- one step ---------------------------------------------------------------------------------------------------
 
     async def _take_back(self, step: UndoStep, work: _Work) -> UndoResult | None:
-        """Wait until the effect is gone or a person is needed. Returns None if the call has had no effect."""
+        """Wait until the effect is gone or an operator is needed. Returns None if the call has had no effect."""
         call_id = step.listed.call_id
         if step.found is None:
             return UndoResult(call_id, step.listed.tool, step.obstacle)
@@ -455,7 +455,7 @@ class RollbackExecutor:
         work.told_until_s = dict.fromkeys((call.call_id for call in succeeded), until_s)
 
     async def _tell_conversations(self, call: ToolCall, work: _Work) -> None:
-        """Enter "this call is taken back" into each conversation that has made the call or has got its answer.
+        """Enter "this call is rolled back" into each conversation that has made the call or has got its answer.
 
         This comes before the undo, so that no crash leaves an undo of which a model is never told.
         """
@@ -469,12 +469,13 @@ class RollbackExecutor:
         for conversation in sorted(conversations):
             await self._calls.ledger(ledgers.conversation(conversation)).append(entry)
 
-    # ---- an undo that needs a person --------------------------------------------------------------------------------
+    # ---- an undo that needs an operator
+    # --------------------------------------------------------------------------------
 
     async def _may_succeed_now(self, found: KnownCall, undo: Escalated, work: _Work) -> bool:
-        """Whether an undo that needs a person is worth another try, because its obstacle may be gone.
+        """Whether an undo that needs an operator is worth another try, because its obstacle may be gone.
 
-        It is not tried without such a reason, because each failed try could raise an alarm.
+        It is not tried without such a reason, because each failed try could raise an alert.
         """
         if isinstance(undo, Kept) or not work.asks_again or not self._has_tool(found.call.tool):
             return False

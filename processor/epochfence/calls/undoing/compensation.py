@@ -2,7 +2,7 @@
 
 1. A finishing call first waits for its answer: see `finishing.reconciler`. If it is kept, nothing is undone.
 2. Close the call's ledgers. From then on its tool cannot start, and neither can an inner call.
-3. Take back its inner calls, newest first.
+3. Roll back its inner calls, newest first.
 4. Remove its own effect, as `rules` says. The compensation stays open while a request may still land. A late answer
    begins a new epoch, whose compensation takes over.
 """
@@ -108,7 +108,7 @@ class CompensationRunner:
         await CompensationTry(self._services, self._recovery, self._rollbacks, self._functions, run, tool, undone).run()
 
     async def _read_success(self, run: CompensationRun) -> UndoneCall:
-        """The succeeded call that this undo call takes back. Raises PersonNeeded if the log has forgotten it."""
+        """The succeeded call that this undo call rolls back. Raises PersonNeeded if the log has forgotten it."""
         success = await self._services.rollback.success_undone_by(CallRef(run.call_id, run.token.incarnation))
         if success is None:
             raise PersonNeeded(WhyNotUndone.FORGOTTEN.value)
@@ -258,7 +258,7 @@ class CompensationTry:
     async def _take_back_inner_calls(self, known_here: list[str]) -> PersonNeeded | None:
         """Undo the inner calls of the call. Returns the refusal for this undo if one of them keeps its effect."""
         call = self._services.unfinished.calls.get(self._run.call_id)
-        # The first try may have removed the reason of a refusal. More tries would only repeat the alarms.
+        # The first try may have removed the reason of a refusal. More tries would only repeat the alerts.
         asks_again = call is None or not call.is_refused or call.failures <= 1
         outer = OuterCall(self._undone.ref, self._undone.lineage, LINEAGE in self._undone.labels)
         inner = await self._services.rollback.inner_calls(outer, known_here, asks_again=asks_again)
@@ -382,7 +382,7 @@ class CompensationTry:
     async def _run_undo(self, *, is_last: bool) -> None:
         """Run the tool's undo once, with the answer that `lookup` finds.
 
-        Only the last stage may ask for a person, unless an effect is found that has no undo.
+        Only the last stage may escalate, unless an effect is found that has no undo.
         """
         tool = self._tool
         effect = replace(self._effect, is_last=is_last)
