@@ -5,6 +5,7 @@ import inspect
 import runpy
 import subprocess
 import sys
+from enum import EnumType
 from importlib import import_module
 from importlib.util import find_spec
 from operator import attrgetter
@@ -64,6 +65,9 @@ def test_a_released_call_still_fits(earlier: str) -> None:
         return
     found = attrgetter(path)(import_module(module))
     if "(" not in earlier or inspect.isabstract(found):
+        return
+    if isinstance(found, EnumType):  # its signature is Python's own, and differs between versions
+        assert [found(member.value) for member in found] == list(found)
         return
     by_position, _, by_name = parameters.partition("*, ")
     positions, names = (

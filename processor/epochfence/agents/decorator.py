@@ -26,6 +26,7 @@ from epochfence.clients.tool_errors.declaration import NoEffectOption, error_tes
 from epochfence.compat.agents.whole_runs import PENDING_EXECUTION, AnsweredWithError, StartedTwiceError
 from epochfence.errors import UsageError, must_be, must_be_function
 from epochfence.logger import Log
+from epochfence.system.annotations import signature_of
 
 __all__ = ["AnsweredWithError", "CallIdentity", "ErrorAnswer", "FencedTool", "StartedTwiceError", "Undo", "fenced"]
 __all__ += ["is_refusal", "this_call", "tool_of"]
@@ -212,7 +213,7 @@ def _refuse_unfit(undo: Any, lookup: Any, of_arguments: dict[str, Any], name: st
         if option in ("key", "refused", "labels") and inspect.iscoroutinefunction(called):
             raise UsageError(f"{option} must be a plain function, not `async def`")
         try:
-            inspect.signature(function).bind(None)
+            signature_of(function).bind(None)
         except ValueError:  # some functions in C have no signature
             continue
         except TypeError as error:

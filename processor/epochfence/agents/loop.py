@@ -23,6 +23,7 @@ from epochfence.agents.values.answers import NOT_STORED, stored_answer
 from epochfence.agents.values.serialization import Form
 from epochfence.calls import TakenBack
 from epochfence.errors import UsageError, must_be
+from epochfence.system.annotations import signature_of
 from epochfence.system.threads import in_thread
 
 __all__ = ["ToolLoop"]
@@ -223,7 +224,7 @@ class ToolLoop:
         if given is None:
             raise no_effect(name, None, "its arguments are not a JSON object")
         try:
-            inspect.signature(function).bind(**given)
+            signature_of(function).bind(**given)
         except TypeError as error:
             raise no_effect(name, None, str(error)) from None
         identity = partial(

@@ -62,6 +62,8 @@ def _milliseconds(digits: str) -> int:
 def _by_the_clock(text: str, now: datetime) -> datetime | None:
     """The last time that the clock showed `00:10`, in the local zone or the given one. None if the text is no such
     time."""
+    if text.removeprefix("T").startswith("24"):  # Python 3.14 reads 24:00 as 00:00, which is the wrong end of today
+        return None
     try:
         shown = time.fromisoformat(f"0{text}" if text[1:2] == ":" else text)
     except ValueError:

@@ -16,19 +16,23 @@ POLL_S = 0.05
 def spawn(command: Sequence[str], console: Path, directory: Path | None = None) -> int:
     """Start `command` so that it survives this process and its terminal. Returns its pid.
 
-    Its output goes to `console`. `directory` is its working directory, by default the current one. This uses
-    posix_spawn, because Popen warns if this process does not wait for its child.
+    Its output goes to `console`. `directory` is its working directory, by default the current one.
     """
-    if directory is not None:  # posix_spawn cannot change the directory, so a shell does that
-        command = ["/bin/sh", "-c", 'cd -- "$0" && exec "$@"', str(directory), *command]
-    append = os.O_WRONLY | os.O_CREAT | os.O_APPEND
-    actions = [
-        (os.POSIX_SPAWN_OPEN, 0, os.devnull, os.O_RDONLY, 0),
-        (os.POSIX_SPAWN_OPEN, 1, str(console), append, 0o600),
-        (os.POSIX_SPAWN_DUP2, 1, 2),
-    ]
-    # With setsid neither Ctrl-C nor the end of the terminal stops the broker.
-    return os.posix_spawn(command[0], list(command), _java_environment(), file_actions=actions, setsid=True)
+    console.touch(mode=0o600)
+    with console.open("ab") as output:
+        # In a new session, neither Ctrl-C nor the end of the terminal stops the broker. os.posix_spawn cannot start
+        # one in a Python that was built for an old C library, such as conda's.
+        process = subprocess.Popen(
+            command,
+            stdin=subprocess.DEVNULL,
+            stdout=output,
+            stderr=subprocess.STDOUT,
+            cwd=directory,
+            env=_java_environment(),
+            start_new_session=True,
+        )
+    process.returncode = 0  # otherwise Popen warns that nobody has waited for the process
+    return process.pid
 
 
 def run(command: Sequence[str], timeout_s: float, directory: Path | None = None) -> "subprocess.CompletedProcess[str]":

@@ -14,6 +14,7 @@ from typing import Any, Union, get_args, get_origin, get_type_hints
 from weakref import WeakSet
 
 from epochfence.errors import UsageError, must_be_function
+from epochfence.system.annotations import written_annotations
 from epochfence.wire.jsonl import canonical_json
 
 # ---- types of arguments -----------------------------------------------------------------------------------------
@@ -183,14 +184,15 @@ def _refuse_unfit(function: Callable[..., Any], name: str) -> bool:
         return True  # it has the annotations of the function in it
     try:
         # Only the answer's annotation is read. The type of a parameter is often imported only for type checkers.
-        answer = SimpleNamespace(__annotations__={"return": function.__annotations__.get("return")})
+        answer = SimpleNamespace(__annotations__={"return": written_annotations(function).get("return")})
         returned = get_type_hints(answer, getattr(function, "__globals__", {}))["return"]
         unfit = returned is not type(None) and _has_no_json(returned)
     except Exception:  # noqa: BLE001 - annotations may not be resolvable at run time
         return False
     if unfit:
+        shown = returned.__name__ if isinstance(returned, type) else returned
         raise UsageError(
-            f"{name} declares that it returns {getattr(returned, '__name__', returned)}, which has no JSON: return "
+            f"{name} declares that it returns {shown}, which has no JSON: return "
             "bytes, str, None, a dict, a dataclass or a Pydantic model"
         )
     return True

@@ -9,7 +9,9 @@ from typing import Any, ForwardRef
 
 def lazy_type(module: str, name: str) -> Any:
     """A stand-in for a type in annotations. Its module is imported when an annotation is evaluated."""
-    return ForwardRef(f"_imported({module!r}, {name!r})", module=__name__)
+    # The expression needs no globals, because Python 3.14 evaluates it in those of the annotated function.
+    this_module = f"__import__('importlib').import_module({__name__!r})"
+    return ForwardRef(f"{this_module}._imported({module!r}, {name!r})")
 
 
 def _imported(module: str, name: str) -> Any:

@@ -1,6 +1,7 @@
 """What a compensator's user sees, whatever the log is. As in tests/support/contract/planner.py."""
 
 import asyncio
+import inspect
 from typing import Any
 
 from epochfence.clients.compensator import CompensationFunction, CompensationRun, Compensator, NotCompensated
@@ -297,5 +298,5 @@ async def what_was_released_is_undone_before_it_is_left(connection: Connection) 
 SCENARIOS: list[Scenario] = [
     value
     for name, value in list(globals().items())
-    if asyncio.iscoroutinefunction(value) and value.__module__ == __name__ and name not in ("fenced", "end_epoch")
+    if inspect.iscoroutinefunction(value) and value.__module__ == __name__ and name not in ("fenced", "end_epoch")
 ]

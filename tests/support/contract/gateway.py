@@ -1,6 +1,7 @@
 """What a gateway's user sees, whatever the log is. As in tests/support/contract/planner.py."""
 
 import asyncio
+import inspect
 from typing import Any
 
 import pytest
@@ -363,5 +364,5 @@ async def the_next_life_reads_on_from_what_is_still_open(connection: Connection)
 SCENARIOS: list[Scenario] = [
     value
     for name, value in list(globals().items())
-    if asyncio.iscoroutinefunction(value) and value.__module__ == __name__ and name not in ("opened", "results_of")
+    if inspect.iscoroutinefunction(value) and value.__module__ == __name__ and name not in ("opened", "results_of")
 ]

@@ -4,6 +4,7 @@ A scenario is a coroutine function of a connection. Its deadlines are short, bec
 """
 
 import asyncio
+import inspect
 import json
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -492,5 +493,5 @@ async def a_forged_answer_of_another_life_commits_nothing(connection: Connection
 SCENARIOS: list[Scenario] = [
     value
     for name, value in list(globals().items())
-    if asyncio.iscoroutinefunction(value) and value.__module__ == __name__ and name not in ("decisions_of", "answer_ok")
+    if inspect.iscoroutinefunction(value) and value.__module__ == __name__ and name not in ("decisions_of", "answer_ok")
 ]

@@ -161,6 +161,7 @@ async def test_another_replica_finishes_a_rollback_after_a_crash(shop, requests,
     monkeypatch.setattr(shop.cluster, "append", counted)
     with suppress(Exception):
         await asyncio.wait_for(fence.rollback("trip"), 60)
+    await asyncio.sleep(1)  # the processor decides the events that were appended before the crash
     is_durable = any(call_id.startswith("rollback/") for call_id in shop.states())
     await shop.replica()
     await asyncio.sleep(600)

@@ -6,6 +6,8 @@ from dataclasses import MISSING, fields, is_dataclass
 from typing import Any, NamedTuple, cast, get_args, get_type_hints
 from weakref import WeakValueDictionary
 
+from epochfence.system.annotations import written_annotations
+
 NO_DEFAULT: Any = MISSING
 MADE_ANEW: Any = object()
 """The default of a field whose factory may give another value each time."""
@@ -66,7 +68,7 @@ def _hints_of(kind: type) -> dict[str, Any]:
     try:
         return get_type_hints(kind)
     except Exception:  # noqa: BLE001 - an annotation is any expression
-        return dict(getattr(kind, "__annotations__", {}))
+        return written_annotations(kind)
 
 
 def _default_of_model(field: Any) -> Any:

@@ -1,6 +1,5 @@
 """The parameters of a fenced function as the log needs them: which are stored, their defaults, and their digest."""
 
-import inspect
 import re
 from collections.abc import Callable, Mapping
 from enum import Enum
@@ -13,6 +12,7 @@ from epochfence.agents.values.classes import classes_in, fields_of, is_secret
 from epochfence.agents.values.context_parameters import declares_context, is_context
 from epochfence.agents.values.serialization import Form, StoredValue
 from epochfence.clients.bodies import NoBodyError, as_bytes
+from epochfence.system.annotations import signature_of
 
 _VARIABLE = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
 _MOST_BYTES_OF_A_DEFAULT = 4096
@@ -29,7 +29,7 @@ class ToolParameters:
     def __init__(self, function: Callable[..., Any], unlogged: frozenset[str]) -> None:
         self._function = function
         self._unlogged = unlogged
-        self.signature = inspect.signature(function)
+        self.signature = signature_of(function)
         declared = self.signature.parameters.values()
         self.forms = {name: Form(function, name) for name in (*self.signature.parameters, "return")}
         self.untyped = Form(function, "")

@@ -30,6 +30,7 @@ from epochfence.agents.values.differences import Difference, differences
 from epochfence.agents.values.type_tags import is_of_kind, kind_of
 from epochfence.clients.bodies import NoBodyError, as_bytes
 from epochfence.errors import UsageError
+from epochfence.system.annotations import written_annotations
 
 if TYPE_CHECKING:
     from pydantic import TypeAdapter
@@ -258,7 +259,7 @@ def _is_same(one: Any, other: Any) -> bool:
 def annotation_of(function: Callable[..., Any], name: str) -> Any:
     """The annotation of a parameter, or of `return`. Any if there is none, or if it cannot be resolved."""
     function = unwrap(function)
-    written = getattr(function, "__annotations__", {}).get(name, Parameter.empty)
+    written = written_annotations(function).get(name, Parameter.empty)
     if written is Parameter.empty:
         return Any
     try:
@@ -292,7 +293,7 @@ class Form:
     @cached_property
     def is_annotated(self) -> bool:
         """Whether an annotation says what the value is."""
-        written = getattr(unwrap(self._function), "__annotations__", {}).get(self._name, Any)
+        written = written_annotations(unwrap(self._function)).get(self._name, Any)
         return written not in (Any, object, "Any", "object", "typing.Any")
 
     @cached_property

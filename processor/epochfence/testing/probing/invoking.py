@@ -9,6 +9,7 @@ from typing import Any
 
 from epochfence.agents.tool_options import FencedTool, tool_of
 from epochfence.errors import UsageError
+from epochfence.system.annotations import signature_of
 from epochfence.testing.probing.workers import call_detached, run_detached
 
 Arguments = dict[str, Any]
@@ -34,7 +35,7 @@ class Invoker:
         """Make one call. A plain function runs outside of this event loop."""
         arguments = {name: value if name in self.tool.unlogged else _copied(value) for name, value in arguments.items()}
         if self._driver is None:
-            parameters = inspect.signature(self._given).parameters.values()
+            parameters = signature_of(self._given).parameters.values()
             positional = [one.name for one in parameters if one.kind is one.POSITIONAL_ONLY and one.name in arguments]
             args = [arguments.pop(name) for name in positional]
             return await call_detached(partial(self._given, *args, **arguments))
