@@ -28,6 +28,8 @@ PINNED_FOR_ADK := $(PINNED) PIP_CONSTRAINT=$(LOCK_OF_ADK) UV_CONSTRAINT=$(LOCK_O
 RESOLVE = $(BIN)/uv pip compile --quiet --no-annotate --custom-compile-command 'make lock' pyproject.toml constraints/tools.in
 UPGRADE ?= --upgrade
 PYTHONS ?= 3.11 3.12 3.13 3.14
+# RINGS is the earlier name.
+SUITES ?= $(RINGS)
 
 PIP_INSTALL = $(BIN)/python -m pip install --quiet --disable-pip-version-check
 # CI gives a faster installer.
@@ -35,7 +37,7 @@ INSTALL_PACKAGES ?= $(PIP_INSTALL) --no-compile
 INSTALL_FOR_ADK ?= $(BIN)/python -m pip --python $(GOOGLE_ADK) install --quiet --disable-pip-version-check --no-compile
 INSTALL_FOR_DOCS ?= $(DOCS)/bin/python -m pip install --quiet --disable-pip-version-check --no-compile
 
-.PHONY: help lock test-newest test-lowest test-pythons docs setup google-adk compiled demo test test-all bench bench-check kills explore seeds coverage chaos chaos-conversations chaos-mutants chaos-backlog mutation check container-images broker-start broker-stop clean
+.PHONY: help lock test-newest test-lowest test-pythons docs setup google-adk compiled demo test test-all bench bench-check kills explore seeds coverage chaos chaos-conversations chaos-mutants chaos-backlog mutation lint check container-images broker-start broker-stop clean
 
 help: ## List the commands
 	@grep -E '^[a-z-]+:.*## ' Makefile | sed -E 's/^([a-z-]+):.*## /\1\t/' | expand -t 20
@@ -68,7 +70,7 @@ lock: $(BIN)/uv ## Pin the newest versions in constraints/ (UPGRADE= keeps the p
 define test_in
 $(BIN)/uv venv --quiet --clear --python $(2) build/$(1) && \
 EPOCHFENCE_COMPILE=0 $(BIN)/uv pip install --quiet --python build/$(1) $(3) --editable '.[dev]' && \
-build/$(1)/bin/python -m tests.support.runner.rings $(or $(RINGS),quick)
+build/$(1)/bin/python -m tests.support.runner.suites $(or $(SUITES),quick)
 endef
 
 test-newest: $(BIN)/uv ## Run the quick tests with the newest version of every package
@@ -109,12 +111,12 @@ $(DOCS)/.installed: pyproject.toml $(LOCK)
 	@EPOCHFENCE_COMPILE=0 $(PINNED) $(INSTALL_FOR_DOCS) --editable '.[docs]'
 	@touch $@
 
-# The quick rings need no machine code. A ring that RINGS names may need it.
-test: check $(if $(RINGS),compiled) ## Run lint, types, the quick tests, and one run on a file and on a broker: under five minutes
-	@$(BIN)/python -m tests.support.runner.rings $(or $(RINGS),quick)
+# The quick suites need no machine code. A suite that SUITES names may need it.
+test: lint $(if $(SUITES),compiled) ## Run lint, types, the quick tests, and one run on a file and on a broker: under five minutes
+	@$(BIN)/python -m tests.support.runner.suites --types $(or $(SUITES),quick)
 
 test-all: compiled google-adk ## Run the slow test suites, which `make test` leaves out: about half an hour
-	@$(BIN)/python -m tests.support.runner.rings $(or $(RINGS),rest)
+	@$(BIN)/python -m tests.support.runner.suites $(or $(SUITES),rest)
 
 bench: compiled ## Measure throughput, latency and scale, and write docs/reference/performance.md: an hour (SECTIONS='file mcp': only these)
 	@PYTHONPATH=$(COMPILED) $(BIN)/python -m bench --write $(SECTIONS)
@@ -166,9 +168,11 @@ chaos-mutants: setup ## Check that the oracle of `make chaos` catches injected b
 chaos-backlog: compiled ## Drain a large backlog and measure memory (EVENTS=10000000)
 	@EPOCHFENCE_TEST_PACKAGE=$(abspath $(COMPILED)) $(BIN)/python -m tests.support.chaos.backlog --write --events $(or $(EVENTS),10000000)
 
-check: setup ## Run the linter and the type checker
+lint: setup ## Run the linter, and check the formatting
 	@$(BIN)/ruff check .
 	@$(BIN)/ruff format --check .
+
+check: lint ## Run the linter and the type checker
 	@$(BIN)/mypy
 
 container-images: ## Build container images without an image registry (needs root, debootstrap and Docker)

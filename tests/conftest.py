@@ -1,4 +1,4 @@
-"""The hooks and fixtures of all rings."""
+"""The hooks and fixtures of all suites."""
 
 import gc
 import logging

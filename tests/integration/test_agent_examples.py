@@ -10,7 +10,7 @@ import pytest
 
 from tests.support.frameworks import python_with_google_adk
 from tests.support.logs import file_log
-from tests.support.runner.rings import ROOT
+from tests.support.runner.suites import ROOT
 
 EXAMPLES = sorted((ROOT / "examples" / "agents").glob("on_*.py"))
 

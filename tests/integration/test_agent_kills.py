@@ -11,7 +11,7 @@ import pytest
 
 from tests.support.frameworks import FRAMEWORKS
 from tests.support.logs import file_log
-from tests.support.runner.rings import ROOT
+from tests.support.runner.suites import ROOT
 from tests.support.servers.fenced import Fenced
 
 each_kill = pytest.mark.parametrize("kill", ["before", "inside", "after"])

@@ -17,7 +17,7 @@ Theatre = tuple[Brokers, Proxy]
 
 @pytest.fixture(scope="module")
 def three(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Theatre]:
-    """Three brokers of this machine's own, whatever face the ring shows elsewhere."""
+    """Three brokers of this machine's own, whatever face the suite shows elsewhere."""
     with theatre(tmp_path_factory.mktemp("three")) as three:
         yield three
 

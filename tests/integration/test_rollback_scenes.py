@@ -1,4 +1,4 @@
-"""The scenes of a rollback on a log in a file and on a broker, in real time. The unit ring has more."""
+"""The scenes of a rollback on a log in a file and on a broker, in real time. The unit suite has more."""
 
 import asyncio
 from collections import Counter, defaultdict

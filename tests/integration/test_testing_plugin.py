@@ -1,4 +1,4 @@
-"""The pytest plugin as a user has it: a project of its own, a pytest of its own, on the face that this ring shows."""
+"""The pytest plugin as a user has it: a project of its own, a pytest of its own, on the face that this suite shows."""
 
 import os
 import re
@@ -93,7 +93,7 @@ def pytest_of_a_user(folder: Path, **variables: str) -> "subprocess.CompletedPro
 
 
 def face_of(cluster: Cluster) -> dict[str, str]:
-    """The variables with which a user asks for the face that this ring shows."""
+    """The variables with which a user asks for the face that this suite shows."""
     kept = {name: value for name, value in os.environ.items() if name == "EPOCHFENCE_KAFKA_IMAGE"}
     if cluster.face == "given":
         kept["EPOCHFENCE_BOOTSTRAP_SERVERS"] = cluster.bootstrap_servers
@@ -101,7 +101,7 @@ def face_of(cluster: Cluster) -> dict[str, str]:
 
 
 def given(cluster: Cluster) -> dict[str, str]:
-    """The variables with which a user gives this ring's cluster."""
+    """The variables with which a user gives this suite's cluster."""
     return {"EPOCHFENCE_TEST_CLUSTER": "given", "EPOCHFENCE_BOOTSTRAP_SERVERS": cluster.bootstrap_servers}
 
 

@@ -114,7 +114,7 @@ def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Built from the sdist, so that both hold. The build's own packages are those of this environment: no network."""
     out = tmp_path_factory.mktemp("dist")
     command = [sys.executable, "-m", "build", "--no-isolation", "--outdir", str(out), str(REPOSITORY)]
-    # Interpreted, so that it is quick. What a compiled one holds is seen below, and run by the integration ring.
+    # Interpreted, so that it is quick. What a compiled one holds is seen below, and run by the integration suite.
     variables = {**os.environ, "EPOCHFENCE_COMPILE": "0"}
     built = subprocess.run(command, capture_output=True, text=True, timeout=300, check=False, env=variables)
     assert built.returncode == 0, built.stdout + built.stderr

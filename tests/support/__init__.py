@@ -1,1 +1,1 @@
-"""The tools of the tests. No ring collects a test from here."""
+"""The tools of the tests. No suite collects a test from here."""

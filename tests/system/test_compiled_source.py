@@ -24,7 +24,7 @@ def sources_in(package: Path) -> dict[str, bytes]:
 
 @pytest.fixture(scope="module")
 def compiler_input(tmp_path_factory: pytest.TempPathFactory) -> dict[str, bytes]:
-    """The package at the moment when the compiler would start. The ring `compiled` tests the compiler's output."""
+    """The package at the moment when the compiler would start. The suite `compiled` tests the compiler's output."""
     scratch = tmp_path_factory.mktemp("build")
     sources: dict[str, bytes] = {}
     with pytest.MonkeyPatch.context() as patch:

@@ -6,7 +6,7 @@ import subprocess
 import pytest
 
 from tests.support.frameworks import python_with_google_adk
-from tests.support.runner.rings import ONE_PLUGIN, ROOT
+from tests.support.runner.suites import ONE_PLUGIN, ROOT
 
 
 @pytest.mark.parametrize("scenes", ["google_adk_scenes", "mcp_1_scenes"])

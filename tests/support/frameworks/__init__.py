@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from tests.support.frameworks.conversation import Conversation
-from tests.support.runner.rings import REQUIRE
+from tests.support.runner.suites import REQUIRE
 
 FRAMEWORKS = {
     "langchain": "OnLangChain",

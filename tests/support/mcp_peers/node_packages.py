@@ -19,7 +19,7 @@ INSTALL_TIMEOUT_S = 240
 def packages(part: str = "") -> Path:
     """The folder that has `node_modules` for tests/support/node, or for a folder in it.
 
-    If this machine lacks something, the test is skipped, or fails where no ring may be skipped.
+    If this machine lacks something, the test is skipped, or fails where no suite may be skipped.
     """
     if shutil.which("node") is None or shutil.which("npm") is None:
         cannot("there is no Node.js with npm")

@@ -17,13 +17,13 @@ RUN_TIMEOUT_S = 240
 
 
 def run(main: str, *arguments: str) -> subprocess.CompletedProcess[str]:
-    """Run a main class. What this machine lacks skips the test, or fails it where no ring may be skipped."""
+    """Run a main class. What this machine lacks skips the test, or fails it where no suite may be skipped."""
     try:
         java = find_java()
         classpath = class_path(FOLDER, BUILT)
     except UsageError as error:
         cannot(str(error))
-    # One core: the tests of two rings share this machine.
+    # One core: the tests of two suites share this machine.
     command = [java, "-Xshare:auto", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1", "-Dstdout.encoding=UTF-8"]
     command += ["-Dfile.encoding=UTF-8", "-cp", classpath, main, *arguments]
     quiet = {name: value for name, value in os.environ.items() if name != "JDK_JAVA_OPTIONS"}  # Java would print it

@@ -1,1 +1,1 @@
-"""Runs the tests: the rings, the coverage and the mutation score of `protocol/`, and quick starts of processes."""
+"""Runs the tests: the suites, the coverage and the mutation score of `protocol/`, and quick starts of processes."""

@@ -12,7 +12,7 @@ import tempfile
 from pathlib import Path
 
 from tests.support.runner.mutation import TESTS
-from tests.support.runner.rings import ONE_PLUGIN
+from tests.support.runner.suites import ONE_PLUGIN
 
 ROOT = Path(__file__).resolve().parents[3]
 _ALL = (

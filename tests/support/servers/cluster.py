@@ -17,12 +17,12 @@ __all__ = ["SHARED_VARIABLE", "START_TIMEOUT_S", "Cluster", "cannot", "forget", 
 
 
 SHARED_VARIABLE = "EPOCHFENCE_RING_CLUSTER"
-"""The bootstrap servers of a cluster that all processes of a ring share (tests/support/runner/rings.py)."""
+"""The bootstrap servers of a cluster that all processes of a suite share (tests/support/runner/suites.py)."""
 
 
 @contextmanager
 def provide(directory: Path) -> Iterator[Cluster]:
-    """The one that the ring shares, or as `epochfence.testing.brokers.provide`."""
+    """The one that the suite shares, or as `epochfence.testing.brokers.provide`."""
     shared = os.environ.get(SHARED_VARIABLE)
     if shared:
         yield Cluster(shared, os.environ.get(FACE_VARIABLE) or "local")
@@ -32,7 +32,7 @@ def provide(directory: Path) -> Iterator[Cluster]:
 
 
 def forget(cluster: Cluster, prefix: str) -> None:
-    """Ask the cluster to delete the prefix's topics: a broker that serves a whole ring would run out of open files."""
+    """Ask the cluster to delete the prefix's topics: a broker that serves a whole suite would run out of open files."""
     admin = AdminClient({"bootstrap.servers": cluster.bootstrap_servers})
     topics = [name for name in admin.list_topics(timeout=START_TIMEOUT_S).topics if name.startswith(prefix)]
     if topics:

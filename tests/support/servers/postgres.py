@@ -220,7 +220,7 @@ def _binaries() -> Path:
     found = sorted(Path("/usr/lib/postgresql").glob("*/bin/postgres"), key=lambda path: float(path.parts[4]))
     on_path = shutil.which("postgres")
     if not found and on_path is None:
-        pytest.fail("this ring needs PostgreSQL: install Debian's package `postgresql`", pytrace=False)
+        pytest.fail("this suite needs PostgreSQL: install Debian's package `postgresql`", pytrace=False)
     return found[-1].parent if found else Path(str(on_path)).resolve().parent
 
 

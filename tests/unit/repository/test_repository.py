@@ -19,7 +19,7 @@ import typer
 
 from epochfence.cli.main import GROUPS
 from epochfence.public import PUBLIC_API
-from tests.support.runner.rings import RINGS
+from tests.support.runner.suites import SUITES
 
 REPOSITORY = Path(__file__).parents[3]
 PACKAGE = REPOSITORY / "processor" / "epochfence"
@@ -381,7 +381,7 @@ def test_a_type_that_stands_in_several_schemas_is_the_same_in_all() -> None:
 
 def test_every_test_belongs_to_a_suite_that_runs() -> None:
     tests = REPOSITORY / "tests"
-    assert [name_of(path) for path in tests.rglob("test_*.py") if path.relative_to(tests).parts[0] not in RINGS] == []
+    assert [name_of(path) for path in tests.rglob("test_*.py") if path.relative_to(tests).parts[0] not in SUITES] == []
 
 
 # All files.

@@ -1,0 +1,292 @@
+"""Runs the suites of tests, and prints the result of each.
+
+    python -m tests.support.runner.suites [--types] [quick | rest | SUITE]...
+
+`quick` names the suites of `make test`, and `rest` those of `make test-all`. Without a name, all suites run.
+With `--types`, mypy runs beside them, and its failure fails the run.
+
+Some suites often wait, for Kafka or a timeout. The others only compute, so they run at the same time with a lower
+priority. Their output appears at the end.
+
+The output ends with the failed tests and the crashes, a line for each suite, and `N passed, N failed, N skipped`. The
+exit code is 0 only when nothing failed. With `EPOCHFENCE_REQUIRE_ALL_RINGS=1`, as in CI, a suite that ran no test fails
+the run. For CI, which sums up several runs, the last line is appended to the file that `EPOCHFENCE_TEST_TOTALS` names,
+and the failures to that of `EPOCHFENCE_TEST_FAILURES`.
+"""
+
+import os
+import subprocess
+import sys
+import tempfile
+import xml.etree.ElementTree as ET
+from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+
+from epochfence.testing.brokers import SHORT_LIVED_JAVA
+from tests.support.processes.verbs import PACKAGE_VARIABLE
+from tests.support.runner.failures import crashes, failed_tests, shortened
+from tests.support.servers.cluster import SHARED_VARIABLE, provide
+
+ROOT = Path(__file__).resolve().parents[3]
+GROUPS = {
+    "quick": ("unit", "replay", "smoke"),
+    "rest": ("system", "property", "model", "compiled", "packaging", "integration"),
+}
+SUITES = (*GROUPS["quick"], *GROUPS["rest"])
+TOTALS = "EPOCHFENCE_TEST_TOTALS"
+FAILURES = "EPOCHFENCE_TEST_FAILURES"
+CLUSTER_FACE = "EPOCHFENCE_TEST_CLUSTER"
+REQUIRE = "EPOCHFENCE_REQUIRE_ALL_RINGS"
+COMPUTING = ("property", "model", "replay", "compiled", "packaging")
+# The tests of a file in the integration suite stay together, because they share a processor.
+AT_ONCE = {
+    "unit": ["-n", "3", "--dist", "worksteal"],
+    "system": ["-n", "3", "--dist", "worksteal"],
+    "model": ["-n", "2", "--dist", "worksteal"],
+    "integration": ["-n", "5", "--dist", "loadfile"],
+}
+ONE_PLUGIN = {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTEST_ADDOPTS": "-p pytest_timeout"}
+"""For a pytest that a test starts: the one plugin that pyproject.toml has settings for. All take a second to start."""
+QUICK_JAVA_START = "-XX:+UnlockDiagnosticVMOptions -XX:-BytecodeVerificationRemote -XX:MetaspaceSize=200m"
+"""The tests start Java about forty times. It need not verify the same classes, or collect garbage while it loads."""
+_COLLECTED_NOTHING = 5
+
+COMPILED = ROOT / "build" / "compiled"
+"""What `make compiled` leaves: the package as a wheel has it, its hot path as machine code."""
+# The tests of the modules that hatch_build.py compiles, and of the values that users give to them. Their own suites run
+# them on the source, except those with the mark `once`.
+TESTS_OF_COMPILED = [
+    *(
+        f"tests/unit/{name}.py"
+        for name in (
+            "clients/test_argument_types",
+            "protocol/test_admission",
+            "audit/test_audit_verify",
+            "protocol/test_fold_rows",
+            "protocol/test_fold_vectors",
+            "protocol/test_invariants",
+            "protocol/test_ledger_rows",
+            "engine/test_closed_calls_in_memory",
+            "engine/test_merge",
+            "engine/test_overdue_transaction",
+            "protocol/test_partition",
+            "audit/test_proof",
+            "protocol/test_records",
+            "engine/test_recovery",
+            "engine/test_call_counts",
+            "engine/test_closed_calls_on_disk",
+            "engine/test_task",
+            "engine/test_transactions",
+            "protocol/test_values",
+            "protocol/test_vectors",
+            "engine/test_watchdog",
+        )
+    ),
+    "tests/property/test_compiled_codec.py",
+    "tests/property/test_fold_stateful.py",
+    "tests/property/test_fused_path.py",
+    "tests/property/test_task_faults.py",
+    "tests/replay",
+    "tests/model/test_fold_agrees.py",
+]
+
+
+@dataclass(frozen=True)
+class Outcome:
+    """What a suite did. `broken`: pytest itself failed, whatever it counted."""
+
+    suite: str
+    passed: int = 0
+    failed: int = 0
+    skipped: int = 0
+    broken: bool = False
+    output: str = ""
+    """The output of pytest, if it was not printed."""
+    failures: Sequence[str] = ()
+    crashes: Sequence[str] = ()
+
+    def line(self) -> str:
+        """One line for a person."""
+        if self.broken and not self.failed:
+            return f"SUITE {self.suite}: BROKEN, pytest did not come to its end"
+        if self.passed + self.failed == 0:
+            return f"SUITE {self.suite}: SKIPPED, it ran no test"
+        return f"SUITE {self.suite}: {self.passed} passed, {self.failed} failed, {self.skipped} skipped"
+
+    def ran(self) -> bool:
+        """Whether any test came to a verdict."""
+        return self.passed + self.failed > 0
+
+
+def run_command(command: Sequence[str], variables: dict[str, str], *, is_beside: bool) -> tuple[int, str]:
+    """Returns the exit code and the output. A command that runs beside others has a lower priority, and is silent."""
+    if is_beside:
+        command = ["nice", "-n", "5", *command]
+    environment = {**os.environ, **variables}
+    # A pipe would stay open as long as any process lives that a crashed worker has left behind.
+    with (
+        tempfile.NamedTemporaryFile("ab") as written,
+        Path(written.name).open("rb") as output,
+        subprocess.Popen(command, cwd=ROOT, env=environment, stdout=written, stderr=written) as process,
+    ):
+        while process.returncode is None:
+            with suppress(subprocess.TimeoutExpired):
+                process.wait(timeout=0.5)
+            if not is_beside:
+                sys.stdout.buffer.write(output.read())
+                sys.stdout.flush()
+        output.seek(0)
+        return process.returncode, output.read().decode(errors="replace")
+
+
+def type_errors() -> list[str]:
+    """Run mypy. Returns its output if it fails."""
+    code, output = run_command([sys.executable, "-m", "mypy"], {}, is_beside=True)
+    if code == 0:
+        return []
+    return [f"FAILED mypy, with exit code {code}", *output.splitlines()]
+
+
+def run_suite(suite: str, *targets: Path, options: Sequence[str] = (), **variables: str) -> Outcome:
+    """Run pytest over `targets` and count."""
+    if not all(target.exists() for target in targets):
+        return Outcome(suite)
+    with tempfile.TemporaryDirectory() as scratch:
+        report = Path(scratch) / "report.xml"
+        command = [sys.executable, "-m", "pytest", "-q", "--durations=3", f"--junitxml={report}", *map(str, targets)]
+        command += [*AT_ONCE.get(suite, []), *options]
+        is_beside = suite in COMPUTING
+        code, output = run_command(command, variables, is_beside=is_beside)
+        unprinted = output if is_beside else ""
+        if not report.exists():
+            return Outcome(suite, broken=code != _COLLECTED_NOTHING, output=unprinted, crashes=crashes(output))
+        results = ET.parse(report).getroot()
+    counts = list(results.iter("testsuite"))
+    failed = sum(int(count.get("failures", 0)) + int(count.get("errors", 0)) for count in counts)
+    skipped = sum(int(count.get("skipped", 0)) for count in counts)
+    total = sum(int(count.get("tests", 0)) for count in counts)
+    # An error in a fixture's teardown counts beside the test's own verdict, so the rest can be less than nothing.
+    passed = max(0, total - failed - skipped)
+    broken = code not in (0, _COLLECTED_NOTHING)
+    return Outcome(suite, passed, failed, skipped, broken, unprinted, failed_tests(results), crashes(output))
+
+
+@contextmanager
+def what_users_run() -> Iterator[dict[str, str]]:
+    """The integration suite's variables: the compiled package for every process that it starts, and one cluster.
+
+    All tests share the cluster, because a new JVM is slow. If the cluster cannot start, each test reports the reason.
+    """
+    package = {PACKAGE_VARIABLE: str(COMPILED)} if is_compiled() else {}
+    with tempfile.TemporaryDirectory() as directory, ExitStack() as stack:
+        try:
+            cluster = stack.enter_context(provide(Path(directory)))
+        except (pytest.skip.Exception, pytest.fail.Exception):
+            yield package
+            return
+        yield {SHARED_VARIABLE: cluster.bootstrap_servers, **package}
+
+
+def is_compiled() -> bool:
+    """Whether there is machine code. Where there is no C compiler there is none, and the suite is skipped in sight."""
+    return any(COMPILED.glob("epochfence/*.so"))
+
+
+def run_compiled() -> Outcome:
+    """Run the tests of the hot path on its machine code."""
+    if not is_compiled():
+        return Outcome("compiled")
+    targets = [ROOT / path for path in TESTS_OF_COMPILED]
+    here = ["-o", f"pythonpath={COMPILED} .", "-m", "not interpreted"]
+    return run_suite("compiled", *targets, options=here, **{PACKAGE_VARIABLE: str(COMPILED)})
+
+
+def run_named(suite: str, options: Sequence[str]) -> Outcome:
+    """Run one suite with all that it needs. `options` are for the suites that test the source."""
+    if suite == "compiled":
+        return run_compiled()
+    with what_users_run() if suite == "integration" else nullcontext({}) as variables:
+        return run_suite(suite, ROOT / "tests" / suite, options=options, **variables)
+
+
+def run_suites(suites: list[str]) -> list[Outcome]:
+    """Run them all, also after one that failed: a person wants the whole list."""
+    outcomes = []
+    options = ["-m", "not once"] if "compiled" in suites and is_compiled() else []
+    with ThreadPoolExecutor(1) as thread:
+        beside = {suite: thread.submit(run_named, suite, options) for suite in suites if suite in COMPUTING}
+        try:
+            # The suites with a broker wait most, so they run while the computing suites have work left.
+            for suite in sorted(suites, key=lambda suite: (suite in beside, suite not in ("integration", "smoke"))):
+                print(f"\n--- suite {suite}", flush=True)
+                outcomes.append(beside[suite].result() if suite in beside else run_named(suite, options))
+                print(outcomes[-1].output, end="", flush=True)
+        finally:
+            thread.shutdown(cancel_futures=True)  # after Ctrl-C no further suite starts
+    if "integration" in suites and not os.environ.get(CLUSTER_FACE):
+        # The suite has just run on the local broker. Where a container engine answers, show that face too.
+        print("\n--- suite container", flush=True)
+        faces = ROOT / "tests" / "integration" / "test_cluster_faces.py"
+        outcomes.append(run_suite("container", faces, **{CLUSTER_FACE: "container"}))
+    return outcomes
+
+
+def suites_named(names: Sequence[str]) -> list[str]:
+    """The suites that these names of suites and groups stand for, each once. No name stands for all."""
+    return list(dict.fromkeys(suite for name in names or SUITES for suite in GROUPS.get(name, (name,))))
+
+
+def main() -> int:
+    """Run the suites that are named, or all."""
+    wanted = suites_named([name for name in sys.argv[1:] if name != "--types"])
+    unknown = [suite for suite in wanted if suite not in SUITES]
+    if unknown:
+        print(f"no such suite: {', '.join(unknown)}; there are {', '.join(SUITES)}", file=sys.stderr)
+        return 2
+    os.environ["JDK_JAVA_OPTIONS"] = f"{SHORT_LIVED_JAVA} {QUICK_JAVA_START}"
+    # A run that a test starts must not add to these files.
+    totals_file = os.environ.pop(TOTALS, None)
+    failures_file = os.environ.pop(FAILURES, None)
+    with ThreadPoolExecutor(1) as thread:
+        mypy = thread.submit(type_errors) if "--types" in sys.argv else None
+        outcomes = run_suites(wanted)
+    mypy_errors = mypy.result() if mypy else []
+    print()
+    failures = [line for outcome in outcomes for line in outcome.failures]
+    publish(shortened([*failures, *mypy_errors]), failures_file)
+    publish(shortened([line for outcome in outcomes for line in outcome.crashes]), failures_file)
+    if mypy:
+        print("TYPES: FAILED, see `make check`" if mypy_errors else "TYPES: passed")
+    for outcome in outcomes:
+        print(outcome.line())
+    good = verdict(outcomes, require_all=os.environ.get(REQUIRE) == "1")
+    passed, failed, skipped = (sum(getattr(o, name) for o in outcomes) for name in ("passed", "failed", "skipped"))
+    publish([f"{passed} passed, {failed} failed, {skipped} skipped"], totals_file)
+    return 0 if good and not mypy_errors else 1
+
+
+def publish(lines: Sequence[str], path: str | None) -> None:
+    """Print the lines, and append them to the file if there is one."""
+    text = "".join(f"{line}\n" for line in lines)
+    print(text, end="", flush=True)
+    if path:
+        with Path(path).open("a", encoding="utf-8") as file:
+            file.write(text)
+
+
+def verdict(outcomes: list[Outcome], require_all: bool) -> bool:
+    """Whether the run is good: something passed, nothing failed, and where all suites are required, all ran."""
+    if require_all and not all(outcome.ran() for outcome in outcomes):
+        print(f"{REQUIRE}=1, and not every suite ran")
+        return False
+    passed = any(outcome.passed for outcome in outcomes)
+    return passed and not any(outcome.failed or outcome.broken for outcome in outcomes)
+
+
+if __name__ == "__main__":
+    sys.exit(main())
