@@ -128,7 +128,7 @@ def test_fails(number):
 """)
     assert code == 1
     assert re.search(r"FAILED \S+test_crashes: .*crashed", failures)
-    assert "test_fails[0]: ValueError: a long reason" in failures
+    assert re.search(r"test_fails\[\d+\]: ValueError: a long reason", failures)
     assert re.search(r"invalid pointer\nFatal Python error: Aborted\nCurrent thread.*\n.* in test_crashes", failures)
 
 

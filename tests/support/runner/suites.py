@@ -43,9 +43,11 @@ FAILURES = "EPOCHFENCE_TEST_FAILURES"
 CLUSTER_FACE = "EPOCHFENCE_TEST_CLUSTER"
 REQUIRE = "EPOCHFENCE_REQUIRE_ALL_RINGS"
 COMPUTING = ("property", "model", "replay", "compiled", "packaging")
+UNIT_WORKERS = min(4, os.cpu_count() or 1)
+"""Unit tests seldom wait, and each worker imports all frameworks. So more workers than cores only cost time."""
 # The tests of a file in the integration suite stay together, because they share a processor.
 AT_ONCE = {
-    "unit": ["-n", "3", "--dist", "worksteal"],
+    "unit": ["-n", str(UNIT_WORKERS), "--dist", "worksteal"],
     "system": ["-n", "3", "--dist", "worksteal"],
     "model": ["-n", "2", "--dist", "worksteal"],
     "integration": ["-n", "5", "--dist", "loadfile"],
