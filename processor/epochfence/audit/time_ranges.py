@@ -8,7 +8,7 @@ from typing import NamedTuple
 from epochfence.errors import UsageError
 from epochfence.log.interface import Bounds, LiveHistory, PartitionHistory, TimedHistory
 
-TIME_FORMS = "10m or 2h (ago), 00:10 (by the clock here), 2026-12-01T10:00:00Z, or milliseconds since 1970 (13 digits)"
+TIME_FORMS = "10m or 2h (ago), 00:10 (local time), 2026-12-01T10:00:00Z, or milliseconds since 1970 (13 digits)"
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _UNITS_MS = {"s": 1_000, "m": 60_000, "h": 3_600_000, "d": 86_400_000, "w": 7 * 86_400_000}
 _DURATION = re.compile(r"(?:[0-9]{1,9}[smhdw])+")

@@ -148,7 +148,7 @@ def check(
     """Compare the tools of a server with the config, and draft the missing config entries.
 
     The command starts the server and asks for its tools. It calls none of them. An undo in the draft is active
-    only if `mcp probe` has verified it. Until then it is a guess, and stands there as a comment.
+    only if `mcp probe` has verified it. Until then it is commented out.
 
     Exit codes:
 
@@ -248,13 +248,13 @@ def probe(
     """Try a tool's undo on your own server: make a late call without the fence and with it.
 
     The command calls TOOL up to eight times and undoes each call. It reads the state before a call and after its undo,
-    and compares. It tries a new thing, and one that exists. A wrong undo can damage the thing, so name one that you
+    and compares. It tries a new object and an existing one. A wrong undo can damage the object, so name one that you
     can spare. If FILE has no undo for TOOL, the command tries the guess of `mcp check`.
 
     Exit codes:
 
     - 0: each undo has run, and no reading shows a difference.
-    - 1: an undo is wrong or has failed, a guess is not proved, or the server failed.
+    - 1: an undo is wrong or has failed, a guess is not verified, or the server failed.
     """
     from epochfence.logger import configure_logs
     from epochfence.mcp_proxy.authoring.probe import Probe

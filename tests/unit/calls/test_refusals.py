@@ -134,10 +134,11 @@ async def test_the_users_own_class_is_believed(shop):
 
 
 @scene
-async def test_a_predicate_that_raises_leaves_the_doubt(shop):
+async def test_a_predicate_that_raises_leaves_the_doubt(shop, caplog):
     backend = Backend(["write", ValueError()])
     await play(shop, backend.tool(no_effect=lambda error: error.response.status_code == 400))
     assert backend.rows == {}
+    assert caplog.text.count("a predicate of no_effect has raised") == 1
 
 
 @pytest.mark.parametrize("no_effect", ["HTTPError", 422, dict, ValueError(), asyncio.sleep])
