@@ -17,8 +17,7 @@ from pathlib import Path
 from bench.calls.client_latency import quantiles
 from bench.harness import machine
 from bench.harness.report import Cell, count, figure, table
-from epochfence.clients import Committed, Planner, connect
-from epochfence.clients.function_runner import ToolRun
+from epochfence.clients import Committed, Planner, ToolRun, connect
 from epochfence.engine.file.decider import Decider
 from epochfence.log.file.messages import EventToAppend
 from epochfence.log.file.starting import processor_at

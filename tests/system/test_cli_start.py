@@ -59,7 +59,7 @@ def test_a_verb_does_not_import_the_others(verb: str) -> None:
     assert found == []
 
 
-@pytest.mark.parametrize("module", ["engine.process.rights", "engine.process.status_server", "engine.file.run"])
+@pytest.mark.parametrize("module", ["engine.process.acl_wait", "engine.process.status_server", "engine.file.run"])
 def test_a_deciding_process_does_not_import_the_other_verbs(module: str) -> None:
     modules = said(f"import sys, epochfence.{module}; print(*sys.modules)").split()
     others = tuple(f"{name}." for name in UNNEEDED["run"] if name not in OF_A_WORKER)

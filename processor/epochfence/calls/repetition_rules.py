@@ -125,7 +125,7 @@ def is_final(outcome: Outcome) -> bool:
 
 
 def speaks_of_person(outcome: Outcome, *, has_undo: bool) -> bool:
-    """Whether the text for an outcome that is not final says that the call was escalated, or may be asked."""
+    """Whether the text for an outcome that is not final says that the call was or may be escalated."""
     if isinstance(outcome, UnderWay):
         return False
     return isinstance(outcome, Escalated) or not has_undo

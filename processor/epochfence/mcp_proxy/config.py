@@ -95,7 +95,7 @@ class ToolConfig(_TomlTable):
     """The rules for one fenced tool."""
 
     in_doubt: Literal["undo", "finish"] = "undo"
-    """The end of a call whose client waits no longer. "undo": it is undone, or the call is escalated if the tool has
+    """The end of a call whose client waits no longer. "undo": it is undone, or escalated if the tool has
     no undo. "finish": it runs to its end, its effect is kept, and the model is told."""
     timeout_s: float = Field(default=30, gt=0, le=86_400)
     """The deadline of a call, after which it is undone. A call that is finished only waits this long for its start."""

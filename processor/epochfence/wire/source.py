@@ -1,4 +1,4 @@
-"""Builds Python source line by line and keeps it, so that users and tracebacks can show it."""
+"""Builds Python source line by line and keeps it, so that tracebacks can show it."""
 
 import __future__
 
@@ -19,7 +19,7 @@ def function_name(does: str, record: Record, version: str) -> str:
 class SourceBuilder:
     """The text of a function, and the objects that it refers to by name.
 
-    The type annotations in it are for users and mypyc. They are not evaluated here.
+    The type annotations in it are for readers and mypyc. They are not evaluated here.
     """
 
     def __init__(self, name: str) -> None:

@@ -9,10 +9,10 @@ from enum import Enum
 from typing import Any
 
 import pytest
-from epochfence.calls.keys import key_text
 from pydantic import BaseModel, ConfigDict, Field, SecretStr, field_validator
 
 from epochfence.agents import NotDone, RepeatedCallWarning, fenced, this_call
+from epochfence.agents.identity.key_text import key_text
 from epochfence.clients import Planner
 from epochfence.clients.operator import Operator
 from epochfence.errors import UsageError

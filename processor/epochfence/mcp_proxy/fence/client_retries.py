@@ -2,7 +2,7 @@
 
 1. A client that waits gets the server's own answer, however late it is.
 2. If the client has left, the model reads the call's outcome as a note in its next answer.
-3. A call that equals such a call is a *repeat*. `calls.finishing.repeats` has the rule for it.
+3. A call that equals such a call is a *repeat*. `calls.finishing.client_retries` has the rule for it.
 
 Some clients give up without a cancellation. So a call is also a repeat if an equal call has lost its connection, or
 came from the same client a second or more before. The equal calls of one turn come sooner, and both run.
