@@ -7,10 +7,11 @@
 # EPOCHFENCE_KAFKA_IMAGE   another image with the contract of apache/kafka
 # EPOCHFENCE_KAFKA_PORT    the port on 127.0.0.1, if not 9092
 # EPOCHFENCE_BASE_IMAGE    what the processor's image is built on, if not python:3.11-slim
-version: "3.8"
 
 x-epochfence: &epochfence
   image: epochfence/processor:local
+  # Otherwise Compose first asks Docker Hub for this name, which is not ours there.
+  pull_policy: never
   build:
     context: .
     args:

@@ -4,7 +4,7 @@ import inspect
 import math
 from collections.abc import Callable, Iterable
 from dataclasses import replace
-from functools import partial, wraps
+from functools import partial
 from typing import Any, TypeVar, overload
 
 from epochfence.agents import framework_tools
@@ -26,7 +26,7 @@ from epochfence.clients.tool_errors.declaration import NoEffectOption, error_tes
 from epochfence.compat.agents.whole_runs import PENDING_EXECUTION, AnsweredWithError, StartedTwiceError
 from epochfence.errors import UsageError, must_be, must_be_function
 from epochfence.logger import Log
-from epochfence.system.annotations import signature_of
+from epochfence.system.annotations import signature_of, wraps
 
 __all__ = ["AnsweredWithError", "CallIdentity", "ErrorAnswer", "FencedTool", "StartedTwiceError", "Undo", "fenced"]
 __all__ += ["is_refusal", "this_call", "tool_of"]

@@ -14,13 +14,14 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, replace
-from functools import partial, wraps
+from functools import partial
 from importlib import import_module
 from typing import Any
 
 from epochfence.agents.tool_options import FencedTool, Undo, tool_of
 from epochfence.clients.function_runner import call_function
 from epochfence.errors import UsageError
+from epochfence.system.annotations import wraps
 
 FENCED_AS = "epochfence_tool"
 """The key in the metadata of a Pydantic AI toolset's tool for the tool's name in the log."""

@@ -6,7 +6,6 @@ from collections import Counter, defaultdict, deque
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
 from enum import StrEnum
-from functools import wraps
 from typing import Any, cast
 from unittest.mock import patch
 
@@ -19,6 +18,7 @@ from epochfence.errors import UsageError, must_be
 from epochfence.protocol.records import CallRecord
 from epochfence.protocol.vocabulary import Status
 from epochfence.stories import Story
+from epochfence.system.annotations import wraps
 from epochfence.system.backoff import backoffs
 from epochfence.testing.endless_undos import UndoKeepsFailingError
 from epochfence.testing.memory import MemoryCluster

@@ -1,7 +1,7 @@
 """Since Python 3.14, an annotation needs no quotes around a name that does not exist at run time."""
 
 import sys
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, get_type_hints
 
 import pytest
 
@@ -30,3 +30,13 @@ async def test_a_tool_and_its_undo_may_name_types_that_only_a_type_checker_impor
     assert shop.changed == {(7, "a"): 1}
     await fence.rollback("trip")
     assert shop.changed == {}
+
+
+def test_a_fenced_function_keeps_annotations_that_were_assigned_to_it():
+    """Tools that are generated from a specification get theirs this way, and frameworks make a schema of them."""
+
+    def book(seat):
+        return seat
+
+    book.__annotations__ = {"seat": int}
+    assert get_type_hints(fenced(undo=None)(book)) == {"seat": int}
