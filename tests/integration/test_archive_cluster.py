@@ -7,6 +7,7 @@ from itertools import count
 
 import pytest
 
+from epochfence.agents import Fence, fenced, this_call
 from epochfence.audit import open_cluster
 from epochfence.audit.archive import ClusterArchive, FileArchive
 from epochfence.audit.export import export
@@ -19,6 +20,7 @@ from epochfence.operations.import_to_cluster import ClusterImport
 from epochfence.protocol.admission import Parameters
 from epochfence.settings import load_settings
 from epochfence.system.clock import wall_clock_ms
+from epochfence.wire.codec import NoLookup, OutputDecoder
 from tests.support.logs.file_clock import DAY_MS, FastLog, records_of
 from tests.support.logs.file_log import PATIENCE_S
 from tests.support.logs.personal_data import SECRET, give_up, personal_calls
@@ -103,10 +105,7 @@ def test_a_cut_log_goes_on_and_can_build_its_table_again(corner):
 
     corner.stop_all()
     assert b"nothing to repair" in run_verb("repair", *corner.where).stdout
-    for number in range(4):  # the table loses its checkpoint
-        corner._sender.produce(f"{corner.prefix}epoch-table", None, b"\0checkpoint", number)
-    assert corner._sender.flush(30) == 0
-    start(corner)
+    rebuild_tables(corner)
 
     async def go_on(log, planner):
         journal, undone = MemoryJournal(), asyncio.Queue()
@@ -174,3 +173,67 @@ def test_no_partition_is_cut_after_the_calls_that_an_open_rollback_needs(corner)
     state = "--state", str(corner.directory / "published.db")
     assert b"their calls are left out" in run_verb("publish", "--once", *state, *corner.where).stderr
     assert [sum(key.startswith(kind) for key in calls) for kind in (b"earlier", b"needed")] == [0, 8]
+
+
+def rebuild_tables(corner):
+    corner.stop_all()
+    for number in range(4):
+        corner._sender.produce(f"{corner.prefix}epoch-table", None, b"\0checkpoint", number)
+    assert corner._sender.flush(30) == 0
+    start(corner)
+
+
+def kept_until(corner):
+    """The `closed_at_ms` of each ledger in the table."""
+    rows = {row.key: row.value for partition in corner.read("epoch-table") for row in partition}
+    decode = OutputDecoder(NoLookup()).record
+    return {key: decode(value).closed_at_ms for key, value in rows.items() if value and b"~ledger/" in key}
+
+
+def test_idle_conversations_and_busy_queues_do_not_hold_an_archive_back(corner):
+    request = json.dumps({"call": "old-0", "tool": "book", "agent": ""}).encode()
+    busy = "queue/stock", "conversation/~clients/files/"
+    with past_of(corner) as log:
+        log.now_ms += 80 * DAY_MS
+        for name in ("conversation/trip", "conversation/trip", "key/order-1", *busy):
+            log.send(log.entry(name, request, keep_ms=30 * DAY_MS))
+        log.calls([f"old-{number}" for number in range(12)])
+        log.now_ms += 19 * DAY_MS
+        log.send(*(log.entry(name, b"{}", keep_ms=30 * DAY_MS) for name in busy))
+    move_and_start(corner)
+
+    planned = archiver(corner, 14).plan(wall_clock_ms())
+    done = archiver(corner, 14).run(wall_clock_ms())
+    assert (planned.held_by, planned.decisions) == (done.held_by, done.decisions) == ([], 29)
+    corner.stop_all()
+    before = kept_until(corner)
+    rebuild_tables(corner)
+    assert kept_until(corner) == before
+
+    seats = set()
+
+    @fenced(undo=lambda undo: seats.discard(undo.uuid))
+    async def book(seat: int) -> None:
+        seats.add(this_call().uuid)
+
+    async def resume_and_roll_back():
+        async with Fence.open([book], connection=corner.settings) as fence:
+            with fence.step("trip", step=7, tool_call_id="a"):
+                await book(12)
+            return await fence.rollback("trip")
+
+    report = asyncio.run(resume_and_roll_back())
+    assert not seats
+    assert report.complete_since.timestamp() * 1000 > wall_clock_ms() - DAY_MS
+    assert archiver(corner, 14).run(wall_clock_ms()).held_by == []
+    assert prove(open_cluster(corner.settings), at_rest=False).findings == []
+
+
+def test_a_conversation_that_was_used_within_the_age_keeps_all_its_entries(corner):
+    with past_of(corner) as log:
+        for days, body in ((70, b"first"), (18, b"second")):
+            log.now_ms += days * DAY_MS
+            log.send(log.entry("conversation/trip", body, keep_ms=30 * DAY_MS))
+    move_and_start(corner)
+    assert archiver(corner, 14).run(wall_clock_ms()).held_by == ["~ledger/conversation/trip"]
+    assert with_planner(corner, lambda log, planner: newest(log, "conversation/trip")) == [b"second"]

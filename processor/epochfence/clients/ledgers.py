@@ -12,6 +12,7 @@ from epochfence.clients.connections.interface import Connection
 from epochfence.clients.connections.log_reader import reader_of
 from epochfence.clients.round_trip import UnansweredError, ask, new_id
 from epochfence.errors import LogError, UsageError, must_be, must_be_text
+from epochfence.log.archive_marks import is_archive_mark
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.log.interface import TooLargeError
 from epochfence.protocol import ledgers
@@ -164,7 +165,7 @@ class Ledgers:
         return self._back_to(head, 0, lazily=True)
 
     async def _back_to(self, head: LedgerHead, after: int, *, lazily: bool) -> AsyncIterator[LedgerEntry]:
-        """Yield the entries from the newest down to the number `after + 1`.
+        """Yield the entries from the newest down to the number `after + 1`, or to an archive mark.
 
         Each decision names the seq of the entry before it. Without `lazily` this reads ahead for all entries, because
         the caller wants all.
@@ -182,6 +183,8 @@ class Ledgers:
                     f"{name_in_log(head.name)!r}. `epochfence audit verify` shows more"
                 )
             yield linked.entry
+            if is_archive_mark(head.name, linked.entry.body):
+                return
             seq = linked.previous_seq
 
     async def _look_up(self, head: LedgerHead, seq: int, read_ahead: int) -> "_LinkedEntry | None":

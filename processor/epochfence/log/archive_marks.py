@@ -18,14 +18,25 @@ from epochfence.wire.schemas import INPUT_TOPICS
 
 TIMEOUTS = INPUT_TOPICS.index("timeouts")
 KEY_LEDGERS = PREFIX + KEY_PREFIX
-_ONLY_NEWEST = (PREFIX + RESOURCE_PREFIX, KEY_LEDGERS)
+CONVERSATION_LEDGERS = PREFIX + "conversation/"
+ARCHIVE_MARK = b'{"archived":true}'
+"""The entry of a conversation which says that all earlier ones are archived."""
+_ONLY_NEWEST = (PREFIX + RESOURCE_PREFIX, KEY_LEDGERS, PREFIX + "queue/", CONVERSATION_LEDGERS + "~clients/")
 _CALL_ID = "~archive/"
 _CUT = "archive after:"
 
 
 def needs_only_newest_entry(call_id: str) -> bool:
-    """Whether the readers of this ledger use no earlier entry. Such a ledger may be in use for years."""
+    """Whether its readers need no entry that is old enough for an archive, except the newest one.
+
+    Such a ledger may be in use for years.
+    """
     return call_id.startswith(_ONLY_NEWEST)
+
+
+def is_archive_mark(ledger_name: str, body: bytes) -> bool:
+    """Whether a reader must stop at this entry, because the log may lack the earlier ones."""
+    return body == ARCHIVE_MARK and (PREFIX + ledger_name).startswith(CONVERSATION_LEDGERS)
 
 
 def taken_up(answer: LedgerAnswer, event: Event, at: Input) -> CallRecord:

@@ -14,6 +14,7 @@ A kill after any step leaves a sound log. A new run begins with steps 4 and 5 fo
 """
 
 import time
+from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
 from functools import partial
 from pathlib import Path
@@ -21,7 +22,7 @@ from typing import NamedTuple
 
 from confluent_kafka import KafkaError, Message, Producer, TopicPartition
 
-from epochfence.audit.archive import ClusterArchive, Extent
+from epochfence.audit.archive import ClusterArchive, Extent, read_sealed
 from epochfence.audit.export_reading import DirectoryArchive
 from epochfence.audit.time_ranges import offset_at
 from epochfence.errors import LogError
@@ -35,6 +36,7 @@ from epochfence.log.kafka.options import open_client, sender_config
 from epochfence.log.topics import SCHEMAS
 from epochfence.logger import Log
 from epochfence.operations.archive_folder import Archived, Progress, SegmentWriter, checkpoints_in, require_age
+from epochfence.operations.archive_ledgers import Carry, OldLedgers
 from epochfence.operations.consumer_group_lag import has_members
 from epochfence.protocol import ledgers
 from epochfence.protocol.decisions import Checkpoint
@@ -72,8 +74,7 @@ class _Cut(NamedTuple):
     checkpoint: Checkpoint | None
     decisions: int
     held_by: list[str]
-    keys_to_carry: dict[int, str]
-    """The table's keys of those ledgers of keys whose newest entry is old, by the seq of that entry."""
+    carries: list[Carry]
 
 
 class ClusterArchiver:
@@ -96,7 +97,7 @@ class ClusterArchiver:
         """Work out how much `run` would archive. This writes nothing."""
         needs = self._needs_of_open_work(now_ms - self._older_than_ms)
         before_ms = needs[0].since_ms if needs else now_ms - self._older_than_ms
-        cuts = [self._cut(number, before_ms, now_ms=now_ms) for number in self._log.partitions]
+        cuts = [self._cut(number, before_ms, now_ms, is_forecast=True) for number in self._log.partitions]
         return Archived(before_ms, sum(cut.decisions for cut in cuts), held_by=_held_by(needs, cuts))
 
     def run(self, now_ms: int, progress: Progress = lambda words: None, *, without_bodies: bool = False) -> Archived:
@@ -113,7 +114,7 @@ class ClusterArchiver:
                 done.before_ms = needs[0].since_ms
             if (last := self._segments.last) is not None:
                 self._delete(last, progress)
-            cuts = self._cuts(done.before_ms, now_ms)
+            cuts = self._cuts(done.before_ms, min(now_ms, broker_ms))
             done.decisions = sum(cut.decisions for cut in cuts.values())
             done.held_by = _held_by(needs, cuts.values())
             stated = {number: cut.checkpoint for number, cut in cuts.items() if cut.checkpoint is not None}
@@ -157,53 +158,44 @@ class ClusterArchiver:
                 yield number, record
 
     def _cuts(self, before_ms: int, now_ms: int) -> dict[int, _Cut]:
-        """The ledger of a key is kept for over a year, and would hold the archive back as long. So its newest entry is
-        appended again. The expected count keeps it from hiding a newer one."""
-        cuts = {number: self._cut(number, before_ms) for number in self._log.partitions}
-        again = [one for number, cut in cuts.items() for one in self._entries_again(number, cut, before_ms, now_ms)]
-        if not again:
+        """Find the cuts, and carry the long-lived ledgers that hold them back."""
+        cuts = {number: self._cut(number, before_ms, now_ms) for number in self._log.partitions}
+        requests: list[Event] = [carry.request(now_ms) for cut in cuts.values() for carry in cut.carries]
+        if not requests:
             return cuts
-        self._decide(again)
-        return {number: self._cut(number, before_ms) if cut.keys_to_carry else cut for number, cut in cuts.items()}
+        self._decide(requests)
+        return {number: self._cut(number, before_ms, now_ms) if cut.carries else cut for number, cut in cuts.items()}
 
-    def _entries_again(self, number: int, cut: _Cut, before_ms: int, now_ms: int) -> Iterable[Event]:
+    def _cut(self, number: int, before_ms: int, now_ms: int, *, is_forecast: bool = False) -> _Cut:
+        """Find the cut of a partition. A forecast assumes that a question and the carries are decided at `now_ms`."""
         history, topic = self._log.partition(number), self._facts.decisions_topic
-        for record in history.read(topic, cut.to, offset_at(history, topic, before_ms)) if cut.keys_to_carry else ():
-            if (record.key or b"").startswith(archive_marks.KEY_LEDGERS.encode()):
-                decision = self._decoder.decision(record.value)
-                answer = ledgers.ledger_answer(decision)
-                if answer is not None and cut.keys_to_carry.get(decision.seq) == ledgers.key_in_table(decision.call_id):
-                    asked = answer.name, ledgers.APPEND, answer.body, answer.ledger.entries
-                    yield ledgers.request(f"archive:{now_ms}", *asked, 0, "archive", now_ms)
-
-    def _cut(self, number: int, before_ms: int, now_ms: int | None = None) -> _Cut:
-        """Find the cut of a partition.
-
-        With `now_ms` it is a forecast, which assumes that the processor has decided a question at that time.
-        """
-        history, topic = self._log.partition(number), self._facts.decisions_topic
-        begin, end = history.bounds(topic).earliest, offset_at(history, topic, before_ms)
+        bounds = history.bounds(topic)
+        begin, end = bounds.earliest, offset_at(history, topic, before_ms)
         last, records = self._table(number, end)
-        if last is None:
-            return _Cut(begin, None, 0, [], {})
-        keys = {one.commit_seq: one.call_id for one in records if _is_key_ledger(one) and one.commit_seq is not None}
-        if now_ms is not None:
-            remembered_ms = now_ms - last.retention_ms
+        newest = deque(checkpoints_in(self._log, number, begin, end), maxlen=1)
+        if last is None or not newest:
+            return _Cut(begin, None, 0, [], [])
+        _, wanted = newest[0]
+        remembered_ms = now_ms - last.retention_ms
+        if is_forecast:
             records = [one for one in records if (one.closed_at_ms or now_ms) >= remembered_ms]
-            records = [one for one in records if not _is_key_ledger(one)]
-        needs = {one.call_id: _need_of(one) for one in sorted(records, key=lambda one: one.opened_at_ms)}
+        records.sort(key=lambda one: one.opened_at_ms)
+        needs = {one.call_id: _need_of(one) for one in records}
+        old = OldLedgers(one for one in records if not needs[one.call_id].allows(wanted))
+        old.read(read_sealed(self._log, number, bounds), self._decoder, idle_since_ms=min(before_ms, remembered_ms))
+        needs |= {key: _CutLimit(seq=seq) for key, seq in old.marks.items()}
+        if is_forecast:
+            needs |= {carry.record.call_id: _CutLimit() for carry in old.carries}
         # A start needs the transaction of the table's checkpoint.
-        start = _CutLimit(seq=last.seq + (now_ms is not None))
+        start = _CutLimit(seq=last.seq + is_forecast)
         tightest = _CutLimit(*map(min, zip(start, *needs.values(), strict=True)))
-        to, allowed, oldest = begin, None, None
-        for offset, oldest in checkpoints_in(self._log, number, begin, end):
-            if tightest.allows(oldest):
-                to, allowed = offset, oldest
-        held_by = [key for key, need in needs.items() if oldest is not None and not need.allows(oldest)]
-        held = set(held_by)
-        keys = {seq: key for seq, key in keys.items() if key in held}
+        to, allowed = begin, None
+        for offset, checkpoint in newest if tightest.allows(wanted) else checkpoints_in(self._log, number, begin, end):
+            if tightest.allows(checkpoint):
+                to, allowed = offset, checkpoint
+        held_by = [key for key, need in needs.items() if not need.allows(wanted)]
         decisions = 0 if allowed is None else allowed.seq - self._first_seq(number, begin, to) + 1
-        return _Cut(to, allowed, decisions, held_by, keys)
+        return _Cut(to, allowed, decisions, held_by, old.carries)
 
     def _first_seq(self, number: int, begin: int, end: int) -> int:
         first = next(self._log.partition(number).read(self._facts.decisions_topic, begin, end))
@@ -310,11 +302,6 @@ class ClusterArchiver:
                     asked = [TopicPartition(topic, number, end)]
                     [future] = self._admin.delete_records(asked, request_timeout=ANSWER_TIMEOUT_S).values()
                     wait(f"delete old records of {topic}[{number}]", future, f"DELETE on the topic {topic}")
-
-
-def _is_key_ledger(record: CallRecord) -> bool:
-    is_open = record.settled_epoch is None
-    return is_open and record.call_id.startswith(ledgers.key_in_table(archive_marks.KEY_LEDGERS))
 
 
 def _need_of(record: CallRecord) -> _CutLimit:

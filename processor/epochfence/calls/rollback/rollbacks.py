@@ -204,11 +204,14 @@ class Rollbacks:
 
         A forgotten ledger leaves no trace. It can be ruled out only if the log was too young to have forgotten one.
         """
-        if chosen.after_entry:
-            return None
         ledger = self._calls.ledger(ledgers.conversation(chosen.conversation))
         head = await ledger.require_head("a rollback")
-        begun_ms = min((numbered.at_ms for numbered in await ledger.entries(head)), default=head.now_ms)
+        entries = await self._calls.entries(head, chosen.after_entry)
+        begun_ms = min((entry.at_ms for entry in entries), default=head.now_ms)
+        if len(entries) < head.count - chosen.after_entry:  # the others lie before an archive mark
+            return datetime.fromtimestamp(begun_ms / 1000, UTC)
+        if chosen.after_entry:
+            return None
         with suppress(LogError):  # the beginning of the log is archived
             oldest = await self._calls.connection.decision(head.partition, 1)
             if begun_ms - oldest.decision.input.timestamp_ms < (self._calls.retention_ms or 0):
