@@ -125,10 +125,8 @@ class Outcome:
         return self.passed + self.failed > 0
 
 
-def run_command(command: Sequence[str], variables: dict[str, str], *, is_beside: bool) -> tuple[int, str]:
-    """Returns the exit code and the output. A command that runs beside others has a lower priority, and is silent."""
-    if is_beside:
-        command = ["nice", "-n", "5", *command]
+def run_command(command: Sequence[str], variables: dict[str, str], *, is_silent: bool) -> tuple[int, str]:
+    """Returns the exit code and the output. The output is also printed as it comes, unless `is_silent`."""
     environment = {**os.environ, **variables}
     # A pipe would stay open as long as any process lives that a crashed worker has left behind.
     with (
@@ -139,7 +137,7 @@ def run_command(command: Sequence[str], variables: dict[str, str], *, is_beside:
         while process.returncode is None:
             with suppress(subprocess.TimeoutExpired):
                 process.wait(timeout=0.5)
-            if not is_beside:
+            if not is_silent:
                 sys.stdout.buffer.write(output.read())
                 sys.stdout.flush()
         output.seek(0)
@@ -148,7 +146,7 @@ def run_command(command: Sequence[str], variables: dict[str, str], *, is_beside:
 
 def type_errors() -> list[str]:
     """Run mypy. Returns its output if it fails."""
-    code, output = run_command([sys.executable, "-m", "mypy"], {}, is_beside=True)
+    code, output = run_command([sys.executable, "-m", "mypy"], {}, is_silent=True)
     if code == 0:
         return []
     return [f"FAILED mypy, with exit code {code}", *output.splitlines()]
@@ -163,7 +161,9 @@ def run_suite(suite: str, *targets: Path, options: Sequence[str] = (), **variabl
         command = [sys.executable, "-m", "pytest", "-q", "--durations=3", f"--junitxml={report}", *map(str, targets)]
         command += [*AT_ONCE.get(suite, []), *options]
         is_beside = suite in COMPUTING
-        code, output = run_command(command, variables, is_beside=is_beside)
+        if is_beside:
+            command = ["nice", "-n", "5", *command]
+        code, output = run_command(command, variables, is_silent=is_beside)
         unprinted = output if is_beside else ""
         if not report.exists():
             return Outcome(suite, broken=code != _COLLECTED_NOTHING, output=unprinted, crashes=crashes(output))

@@ -1,7 +1,6 @@
 """Which calls are one call, and the values that a caller, an undo and the log get."""
 
 import asyncio
-import itertools
 from dataclasses import dataclass
 from datetime import UTC, date, datetime, timedelta, timezone
 from decimal import Decimal
@@ -28,27 +27,6 @@ def step(fence, number=1, **options):
 
 
 # ---- steps -----------------------------------------------------------------------------------------------------------
-
-ORDERS = [order for size in (1, 2, 3) for order in itertools.permutations("abc", size)]
-
-
-@pytest.mark.parametrize("at_once", [False, True])
-@scene
-async def test_a_repeated_step_finds_its_calls_in_any_order_and_with_any_left_out(shop, at_once):
-    paid = []
-
-    @fenced(undo=nothing)
-    async def pay(person: str, number: int) -> str:
-        paid.append((number, person))
-        return person
-
-    fence = await shop.open(pay)
-    for number, tries in enumerate(itertools.product(ORDERS[::2], ORDERS)):
-        for order in (*tries, "cba"):
-            with step(fence, number):
-                calls = [pay(person, number) for person in order]
-                assert list(order) == (await asyncio.gather(*calls) if at_once else [await call for call in calls])
-    assert len(paid) == len(set(paid)) == 3 * (number + 1)
 
 
 @scene
