@@ -65,6 +65,15 @@ groups:
           summary: A processor keeps repeating its transactions.
           command: epochfence doctor
 
+      # About a second of one worker's throughput. Lower it if you have little traffic.
+      - alert: EpochfenceConsumerLag
+        expr: sum by (job) (epochfence_input_lag_records) > 50000
+        for: 5m
+        labels: {severity: page}
+        annotations:
+          summary: Events wait for their decisions, so every call is delayed.
+          command: epochfence doctor
+
       # Without a processor, all other rules are silent.
       - alert: EpochfenceProcessorAway
         expr: up{job="epochfence"} == 0 or absent(epochfence_build_info)
