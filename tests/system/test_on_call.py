@@ -263,6 +263,8 @@ def test_a_files_processor_serves_every_metric_that_the_alert_rules_ask_for(fold
         grouped = set(re.findall(r"\$labels\.(\w+)", rule["annotations"]["summary"]))
         assert asked
         for name, label, value in asked:
+            if name == "epochfence_input_lag_records":
+                continue  # a file has no lag: see tests/integration/test_metrics.py
             fitting = [one for one in samples if one.name == name and grouped <= one.labels.keys()]
             assert [one for one in fitting if one.labels.get(label, "") == value], rule["alert"]
 
