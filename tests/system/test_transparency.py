@@ -29,3 +29,11 @@ def test_a_retry_differs_from_an_equal_request(framework, history):
     require(framework)
     with through(framework, "openai") as provider:
         transparency.retry_among_equal_requests(framework, provider, history)
+
+
+@pytest.mark.parametrize("history", ["full", "texts"])
+@pytest.mark.parametrize("framework", FRAMEWORKS)
+def test_the_retry_of_a_turn_that_ended_but_was_not_stored_repeats_nothing(framework, history):
+    require(framework)
+    with through(framework, "openai") as provider:
+        transparency.retry_of_unstored_turns(framework, provider, history)

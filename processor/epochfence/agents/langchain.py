@@ -205,7 +205,7 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
                 raise
             response = await handler(request.override(messages=ours.completed(request.messages)))
         if _is_final(response.result):
-            await restoring.end_turn(self._fence, ours.history, ours.found.bookmark)
+            await restoring.end_turn(self._fence, ours.history, ours.found.bookmark, reply=_final_text(response.result))
         return _extended(response, ours.finish(), ours.found.bookmark)
 
     def wrap_model_call(
@@ -227,7 +227,9 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
                 raise
             response = handler(request.override(messages=ours.completed(request.messages)))
         if _is_final(response.result):
-            restoring.end_turn_blocking(self._fence, ours.history, ours.found.bookmark)
+            restoring.end_turn_blocking(
+                self._fence, ours.history, ours.found.bookmark, reply=_final_text(response.result)
+            )
         return _extended(response, ours.finish(), ours.found.bookmark)
 
     def model_node(
@@ -254,7 +256,7 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
                 return {"messages": [carrier]}
             reply = await model.ainvoke(ours.completed(messages_of(state)), config)
             if _is_final([reply]):
-                await restoring.end_turn(self._fence, ours.history, ours.found.bookmark)
+                await restoring.end_turn(self._fence, ours.history, ours.found.bookmark, reply=_final_text([reply]))
             return update(ours, reply)
 
         def ask_blocking(state: Any, config: RunnableConfig) -> dict[str, Any]:
@@ -267,7 +269,7 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
                 return {"messages": [carrier]}
             reply = model.invoke(ours.completed(messages_of(state)), config)
             if _is_final([reply]):
-                restoring.end_turn_blocking(self._fence, ours.history, ours.found.bookmark)
+                restoring.end_turn_blocking(self._fence, ours.history, ours.found.bookmark, reply=_final_text([reply]))
             return update(ours, reply)
 
         return RunnableLambda(ask_blocking, ask, name="model")
@@ -516,6 +518,11 @@ def _tools_of(request: ModelRequest[Any]) -> dict[str, Any]:
 def _is_final(reply: list[Any]) -> bool:
     """A structured response is a tool call that comes with its answer."""
     return not any(getattr(message, "tool_calls", ()) for message in reply[-1:])
+
+
+def _final_text(reply: list[Any]) -> str:
+    """Empty if the reply ends with a structured response."""
+    return "".join(message.text for message in reply[-1:] if isinstance(message, AIMessage))
 
 
 def _ending_tools(tools: Mapping[str, Any]) -> set[str]:

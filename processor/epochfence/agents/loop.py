@@ -17,7 +17,7 @@ from epochfence.agents.history import provider_messages, rules
 from epochfence.agents.history.model_messages import NotDone, no_effect
 from epochfence.agents.history.provider_messages import MessageFormat, object_in, text_item, text_of
 from epochfence.agents.history.rules import AskedCall, MessageKind
-from epochfence.agents.history.turns import Turn, turn_of
+from epochfence.agents.history.turns import Turn, turn_of_messages
 from epochfence.agents.restoring import History, Restore, Restored
 from epochfence.agents.values.answers import NOT_STORED, stored_answer
 from epochfence.agents.values.serialization import Form
@@ -116,7 +116,7 @@ class ToolLoop:
         self._add(history, restoring.restored_blocking(self._fence, history, self._restore))
 
     def _turn(self) -> Turn | None:
-        return turn_of((message.kind, text_of(message.item)) for message in self._format.read(self._messages))
+        return turn_of_messages(self._format.read(self._messages), text_of)
 
     def _history(self) -> History:
         messages = self._format.read(self._messages)
@@ -239,7 +239,7 @@ class ToolLoop:
         """Names the newest reply by the history before it, because some servers send constant ids."""
         turn = self._turn()
         replies = sum(message.kind is MessageKind.MODEL for message in self._format.read(self._messages))
-        return f"{turn and turn.request.key} {replies}"
+        return f"{turn and turn.salted(self._conversation).request.key} {replies}"
 
     # ---- after the final reply --------------------------------------------------------------------------------------
 

@@ -290,7 +290,7 @@ async def _end_turn(own_hook: Callable[..., Awaitable[None]], context: Any, agen
     await own_hook(context, agent, output)
     request = _REQUEST.get()
     if request is not None:
-        await request.end_turn()
+        await request.end_turn(output if isinstance(output, str) else "")
 
 
 def _enclose_if_needed(tool: FunctionTool) -> None:

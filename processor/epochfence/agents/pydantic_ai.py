@@ -189,7 +189,7 @@ class FenceCapability(AbstractCapability[Any]):
         if not has_added:
             _store(BOOKMARK, found.bookmark, response)
         if self._restore != "nothing" and _is_final(response, request_context):
-            await restoring.end_turn(self._fence, history, found.bookmark)
+            await restoring.end_turn(self._fence, history, found.bookmark, reply=response.text or "")
         return response
 
     async def _answer_in_place(
@@ -381,7 +381,8 @@ def _turn_of(messages: Sequence[ModelMessage]) -> Turn | None:
     said = []
     for message in messages:
         if isinstance(message, ModelResponse):
-            said.append((MessageKind.RESTORED if _ADDED in (message.metadata or {}) else MessageKind.MODEL, ""))
+            kind = MessageKind.RESTORED if _ADDED in (message.metadata or {}) else MessageKind.MODEL
+            said.append((kind, message.text or ""))
         texts = [_text_of(part) for part in message.parts if isinstance(part, UserPromptPart)]
         said += [(history_rules.kind_of_text(MessageKind.USER, text), text) for text in texts]
     return turn_of(said)

@@ -25,7 +25,6 @@ from epochfence.calls.call_log import TRANSACTION, kind_of
 from epochfence.calls.rollback import NotUndone, TakenBack, UnknownConversationError
 from epochfence.errors import UsageError
 from epochfence.logger import Log
-from epochfence.protocol.conventions.ledgers import Receipt
 
 log = Log()
 
@@ -156,30 +155,33 @@ def _reading(fence: Fence, history: History) -> Callable[[], Any]:
     return partial(fence._reader().for_history, _named(history), history.bookmark, _HistoryAnswers(history).take, turn)
 
 
-async def end_turn(fence: Fence, history: History, bookmark: str | None) -> None:
+async def end_turn(fence: Fence, history: History, bookmark: str | None, *, reply: str | None = None) -> None:
     """Record that the model has given its final reply, to a request with this bookmark.
 
+    `reply`: its text, if `history` does not have it yet. It shows later whether the application has stored the turn.
     The reply is not lost if the log does not answer. A later history then gets the turn's calls again.
     """
-    if recording := _recording(fence, history, bookmark):
+    if recording := _recording(fence, history, bookmark, reply):
         with suppress(FenceAwayError):
             await fence._core.do(recording, _SUBJECT)
 
 
-def end_turn_blocking(fence: Fence, history: History, bookmark: str | None) -> None:
+def end_turn_blocking(fence: Fence, history: History, bookmark: str | None, *, reply: str | None = None) -> None:
     """`end_turn` for a thread."""
-    if recording := _recording(fence, history, bookmark):
+    if recording := _recording(fence, history, bookmark, reply):
         with suppress(FenceAwayError):
             fence._core.wait_for(recording, _SUBJECT)
 
 
-def _recording(fence: Fence, history: History, bookmark: str | None) -> Callable[[], Any] | None:
+def _recording(fence: Fence, history: History, bookmark: str | None, reply: str | None) -> Callable[[], Any] | None:
     conversation = history.conversation
     turn = history.turn
     is_sub_agent = current_model_call() is not None
     if conversation is None or turn is None or is_sub_agent:
         return None
-    receipt = Receipt(turn.request.key, turn.request.text, turn.base, bookmark)
+    if reply is not None:
+        turn = turn.with_reply(reply)
+    receipt = turn.salted(conversation).receipt(bookmark)
     return partial(receipts.record, fence._core.calls.log, fence.in_log(""), conversation, receipt)
 
 

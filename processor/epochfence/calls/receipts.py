@@ -14,11 +14,11 @@ _MOST_READ = 32
 
 
 async def record(calls: CallLog, agent: str, conversation: str, receipt: Receipt) -> None:
-    """Append a receipt, and fill in its `end`. A conversation without fenced calls needs none."""
+    """Append a receipt, and fill in its `end`. A turn before the first call needs one, to differ from a summary."""
     head = await calls.ledger(ledgers.conversation(conversation)).head()
     if head is not None and head.incarnation is not None:
-        ended = replace(receipt, end=Bookmark(head.count).text(head))
-        await calls.ledger(ledgers.receipts(agent, conversation)).append(ended)
+        receipt = replace(receipt, end=Bookmark(head.count).text(head))
+    await append(calls, agent, conversation, receipt)
 
 
 async def recent(calls: CallLog, agent: str, conversation: str) -> list[Receipt]:
@@ -31,18 +31,14 @@ async def recent(calls: CallLog, agent: str, conversation: str) -> list[Receipt]
     return [numbered.entry for numbered in reversed(entries)]
 
 
-async def revoke(calls: CallLog, agent: str, conversation: str, turn: str, bookmark: str | None) -> None:
-    """If the newest turn begins again, its reply may be lost. Set its receipt back to the history's `bookmark`."""
-    ledger = calls.ledger(ledgers.receipts(agent, conversation))
-    newest = await ledger.read_newest()
-    if newest is not None and newest.turn == turn and newest.bookmark != bookmark:
-        await ledger.append(replace(newest, bookmark=bookmark))
+async def append(calls: CallLog, agent: str, conversation: str, receipt: Receipt) -> None:
+    """Append a receipt as it is."""
+    await calls.ledger(ledgers.receipts(agent, conversation)).append(receipt)
 
 
-async def entries_of_ended_turns(calls: CallLog, agent: str, conversation: str) -> int:
-    """The number of entries that the conversation had when its newest turn ended."""
-    newest = await calls.ledger(ledgers.receipts(agent, conversation)).read_newest()
-    if newest is None:
+async def entries_at_end(calls: CallLog, conversation: str, receipt: Receipt | None) -> int:
+    """The number of entries that the conversation had when a turn ended."""
+    if receipt is None:
         return 0
     head = await calls.ledger(ledgers.conversation(conversation)).require_head("a receipt")
-    return Bookmark.of(newest.end, head).seen
+    return Bookmark.of(receipt.end, head).seen

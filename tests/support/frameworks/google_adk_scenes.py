@@ -371,6 +371,12 @@ def test_a_retry_differs_from_an_equal_request(history: str) -> None:
         transparency.retry_among_equal_requests("google_adk", provider, history)
 
 
+@pytest.mark.parametrize("history", ["full", "texts"])
+def test_the_retry_of_a_turn_that_ended_but_was_not_stored_repeats_nothing(history: str) -> None:
+    with through("google_adk", "gemini") as provider:
+        transparency.retry_of_unstored_turns("google_adk", provider, history)
+
+
 def test_the_callback_gets_an_error_for_a_call_that_is_given_up() -> None:
     book, seen = Seats().booking(), []
 

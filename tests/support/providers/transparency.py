@@ -7,6 +7,7 @@ import json
 import random
 import re
 from contextlib import AsyncExitStack
+from copy import deepcopy
 
 from epochfence.agents import Fence, fenced
 from epochfence.agents.history.rules import HEADING
@@ -199,3 +200,33 @@ def retry_among_equal_requests(framework, provider, history):
         CHATS[framework], provider, HISTORIES[history], ["Bring tea."] * 4, 0, is_fenced=True, failing=[0, 2]
     )
     assert run(talk) == [(turn, "tea") for turn in range(4)]
+
+
+def retry_of_unstored_turns(framework, provider, history):
+    """Two turns end, but the application loses them. Their retries must order nothing."""
+    chat = CHATS[framework]
+    waiter = Waiter(provider)
+    orders = []
+
+    @fenced(undo=None)
+    async def order(item: str) -> str:
+        """Order an item."""
+        orders.append(item)
+        return f"{item} is ordered"
+
+    async def talk():
+        cluster = MemoryCluster()
+        stored = []
+        for turn, request in enumerate(["Bring nothing.", "Bring cake.", "Bring tea.", "Bring tea.", "Bring tea."]):
+            for _ in range(2 if turn in (1, 3) else 1):
+                async with Fence.open([order], connection=cluster.connect()) as fence:
+                    full = await chat.turn(fence, order, waiter, deepcopy(stored), request)
+            if history == "full":
+                stored = full
+                continue
+            reply = re.findall(r"Here you are\. t\d+", str(full))[-1]
+            stored += [chat.text("user", request), chat.text("assistant", reply)]
+            provider.forget()  # it would refuse a history that has dropped the calls before a reply
+
+    run(talk())
+    assert orders == ["cake", "tea", "tea", "tea"], orders

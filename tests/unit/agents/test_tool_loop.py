@@ -1,6 +1,7 @@
 """`ToolLoop` with odd models and histories. tests/system/test_hand_written_loops.py has the real SDKs."""
 
 import asyncio
+import re
 from itertools import count, product
 
 import httpx
@@ -10,6 +11,8 @@ from pydantic import BaseModel, Field
 from epochfence.agents import fenced
 from epochfence.agents.history.rules import CLOSING, OPENING
 from epochfence.agents.loop import ToolLoop
+from epochfence.calls import receipts
+from epochfence.calls.call_log import CallLog
 from tests.support.frameworks.conversation import Seats
 from tests.support.logs.shop import scene
 
@@ -127,6 +130,68 @@ async def test_an_unanswered_message_that_is_sent_again_is_a_retry(shop, text, e
     fence = await shop.open(book := Seats().booking())
     await turn(fence, book, [user("one")], '{"seat": 1}', ends=ends)
     assert (await turn(fence, book, [user("one"), user(text)]))[-1]["role"] == last
+
+
+def said(text):
+    return {"role": "assistant", "content": text}
+
+
+async def unstored_booking(fence, book, conversation="trip"):
+    """A greeting, and a turn that books and ends. Returns the history without that turn's reply."""
+    history = [user("hello"), said("hi")]
+    await ToolLoop(fence, conversation, history, [book]).end_turn()
+    messages = [*history, user("one")]
+    loop = ToolLoop(fence, conversation, messages, [book])
+    await loop.call("book", {"seat": 1}, response_id="r", tool_call_id="a")
+    await loop.restore()
+    messages.append(said("Seat 1 is booked."))
+    await loop.end_turn()
+    return [*history, user("one")]
+
+
+@pytest.mark.parametrize(
+    ("since", "last"),
+    [
+        pytest.param([], "tool", id="the run is retried"),  # github.com/agno-agi/agno/issues/10366
+        pytest.param([user("one")], "tool", id="sent again"),  # github.com/upsidelab/enthusiast/pull/95
+        pytest.param([said("Failed."), user("?")], "user", id="error"),  # github.com/AstrBotDevs/AstrBot/pull/7716
+        pytest.param([said("Seat"), user("?")], "user", id="cut off"),  # github.com/stella/stella/pull/1418
+        # github.com/openai/openai-agents-python/pull/4123
+        pytest.param([user("?"), said("Failed."), user("??")], "user", id="withheld, and a later message is answered"),
+    ],
+)
+@scene
+async def test_a_turn_whose_reply_was_not_stored_is_restored(shop, since, last):
+    fence = await shop.open(book := Seats().booking())
+    request = await turn(fence, book, [*await unstored_booking(fence, book), *since])
+    assert (answers(request), request[-1]["role"]) == (["seat 1 is yours"], last)
+
+
+@pytest.mark.parametrize(("shown", "last"), [("a", "tool"), ("b", "user")], ids=["a retry", "a window"])
+@scene
+async def test_the_ids_of_calls_tell_turns_with_equal_texts_apart(shop, shown, last):
+    fence = await shop.open(book := Seats().booking())
+    history, turns = [], {}
+    for name in "ab":
+        history = await turn(fence, book, [*history, user("one")], '{"seat": 1}', ends=False, tool_call_id=name)
+        history.append(REPLY)
+        await ToolLoop(fence, "trip", history, [book]).end_turn()
+        turns[name] = history[-4:]
+    assert (await turn(fence, book, [*turns[shown], user("one")]))[-1]["role"] == last
+
+
+@scene
+async def test_equal_chats_share_no_digest(shop):
+    fence = await shop.open(book := Seats().booking())
+    log = CallLog(await shop.stack.enter_async_context(shop.cluster.connect()), "reader", 30_000)
+    digests = []
+    for name in ("one", "two"):
+        await unstored_booking(fence, book, name)
+        stored = [await receipts.recent(log, "", name), await log.entries(await log.head(f"conversation/{name}"))]
+        assert all(stored)
+        digests.append(set(re.findall(r"(?:\b|%20)([0-9a-f]{8})\b", str(stored))))
+    assert len(digests[0]) >= 5
+    assert digests[0].isdisjoint(digests[1])
 
 
 class Account(BaseModel):

@@ -16,7 +16,7 @@ from epochfence.agents.fenced_call import value_of
 from epochfence.agents.history.model_messages import NotDone, end_of_call, given_up, made_again, taken_back
 from epochfence.agents.history.rules import DO_NOT_REPEAT, new_ids, without_texts
 from epochfence.agents.history.step_outcomes import TOOL_CALL, StepOutcomes
-from epochfence.agents.history.turns import Turn, is_of_earlier_turn, receipt_for
+from epochfence.agents.history.turns import Turn, is_of_earlier_turn, last_ended, receipt_for, revocation
 from epochfence.agents.scope.call_sites import CallSite, short
 from epochfence.agents.tool_options import FencedTool
 from epochfence.calls import TAKEN_BACK, Calls, receipts
@@ -162,6 +162,7 @@ class MissedCallsReader:
         if self.site is not None and self.site.asked:
             return await self._for_sub_agent(self.site, bookmark, is_known)
         is_lost = _test_for_lost([], is_known, ())
+        turn = turn and turn.salted(conversation)
         receipt = None
         if turn is not None and turn.answered and bookmark is None:
             receipt = receipt_for(turn, await receipts.recent(self.calls.log, self.agent, conversation))
@@ -173,9 +174,11 @@ class MissedCallsReader:
         if turn is None or not (unseen.lost or unseen.ends or unseen.lost_and_undone):
             return await self._in_words(conversation, unseen)
 
-        await receipts.revoke(self.calls.log, self.agent, conversation, turn.request.key, start)
-        ended = await receipts.entries_of_ended_turns(self.calls.log, self.agent, conversation)
-        if bookmark is None and receipt is None:  # a summary may still speak of the calls of ended turns
+        recent = await receipts.recent(self.calls.log, self.agent, conversation)
+        if (revoked := revocation(turn, recent, start)) is not None:
+            await receipts.append(self.calls.log, self.agent, conversation, revoked)
+        ended = await receipts.entries_at_end(self.calls.log, conversation, last_ended(turn, recent))
+        if bookmark is None:  # a summary or an edited reply may still speak of the calls of ended turns
             _tell_undos(unseen, lambda seen: seen.number <= ended)
         earlier = set()
         for seen in (*unseen.lost, *unseen.ends):

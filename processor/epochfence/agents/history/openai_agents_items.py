@@ -17,7 +17,7 @@ from epochfence.agents.history import rules as history_rules
 from epochfence.agents.history.missed_calls import MissedCall
 from epochfence.agents.history.provider_messages import ResponsesFormat, text_item, text_of
 from epochfence.agents.history.rules import AskedCall, MessageKind
-from epochfence.agents.history.turns import Turn, turn_of
+from epochfence.agents.history.turns import Turn, turn_of_messages
 from epochfence.agents.restoring import History, Restore, Restored
 from epochfence.agents.scope.call_sites import current_model_call
 from epochfence.clients.ledgers import EntryTooLargeError
@@ -78,9 +78,13 @@ class RequestRestorer:
         self.turn = _turn_of(self._items)
         self._bookmark: str | None = None
 
-    async def end_turn(self) -> None:
+    async def end_turn(self, reply: str) -> None:
         """Record that the reply to this request has ended the run."""
-        await restoring.end_turn(self._fence, History(self._conversation, turn=self.turn), self._bookmark)
+        turn = self.turn
+        with_calls = _turn_of(self._items)  # `self.turn` is from the run's first request
+        if turn is not None and with_calls is not None:
+            turn = replace(turn, request=turn.request._replace(tool_call=with_calls.request.tool_call))
+        await restoring.end_turn(self._fence, History(self._conversation, turn=turn), self._bookmark, reply=reply)
         key = (self._conversation, self._sub_agent)
         if (last := self._newest.get(key)) is not None:
             self._newest[key] = replace(last, hands_to=())
@@ -311,7 +315,7 @@ def _without_orphans(items: Sequence[Item]) -> list[Item]:
 
 
 def _turn_of(items: Sequence[Item]) -> Turn | None:
-    return turn_of((_FORMAT.translated(item).kind, text_of(item)) for item in items)
+    return turn_of_messages(map(_FORMAT.translated, items), text_of)
 
 
 def _newest_user_text(items: Sequence[Item]) -> str | None:

@@ -199,7 +199,7 @@ class CallSite(NamedTuple):
             note = {"path": self.path, "direct": is_direct, "inside": self.running_depth}
             find_turn = self.asked[0].call.turn
             turn = None if find_turn is None else find_turn()
-            return note if turn is None else note | turn.to_fields()
+            return note if turn is None else note | turn.salted(self.conversation() or "").to_fields()
         if self.tool_call_id is not None and self.running is None:
             return {TOOL_CALL: [self.tool_call_id, tool]}
         return {}

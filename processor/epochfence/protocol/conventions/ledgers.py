@@ -256,15 +256,39 @@ class Receipt:
     """The bookmark of the turn's last request to the model."""
     end: str | None = None
     """A bookmark of all entries so far. A turn may end with a call that the model does not read."""
+    reply: str = ""
+    """A digest of the model's final text."""
+    tool_call: str = ""
+    """A digest of the id of the turn's last tool call."""
+    base_reply: str = ""
+    """A digest of the last reply in the history on which the turn began."""
 
     def to_fields(self) -> dict[str, Any]:
         """The JSON object that is stored."""
-        return _present(turn=self.turn, text=self.text, base=self.base, bookmark=self.bookmark, end=self.end)
+        return _present(
+            turn=self.turn,
+            text=self.text,
+            base=self.base,
+            bookmark=self.bookmark,
+            end=self.end,
+            reply=self.reply or None,
+            tool_call=self.tool_call or None,
+            base_reply=self.base_reply or None,
+        )
 
     @classmethod
     def from_fields(cls, fields: Fields) -> Self:
         """Read a stored entry."""
-        return cls(fields["turn"], fields["text"], fields["base"], fields.get("bookmark"), fields.get("end"))
+        return cls(
+            fields["turn"],
+            fields["text"],
+            fields["base"],
+            fields.get("bookmark"),
+            fields.get("end"),
+            fields.get("reply", ""),
+            fields.get("tool_call", ""),
+            fields.get("base_reply", ""),
+        )
 
 
 def receipts(agent: str, name: str) -> Ledger[Receipt]:

@@ -19,6 +19,11 @@ def test_the_names_never_change():
         (QUEUE, fleet.QueueJoined("7", "w"), {"joins": "7", "waiter": "w"}),
         (QUEUE, fleet.QueueLeft(2, had_turn=True), {"leaves": 2, "had_turn": True}),
         (RECEIPTS, ledgers.Receipt("a", "b", "c", None, "e"), {"turn": "a", "text": "b", "base": "c", "end": "e"}),
+        (
+            RECEIPTS,
+            ledgers.Receipt("a", "b", "", None, reply="r", tool_call="t", base_reply="s"),
+            {"turn": "a", "text": "b", "base": "", "reply": "r", "tool_call": "t", "base_reply": "s"},
+        ),
     ],
 )
 def test_an_entry_is_written_and_read_in_its_form(ledger, entry, fields):
