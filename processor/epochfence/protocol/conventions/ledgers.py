@@ -192,7 +192,7 @@ class CallAwaited:
     note: Fields = field(default_factory=dict)
     """The fields that an adapter or the proxy has added to the request."""
     expects_person: bool = False
-    """Whether the caller has read that the call was escalated, or may be asked."""
+    """Whether the caller has read that the call was or may be escalated."""
 
     def to_fields(self) -> dict[str, Any]:
         """The JSON object that is stored."""
