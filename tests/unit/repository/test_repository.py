@@ -234,7 +234,7 @@ def test_a_storey_of_the_engine_uses_none_above_it(path: Path) -> None:
 @every_module
 def test_third_party_imports_are_the_allowed_ones(path: Path) -> None:
     tops = {module.split(".")[0] for module in imports_of(path)} - {"epochfence"}
-    third_party = {top for top in tops if top not in sys.stdlib_module_names}
+    third_party = tops - sys.stdlib_module_names - {"annotationlib"}  # in the standard library since Python 3.14
     assert third_party <= THIRD_PARTY.get(package_of(path), set())
 
 
