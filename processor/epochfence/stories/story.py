@@ -38,7 +38,7 @@ class Story(CallView):
     @property
     def dedup_key(self) -> str:
         """32 hex digits that all alerts of this call and their all-clear share, from any replica and from `watch`."""
-        return sha256((self.undo_call_id or self.call_id).encode()).hexdigest()[:32]
+        return sha256(f"{self.tool}\0{self.undo_call_id or self.call_id}".encode()).hexdigest()[:32]
 
     def to_json(self, *, bodies: bool = False) -> dict[str, Any]:
         """The story as a flat object. Only with `bodies` does it have the arguments, the answer and the sentence."""

@@ -8,11 +8,13 @@ import pytest
 from epochfence.agents import Fence, FenceAwayError, NotDone, fenced, this_call
 from epochfence.calls.alert_deduplication import AlertStep, next_step
 from epochfence.calls.call_log import CallLog, Numbered
+from epochfence.calls.rollback.by_an_operator import CANNOT, PersonsUndo
 from epochfence.clients.attention import with_all_clear
 from epochfence.clients.ledgers import Ledgers
 from epochfence.protocol.conventions import fleet
 from epochfence.protocol.events import Result
 from epochfence.protocol.vocabulary import Outcome, Verdict
+from epochfence.stories.story import Story
 from epochfence.testing import MemoryCluster, run
 from tests.support.replicas.machines import let_lag
 from tests.support.replicas.snapshots import snapshot_faults
@@ -276,3 +278,46 @@ def test_a_rollback_beyond_the_memory_says_from_when_it_is_complete():
     assert items == [1]
     assert report.complete_since.timestamp() == pytest.approx(resumed_ms / 1000, abs=1)
     assert "the log has forgotten them" in str(report)
+
+
+@pytest.mark.parametrize(
+    ("days", "after", "left", "named"),
+    [
+        (0.9, None, [], []),
+        (3, None, [1, 2], ["step/trip/2/a/0", "step/trip/1/a/0"]),
+        (0.9, "step/trip/2/a/0", [1, 2], []),
+        (3, "step/trip/2/a/0", [1, 2], []),
+    ],
+)
+def test_a_step_that_runs_again_after_its_call_was_forgotten_is_another_call(days, after, left, named):
+    cluster, bookings = MemoryCluster(1), {}
+
+    async def release(undo):
+        bookings.pop(undo.uuid, None)
+
+    @fenced(undo=release)
+    async def book(item: int) -> None:
+        bookings[this_call().uuid] = item
+
+    async def scene():
+        async with replicas(cluster, 1, lambda: book) as (replica,):
+            await call(replica, 1, "trip")
+            await call(replica, 2, "trip")
+            await pass_time(cluster, days * DAY_S)
+        async with replicas(cluster, 1, lambda: book) as (replica,):
+            await call(replica, 1, "trip")
+            async with cluster.connect() as connection:
+                operator = PersonsUndo(CallLog(connection, "operator", 10_000))
+                await operator.choose_conversation("trip", after, None)
+                preview = await operator.lines()
+            return preview, await replica[0].rollback("trip", after=after)
+
+    preview, report = run(scene())
+    assert sorted(bookings.values()) == left
+    assert [stays.call_id for stays in report.not_undone] == named
+    assert [line.call_id for line in preview if line.state == CANNOT] == named
+
+
+def test_two_agents_with_equal_call_ids_have_different_dedup_keys():
+    first, second = (Story(call_id="step/ticket-7/1/a/0", tool=tool) for tool in ("shop/book", "support/book"))
+    assert first.dedup_key != second.dedup_key

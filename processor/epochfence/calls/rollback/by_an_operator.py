@@ -11,7 +11,16 @@ from epochfence.calls.open_calls import Unfinished
 from epochfence.calls.resources import CHANGED_SINCE, Resources
 from epochfence.calls.rollback.execution import RollbackExecutor
 from epochfence.calls.rollback.fact_loading import PlanLoader
-from epochfence.calls.rollback.plan import Gone, KnownCall, Listed, PlanFacts, Scope, ScopeKind, UndoStep
+from epochfence.calls.rollback.plan import (
+    Gone,
+    KnownCall,
+    Listed,
+    PlanFacts,
+    Scope,
+    ScopeKind,
+    UndoStep,
+    replaced_steps,
+)
 from epochfence.calls.rollback.reports import Obstacle, WhyNotUndone
 from epochfence.calls.rollback.rollbacks import RollbackRange, Rollbacks, rollback_id
 from epochfence.clients.cluster_retries import pauses_s
@@ -167,9 +176,11 @@ class PersonsUndo:
         For one call, the further lines are keyed calls: those that stay for their holders, and those that go with it.
         """
         planning = PlanLoader(self._calls, self._scope, is_preview=True)
-        rows = await self._rows_of(await planning.steps())
+        steps = await planning.steps()
+        rows = await self._rows_of(steps)
         self._rows = {row.step.listed.call_id: row for row in rows}
         if self._chosen is not None:
+            rows += await self._rows_of(replaced_steps(self._scope, steps))
             return [row.line() for row in rows]
         own = self._rows.get(self._scope.listed[0].call_id)
         if own is None:
@@ -241,7 +252,8 @@ class PersonsUndo:
 
         It waits for `wait_s` for each call.
         """
-        rollback, rows = await self._ask([self._rows[line.call_id] for line in lines])
+        shown = dict.fromkeys(line.call_id for line in lines)  # a replaced call has no row of its own
+        rollback, rows = await self._ask([self._rows[call_id] for call_id in shown if call_id in self._rows])
         stuck = None
         for row in rows:
             if row.outlook is _Outlook.RESOURCE_CHANGED:
@@ -282,7 +294,7 @@ class PersonsUndo:
             rows.append(row)
         planned = {step.listed.call_id for step in steps}
         ended = [row._replace(outlook=_Outlook.UNDONE) for row in shown if _has_ended(row, planned, planning.facts)]
-        return begun.call_id, ended + rows
+        return begun.call_id, ended + rows + await self._rows_of(replaced_steps(scope, steps))
 
     async def _watch(self, row: _StepOutlook, rollback: str | None, wait_s: float) -> tuple[Progress, str]:
         """Follow the undo of a call until its end, or for `wait_s`."""

@@ -124,6 +124,7 @@ class Scope(NamedTuple):
 
     `listed`: the calls of a rollback, oldest first, or the one call. `asking`: the running tools that have asked.
     `earlier_rollbacks`: the rollbacks of the same conversation whose notes are still about the listed calls.
+    `replaced`: the forgotten calls of a rollback whose ids newer calls have.
     """
 
     kind: ScopeKind
@@ -131,6 +132,7 @@ class Scope(NamedTuple):
     listed: Sequence[Listed] = ()
     asking: Collection[str] = ()
     earlier_rollbacks: Sequence[str] = ()
+    replaced: Sequence[Listed] = ()
 
 
 # ---- the plan -------------------------------------------------------------------------------------------------------
@@ -152,6 +154,13 @@ class UndoStep(NamedTuple):
         """The label of its undo."""
         assert self.found is not None, "a forgotten call is not undone"
         return Order(self.found.state.incarnation, self.listed.number if self.group else 0, self.group)
+
+
+def replaced_steps(scope: Scope, steps: Sequence[UndoStep]) -> list[UndoStep]:
+    """A step for each replaced call, newest first, unless `steps` already name its id as forgotten."""
+    named = {step.listed.call_id for step in steps if step.found is None}
+    forgotten = Obstacle(WhyNotUndone.FORGOTTEN)
+    return [UndoStep(listed, None, forgotten) for listed in reversed(scope.replaced) if listed.call_id not in named]
 
 
 @dataclass

@@ -15,8 +15,9 @@ from epochfence.calls.call_log import ROLLBACK, CallLog, Numbered, read
 from epochfence.calls.open_calls import Unfinished
 from epochfence.calls.rollback.execution import RollbackExecutor
 from epochfence.calls.rollback.fact_loading import PlanLoader
-from epochfence.calls.rollback.plan import Listed, Scope, ScopeKind
+from epochfence.calls.rollback.plan import Listed, Scope, ScopeKind, replaced_steps
 from epochfence.calls.rollback.reports import Obstacle, TakenBack, UndoResult, WhyNotUndone, report_of
+from epochfence.calls.rollback.reused_ids import read_openings
 from epochfence.calls.tools import PersonNeeded
 from epochfence.clients import call_ids
 from epochfence.clients.call_state import CallHistory
@@ -169,7 +170,8 @@ class Rollbacks:
                 "has made its calls, or they are forgotten. Nothing was undone"
             )
         if after is not None:
-            numbers = {first.entry.call_id: first.number for first in first_entries(entries, self._agent)}
+            openings = await read_openings(self._calls, entries, self._agent, head.now_ms)
+            numbers = {first.entry.call_id: first.number for first in openings.current}
             if after not in numbers:
                 raise UsageError(f"{after!r:.300} is no call of the conversation {conversation!r:.300}")
             after_entry = numbers[after]
@@ -189,15 +191,22 @@ class Rollbacks:
         taken_back = {numbered.entry.call_id for numbered in entries if isinstance(numbered.entry, CallTakenBack)}
         spared = {chosen.after} - {None}
         listed = []
-        for first in first_entries(entries, self._agent):
+        up_to_the_end = [numbered for numbered in entries if numbered.number <= chosen.until_entry]
+        openings = await read_openings(self._calls, up_to_the_end, self._agent, head.now_ms)
+        for first in openings.current:
             requested = first.entry
             if requested.outer in spared or requested.first_run in spared:
                 spared.add(requested.call_id)
-            elif chosen.after_entry < first.number <= chosen.until_entry and requested.call_id not in chosen.asking:
+            elif chosen.after_entry < first.number and requested.call_id not in chosen.asking:
                 call = of_conversation(first, chosen.conversation)
                 listed.append(call._replace(may_have_an_undo=call.call_id in taken_back))
         earlier = [rollback for rollback in _rollbacks_since_a_repetition(entries) if rollback != call_id]
-        return Scope(ScopeKind.ROLLBACK, call_id, listed, chosen.asking, earlier)
+        replaced = [
+            of_conversation(first, chosen.conversation)
+            for first in openings.replaced
+            if first.number > chosen.after_entry and first.entry.call_id not in spared
+        ]
+        return Scope(ScopeKind.ROLLBACK, call_id, listed, chosen.asking, earlier, replaced)
 
     async def complete_since(self, chosen: RollbackRange) -> datetime | None:
         """The time of the conversation's first entry, if it may have had earlier ones that the range would cover.
@@ -320,6 +329,8 @@ class Rollbacks:
         if forgotten:
             since_ms = await retry(lambda: self._begin_ms(begun)) - self._calls.surely_remembered_ms
             lost = [result for step, result in forgotten if (step.listed.at_ms or 0) > since_ms]
+        for step in replaced_steps(scope, [step for step, _ in ends]):
+            ends.append((step, UndoResult(step.listed.call_id, step.listed.tool, step.obstacle)))
         for left in report_of(result for _, result in ends).not_undone:
             log.warning("a rollback has left an effect", rollback=begun.call_id, call_id=left.call_id, why=left.reason)
         return _RollbackResults([result for _, result in ends], lost)
