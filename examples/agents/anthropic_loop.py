@@ -65,9 +65,10 @@ async def main(conversation: str, request: str) -> None:
     messages = [*load(conversation), {"role": "user", "content": request}]
     async with AsyncAnthropic() as client, Fence.open([book]) as fence:
         loop = ToolLoop(fence, conversation, messages, TOOLS, api="anthropic")
-        print(await run_turn(client, loop, messages))
+        reply = await run_turn(client, loop, messages)
         store(conversation, messages)
         await loop.end_turn()
+        print(reply)  # last, or a crash would make the next equal request look like a retry
 
 
 if __name__ == "__main__":

@@ -252,7 +252,7 @@ class ToolLoop:
         restoring.end_turn_blocking(self._fence, History(self._conversation, turn=self._turn()), self._bookmark)
 
     async def rewind(self) -> TakenBack:
-        """Roll back the calls that were made after `messages`, which are an earlier history with all its calls."""
+        """Roll back the calls that were made after `messages`, which are an earlier history from its beginning."""
         return await restoring.rollback_to(self._fence, self._history())
 
     def rewind_blocking(self) -> TakenBack:

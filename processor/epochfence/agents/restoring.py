@@ -14,10 +14,10 @@ from typing import Any, Literal, get_args
 
 from epochfence.agents.fence import Fence
 from epochfence.agents.history import rules as history_rules
-from epochfence.agents.history.missed_calls import Audience, ListedCall, Missed, MissedCall, News
+from epochfence.agents.history.missed_calls import Audience, ListedCall, Missed, MissedCall, MissedCallsReader, News
 from epochfence.agents.history.model_messages import FenceAwayError
 from epochfence.agents.history.rules import AskedCall
-from epochfence.agents.history.turns import Turn
+from epochfence.agents.history.turns import Turn, rewind_bookmark
 from epochfence.agents.recall import RECALL
 from epochfence.agents.scope.call_sites import current_model_call
 from epochfence.calls import receipts
@@ -191,7 +191,7 @@ async def rollback_to(fence: Fence, history: History) -> TakenBack:
     A conversation without a fenced call is no error here. The log may have forgotten its calls, and the report says so.
     """
     conversation = _named(history)
-    missed = await fence._core.do(_reading(fence, replace(history, turn=None)), _SUBJECT)
+    missed = await fence._core.do(partial(_missed_since, fence._reader(), history), _SUBJECT)
     try:
         return await fence.rollback(conversation, after=_last_kept(await fence.calls_of(conversation), missed))
     except UnknownConversationError:
@@ -201,11 +201,21 @@ async def rollback_to(fence: Fence, history: History) -> TakenBack:
 def rollback_to_blocking(fence: Fence, history: History) -> TakenBack:
     """`rollback_to` for a thread."""
     conversation = _named(history)
-    missed = fence._core.wait_for(_reading(fence, replace(history, turn=None)), _SUBJECT)
+    missed = fence._core.wait_for(partial(_missed_since, fence._reader(), history), _SUBJECT)
     try:
         return fence.rollback_blocking(conversation, after=_last_kept(fence.calls_of_blocking(conversation), missed))
     except UnknownConversationError:
         return _of_unknown(conversation)
+
+
+async def _missed_since(reader: MissedCallsReader, history: History) -> Missed:
+    """The calls after the end of a history. If it has only texts, a receipt says where that is."""
+    conversation = _named(history)
+    bookmark = history.bookmark
+    if bookmark is None and not history.tool_call_ids and history.turn is not None:
+        ended = await receipts.recent(reader.calls.log, reader.agent, conversation, most=None)
+        bookmark = rewind_bookmark(history.turn.salted(conversation), ended)
+    return await reader.for_history(conversation, bookmark, _HistoryAnswers(history).take, None)
 
 
 def _of_unknown(conversation: str) -> TakenBack:

@@ -21,13 +21,13 @@ async def record(calls: CallLog, agent: str, conversation: str, receipt: Receipt
     await append(calls, agent, conversation, receipt)
 
 
-async def recent(calls: CallLog, agent: str, conversation: str) -> list[Receipt]:
-    """The receipts of the latest turns, newest first."""
+async def recent(calls: CallLog, agent: str, conversation: str, most: int | None = _MOST_READ) -> list[Receipt]:
+    """The receipts of the latest turns, newest first. With `most=None`, of all turns."""
     ledger = calls.ledger(ledgers.receipts(agent, conversation))
     head = await ledger.head()
     if head is None:
         return []
-    entries = await ledger.entries(head, max(head.count - _MOST_READ, 0))
+    entries = await ledger.entries(head, 0 if most is None else max(head.count - most, 0))
     return [numbered.entry for numbered in reversed(entries)]
 
 

@@ -13,6 +13,7 @@ from epochfence.agents.history.rules import CLOSING, OPENING
 from epochfence.agents.loop import ToolLoop
 from epochfence.calls import receipts
 from epochfence.calls.call_log import CallLog
+from epochfence.errors import UsageError
 from tests.support.frameworks.conversation import Seats
 from tests.support.logs.shop import scene
 
@@ -209,3 +210,31 @@ async def test_the_model_reads_the_stored_form_of_an_answer(shop, answer):
     fence = await shop.open(book := fenced(undo=None)(book))
     first = await turn(fence, book, [user("one")], "{}", ends=False)
     assert answers(first) == answers(await turn(fence, book, [user("one")])) == ['{"id": 1}']
+
+
+async def three_turns_as_texts(fence, book, requests):
+    texts = []
+    for seat, request in enumerate(requests, start=1):
+        await turn(fence, book, [*texts, user(request)], f'{{"seat": {seat}}}')
+        texts += [user(request), REPLY]
+    return texts
+
+
+@pytest.mark.parametrize(("kept_messages", "left"), [(0, []), (2, [1]), (3, [1]), (4, [1, 2]), (6, [1, 2, 3])])
+@scene
+async def test_a_rewind_to_texts_keeps_the_calls_of_the_turns_that_they_show(shop, kept_messages, left):
+    seats = Seats()
+    fence = await shop.open(book := seats.booking())
+    texts = await three_turns_as_texts(fence, book, ["a seat"] * 3)
+    await ToolLoop(fence, "trip", texts[:kept_messages], [book]).rewind()
+    assert seats.taken == left
+
+
+@scene
+async def test_a_rewind_to_a_window_of_texts_is_refused(shop):
+    seats = Seats()
+    fence = await shop.open(book := seats.booking())
+    texts = await three_turns_as_texts(fence, book, ["one", "two", "three"])
+    with pytest.raises(UsageError, match="Nothing was undone"):
+        await ToolLoop(fence, "trip", texts[2:4], [book]).rewind()
+    assert seats.taken == [1, 2, 3]

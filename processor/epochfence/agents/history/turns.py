@@ -21,6 +21,7 @@ from hashlib import sha256
 from typing import Any, NamedTuple
 
 from epochfence.agents.history.rules import HEADING, Item, Message, MessageKind
+from epochfence.errors import UsageError
 from epochfence.protocol.conventions.ledgers import Receipt
 
 
@@ -119,6 +120,24 @@ def receipt_for(turn: Turn, newest_first: Sequence[Receipt]) -> Receipt | None:
             is_replaced = is_verbatim and receipt.reply not in ("", exchange.reply)
             if not is_replaced and receipt.base not in (turn.base.key, exchange.key):
                 return receipt
+    return None
+
+
+def rewind_bookmark(turn: Turn, newest_first: Sequence[Receipt]) -> str | None:
+    """The end of the last turn that a text-only history shows as answered. None if the log has no such turn.
+
+    A rewind undoes all later calls, so a similar turn is not enough. Raises UsageError for it.
+    """
+    shown = turn.base if turn.is_unanswered else turn.request
+    tries = [receipt for receipt in newest_first if receipt.turn == shown.key]
+    for receipt in tries:
+        if receipt.reply == shown.reply or len(tries) == 1:
+            return receipt.end
+    if any(receipt.text == exchange.text for receipt in newest_first for exchange in (shown, *turn.answered)):
+        raise UsageError(
+            "these messages do not show after which call to rewind: give them unchanged from the beginning of the "
+            "conversation, or use `fence.rollback(…, after=…)`. Nothing was undone"
+        )
     return None
 
 
