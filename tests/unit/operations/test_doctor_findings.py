@@ -107,8 +107,9 @@ def test_transactions(
     ],
 )
 def test_an_abort_is_named_only_where_it_discards_no_commit(
-    age_s: float, name: str | None, state: str, is_named: bool
+    age_s: float, name: str | None, state: str, is_named: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr("epochfence.operations.doctor_open_transactions.wall_clock_ms", lambda: NOW_MS)
     one = open_(age_s, hanging=True)._replace(transactional_id=name, state=state)
     (finding,) = examine_transactions([one], [one], OFFSETS)
     command = "`kafka-transactions.sh abort --topic p.results --partition 1 --start-offset 7`"
