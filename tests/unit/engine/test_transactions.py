@@ -104,6 +104,33 @@ def test_a_process_that_stood_still_is_told_whether_the_partitions_are_still_its
     assert told == ["begin", "offsets", "table[0]", "offsets", "commit"]
 
 
+@pytest.mark.parametrize(("may_lag", "stood_still_s", "again"), [(True, 0, 0), (False, 0, 1), (True, 2, 1)])
+def test_early_offsets_are_sent_again_only_if_they_must_be_exact_or_are_old(monkeypatch, may_lag, stood_still_s, again):
+    now_s = 100.0
+    monkeypatch.setattr(time, "monotonic", lambda: now_s)
+    transactions, told = recorded()
+    transactions.produce("decisions", 1, b"k", b"v")
+    transactions.begin_with(OFFSETS, None)
+    transactions.produce("decisions", 2, b"k", b"v")
+    now_s += stood_still_s
+    transactions.commit(OFFSETS, None, may_lag=may_lag)
+    assert told == ["begin", "offsets", "decisions[1]", "decisions[2]", *["offsets"] * again, "commit"]
+
+
+@pytest.mark.parametrize("is_aborted", [False, True])
+def test_early_offsets_do_not_count_for_the_next_transaction(is_aborted):
+    transactions, told = recorded()
+    transactions.begin_with(OFFSETS, None)
+    if is_aborted:
+        transactions.abort()
+    else:
+        transactions.commit(OFFSETS, None, may_lag=True)
+    told.clear()
+    write(transactions, 1)
+    transactions.commit(OFFSETS, None, may_lag=True)
+    assert told == ["begin", "offsets", "table[0]", "commit"]
+
+
 def test_records_of_an_aborted_transaction_are_not_in_the_next() -> None:
     transactions, told = recorded()
     transactions.produce("decisions", 1, b"k", b"v")

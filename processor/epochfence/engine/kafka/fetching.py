@@ -116,25 +116,27 @@ class Fetcher:
         """Since when the high watermark shows records that do not arrive."""
         self._fetched_at_s = time.monotonic()
 
-    def fetch(self, tasks: Tasks, patience_s: float, assigned: Callable[[], bool]) -> int:
+    def fetch(self, tasks: Tasks, patience_s: float, assigned: Callable[[], bool], may_block: bool = True) -> int:
         """Offer new records to the merges. Waits at most `patience_s` for the first one. Returns their number.
 
         `assigned` is called after each call that may have caused a rebalance. If it returns True, the fetched records
         belong to the old assignment and are dropped. Raises EpochfenceError for a fault that does not pass.
+        `may_block` allows the periodic check of the connection, which takes seconds if a broker is down.
         """
-        fetched = self._fetch(tasks, patience_s, assigned)
+        fetched = self._fetch(tasks, patience_s, assigned, may_block)
         now_s, before_s = time.monotonic(), self._fetched_at_s
         self._fetched_at_s = now_s
         if now_s - before_s > STANDSTILL_S:
             self._ask_for_every_end(tasks)
         return fetched
 
-    def _fetch(self, tasks: Tasks, patience_s: float, assigned: Callable[[], bool]) -> int:
+    def _fetch(self, tasks: Tasks, patience_s: float, assigned: Callable[[], bool], may_block: bool) -> int:
         message = self._consumer.poll(patience_s)
         if assigned():
             return 0
         if message is None:
-            self._listen(tasks)
+            if may_block:
+                self._listen(tasks)
             return 0
         self._take(tasks, [message])
         fetched = 1

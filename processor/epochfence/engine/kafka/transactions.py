@@ -17,6 +17,9 @@ markers of the last transaction, it answers CONCURRENT_TRANSACTIONS to the first
 repeats a request with offsets after retry.backoff.ms, but one with records only after 20 ms. A long transaction takes
 more than 20 ms anyway. So it begins with the current offsets (`place`) and hands over its records as it grows.
 
+Step 1 takes two of a commit's five round trips. A worker can take it early (`begin_with`), and then add the events that
+have arrived meanwhile, which would otherwise wait for a whole transaction.
+
 librdkafka speaks the first version of the transaction protocol. There a late request can end the wrong transaction:
 
 1. librdkafka sends EndTxn, and the network delays it.
@@ -178,6 +181,8 @@ class Transactions:
         self._is_begun = False
         """Whether the cluster may know of the transaction."""
         self._begun_at = self._ended_at = time.monotonic()
+        self._offsets_sent_at: float | None = None
+        """When `begin_with` sent the offsets of this transaction."""
         self._kept: list[tuple[str, int, bytes, bytes | None, bytes]] = []
         """(topic, partition, key, value, snapshot) of records that were not handed to the producer yet."""
         self._handed_over = 0
@@ -202,6 +207,11 @@ class Transactions:
     def room_bytes(self) -> int:
         """How much more the transaction may get."""
         return self.pace.limit_bytes - self.bytes
+
+    @property
+    def is_short(self) -> bool:
+        """Whether all records are still kept, and there is room for more without a thought for a quota."""
+        return not self._is_begun and not self._is_long and not self.is_full and self.pace.rate is None
 
     def hurry(self, within_s: float | None) -> None:
         """From now on all requests together may take at most this time. None removes the limit."""
@@ -364,8 +374,17 @@ class Transactions:
                     self._give_up("produce", f"{topic}[{partition}]: the cluster accepts no records any more")
                 self._producer.poll(0.1)
 
-    def commit(self, offsets: list[TopicPartition], group: Any) -> None:
-        """Commit with the offsets of the inputs and the group's generation.
+    def begin_with(self, offsets: list[TopicPartition], group: Any) -> None:
+        """Take step 1 of a short transaction now. Raises the errors of `commit`.
+
+        Each partition that the transaction writes to must have one of these offsets.
+        """
+        self._begin()
+        self._offsets_sent_at = self._send_offsets(offsets, group)
+        self._hand_over_kept()
+
+    def commit(self, offsets: list[TopicPartition], group: Any, *, may_lag: bool = False) -> None:
+        """Commit with the offsets of the inputs and the group's generation. `may_lag`: those of `begin_with` suffice.
 
         After a TransactionAbortedError undo and compare the partitions with the log, which may have the commit all the
         same.
@@ -373,7 +392,9 @@ class Transactions:
         """
         if not self._is_begun:
             self._begin()
-        sent_at = self._send_offsets(offsets, group)
+        sent_at = self._offsets_sent_at
+        if sent_at is None or not may_lag:
+            sent_at = self._send_offsets(offsets, group)
         self._hand_over_kept()
         if self._is_for_quota:
             self._deliver()
@@ -420,6 +441,7 @@ class Transactions:
             self.pace.ended(self.bytes, self._ended_at - self._begun_at, self._ended_at)
         self._is_begun, self._largest = False, (0, "", 0)
         self.left_in, self._written_to = self._written_to, set()
+        self._offsets_sent_at = None
         self._kept = []
         self.records = self.bytes = self._handed_over = 0
 

@@ -7,7 +7,8 @@ It connects the tasks (task.py) to Kafka in a loop:
    Under a quota, the next transaction may have to wait (transaction_size.py).
 3. *Commit* if no input waits, the transaction is full, or its time is over (commit_interval.py). Each task seals. The
    offsets of the inputs are sent with the group's generation. Most transactions leave `epoch-table` for later
-   (table_writing.py).
+   (table_writing.py). A short one also takes the events that arrive while its offsets are sent. So the group's offsets
+   may lag behind the decisions, but never behind the table.
 4. *After an abort* every task undoes its changes, and all partitions are fetched again from their last commit. That
    includes partitions without decisions, because their fetched records may have been dropped. The log may contain a
    part of the aborted transaction (protocol, *The seal*). So each partition with writes in it is compared with the log
@@ -159,6 +160,8 @@ def _disk_store() -> "type[DiskStore]":
 
 
 _DECIDE_BATCH = 4_000
+_MAX_IDLE_PARTITIONS = 8
+"""So many partitions without decisions may still join a transaction. Each costs a record in `__consumer_offsets`."""
 _IDLE_POLL_S = 0.2
 _WAITING_POLL_S = 0.005
 _BLOCKED_RETRY_S = 1.0
@@ -185,6 +188,7 @@ class Worker:
     _aborts_in_a_row = 0
     _turn = 0
     _blocked_until = 0.0
+    _offsets_took_s = 0.0
     _fresh = False
     """This poll has assigned partitions. They stay paused until it is over."""
     _is_closing = False
@@ -219,6 +223,7 @@ class Worker:
         self._unrewound: set[int] = set()
         """Partitions that could not be set back to their last commit after an abort."""
         self._table_pace = TablePace()
+        self._writes_tables_later = settings.store_directory is None
         consumer = processor_consumer_config(settings, bootstrap, slot)
         consumer["throttle_cb"] = partial(_consumer_throttled, metrics)
         self._consumer = open_client(Consumer, consumer)
@@ -343,11 +348,34 @@ class Worker:
             self._take_back(str(error))
 
     def _decide_and_commit(self, fetched: int) -> None:
-        decided = self._decide()
-        if self._is_time_to_commit(fetched == 0 and decided == 0):
+        decided = self._decide(self._in_turn())
+        is_dry = fetched == 0 and decided == 0
+        if self._is_time_to_commit(is_dry):
+            if is_dry and self._writes_tables_later and self._transactions.is_short:
+                self._send_offsets_and_decide_more()
             self._commit()
         elif self._uncommitted_since is None and self._table_pace.is_due_alone(time.monotonic()):
             self._commit(with_tables=True)
+
+    def _send_offsets_and_decide_more(self) -> None:
+        """Send the offsets, and then decide what has arrived meanwhile.
+
+        A partition may take part only if one of its offsets is pending, because that makes its next owner wait.
+        """
+        running = self._in_turn()
+        busy = [task for task in running if task.has_uncommitted]
+        idle = [task for task in running if not task.has_uncommitted][:_MAX_IDLE_PARTITIONS]
+        offsets = [offset for task in busy for offset in self._offsets(task)]
+        offsets += [self._offsets(task)[0] for task in idle]
+        began = time.monotonic()
+        try:
+            self._transactions.begin_with(offsets, self._group)
+        except RecordTooLargeError as error:
+            self._halts.halt(error.partition, str(error))
+        self._offsets_took_s = time.monotonic() - began
+        fetched = self._fetch(may_block=False)
+        if fetched and self._uncommitted_since is not None:  # otherwise a rebalance has ended the transaction
+            self._decide([task for task in busy + idle if task.blocked_by is None])
 
     def _pause_s(self) -> float:
         """How long the next transaction must wait for the quota."""
@@ -364,22 +392,24 @@ class Worker:
             return _WAITING_POLL_S
         return TABLE_QUIET_S if self._table_pace.is_behind else _IDLE_POLL_S
 
-    def _fetch(self) -> int:
+    def _fetch(self, *, may_block: bool = True) -> int:
         try:
-            fetched = self._fetcher.fetch(self._tasks, self._patience_s(), self._after_callbacks)
+            fetched = self._fetcher.fetch(self._tasks, self._patience_s(), self._after_callbacks, may_block)
         except PartitionFaultError as fault:
             self._halts.halt(fault.partition, str(fault))  # the whole batch is dropped and fetched again
         if fetched:
             self._lookup.records_arrived()
         return fetched
 
-    def _decide(self) -> int:
+    def _decide(self, tasks: list[PartitionTask]) -> int:
         now_ms = wall_clock_ms()
         decided = 0
         blocked = time.monotonic() < self._blocked_until
-        for task in self._in_turn():
+        for task in tasks:
             if blocked and task.blocked_by is not None:
                 continue
+            if self._uncommitted_since is not None and not task.merge.has_records():
+                continue  # decisions are waiting, and its inputs were checked before the first of them
             decided += self._halts.guarded(task, partial(self._decide_task, task, now_ms))
             if self._transactions.is_full:
                 break
@@ -444,10 +474,11 @@ class Worker:
             offsets += self._offsets(task)
         began = time.monotonic()
         try:
-            self._transactions.commit(offsets, self._group)
+            self._transactions.commit(offsets, self._group, may_lag=not with_table)
         except RecordTooLargeError as error:
             self._halts.halt(error.partition, str(error))
-        self._metrics.commit_took(time.monotonic() - began)
+        self._metrics.commit_took(self._offsets_took_s + time.monotonic() - began)
+        self._offsets_took_s = 0.0
         for task in tasks:
             committed = task.committed()
             self._metrics.committed(task.number, committed)

@@ -175,7 +175,7 @@ def processor_producer_config(
         # When a transaction begins, the coordinator is often still writing the markers of the last one, and answers
         # "try again". With the default of 100 ms this wait was most of the latency (p90 of send_offsets 108 ms; with 5
         # ms it was 13 ms). The wait doubles with each retry.
-        "retry.backoff.ms": 2,
+        "retry.backoff.ms": 1,
         # A transaction waits in memory until it is delivered. If this queue is full, produce() fails and the task
         # polls.
         "queue.buffering.max.messages": 500_000,
