@@ -10,6 +10,7 @@ from epochfence.errors import LogError
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.log.interface import Bounds, LogRecord, PartitionHistory, RecordWithSnapshot
 from epochfence.logger import Log
+from epochfence.protocol.decisions import Checkpoint
 from epochfence.protocol.seal import Seal
 from epochfence.protocol.snapshot import Snapshot
 from epochfence.wire.codec import OutputDecoder
@@ -18,8 +19,8 @@ from epochfence.wire.snapshots import decode_snapshot
 
 log = Log()
 
-_SEARCH_OFFSETS = (2_100, 16_000, 128_000)
-"""How far back each search begins. The first covers the usual interval of snapshots, with a marker for each decision.
+_SEARCH_OFFSETS = (2_100, 3_200, 4_800, 7_200, 11_000, 16_000, 32_000, 64_000, 128_000)
+"""How far back each step reads. The first covers the usual interval of snapshots, with a marker for each decision.
 The last covers the longest interval and a full transaction."""
 
 LookUp = Callable[[list[int]], list[CommittedDecision]]
@@ -33,6 +34,14 @@ class FoundSnapshot(NamedTuple):
     offset: int
 
 
+class _Glance(NamedTuple):
+    """What the search keeps of a decision. `carrier` is its record, if that has a snapshot."""
+
+    seq: int
+    checkpoint: Checkpoint | None
+    carrier: RecordWithSnapshot | None
+
+
 class OpenWork(NamedTuple):
     """The decisions about unfinished calls before the offset `read_from`, in their order."""
 
@@ -44,13 +53,16 @@ def newest_snapshot(
     history: PartitionHistory, topic: str, decoder: OutputDecoder, bounds: Bounds
 ) -> FoundSnapshot | None:
     """The newest readable snapshot within `bounds` whose decision counts. None if there is none near the end."""
+    glances: list[_Glance] = []
+    end = bounds.high_watermark
     for back in _SEARCH_OFFSETS:
         start = max(bounds.earliest, bounds.high_watermark - back)
         try:
-            carriers = _carriers(history.read(topic, start, bounds.high_watermark), decoder, is_whole=start == 0)
+            glances[:0] = [_glance_at(record, decoder) for record in history.read(topic, start, end)]
         except DecodeError:
             return None  # the full read reports it
-        for record in reversed(carriers):
+        end = start
+        for record in reversed(_carriers(glances, is_whole=start == 0)):
             try:
                 snapshot = decode_snapshot(record.snapshot, decoder.glance(record.value).checkpoint)
             except DecodeError as error:
@@ -62,25 +74,29 @@ def newest_snapshot(
     return None
 
 
-def _carriers(records: Iterable[LogRecord], decoder: OutputDecoder, *, is_whole: bool) -> list[RecordWithSnapshot]:
+def _glance_at(record: LogRecord, decoder: OutputDecoder) -> _Glance:
+    seq, checkpoint = decoder.glance(record.value)
+    return _Glance(seq, checkpoint, record if isinstance(record, RecordWithSnapshot) else None)
+
+
+def _carriers(glances: Iterable[_Glance], *, is_whole: bool) -> list[RecordWithSnapshot]:
     """The records with a snapshot that are known to count.
 
     A reading that begins in the middle takes its first run on trust. So a later run must continue it, and the log must
     not end with runs that contradict it.
     """
-    seal: Seal[LogRecord] = Seal()
+    seal: Seal[int] = Seal()
     carriers = []
     runs = 0
     is_contradicted = False
-    for record in records:
-        seq, checkpoint = decoder.glance(record.value)
-        if seal.take(record, seq, checkpoint):
+    for seq, checkpoint, carrier in glances:
+        if seal.take(seq, seq, checkpoint):
             if seal.missing is not None:
                 return []
             runs += 1
             is_contradicted = False
-            if isinstance(record, RecordWithSnapshot):
-                carriers.append(record)
+            if carrier is not None:
+                carriers.append(carrier)
         elif checkpoint is not None:
             is_contradicted = True
     if is_whole or (runs > 1 and not is_contradicted):

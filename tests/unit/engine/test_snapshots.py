@@ -190,3 +190,22 @@ def test_a_snapshot_that_names_other_decisions_means_a_full_read():
     found = played.newest()
     found.snapshot.entries[0].incarnation += 1
     assert listed_work(found, lambda seqs: [played.decisions[seq - 1] for seq in seqs]) is None
+
+
+def test_a_search_behind_a_long_last_transaction_reads_little_more_than_that(monkeypatch):
+    log = MemoryLog(FACTS)
+    state = TaskState(Partition(Parameters()), RunningChain(), [0] * 4)
+    task = PartitionTask(0, FACTS, Parameters(), event_decoders(NoLookup()), state, snapshots=SnapshotWriter(None))
+    for first in (0, 2_500):
+        for offset in range(first, first + 2_500):
+            task.merge.offer(0, 1, offset, b"key", b"undecodable")
+        for number in range(4):
+            task.merge.reached_end(number)
+        task.decide(2_500, 1, log)
+        task.seal(1, log)
+        log.commit(1)
+        task.committed()
+    counts, read = [], log.read
+    monkeypatch.setattr(log, "read", lambda topic, start, end: counts.append(end - start) or read(topic, start, end))
+    assert newest_snapshot(log, TOPIC, DECODER, log.bounds(TOPIC)).snapshot.seq == 5_000
+    assert sum(counts) < 1.5 * 2_500
