@@ -237,3 +237,14 @@ def test_a_conversation_that_was_used_within_the_age_keeps_all_its_entries(corne
     move_and_start(corner)
     assert archiver(corner, 14).run(wall_clock_ms()).held_by == ["~ledger/conversation/trip"]
     assert with_planner(corner, lambda log, planner: newest(log, "conversation/trip")) == [b"second"]
+
+
+def test_an_idle_conversation_with_an_open_call_keeps_its_entries(corner):
+    request = json.dumps({"call": "owed", "tool": "charge", "agent": ""}).encode()
+    with past_of(corner) as log:
+        log.now_ms += 80 * DAY_MS
+        log.send(log.entry("conversation/trip", request, keep_ms=30 * DAY_MS))
+        give_up(log, *log.send(log.tool_call("owed", b"seat 12")))
+    move_and_start(corner)
+    assert sorted(archiver(corner, 14).run(wall_clock_ms()).held_by) == ["owed", "~ledger/conversation/trip"]
+    assert with_planner(corner, lambda log, planner: newest(log, "conversation/trip")) == [request]

@@ -53,6 +53,7 @@ log = Log()
 _TABLE_WAIT_S = 30.0
 """The time for a processor to decide some events and to write its table."""
 _ASK_EVERY_S = 0.25
+_CLOCKS_DIFFER_MS = 600_000
 _NO_LIMIT = 1 << 62
 
 
@@ -97,7 +98,8 @@ class ClusterArchiver:
         """Work out how much `run` would archive. This writes nothing."""
         needs = self._needs_of_open_work(now_ms - self._older_than_ms)
         before_ms = needs[0].since_ms if needs else now_ms - self._older_than_ms
-        cuts = [self._cut(number, before_ms, now_ms, is_forecast=True) for number in self._log.partitions]
+        remembered = self._old_remembered_calls(before_ms, now_ms)
+        cuts = [self._cut(number, before_ms, now_ms, remembered, is_forecast=True) for number in self._log.partitions]
         return Archived(before_ms, sum(cut.decisions for cut in cuts), held_by=_held_by(needs, cuts))
 
     def run(self, now_ms: int, progress: Progress = lambda words: None, *, without_bodies: bool = False) -> Archived:
@@ -157,16 +159,32 @@ class ClusterArchiver:
             for record in history.read(topic, *history.bounds(topic)):
                 yield number, record
 
+    def _old_remembered_calls(self, before_ms: int, now_ms: int) -> set[str]:
+        """The calls of all partitions that opened before about `before_ms`, and are not forgotten at `now_ms`."""
+        remembered = set[str]()
+        for number in self._log.partitions:
+            end = offset_at(self._log.partition(number), self._facts.decisions_topic, before_ms + _CLOCKS_DIFFER_MS)
+            last, records = self._table(number, end)
+            since_ms = 0 if last is None else now_ms - last.retention_ms
+            remembered.update(one.call_id for one in records if (one.closed_at_ms or now_ms) >= since_ms)
+        return remembered
+
     def _cuts(self, before_ms: int, now_ms: int) -> dict[int, _Cut]:
         """Find the cuts, and carry the long-lived ledgers that hold them back."""
-        cuts = {number: self._cut(number, before_ms, now_ms) for number in self._log.partitions}
+        remembered = self._old_remembered_calls(before_ms, now_ms)
+        cuts = {number: self._cut(number, before_ms, now_ms, remembered) for number in self._log.partitions}
         requests: list[Event] = [carry.request(now_ms) for cut in cuts.values() for carry in cut.carries]
         if not requests:
             return cuts
         self._decide(requests)
-        return {number: self._cut(number, before_ms, now_ms) if cut.carries else cut for number, cut in cuts.items()}
+        return {
+            number: self._cut(number, before_ms, now_ms, remembered) if cut.carries else cut
+            for number, cut in cuts.items()
+        }
 
-    def _cut(self, number: int, before_ms: int, now_ms: int, *, is_forecast: bool = False) -> _Cut:
+    def _cut(
+        self, number: int, before_ms: int, now_ms: int, remembered: set[str], *, is_forecast: bool = False
+    ) -> _Cut:
         """Find the cut of a partition. A forecast assumes that a question and the carries are decided at `now_ms`."""
         history, topic = self._log.partition(number), self._facts.decisions_topic
         bounds = history.bounds(topic)
@@ -182,7 +200,7 @@ class ClusterArchiver:
         records.sort(key=lambda one: one.opened_at_ms)
         needs = {one.call_id: _need_of(one) for one in records}
         old = OldLedgers(one for one in records if not needs[one.call_id].allows(wanted))
-        old.read(read_sealed(self._log, number, bounds), self._decoder, idle_since_ms=min(before_ms, remembered_ms))
+        old.read(read_sealed(self._log, number, bounds), self._decoder, min(before_ms, remembered_ms), remembered)
         needs |= {key: _CutLimit(seq=seq) for key, seq in old.marks.items()}
         if is_forecast:
             needs |= {carry.record.call_id: _CutLimit() for carry in old.carries}

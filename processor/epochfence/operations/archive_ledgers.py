@@ -6,13 +6,14 @@ an entry before which no reader looks.
 | ledger | is carried if | the new entry |
 |---|---|---|
 | of a key | its newest entry is old | a copy of that entry |
-| of a conversation | its newest entry is old, and older than `retention_ms` | the archive mark |
+| of a conversation | it is idle for the age and for `retention_ms`, and its calls are forgotten | the archive mark |
 
 The expected count keeps the entry from hiding a newer one. Its keep_ms is the ledger's remaining time, because a table
 that is built again from the cut knows no earlier request.
 """
 
-from collections.abc import Iterable, Iterator
+import json
+from collections.abc import Container, Iterable, Iterator
 from typing import NamedTuple
 
 from epochfence.log import archive_marks
@@ -60,17 +61,25 @@ class OldLedgers:
         self.marks: dict[str, int] = {}
         """By key in the table: the seq of a conversation's newest archive mark."""
 
-    def read(self, decisions: Iterable[LogRecord], decoder: OutputDecoder, idle_since_ms: int) -> None:
-        """Find the carries and marks in the sealed decisions of the partition."""
+    def read(
+        self, decisions: Iterable[LogRecord], decoder: OutputDecoder, idle_since_ms: int, remembered: Container[str]
+    ) -> None:
+        """Find the carries and marks in the sealed decisions of the partition.
+
+        `remembered`: the ids of the old calls that the table of any partition still has.
+        """
+        with_a_call = set()
         for record, answer, at_ms in self._entries(decisions, decoder):
             assert answer.body is not None
             if archive_marks.is_archive_mark(answer.name, answer.body):
                 self.marks[record.call_id] = answer.ledger.newest_seq
+            if _call_id_in(answer.body) in remembered:
+                with_a_call.add(record.call_id)
             if answer.ledger.newest_seq != record.commit_seq:
                 continue
             if (ledgers.PREFIX + answer.name).startswith(archive_marks.KEY_LEDGERS):
                 self.carries.append(Carry(record, answer.name, answer.body))
-            elif at_ms < idle_since_ms:
+            elif at_ms < idle_since_ms and record.call_id not in with_a_call:
                 self.carries.append(Carry(record, answer.name, archive_marks.ARCHIVE_MARK))
 
     def _entries(
@@ -90,3 +99,11 @@ class OldLedgers:
                 del unread[stored.key or b""]
                 if not unread:
                     return
+
+
+def _call_id_in(entry: bytes) -> str:
+    """The call that an entry of a conversation requests. Empty for any other entry."""
+    try:
+        return str(json.loads(entry)["call"])
+    except (ValueError, KeyError, TypeError):
+        return ""
