@@ -22,6 +22,7 @@ from epochfence.agents.recall import RECALL
 from epochfence.agents.scope.call_sites import current_model_call
 from epochfence.calls import receipts
 from epochfence.calls.call_log import TRANSACTION, kind_of
+from epochfence.calls.conversations import opened_before
 from epochfence.calls.rollback import NotUndone, TakenBack, UnknownConversationError
 from epochfence.errors import UsageError
 from epochfence.logger import Log
@@ -211,11 +212,15 @@ def rollback_to_blocking(fence: Fence, history: History) -> TakenBack:
 async def _missed_since(reader: MissedCallsReader, history: History) -> Missed:
     """The calls after the end of a history. If it has only texts, a receipt says where that is."""
     conversation = _named(history)
-    bookmark = history.bookmark
-    if bookmark is None and not history.tool_call_ids and history.turn is not None:
+    end = None
+    if history.bookmark is None and not history.tool_call_ids and history.turn is not None:
         ended = await receipts.recent(reader.calls.log, reader.agent, conversation, most=None)
-        bookmark = rewind_bookmark(history.turn.salted(conversation), ended)
-    return await reader.for_history(conversation, bookmark, _HistoryAnswers(history).take, None)
+        end = rewind_bookmark(history.turn.salted(conversation), ended)
+    missed = await reader.for_history(conversation, history.bookmark or end, _HistoryAnswers(history).take, None)
+    if not end:
+        return missed
+    kept = await opened_before(reader.calls.log, reader.agent, conversation, end)  # a later turn may repeat a key
+    return replace(missed, calls=[call for call in missed.calls if call.call_id not in kept])
 
 
 def _of_unknown(conversation: str) -> TakenBack:

@@ -34,6 +34,7 @@ from epochfence.calls.identity import Identity
 from epochfence.calls.repetition_rules import is_final
 from epochfence.calls.rollback import first_entries, of_conversation
 from epochfence.calls.rollback.holding import enter_repetition
+from epochfence.calls.rollback.reused_ids import read_openings
 from epochfence.clients.ledgers import LedgerHead
 from epochfence.clients.outcomes import (
     Cancelled,
@@ -366,9 +367,18 @@ async def calls_of(calls: CallLog, agent: str, conversation: str) -> list[Seen]:
     """The calls of a conversation that the log remembers, oldest first."""
     ledger = calls.ledger(ledgers.conversation(conversation))
     head = await ledger.require_head("the list of a conversation's calls")
-    entries = first_entries(await ledger.entries(head), agent)
+    entries = (await read_openings(calls, await ledger.entries(head), agent, head.now_ms)).current
     found = [await _seen(calls, entry, conversation, await calls.state(entry.entry.call_id)) for entry in entries]
     return [seen for seen in found if seen is not None]
+
+
+async def opened_before(calls: CallLog, agent: str, conversation: str, bookmark: str) -> set[str]:
+    """The call_ids of the calls that were first requested before a bookmark."""
+    ledger = calls.ledger(ledgers.conversation(conversation))
+    head = await ledger.require_head("a receipt")
+    openings = await read_openings(calls, await ledger.entries(head), agent, head.now_ms)
+    seen = Bookmark.of(bookmark, head).seen
+    return {request.entry.call_id for request in openings.current if request.number <= seen}
 
 
 async def with_undo_around(calls: CallLog, seen: Seen) -> Seen:

@@ -238,3 +238,13 @@ async def test_a_rewind_to_a_window_of_texts_is_refused(shop):
     with pytest.raises(UsageError, match="Nothing was undone"):
         await ToolLoop(fence, "trip", texts[2:4], [book]).rewind()
     assert seats.taken == [1, 2, 3]
+
+
+@scene
+async def test_a_rewind_to_texts_keeps_a_keyed_call_that_a_later_turn_has_repeated(shop):
+    seats = Seats()
+    fence = await shop.open(book := seats.booking(key=lambda args: str(args["seat"])))
+    await turn(fence, book, [user("one")], '{"seat": 1}')
+    await turn(fence, book, [user("one"), REPLY, user("two")], '{"seat": 1}', '{"seat": 2}')
+    await ToolLoop(fence, "trip", [user("one"), REPLY], [book]).rewind()
+    assert seats.taken == [1]

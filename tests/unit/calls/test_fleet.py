@@ -321,3 +321,18 @@ def test_a_step_that_runs_again_after_its_call_was_forgotten_is_another_call(day
 def test_two_agents_with_equal_call_ids_have_different_dedup_keys():
     first, second = (Story(call_id="step/ticket-7/1/a/0", tool=tool) for tool in ("shop/book", "support/book"))
     assert first.dedup_key != second.dedup_key
+
+
+def test_a_call_under_a_forgotten_id_is_listed_where_it_was_made():
+    cluster, shop = MemoryCluster(1), Shop()
+
+    async def scene():
+        for steps in ([1], [2, 1, 3]):
+            await pass_time(cluster, 3 * DAY_S)
+            async with replicas(cluster, 1, shop.tool) as (replica,):
+                for step in steps:
+                    await call(replica, step, "trip")
+                listed = await replica[0].calls_of("trip")
+        return [found.call_id for found in listed]
+
+    assert run(scene()) == [f"step/trip/{step}/a/0" for step in (2, 1, 3)]
