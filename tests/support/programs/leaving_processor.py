@@ -31,8 +31,7 @@ class _WholeConsumer(Consumer):
         if self.rest is None:
             self.came = super().poll(*arguments, **options)
             return self.came
-        if self.came is not None:
-            self.came = None
+        if not _RefusedProducer.has_committed:
             return None  # nothing waits, so the first part is committed
         return self.rest.pop(0) if self.rest else super().poll(*arguments, **options)
 
@@ -71,6 +70,7 @@ def _is_late(message: Message) -> bool:
 
 class _RefusedProducer(Producer):
     step = ""
+    has_committed = False
     has_refused = False
 
     def send_offsets_to_transaction(self, *arguments: Any, **options: Any) -> None:
@@ -80,6 +80,7 @@ class _RefusedProducer(Producer):
     def commit_transaction(self, *arguments: Any, **options: Any) -> None:
         self._refuse_once("commit")
         super().commit_transaction(*arguments, **options)
+        _RefusedProducer.has_committed = True
 
     def _refuse_once(self, step: str) -> None:
         if _WholeConsumer.is_stopping and step == self.step and not self.has_refused:
