@@ -13,8 +13,9 @@ def wrong(runs):
 
 
 @pytest.mark.parametrize("mode", ["finish", "undo"])
-def test_the_backend_holds_what_the_model_has_read(mode):
-    assert wrong(explore(scenes([mode])[::3], every=97)) == []
+@pytest.mark.parametrize("part", range(4))
+def test_the_backend_holds_what_the_model_has_read(mode, part):
+    assert wrong(explore(scenes([mode])[::3][part::4], every=97)) == []
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,7 @@ import pytest
 from epochfence.calls.rollback.fact_loading import PlanLoader
 from tests.support.mutants.catalogue import LEDGER
 from tests.support.mutants.swap import in_place
-from tests.support.replicas.explore import explore, play
+from tests.support.replicas.explore import STOPS, explore, play
 from tests.support.replicas.scenes import SCENES
 
 EVERY = 7
@@ -21,8 +21,10 @@ def broken(runs):
 
 
 @pytest.mark.parametrize("scene", SCENES)
-def test_the_shop_holds_what_the_callers_were_told(scene):
-    assert list(broken(explore(scene, every=1 if scene in ("plain", "resource-race", "key-race") else EVERY))) == []
+@pytest.mark.parametrize("stop", STOPS)
+def test_the_shop_holds_what_the_callers_were_told(scene, stop):
+    every = 1 if scene in ("plain", "resource-race", "key-race") else EVERY
+    assert list(broken(explore(scene, [stop], every, first=list(STOPS).index(stop)))) == []
 
 
 @pytest.mark.parametrize("scene", ["plain-slow", "key-lost"])

@@ -64,10 +64,10 @@ class Played:
         return f"{self.scene} --stop '{self.stop}' --at {self.at} (before {self.before}): {self.verdict}: {said}"
 
 
-def explore(name, stops=tuple(STOPS), every=1, second="current") -> Iterator[Played]:
-    """The run without a fault, then one for each kind of stop before each request, or each `every`-th."""
+def explore(name, stops=tuple(STOPS), every=1, second="current", first=0) -> Iterator[Played]:
+    """The run without a fault, then one for each kind of stop before each request, or each `every`-th from `first`."""
     yield (calm := play(name, second=second))
-    for number, stop in enumerate(stops):
+    for number, stop in enumerate(stops, first):
         for at in range(number % every, len(calm.requests), every):
             yield play(name, stop, at, second)
 
