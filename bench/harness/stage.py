@@ -15,6 +15,7 @@ from confluent_kafka.admin import AdminClient, OffsetSpec
 from bench.harness.processes import ROOT, leave_on_sigterm
 from bench.harness.workload import LAG_CALLS, PARTITIONS, Sent
 from epochfence.broker import LocalBroker, java
+from epochfence.log.kafka.group_requests import delete_group
 from epochfence.log.kafka.options import admin_config, reader_config, sender_config
 from epochfence.log.kafka.topic_setup import apply_topics
 from epochfence.log.topics import topic_name
@@ -115,7 +116,7 @@ class Stage:
         group = f"{self.prefix}processor"
         while group in {found.group_id for found in self.admin.list_consumer_groups().result(_ANSWER_S).valid}:
             with suppress(KafkaException):  # a member that did not leave is in it until its session is over
-                self.admin.delete_consumer_groups([group])[group].result(_ANSWER_S)
+                delete_group(self.admin, group)
             _wait_a_little(deadline, "the group does not go")
         self.make_topics()
 
