@@ -199,6 +199,7 @@ def the_schemas_are_away(stage: Stage) -> str:
         stage.strike()
         stage.brokers.start(node)
         stage.recovered()
+    stage.brokers.keep_copies(stage.topic("schemas"), 0, list(stage.brokers.nodes))  # later rows kill this broker
     stage.all_decided()
     assert stage.verdicts()["newer", "OPEN"] == CALLS, stage.verdicts()
     return f"measured from its return; then {CALLS} calls in a newer schema were opened; {keeper.told()}"
