@@ -7,7 +7,9 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from confluent_kafka.admin import AdminClient
 
+from epochfence.log.kafka.group_requests import request_description
 from epochfence.wire.routing import partition_of
 from tests.support.logs import builders
 from tests.support.logs.load import pouring
@@ -71,7 +73,7 @@ def come_back_or_start_again(processor: RunningProcessor) -> None:
 
 def test_kill_9_at_each_step_of_a_commit(corner: Corner) -> None:
     load = corner.load(seed=2)
-    for point in ("fetched", "begin", "offsets", "commit", "committed"):
+    for point in ("fetched", "begin", "offsets", "pending", "commit", "committed"):
         victim = corner.held_processor(point)
         victim.start()
         victim.wait_ready()
@@ -123,6 +125,28 @@ def test_a_zombie_that_wakes_up_when_another_has_its_partitions_decides_nothing(
     assert heir.stop() == 0
     assert zombie.stop() == 0
     assert corner.check().counts["decisions"] == load.total + 1
+
+
+def test_a_zombie_does_not_take_its_own_unanswered_join_for_another_process(corner: Corner) -> None:
+    """The coordinator lists a member's new id at once. The member learns it when the rebalance is over."""
+    zombie, heir = corner.held_processor("pending", slot="zombie"), corner.held_processor("fetched", slot="heir")
+    zombie.start()
+    zombie.wait_ready()
+    zombie.hold()
+    corner.send(builders.call(call_id="first", occurred_at_ms=2**50))
+    until(zombie.is_held, "its offsets are pending")
+    zombie.suspend()
+    heir.hold()
+    heir.start()
+    until(heir.is_held, "the heir has the partitions, and delays the next rebalance")
+    zombie.resume()
+    until(zombie.has_lost_its_session, "its consumer has lost the session")
+    zombie.release()
+    assert zombie.wait_exit() == CLUSTER, zombie.excerpt()
+    heir.release()
+    corner.wait_decided(1, heir)
+    assert heir.stop() == 0
+    assert corner.check().counts["decisions"] == 1
 
 
 def test_transactions_that_the_cluster_refuses_are_undone_and_decided_again(corner: Corner) -> None:
@@ -212,6 +236,24 @@ def test_of_two_processes_with_one_slot_one_leaves_with_5_and_says_why_and_the_o
         stayed.wait_ready()
         corner.wait_decided(corner.decided() + 50, stayed)
     corner.finish(load, stayed)
+
+
+def test_a_process_whose_slot_is_taken_while_it_joins_leaves_with_5(corner: Corner) -> None:
+    slow = corner.held_processor("fetched", slot="slow")
+    one, two = corner.processor(slot="same"), corner.processor(slot="same")
+    slow.hold()
+    slow.start()
+    corner.send(builders.call(call_id="first", occurred_at_ms=2**50))
+    until(slow.is_held, "it has the partitions, and delays the next rebalance")
+    one.start()
+    admin = AdminClient({"bootstrap.servers": corner.bootstrap})
+    group = f"{corner.prefix}processor"
+    until(lambda: len(request_description(admin, group).result().members) == 2, "the first one waits to join")
+    two.start()
+    exit_code = one.wait_exit()
+    slow.release()
+    assert exit_code == FENCED, one.excerpt()
+    assert len(two.wait_ready()) == 2
 
 
 def the_one_line(processor: RunningProcessor) -> str:

@@ -9,6 +9,7 @@ While the file GATE is there, it writes GATE.reached when it comes to POINT, and
     fetched     records were fetched, and nothing was decided of them
     begin       what was fetched is decided, or some of it, and nothing of that is at the cluster
     offsets     the transaction is begun; the offsets come next, the decisions before them only where they are many
+    pending     the offsets are at the cluster; a short transaction fetches once more before its commit
     commit      the offsets and the decisions are at the cluster; the commit comes next
     committed   the cluster has committed, and the processor does not know it yet
 
@@ -27,7 +28,7 @@ from tests.support.processes.processor_process import RunningProcessor
 from tests.support.processes.verbs import ROOT
 from tests.support.servers.cluster import Cluster
 
-POINTS = ("fetched", "begin", "offsets", "commit", "committed")
+POINTS = ("fetched", "begin", "offsets", "pending", "commit", "committed")
 
 
 class OtherProcessor(RunningProcessor):
@@ -86,6 +87,10 @@ class HeldProcessor(OtherProcessor):
         """Whether it stands at its point."""
         return reached(self.gate).exists()
 
+    def has_lost_its_session(self) -> bool:
+        """Whether its consumer has given up its member id while the processor was held."""
+        return self.gate.with_suffix(".lost").exists()
+
 
 def reached(gate: Path) -> Path:
     return gate.with_suffix(".reached")
@@ -94,6 +99,7 @@ def reached(gate: Path) -> Path:
 class _Gate:
     point = ""
     path = Path()
+    consumer: Consumer | None = None
     has_fetched = False
     """Since the last commit: so there is something to decide."""
 
@@ -103,6 +109,8 @@ class _Gate:
             return
         reached(cls.path).touch()
         while cls.path.exists():
+            if cls.consumer is not None and not cls.consumer.memberid():
+                cls.path.with_suffix(".lost").touch()
             time.sleep(0.005)
 
 
@@ -117,12 +125,13 @@ class _HeldConsumer(Consumer):
     def consume(self, *arguments: Any, **options: Any) -> list[Message]:
         messages = super().consume(*arguments, **options)
         if self._fetched or any(message.error() is None for message in messages):
-            _Gate.has_fetched = True
+            _Gate.has_fetched, _Gate.consumer = True, self
             _Gate.pass_by("fetched")
         return messages
 
     def close(self) -> None:
         _Gate.has_fetched = True  # this point needs no record
+        _Gate.consumer = None
         _Gate.pass_by("close")
         super().close()
 
@@ -136,6 +145,7 @@ class _HeldProducer(Producer):
         self.flush(30)
         _Gate.pass_by("offsets")
         super().send_offsets_to_transaction(*arguments, **options)
+        _Gate.pass_by("pending")
 
     def commit_transaction(self, *arguments: Any, **options: Any) -> None:
         self.flush(30)

@@ -1,7 +1,8 @@
-"""A worker that waits for its cluster asks about its group again and again."""
+"""What a worker asks about its group, and what the answer proves."""
 
 import gc
 import socket
+from itertools import combinations_with_replacement, product
 
 import pytest
 
@@ -9,6 +10,33 @@ from epochfence.engine.kafka import membership
 from epochfence.errors import ClusterError
 from epochfence.settings import load_settings
 from tests.support.servers.cluster import kafka_clients
+
+
+def histories(steps):
+    """Each state of a slot after these steps: the consumer's id, and the id that the coordinator lists."""
+    own, listed, granted = "", "predecessor", None
+    yield own, listed
+    for number, step in enumerate(steps):
+        if step == "join" and not own:
+            listed = granted = f"own-{number}"
+        elif step == "answer" and granted:
+            own, granted = granted, None
+        elif step == "forget":
+            own = ""
+        elif step == "expire":
+            listed = None
+        elif step == "twin":
+            listed = "twin"
+        yield own, listed
+
+
+def test_only_a_twin_is_proved_in_any_order_of_joins_timeouts_and_the_request():
+    proved = set()
+    for steps in product(("join", "answer", "forget", "expire", "twin"), repeat=5):
+        for (before, _), (_, listed), (after, _) in combinations_with_replacement(histories(steps), 3):
+            if membership.proves_twin(listed, before, after):
+                proved.add(listed)
+    assert proved == {"twin"}
 
 
 def test_a_question_without_an_answer_leaves_no_client_behind(monkeypatch):

@@ -22,6 +22,10 @@ class PartitionFaultError(LogError):
         self.partition = partition
 
 
+class ConsumerFencedError(FencedError):
+    """The group coordinator has fenced the consumer, which cannot join again."""
+
+
 # A processor keeps running while the credentials of a cluster change. Other programs report the error at once.
 _PASSING = PASSING | {KafkaError._AUTHENTICATION}
 
@@ -45,7 +49,7 @@ def fetch_fault(message: Message, group: str = "of the processors") -> Epochfenc
         log.warning("the cluster has a problem", error=error.name(), why=error.str())
         return None
     if code in (KafkaError.FENCED_INSTANCE_ID, KafkaError._FATAL) or error.fatal():
-        return FencedError(f"fenced ({error.str()})")
+        return ConsumerFencedError(f"fenced ({error.str()})")
     if code in GONE:
         return PartitionFaultError(
             message.partition() or 0,

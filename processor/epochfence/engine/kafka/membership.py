@@ -27,14 +27,23 @@ _ASK_EVERY_S = 5.0
 _SETTLED = frozenset({ConsumerGroupState.STABLE, ConsumerGroupState.EMPTY, ConsumerGroupState.DEAD})
 
 
+def proves_twin(listed_id: str | None, own_id_before: str, own_id_after: str, *, is_fenced: bool = False) -> bool:
+    """Whether the member that the coordinator lists for a slot must be another process.
+
+    The own ids are the consumer's, before and after the request. A consumer without an id proves nothing: it may be
+    joining, and learns the listed id only when the rebalance is over. That does not apply if the coordinator has
+    fenced the consumer (`is_fenced`), which ends its join.
+    """
+    knows_own_id = bool(own_id_before) and own_id_before == own_id_after
+    return (knows_own_id or is_fenced) and listed_id not in (None, own_id_after)
+
+
 class Membership:
     """The membership of a slot. `member_id` returns the id of its consumer in the group."""
 
     def __init__(self, settings: Settings, bootstrap: str, slot: str, member_id: Callable[[], str]) -> None:
         self._config, self._slot, self._member_id = admin_config(settings, bootstrap), slot, member_id
         self._group = processor_consumer_config(settings, bootstrap, slot)["group.id"]
-        self._had: set[str] = set()
-        """All ids of this consumer in the group. The consumer forgets its own when its session ends."""
         self._outside_since: float | None = time.monotonic()
         self._missed = 0
 
@@ -46,7 +55,6 @@ class Membership:
     def joined(self) -> None:
         """The group has given the slot its partitions, perhaps none."""
         self._outside_since = None
-        self._had.add(self._member_id())
 
     def left(self) -> None:
         """The slot has no partitions until the next assignment."""
@@ -68,17 +76,23 @@ class Membership:
         if self._missed > 1:  # at the first time the consumer may be about to join
             raise ClusterError(f"the group {self._group} has forgotten this slot. A new start joins it again")
 
-    def has_twin(self) -> bool:
-        """Whether another process has the slot. Raises ClusterError if no broker answers."""
+    def has_twin(self, *, is_fenced: bool = False) -> bool:
+        """Whether the group proves that another process has the slot. Raises ClusterError if no broker answers."""
         deadline = time.monotonic() + _JOINS_WITHIN_S
         while True:
-            described = self._described()
-            for member in [] if described is None else described.members:
-                if member.group_instance_id == self._slot and member.member_id not in {*self._had, self._member_id()}:
-                    return True
+            own_id = self._member_id()
+            listed_id = self._listed_id()
+            if proves_twin(listed_id, own_id, self._member_id(), is_fenced=is_fenced):
+                return True
             if time.monotonic() > deadline:
                 return False
             time.sleep(0.2)
+
+    def _listed_id(self) -> str | None:
+        """The id of the member that has this slot, according to the coordinator."""
+        described = self._described()
+        members = [] if described is None else described.members
+        return next((member.member_id for member in members if member.group_instance_id == self._slot), None)
 
     def _described(self) -> ConsumerGroupDescription | None:
         """The group, or None if the cluster does not know it."""

@@ -31,7 +31,7 @@ from confluent_kafka.admin import AdminClient
 from epochfence.engine.closed_calls_on_disk import StoredTable
 from epochfence.engine.hot_path import hot_path
 from epochfence.engine.kafka.commit_interval import BACKLOG_RECORDS, commit_interval
-from epochfence.engine.kafka.consumer_errors import PartitionFaultError, place_of_bug
+from epochfence.engine.kafka.consumer_errors import ConsumerFencedError, PartitionFaultError, place_of_bug
 from epochfence.engine.kafka.fetching import Fetcher
 from epochfence.engine.kafka.hang_guard import Overseer
 from epochfence.engine.kafka.membership import Membership
@@ -296,13 +296,13 @@ class Worker:
         if isinstance(error, KafkaException) and not error.args[0].fatal():
             return ClusterError(f"the consumer cannot continue: {error.args[0].str()}")
         said = str(error) if isinstance(error, FencedError) else f"fenced ({error.args[0].str()})"
-        if self._membership.has_twin():
+        if self._membership.has_twin(is_fenced=isinstance(error, ConsumerFencedError)):
             return FencedError(
                 f"{said}: another process has this slot. One slot is for one process: start others with another --slot"
             )
         return ClusterError(
-            f"{said}, and no other process has this slot: it stood still for too long. A new start continues from the "
-            "last commit"
+            f"{said}, and no other process with this slot was found. The usual cause is a pause longer than "
+            "transaction_timeout_ms. A new start continues from the last commit"
         )
 
     def _work(self) -> None:
@@ -500,6 +500,7 @@ class Worker:
         for task in self._tasks.values():
             task.undo()
         self._uncommitted_since = None
+        self._offsets_took_s = 0.0
         self._doubtful |= self._transactions.left_in & self._tasks.keys()
         self._metrics.health.doubts(self._doubtful)
         if self._aborts_in_a_row > 1:
