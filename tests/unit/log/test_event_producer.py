@@ -110,3 +110,28 @@ def test_records_wait_for_a_new_producer_and_for_its_room(monkeypatch: pytest.Mo
 
 def _no_memory(*_: Any) -> Any:
     raise ClusterError("no memory")
+
+
+@pytest.mark.parametrize("wait", [EventProducer.poll, EventProducer.flush])
+def test_only_the_first_wait_asks_for_metadata_to_get_a_producer_id_early(wait, monkeypatch):
+    timeouts = []
+
+    class Observed(Producer):
+        def list_topics(self, topic, timeout_s):
+            timeouts.append(timeout_s)
+            return super().list_topics(topic, timeout_s)
+
+    monkeypatch.setattr(producer_module, "Producer", Observed)
+    monkeypatch.setattr(producer_module, "_ASK_EVERY_S", 600)
+    producer = EventProducer(CONFIG | {"linger.ms": 60_000})
+    errors = []
+    producer.produce("results", b"first", b"key", 0, lambda error, _: errors.append(error))
+    producer.poll(0)
+    assert timeouts == [], "the processor's loop polls like this, and must not wait"
+
+    wait(producer, 0.3)
+    producer.produce("results", b"second", b"key", 0, lambda error, _: errors.append(error))
+    producer.flush(20)
+    assert errors == [None, None]
+    assert len(timeouts) == 1
+    assert timeouts[0] <= 0.3

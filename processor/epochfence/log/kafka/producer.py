@@ -33,6 +33,7 @@ Delivered = Callable[[KafkaError | None, Message | None], None]
 """Gets the error and the message of a record. There is no message if a new producer did not accept the record."""
 
 _LAST_REPORTS_S = 1.0
+_PRODUCER_ID_TIMER_S = 0.5
 _ASK_EVERY_S = 3.0
 """A caller waits for the result, so this asks more often than a reader does."""
 
@@ -64,6 +65,8 @@ class EventProducer(ClientOwner):
         """Records of an earlier producer that the present one has not accepted yet."""
         self._ended: tuple[Producer, str] | None = None
         """A producer that was not replaced yet, and why it must be."""
+        self._is_new = False
+        """Whether an event has opened the producer, and nobody has waited for it yet."""
         self._count = 0
         self._ask_at_s = 0.0
 
@@ -78,6 +81,7 @@ class EventProducer(ClientOwner):
                 raise BufferError("earlier records come first")
             if self._producer is None:
                 self._producer = open_client(Producer, self._config)
+                self._is_new = True
                 self._ask_at_s = time.monotonic() + _ASK_EVERY_S
                 self._is_open.set()
             self._send(self._producer, _ProduceArguments(topic, value, key, partition, on_delivery))
@@ -108,13 +112,15 @@ class EventProducer(ClientOwner):
         self._send_rest()
         if not self._is_open.wait(timeout_s):
             return  # nothing was sent yet
-        self._serve(lambda producer: producer.poll(timeout_s))
+        left_s = self._request_producer_id(timeout_s)
+        self._serve(lambda producer: producer.poll(left_s))
         if self._producer is not None and time.monotonic() >= self._ask_at_s:
             self._replace_if_lost(self._producer)
 
     def flush(self, timeout_s: float) -> None:
         """Wait until every record is acknowledged or has failed."""
         deadline = time.monotonic() + timeout_s
+        self._request_producer_id(timeout_s)
         while len(self) and (left_s := deadline - time.monotonic()) > 0:
             self._serve(lambda producer, left_s=left_s: producer.flush(min(_ASK_EVERY_S, left_s)))  # type: ignore[misc]
             self.poll(0)
@@ -124,6 +130,21 @@ class EventProducer(ClientOwner):
         with self._lock:
             self._producer = self._ended = None
             self._is_open.clear()
+
+    def _request_producer_id(self, timeout_s: float) -> float:
+        """Make a new producer ask for its id now. Returns what is left of the timeout.
+
+        librdkafka asks after each metadata response, and else every 500 ms. At the first response it usually has no
+        broker to ask, because it has just closed the bootstrap connection. So this causes a second response.
+        """
+        producer = self._producer
+        if producer is None or not self._is_new or timeout_s <= 0:
+            return timeout_s
+        self._is_new = False
+        deadline = time.monotonic() + timeout_s
+        with suppress(KafkaException):  # then the timer asks
+            producer.list_topics(ANY_TOPIC, min(timeout_s, _PRODUCER_ID_TIMER_S))
+        return max(0.0, deadline - time.monotonic())
 
     def _serve(self, serve: Callable[[Producer], int]) -> None:
         """Poll or flush the producer. If it has failed for good, take its last reports and drop it."""
