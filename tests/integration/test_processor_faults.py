@@ -4,12 +4,16 @@ Each test ends with the independent check, which reads nothing but the topics.
 """
 
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
+from confluent_kafka import Consumer
 from confluent_kafka.admin import AdminClient
 
 from epochfence.log.kafka.group_requests import request_description
+from epochfence.log.kafka.options import processor_consumer_config
+from epochfence.settings import load_settings
 from epochfence.wire.routing import partition_of
 from tests.support.logs import builders
 from tests.support.logs.load import pouring
@@ -247,13 +251,32 @@ def test_a_process_whose_slot_is_taken_while_it_joins_leaves_with_5(corner: Corn
     until(slow.is_held, "it has the partitions, and delays the next rebalance")
     one.start()
     admin = AdminClient({"bootstrap.servers": corner.bootstrap})
-    group = f"{corner.prefix}processor"
-    until(lambda: len(request_description(admin, group).result().members) == 2, "the first one waits to join")
+
+    def member_ids() -> set[str]:
+        return {member.member_id for member in request_description(admin, f"{corner.prefix}processor").result().members}
+
+    until(lambda: len(member_ids()) == 2, "the first one waits to join")
+    before = member_ids()
     two.start()
-    exit_code = one.wait_exit()
+    until(lambda: member_ids() != before, "the second one has taken its place")
     slow.release()
-    assert exit_code == FENCED, one.excerpt()
     assert len(two.wait_ready()) == 2
+    assert one.wait_exit() == FENCED, one.excerpt()
+
+
+def test_run_goes_on_if_the_member_that_has_taken_its_slot_sends_no_heartbeats(corner: Corner) -> None:
+    """Such a member is also what a JoinGroup of the worker itself leaves behind, if the network has delayed it."""
+    run = corner.processor(parent=True)
+    run.start()
+    run.wait_ready()
+    settings = load_settings(topic_prefix=corner.prefix, session_timeout_ms=6_000)
+    with closing(Consumer(processor_consumer_config(settings, corner.bootstrap, "main-0"))) as member:
+        member.subscribe([corner.prefix + topic for topic in ("tool-calls", "timeouts", "results", "compensations")])
+        until(lambda: (member.poll(0.05), member.assignment())[1], "it has the slot")
+    assert run.wait_ready(times=2) == [0, 1, 2, 3]
+    corner.send(builders.call(call_id="first", occurred_at_ms=2**50))
+    corner.wait_decided(1, run)
+    assert run.stop() == 0, run.excerpt()
 
 
 def the_one_line(processor: RunningProcessor) -> str:

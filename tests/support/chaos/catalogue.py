@@ -72,6 +72,7 @@ SCENARIOS: dict[str, Entry] = {
     ),
     "start-cut": Entry("network: cut before the answer to InitProducerId", network_faults.start_cut),
     "start-late": Entry("network: cut, and InitProducerId reaches the broker 1 s later", network_faults.start_late),
+    "join-late": Entry("network: cut, and JoinGroup reaches the broker 15 s later", network_faults.join_late),
     "commit-held-on-its-way": Entry(
         "network: holds a commit for 1, 11 and 70 s on its way to the broker", life_faults.commit_held
     ),

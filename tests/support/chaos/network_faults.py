@@ -3,10 +3,12 @@
 import time
 from collections.abc import Callable
 
+from epochfence.errors import ClusterError
 from tests.support.chaos.proxy import (
     ADD_OFFSETS_TO_TXN,
     END_TXN,
     INIT_PRODUCER_ID,
+    JOIN_GROUP,
     PRODUCE,
     TXN_OFFSET_COMMIT,
     Fault,
@@ -83,6 +85,19 @@ def _at_a_start(fault: Fault) -> Callable[[Stage], str]:
         return f"at a restart, twice; {keeper.told()}"
 
     return scenario
+
+
+def join_late(stage: Stage) -> str:
+    """The worker's first JoinGroup arrives after its second, and fences it. No second process has the slot."""
+    trap = stage.proxy.set_trap(Trap(JOIN_GROUP, Fault.REQUEST_LATE, 15.0))
+    keeper = stage.keep(stage.processor(proxied=True))
+    with stage.pouring():
+        assert trap.over.wait(60), "the first JoinGroup was not delivered"
+        stage.strike()
+        stage.until(lambda: bool(keeper.ends), "the worker has ended")
+        assert keeper.ends == [ClusterError.exit_code], keeper.last_words()
+        stage.recovered()
+    return keeper.told()
 
 
 commit_answer_held = _trapped(END_TXN, Fault.ANSWER_HELD, 2.0)

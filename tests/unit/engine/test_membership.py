@@ -34,7 +34,7 @@ def test_only_a_twin_is_proved_in_any_order_of_joins_timeouts_and_the_request():
     proved = set()
     for steps in product(("join", "answer", "forget", "expire", "twin"), repeat=5):
         for (before, _), (_, listed), (after, _) in combinations_with_replacement(histories(steps), 3):
-            if membership.proves_twin(listed, before, after):
+            if membership.is_other_member(listed, before, after):
                 proved.add(listed)
     assert proved == {"twin"}
 
@@ -50,7 +50,7 @@ def test_a_question_without_an_answer_leaves_no_client_behind(monkeypatch):
         try:
             for _ in range(3):
                 with pytest.raises(ClusterError):
-                    slot.has_twin()
+                    slot.is_replaced()
             assert kafka_clients() - before == set()
         finally:
             gc.enable()

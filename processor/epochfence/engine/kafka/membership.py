@@ -1,5 +1,11 @@
 """A worker's membership in the processors' group, as the cluster sees it.
 
+A fenced worker must know whether a second process has its slot, because then it is not restarted. That needs two facts:
+
+1. The coordinator lists another member for the slot. The worker's own unanswered join does not count.
+2. That member outlives a session timeout, so it sends heartbeats. A JoinGroup of the worker that the network has
+   delayed also creates a member, which sends none.
+
 Each request uses a new connection, because the consumer may have lost every broker without an error
 (confluentinc/librdkafka#5301).
 """
@@ -24,11 +30,15 @@ _ASK_TIMEOUT_S = 5.0
 _JOINS_WITHIN_S = 3.0
 """Another process with this slot first takes over the transactional id, and joins the group within this time."""
 _ASK_EVERY_S = 5.0
+_WATCH_EVERY_S = 0.2
+_EXPIRES_WITHIN_S = 2.0
+"""A coordinator may remove a member this much later than its session has ended."""
+_STABLE_WITHIN_S = 30.0
 _SETTLED = frozenset({ConsumerGroupState.STABLE, ConsumerGroupState.EMPTY, ConsumerGroupState.DEAD})
 
 
-def proves_twin(listed_id: str | None, own_id_before: str, own_id_after: str, *, is_fenced: bool = False) -> bool:
-    """Whether the member that the coordinator lists for a slot must be another process.
+def is_other_member(listed_id: str | None, own_id_before: str, own_id_after: str, *, is_fenced: bool = False) -> bool:
+    """Whether the member that the coordinator lists for a slot is certainly not this consumer.
 
     The own ids are the consumer's, before and after the request. A consumer without an id proves nothing: it may be
     joining, and learns the listed id only when the rebalance is over. That does not apply if the coordinator has
@@ -46,6 +56,7 @@ class Membership:
         self._group = processor_consumer_config(settings, bootstrap, slot)["group.id"]
         self._outside_since: float | None = time.monotonic()
         self._missed = 0
+        self._session_s = settings.session_timeout_ms / 1000
 
     @property
     def is_settled(self) -> bool:
@@ -76,21 +87,42 @@ class Membership:
         if self._missed > 1:  # at the first time the consumer may be about to join
             raise ClusterError(f"the group {self._group} has forgotten this slot. A new start joins it again")
 
-    def has_twin(self, *, is_fenced: bool = False) -> bool:
-        """Whether the group proves that another process has the slot. Raises ClusterError if no broker answers."""
+    def is_replaced(self, *, is_fenced: bool = False) -> bool:
+        """Whether the group lists another member for the slot. Raises ClusterError if no broker answers."""
         deadline = time.monotonic() + _JOINS_WITHIN_S
         while True:
             own_id = self._member_id()
-            listed_id = self._listed_id()
-            if proves_twin(listed_id, own_id, self._member_id(), is_fenced=is_fenced):
+            listed_id = self._listed_id(self._described())
+            if is_other_member(listed_id, own_id, self._member_id(), is_fenced=is_fenced):
                 return True
             if time.monotonic() > deadline:
                 return False
-            time.sleep(0.2)
+            time.sleep(_WATCH_EVERY_S)
 
-    def _listed_id(self) -> str | None:
+    def is_replacement_alive(self, stopping: Callable[[], bool]) -> bool:
+        """Whether the slot's member was seen to outlive a session. Close the consumer first. Raises ClusterError.
+
+        The session counts from when the group is stable, because a member that waits to join does not expire.
+        """
+        give_up_at = time.monotonic() + _STABLE_WITHIN_S
+        expires_at: float | None = None
+        while not stopping():
+            asked_at = time.monotonic()
+            described = self._described()
+            if described is None or self._listed_id(described) is None:
+                return False
+            if expires_at is not None:
+                if asked_at > expires_at:
+                    return True
+            elif described.state == ConsumerGroupState.STABLE:
+                expires_at = time.monotonic() + self._session_s + _EXPIRES_WITHIN_S
+            elif asked_at > give_up_at:
+                return False
+            time.sleep(_WATCH_EVERY_S)
+        return False
+
+    def _listed_id(self, described: ConsumerGroupDescription | None) -> str | None:
         """The id of the member that has this slot, according to the coordinator."""
-        described = self._described()
         members = [] if described is None else described.members
         return next((member.member_id for member in members if member.group_instance_id == self._slot), None)
 

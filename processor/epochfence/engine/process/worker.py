@@ -269,6 +269,17 @@ class Worker:
     def run(self) -> None:
         """Work until it must stop, then commit and leave the group. Raises EpochfenceError if the process must end."""
         try:
+            self._run_and_close()
+        except FencedError:
+            log.warning("fenced: checking whether the slot's new member is alive", slot=self._slot)
+            if self._membership.is_replacement_alive(self._stopping):
+                raise
+            raise ClusterError(
+                "fenced, and no running process with this slot was found. A new start continues from the last commit"
+            ) from None
+
+    def _run_and_close(self) -> None:
+        try:
             self._overseer.start()
             self._stray_watch.start()
             self._transactions.start()
@@ -296,7 +307,7 @@ class Worker:
         if isinstance(error, KafkaException) and not error.args[0].fatal():
             return ClusterError(f"the consumer cannot continue: {error.args[0].str()}")
         said = str(error) if isinstance(error, FencedError) else f"fenced ({error.args[0].str()})"
-        if self._membership.has_twin(is_fenced=isinstance(error, ConsumerFencedError)):
+        if self._membership.is_replaced(is_fenced=isinstance(error, ConsumerFencedError)):
             return FencedError(
                 f"{said}: another process has this slot. One slot is for one process: start others with another --slot"
             )
