@@ -3,11 +3,15 @@
 import asyncio
 import subprocess
 import sys
+import threading
+import weakref
 from concurrent.futures import Executor
 
 from epochfence import Fence, fenced
 from epochfence.clients import function_runner
+from epochfence.system.threads import in_thread
 from epochfence.testing import MemoryCluster
+from tests.support.servers.corner import until
 
 WITHOUT_THREADS = """
 import asyncio, threading
@@ -115,3 +119,26 @@ has_begun.wait()
 def test_pools_work_in_an_atexit_handler_without_new_threads_and_a_running_job_is_finished() -> None:
     ran = subprocess.run([sys.executable, "-c", AT_EXIT], capture_output=True, text=True, check=False, timeout=60)
     assert (ran.stdout, ran.stderr) == ("[0, 0, 0, 1, 1, 1]\n7\nwhole\n", "")
+
+
+def test_a_task_that_is_cancelled_as_its_result_arrives_does_not_keep_the_result():
+    """The result can be a connection, whose Kafka clients end with its last reference."""
+    made = weakref.WeakSet()
+    is_awaited = threading.Event()
+
+    class Connection:
+        def __init__(self):
+            made.add(self)
+            is_awaited.wait()
+
+    async def scene():
+        task = asyncio.create_task(in_thread(Connection))
+        await asyncio.sleep(0)
+        is_awaited.set()
+        while not task._fut_waiter.done():
+            await asyncio.sleep(0)
+        assert task.cancel()
+        await asyncio.wait([task])
+        await asyncio.to_thread(until, lambda: not made, f"{task} has dropped the result", 5)
+
+    asyncio.run(scene())

@@ -41,7 +41,10 @@ async def in_thread(work: Callable[Parameters, Value], *args: Parameters.args, *
     call = partial(copy_context().run, work, *args, **named)
     with starting_a_thread():
         running = asyncio.get_running_loop().run_in_executor(_client_threads.pool, call)
-    return await running
+    try:
+        return await running
+    finally:
+        del running  # a cancellation's traceback refers to this frame, and must not keep a result that nobody got
 
 
 def is_client_pool(executor: object) -> bool:
