@@ -46,6 +46,9 @@ class RegistryServer:
             "-Xmx512m",
             "-Dquarkus.http.host=127.0.0.1",
             f"-Dquarkus.http.port={self._port}",
+            # The default of the health endpoints is port 9000 on all interfaces.
+            "-Dquarkus.management.host=127.0.0.1",
+            f"-Dquarkus.management.port={free_port()}",
             # In a file: what was registered outlives a restart.
             f"-Dapicurio.datasource.url=jdbc:h2:file:{self._directory / 'registry'}",
             "-jar",
