@@ -123,10 +123,17 @@ from epochfence.settings import load_settings
 
 settings = load_settings(bootstrap_servers=sys.argv[1], topic_prefix=sys.argv[2])
 archive = open_cluster(settings)
+if (child := os.fork()) == 0:
+    signal.alarm(20)
+    archive = open_cluster(settings)
+    sys.exit(0)
+print(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]), flush=True)
+
+# A new consumer connects in the background. So this child may inherit glibc's locked resolver, and opens no client.
 with CommittedLog(settings, sys.argv[1], "decisions") as log:
     if (child := os.fork()) == 0:
         signal.alarm(20)
-        archive = open_cluster(settings)
+        del archive
         sys.exit(0)
     print(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]), list(log.all_of([0])))
 """
@@ -135,7 +142,7 @@ with CommittedLog(settings, sys.argv[1], "decisions") as log:
 def test_a_forked_process_leaves_the_clients_of_its_parent_alone(fenced):
     command = [sys.executable, "-c", FORKED, fenced.corner.bootstrap, fenced.corner.prefix]
     ran = subprocess.run(command, env=environment(), capture_output=True, text=True, timeout=60, check=False)
-    assert ran.stdout == "0 [0]\n", ran.stderr
+    assert ran.stdout == "0\n0 [0]\n", ran.stderr
 
 
 ABANDONED = """
