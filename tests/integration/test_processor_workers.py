@@ -107,11 +107,23 @@ def test_an_only_worker_has_a_parent_too_which_starts_it_again_and_leaves_with_w
     twin = corner.processor(parent=True)
     twin.start()
     assert run.wait_exit() == FENCED, run.excerpt()
+    ends = [line for line in run.stderr.read_text().splitlines() if "worker ended" in line]
+    assert ["starts_again_in_s" in line for line in (ends[0], ends[-1])] == [True, False]
     twin.wait_ready()
     load.wave(10)
     corner.wait_decided(load.total, twin)
     assert twin.stop() == 0, twin.excerpt()
     corner.check(load)
+
+
+def test_a_fenced_run_that_is_stopped_does_not_deny_that_another_process_has_its_slot(corner: Corner) -> None:
+    run, twin = corner.processor(parent=True), corner.processor(parent=True)
+    run.start()
+    run.wait_ready()
+    twin.start()
+    until(lambda: "new member is alive" in run.stderr.read_text(), "it watches the new member", 60)
+    assert run.stop() == 0, run.excerpt()
+    assert "Another process may have this slot" in run.excerpt()
 
 
 def test_parameters_that_change_take_effect_at_a_transactions_end_and_closed_calls_are_forgotten(

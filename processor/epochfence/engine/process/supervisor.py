@@ -22,7 +22,7 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from contextlib import suppress
 from enum import Enum
 from types import FrameType
@@ -117,8 +117,11 @@ class _Child:
             self._duty = Duty(said[-1:]) if said else self._duty
         return self._duty
 
-    def tend(self, now: float) -> int | None:
-        """Start the worker if it is time. Returns the exit code of a worker that has just ended."""
+    def tend(self, now: float, final: Container[int] = ()) -> int | None:
+        """Start the worker if it is time. Returns the exit code of a worker that has just ended.
+
+        `final` has the exit codes after which the parent ends too.
+        """
         if self.process is None:
             if now >= self._start_at:
                 self._start(now)
@@ -129,6 +132,9 @@ class _Child:
         self.process, self._duty = None, Duty.SOMETHING
         if self._link is not None:
             self._link.close()
+        if code in final:
+            log.warning("worker ended", slot=self.slot, exit_code=code)
+            return code
         if now - self._started_at > _STEADY_S:
             self._failures = 0
         first = _FENCED_WAIT_S if code == FencedError.exit_code else _FIRST_WAIT_S
@@ -168,7 +174,7 @@ def supervise(slots: list[str], command: Callable[[str], list[str]], stopping: S
     try:
         while not stopping():
             for child in children:
-                code = child.tend(time.monotonic())
+                code = child.tend(time.monotonic(), final)
                 if code in final:
                     return code
             duties = {child.duty for child in children}

@@ -274,6 +274,8 @@ class Worker:
             log.warning("fenced: checking whether the slot's new member is alive", slot=self._slot)
             if self._membership.is_replacement_alive(self._stopping):
                 raise
+            if self._stopping():
+                raise ClusterError("fenced, and stopped during the check. Another process may have this slot") from None
             raise ClusterError(
                 "fenced, and no running process with this slot was found. A new start continues from the last commit"
             ) from None
