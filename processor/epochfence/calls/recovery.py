@@ -317,6 +317,15 @@ class CallRecovery(RecoveryPolicy):
             raise NoAnswer
         return call
 
+    def require_wanted(self, run: CompensationRun) -> None:
+        """As `live`, but an epoch that the watchdog has raised is no reason to stop: it asks for the same undo."""
+        call = self._unfinished.calls.get(run.call_id)
+        released = None if call is None else call.released
+        if released is None or released.decision.incarnation != run.token.incarnation:
+            raise NoAnswer
+        if released.decision.cause is not Cause.WATCHDOG:
+            self.live(run)
+
     def leave_to_a_person(self, run: CompensationRun) -> NoReturn:
         """End a try of an undo that was refused. A caller may rely on the effect, so a try needs a new request."""
         self._unfinished.drop(self.live(run))

@@ -38,7 +38,7 @@ from epochfence.protocol.vocabulary import Action, EventType, Outcome, Reason, V
 from epochfence.stories.sentences import command
 from epochfence.system.backoff import backoff
 from epochfence.system.bounded_dict import BoundedDict
-from epochfence.system.threads import in_thread
+from epochfence.system.threads import in_thread, undo_threads
 from epochfence.text.secret_masking import without_credentials
 from epochfence.wire.call_uuid import HasUuid
 
@@ -554,7 +554,7 @@ async def _run(function: CompensationFunction, run: CompensationRun, messages: b
 
     Raises NoAnswer, CancelledError if this is cancelled, and no other error.
     """
-    end = await end_of(function, run)
+    end = await end_of(function, run, threads=undo_threads)
     if isinstance(end.error, NoAnswer):
         raise end.error
     if isinstance(end.error, NotCompensated):

@@ -11,6 +11,7 @@ import inspect
 import traceback
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -18,11 +19,12 @@ from epochfence.clients.bodies import Body, NoBodyError, as_bytes, as_payload
 from epochfence.clients.token import FenceToken
 from epochfence.clients.tool_errors.declaration import NoEffectDeclaration
 from epochfence.clients.tool_errors.messages import is_withheld, logged_detail, reason_of
+from epochfence.clients.undo_slots import CURRENT_SLOT
 from epochfence.errors import MisplacedError, PortableError
 from epochfence.logger import Log
 from epochfence.protocol.conventions.remarks import ERROR
 from epochfence.protocol.vocabulary import Outcome
-from epochfence.system.threads import Threads, in_thread
+from epochfence.system.threads import Threads, callback_threads
 from epochfence.wire.call_uuid import HasUuid
 
 log = Log()
@@ -154,7 +156,9 @@ class FunctionEnd(NamedTuple):
     error: BaseException | None
 
 
-async def end_of(function: Callable[[Any], Any], argument: Any, begin_before_s: float = 0) -> FunctionEnd:
+async def end_of(
+    function: Callable[[Any], Any], argument: Any, begin_before_s: float = 0, threads: Threads = _threads
+) -> FunctionEnd:
     """Await a coroutine function, or run a plain function in a thread.
 
     If a plain function has no thread before `begin_before_s` on the event loop's clock, it does not begin. Its error is
@@ -168,7 +172,7 @@ async def end_of(function: Callable[[Any], Any], argument: Any, begin_before_s: 
         if _needs_no_thread(function):
             answer = await function(argument)
         else:
-            ended = await _run_in_tool_thread(function, argument, begin_before_s)
+            ended = await _run_in_thread(function, argument, begin_before_s, threads)
             if isinstance(ended, FunctionEnd):
                 return ended
             answer = await ended
@@ -179,10 +183,10 @@ async def end_of(function: Callable[[Any], Any], argument: Any, begin_before_s: 
         return FunctionEnd(None, error)
 
 
-async def _run_in_tool_thread(
-    function: Callable[[Any], Any], argument: Any, begin_before_s: float
+async def _run_in_thread(
+    function: Callable[[Any], Any], argument: Any, begin_before_s: float, threads: Threads
 ) -> FunctionEnd | Awaitable[Any]:
-    """Run a plain function in a thread of the tools. A time that has passed already sets no limit on its begin."""
+    """Run a plain function in one of these threads. A time that has passed already sets no limit on its begin."""
     loop = asyncio.get_running_loop()
     has_limit = loop.time() < begin_before_s
 
@@ -190,7 +194,7 @@ async def _run_in_tool_thread(
         return has_limit and loop.time() >= begin_before_s
 
     context = contextvars.copy_context()
-    thread = loop.run_in_executor(_threads.pool, context.run, _run_plain_function, function, argument, is_too_late)
+    thread = loop.run_in_executor(threads.pool, context.run, _run_plain_function, function, argument, is_too_late)
     return await _wait_for_thread(thread)
 
 
@@ -203,7 +207,9 @@ async def call_function(function: Callable[[Any], Any], argument: Any) -> Any:
     """Await a coroutine function, or run a plain function in a thread. `end_of` also handles errors."""
     if _needs_no_thread(function):
         return await function(argument)
-    answer = await in_thread(function, argument)
+    slot = CURRENT_SLOT.get()
+    run_in_thread = callback_threads.start if slot is None else slot.run_in_thread
+    answer = await run_in_thread(partial(function, argument))
     if inspect.isawaitable(answer):
         return await answer
     return answer

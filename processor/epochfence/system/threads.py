@@ -1,5 +1,4 @@
-"""Threads for blocking work of the clients, such as a journal, a view's database or a request to the cluster, and for
-users' plain functions.
+"""The pools of threads. Each kind of work has its own, so that the fence's work never waits behind a user's function.
 
 `asyncio.to_thread` has one pool for the whole program, with six threads on two cores. Six blocking tools would stop the
 journal, and with it all other calls until their deadlines.
@@ -7,6 +6,7 @@ journal, and with it all other calls until their deadlines.
 
 import asyncio
 import os
+import sys
 from collections.abc import Callable
 from contextvars import copy_context
 from functools import partial
@@ -24,23 +24,34 @@ _MAX_THREADS = 256
 class Threads:
     """A pool of threads. A forked process gets a new one, because the threads of its parent do not exist there."""
 
-    def __init__(self, name: str) -> None:
+    def __init__(self, name: str, max_threads: int = _MAX_THREADS) -> None:
         self._name = name
+        self._max_threads = max_threads
         self._make_pool()
         os.register_at_fork(after_in_child=self._make_pool)
 
     def _make_pool(self) -> None:
-        self.pool = ThreadPool(_MAX_THREADS, self._name)
+        self.pool = ThreadPool(self._max_threads, self._name)
+
+    def start(self, work: Callable[[], Value]) -> "asyncio.Future[Value]":
+        """Run a function with the present context variables. Raises ClusterError if the system gives no thread."""
+        with starting_a_thread():
+            return asyncio.get_running_loop().run_in_executor(self.pool, copy_context().run, work)
 
 
 _client_threads = Threads("epochfence-client")
+"""For the clients' own blocking work: a journal, a view's database, a request to the cluster."""
+caller_threads = Threads("epochfence-caller")
+"""For the plain functions that a `ToolLoop` calls. A fenced one waits here for a thread of the tools."""
+callback_threads = Threads("epochfence-callback")
+"""For lookups and alert callbacks."""
+undo_threads = Threads("epochfence-undo", max_threads=sys.maxsize)
+"""An undo must not wait after its last check, so this pool has no queue. The slots in front of the check bound it."""
 
 
 async def in_thread(work: Callable[Parameters, Value], *args: Parameters.args, **named: Parameters.kwargs) -> Value:
     """Run a function in a thread of the clients. Raises ClusterError if the system gives none."""
-    call = partial(copy_context().run, work, *args, **named)
-    with starting_a_thread():
-        running = asyncio.get_running_loop().run_in_executor(_client_threads.pool, call)
+    running = _client_threads.start(partial(work, *args, **named))
     try:
         return await running
     finally:
@@ -48,5 +59,5 @@ async def in_thread(work: Callable[Parameters, Value], *args: Parameters.args, *
 
 
 def is_client_pool(executor: object) -> bool:
-    """Whether this is the executor of `in_thread`."""
-    return executor is _client_threads.pool
+    """Whether this is a pool of this module. No fenced tool runs in these."""
+    return any(executor is each.pool for each in (_client_threads, caller_threads, callback_threads, undo_threads))

@@ -2,5 +2,5 @@
 
 - `rules`: when the tool's undo runs, as pure functions.
 - `compensation`: the steps of a compensation, and the waiting between them.
-- `undo_lock`: lets one process at a time run the tool's undo.
+- `undo_lease`: lets one process at a time run the tool's undo.
 """

@@ -7,8 +7,8 @@
    begins a new epoch, whose compensation takes over.
 """
 
-import asyncio
 import math
+from collections import defaultdict
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -29,13 +29,14 @@ from epochfence.calls.run_state import Phase, RunEvent
 from epochfence.calls.tools import CannotUndoNow, Effect, PersonNeeded, Tool, UndoFailedError
 from epochfence.calls.undoing import rules
 from epochfence.calls.undoing.rules import Removal, Stage, UndoAction
-from epochfence.calls.undoing.undo_lock import Turns
+from epochfence.calls.undoing.undo_lease import UndoLease, Work
 from epochfence.clients import tracing
 from epochfence.clients.cluster_retries import retry
 from epochfence.clients.compensator import CompensationRun
 from epochfence.clients.function_runner import NoEffect
 from epochfence.clients.outcomes import Escalated
 from epochfence.clients.token import FenceToken
+from epochfence.clients.undo_slots import UndoSlots
 from epochfence.errors import LogError
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.finishing import is_finishing
@@ -49,7 +50,8 @@ from epochfence.system.asyncio_compat import timeout
 _OTHERS_OK_MS = 3_000
 """Time for the OK of the process that has run the last undo. A second OK would be reported as a broken promise."""
 _ASK_AGAIN_MS = 1_000
-_FUNCTIONS_AT_ONCE = 64
+_UNDOS_OF_A_TOOL = 64
+_THREADS_OF_A_TOOL = 256
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,7 +81,9 @@ class CompensationRunner:
         self._tools = tools
         self._recovery = recovery
         self._rollbacks = rollbacks
-        self._functions = asyncio.Semaphore(_FUNCTIONS_AT_ONCE)
+        self._slots = defaultdict[str, UndoSlots](
+            partial(UndoSlots, at_once=_UNDOS_OF_A_TOOL, threads=_THREADS_OF_A_TOOL)
+        )
 
     async def undo(self, run: CompensationRun) -> None:
         """Return when the call's effect is absent. Raises the error of the tool's undo, PersonNeeded and NoAnswer."""
@@ -105,7 +109,8 @@ class CompensationRunner:
         else:
             undone = await _read_given_up(self._calls, run)
         tool = self._tools[run.tool]
-        await CompensationTry(self._services, self._recovery, self._rollbacks, self._functions, run, tool, undone).run()
+        slots = self._slots[run.tool]
+        await CompensationTry(self._services, self._recovery, self._rollbacks, slots, run, tool, undone).run()
 
     async def _read_success(self, run: CompensationRun) -> UndoneCall:
         """The succeeded call that this undo call rolls back. Raises PersonNeeded if the log has forgotten it."""
@@ -147,7 +152,7 @@ class CompensationTry:
         services: Services,
         recovery: CallRecovery,
         rollbacks: Rollbacks,
-        functions: asyncio.Semaphore,
+        slots: UndoSlots,
         run: CompensationRun,
         tool: Tool,
         undone: UndoneCall,
@@ -156,7 +161,7 @@ class CompensationTry:
         self._calls = services.calls
         self._recovery = recovery
         self._rollbacks = rollbacks
-        self._functions = functions
+        self._slots = slots
         self._run = run
         self._tool = tool
         self._undone = undone
@@ -179,7 +184,7 @@ class CompensationTry:
         if own_run is not None:
             own_run.apply(RunEvent.GIVEN_UP)
         has_started = await self._close_start()
-        turns = self._new_turns()
+        lease = self._new_lease()
         kind = kind_of(self._effect.call_id)
 
         inner_refusal = None
@@ -188,18 +193,18 @@ class CompensationTry:
         elif self._undone.may_have_inner_calls and (has_started or LINEAGE in self._undone.labels):
             inner_refusal = await self._take_back_inner_calls([] if own_run is None else own_run.inner)
         if has_started and kind not in (ROLLBACK, TRANSACTION):
-            await self._remove_effect(turns)
+            await self._remove_effect(lease)
         if inner_refusal is not None:
-            await turns.until_written()  # the refusal is the next entry of the same ledger
+            await lease.until_written()  # the refusal is the next entry of the same ledger
             raise inner_refusal
-        await self._wait_before_ok(turns)
+        await self._wait_before_ok(lease)
 
-    def _new_turns(self) -> Turns:
-        """The turns of this undo. If the call has resources, a turn claims them again first."""
+    def _new_lease(self) -> UndoLease:
+        """The lease of this undo. If the call has resources, each stage claims them again first."""
         claim_resources = None
         if self._start is not None and self._start.claims:
             claim_resources = partial(self._claim_resources, self._start)
-        return Turns(self._calls, self._recovery, self._functions, self._run, self._tool, claim_resources)
+        return UndoLease(self._calls, self._recovery, self._slots, self._run, self._tool, claim_resources)
 
     async def _claim_resources(self, start: StartEntry) -> None:
         """Wait for the call's resources, and claim them. Raises NoAnswer if an operator has closed it meanwhile."""
@@ -268,7 +273,7 @@ class CompensationTry:
 
     # ---- 4. the call's own effect -----------------------------------------------------------------------------------
 
-    async def _remove_effect(self, turns: Turns) -> None:
+    async def _remove_effect(self, lease: UndoLease) -> None:
         """Follow the rules until the effect is certainly absent: wait, ask `lookup`, or run a stage of the undo.
 
         Raises PersonNeeded if an effect may stand and the tool has no undo.
@@ -285,7 +290,7 @@ class CompensationTry:
                 await self._recovery.pause(self._run, step.until_ms, step.last_ms)
             elif step.action is UndoAction.LOOK:
                 await self._look()
-            elif await self._try_stage(turns, step.stage):
+            elif await self._try_stage(lease, step.stage):
                 done = step.stage
             else:
                 await self._recovery.pause(self._run, self._calls.now_ms() + _ASK_AGAIN_MS, math.inf)
@@ -370,16 +375,16 @@ class CompensationTry:
         self._looks += 1
         self._look_at_ms = None if is_refused else self._calls.now_ms() + pause_ms(self._tool, self._looks)
 
-    async def _try_stage(self, turns: Turns, stage: Stage) -> bool:
+    async def _try_stage(self, lease: UndoLease, stage: Stage) -> bool:
         """Do a stage. Returns False if this process cannot run the undo now: see `Tool.can_undo`."""
         can_undo = self._tool.can_undo
         with suppress(CannotUndoNow):
             if can_undo is None or await can_undo(self._effect, self._run.call_id):
-                await turns.do_stage(stage, partial(self._run_undo, is_last=stage is Stage.LAST))
+                await lease.do_stage(stage, partial(self._run_undo, is_last=stage is Stage.LAST))
                 return True
         return False
 
-    async def _run_undo(self, *, is_last: bool) -> None:
+    async def _run_undo(self, check_last: Work, *, is_last: bool) -> None:
         """Run the tool's undo once, with the answer that `lookup` finds.
 
         Only the last stage may escalate, unless an effect is found that has no undo.
@@ -395,6 +400,7 @@ class CompensationTry:
                 raise PersonNeeded(Why.NO_UNDO.value)
             if tool.undo is None:
                 return
+            await check_last()
             try:
                 await tool.undo(effect)
             except PersonNeeded:
@@ -420,15 +426,15 @@ class CompensationTry:
 
     # ---- the end ----------------------------------------------------------------------------------------------------
 
-    async def _wait_before_ok(self, turns: Turns) -> None:
+    async def _wait_before_ok(self, lease: UndoLease) -> None:
         """Wait for what is left before the OK, and let one process send it."""
-        await turns.do_stage(Stage.LAST, None)
+        await lease.do_stage(Stage.LAST, None)
         if self._start is not None:
-            await self._pause_until(turns.doubt_until_ms)  # a failed try of the undo may still land
+            await self._pause_until(lease.doubt_until_ms)  # a failed try of the undo may still land
         labels = self._undone.labels
         if KEY in labels:
             await raise_newest_run(self._calls, labels[KEY], int(labels[KEY_RUN]) + 1)
-        if not turns.has_run_last:
+        if not lease.has_run_last:
             await self._pause_until(self._calls.now_ms() + _OTHERS_OK_MS)
         self._recovery.live(self._run)
 

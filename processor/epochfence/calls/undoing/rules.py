@@ -6,7 +6,7 @@
 4. It runs once in between: when `lookup` finds the effect, or `settle` after the tool has raised.
 5. A tool without an undo needs an operator, unless `lookup` finds nothing at the time of the last undo.
 
-Each run of the undo is a *stage*, and one process at a time runs a stage: see `next_turn`.
+Each run of the undo is a *stage*, and one process at a time runs a stage: see `lease_state`.
 """
 
 from dataclasses import dataclass
@@ -26,7 +26,7 @@ _REPORT_WITHIN_MS = 10_000
 
 
 class Stage(IntEnum):
-    """The runs of an undo. The numbers are stored in the ledger of its turns."""
+    """The runs of an undo. The numbers are stored in the ledger `undos`."""
 
     AT_ONCE = 1
     BETWEEN = 2
@@ -128,10 +128,10 @@ def due_times(removal: Removal) -> dict[Stage, int]:
     return {stage: at_ms and at_ms + removal.head_start_ms for stage, at_ms in times.items()}
 
 
-# ---- turns ----------------------------------------------------------------------------------------------------------
+# ---- lease ----------------------------------------------------------------------------------------------------------
 
 
-class TurnState(Enum):
+class LeaseState(Enum):
     """Whether a process may run a stage now."""
 
     DONE = auto()
@@ -140,17 +140,17 @@ class TurnState(Enum):
     FREE = auto()
 
 
-def next_turn(newest: UndoTurn, key: str, stage: Stage, now_ms: int) -> tuple[TurnState, UndoTurn]:
-    """The state of a stage by the newest entry of the turns, and the entry on which a new turn builds.
+def lease_state(newest: UndoTurn, key: str, stage: Stage, now_ms: int) -> tuple[LeaseState, UndoTurn]:
+    """The state of a stage by the newest entry of the ledger, and the entry on which a new lease builds.
 
     A late answer gives the compensation a new `key`, and its stages begin again.
     """
     done = newest.done if newest.key == key else 0
-    turn = UndoTurn(key, done, newest.doubt_until_ms)
+    entry = UndoTurn(key, done, newest.doubt_until_ms)
     if done >= stage:
-        return TurnState.DONE, turn
+        return LeaseState.DONE, entry
     is_leased = now_ms < newest.runs_until_ms < BARS_OLDER_REPLICAS.runs_until_ms
-    return (TurnState.TAKEN if is_leased else TurnState.FREE), turn
+    return (LeaseState.TAKEN if is_leased else LeaseState.FREE), entry
 
 
 # ---- retries --------------------------------------------------------------------------------------------------------

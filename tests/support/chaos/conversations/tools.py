@@ -9,7 +9,7 @@ import httpx
 from epochfence.agents import Fence, NotDone, Undo, fenced, is_refusal, this_call
 from epochfence.calls.rollback import RollbackExecutor
 from epochfence.calls.undoing import rules
-from epochfence.calls.undoing.undo_lock import Turns
+from epochfence.calls.undoing.undo_lease import UndoLease
 from tests.support.chaos.conversations import shop
 
 _MARGIN_S = 0.1
@@ -150,5 +150,5 @@ def patch_the_core(without: str | None) -> None:
         hold = RollbackExecutor.hold
         RollbackExecutor.hold = lambda executor, success, conversation, _: hold(executor, success, conversation, None)
     if without == "exclusive undo":
-        assert callable(Turns._write)
-        Turns._write = unrecorded
+        assert callable(UndoLease._write)
+        UndoLease._write = unrecorded
