@@ -37,7 +37,7 @@ INSTALL_PACKAGES ?= $(PIP_INSTALL) --no-compile
 INSTALL_FOR_ADK ?= $(BIN)/python -m pip --python $(GOOGLE_ADK) install --quiet --disable-pip-version-check --no-compile
 INSTALL_FOR_DOCS ?= $(DOCS)/bin/python -m pip install --quiet --disable-pip-version-check --no-compile
 
-.PHONY: help lock test-newest test-lowest test-pythons docs setup google-adk compiled demo test test-all bench bench-check kills explore seeds coverage chaos chaos-conversations chaos-mutants chaos-backlog mutation lint check container-images broker-start broker-stop clean
+.PHONY: help lock test-newest test-lowest test-pythons docs setup google-adk compiled demo test test-all compatibility bench bench-check kills explore seeds coverage chaos chaos-conversations chaos-mutants chaos-backlog mutation lint check container-images broker-start broker-stop clean
 
 help: ## List the commands
 	@grep -E '^[a-z-]+:.*## ' Makefile | sed -E 's/^([a-z-]+):.*## /\1\t/' | expand -t 20
@@ -117,6 +117,9 @@ test: lint $(if $(SUITES),compiled) ## Run lint, types, the quick tests, and one
 
 test-all: compiled google-adk ## Run the slow test suites, which `make test` leaves out: about half an hour
 	@$(BIN)/python -m tests.support.runner.suites $(or $(SUITES),rest)
+
+compatibility: setup ## Compare imperfect tools under faults on this tree and on the releases: a minute (ROWS='one_write/*': print these)
+	@set -f; $(BIN)/python -m $(if $(ROWS),tests.support.releases.table $(ROWS),pytest -q tests/unit/repository/test_compatibility_rules.py tests/system/test_compatibility_table.py)
 
 bench: compiled ## Measure throughput, latency and scale, and write docs/reference/performance.md: an hour (SECTIONS='file mcp': only these)
 	@PYTHONPATH=$(COMPILED) $(BIN)/python -m bench --write $(SECTIONS)

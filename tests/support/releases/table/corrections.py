@@ -1,0 +1,57 @@
+"""Rows that may be worse than on a release, because the changelog names the wrong result that was corrected."""
+
+import re
+from typing import NamedTuple
+
+from tests.support.releases.table.outcome import Loss
+
+_HEADINGS = ("Before you upgrade", "Corrected", "Fixed")
+
+
+class Correction(NamedTuple):
+    """`rows` is a regular expression. Such rows may have `losses` against `release`."""
+
+    release: str
+    rows: str
+    losses: set[Loss]
+    quotation: str
+
+    def excused(self, release: str, row: str) -> set[Loss]:
+        if release != self.release or not re.fullmatch(self.rows, row):
+            return set()
+        return self.losses - {Loss.TRUTH}
+
+    def is_named_in(self, changelog: str) -> bool:
+        """Whether a version after the release has the quotation among its corrections."""
+        newer = changelog[: changelog.index(f"\n## {self.release} ")]
+        sections = re.split(r"^#+ ", newer, flags=re.MULTILINE)
+        return bool(self.quotation) and any(self.quotation in text for text in sections if text.startswith(_HEADINGS))
+
+
+CORRECTIONS = [
+    # These requests did nothing, but the same errors come after a write.
+    Correction(
+        "0.4.0",
+        "(declares_every_http_error|reads_response_status|value_error_after_failed_write)/.*/(request_lost|503_for_3s)",
+        {Loss.ALERT, Loss.ERROR, Loss.RESULT},
+        'A timeout, reset or 5xx never counts as "no effect" through a built-in, HTTP or database exception class',
+    ),
+    Correction(
+        "0.4.0",
+        "reads_field_beside_secret/.*/422",
+        {Loss.RESULT},
+        "or a `SecretStr` stores only the class of its errors",
+    ),
+    Correction(
+        "0.4.0",
+        "inner_failure_caught_on_resource/.*",
+        {Loss.TIME},
+        "An inner call that shares a `resource` with its outer call raises `NotDone` only after its last undo",
+    ),
+    Correction(
+        "0.4.0",
+        "double_click/.*/undo/(answer_late|lands_late|422)",
+        {Loss.TIME},
+        'A repeated call of a tool with `idempotent=True` and `in_doubt="undo"` waits for a live first attempt',
+    ),
+]
