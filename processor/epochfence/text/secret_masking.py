@@ -29,7 +29,7 @@ _IN_AN_ERROR = re.compile(
     r"|(?<=[?&])([\w.-]{1,64}=)[^\s&'\"]+"  # a value in a query
     r"|\b((?:Bearer|Basic) )[\w.~+/=-]{8,}"
     # Password=x in a connection string, and 'password': 'x' or ['password', 'x'] in a printed value
-    rf"|((?i:{_ASSIGNED_NAMES}|passwd|pwd)(?:=|['\"][:,] ?))(?:'[^']*'|\"[^\"]*\"|[^\s;]+)"
+    rf"|((?i:{_ASSIGNED_NAMES}|passwd|pwd|cookie)(?:=|['\"][:,] ?))(?:'[^']*'|\"[^\"]*\"|[^\s;]+)"
 )
 _LONGEST_ERROR = 4_000
 

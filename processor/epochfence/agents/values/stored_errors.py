@@ -1,14 +1,30 @@
-"""A `no_effect` error in the log. A repeated call raises it again, with its class and its fields."""
+"""A `no_effect` error in the log. A repeated call raises it again, with its class, its fields and its status.
 
-from collections.abc import Iterator
+| what the log has | of the author's error | of a backend's error |
+|---|---|---|
+| usually | all | all but credentials |
+| beside an unlogged client | all but credentials and the client's texts | numbers and codes |
+| beside an unlogged value | the class | the class and the status |
+
+Earlier releases read `args` and `fields`, and ignore `bases`, `objects` and `response`.
+"""
+
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
+from dataclasses import replace
+from functools import cache
 from typing import Any
 
+from epochfence.agents.values.error_masking import Mask, attributes_of, fragments_in
 from epochfence.agents.values.serialization import Shape, needs_annotation, packed, unpacked
+from epochfence.agents.values.stored_responses import StoredMapping, restore_response, stored_response
 from epochfence.clients.bodies import NoBodyError, as_bytes
-from epochfence.clients.tool_errors.classification import is_refusal
-from epochfence.clients.tool_errors.declaration import ErrorTest, is_users_class
-from epochfence.clients.tool_errors.messages import is_withheld, message_of, reason_of
+from epochfence.clients.tool_errors.authorship import is_authors_class, is_raised_by_author
+from epochfence.clients.tool_errors.classification import classify
+from epochfence.clients.tool_errors.declaration import ErrorTest
+from epochfence.clients.tool_errors.messages import is_withheld, may_repeat_unlogged_value, message_of, reason_of
+from epochfence.clients.tool_errors.responses import http_response_of
+from epochfence.clients.tool_errors.table import ErrorKind, class_names, package_of
 from epochfence.text.secret_masking import without_credentials
 
 _OF_OS_ERROR = ("errno", "strerror", "filename")
@@ -16,88 +32,210 @@ _LARGEST_PART_BYTES = 16_384
 """A refusal that is too large for the log would leave its call in doubt, so larger parts are left out."""
 
 
-def stored_error(error: BaseException, declared: tuple[ErrorTest, ...], *, has_messages: bool = True) -> dict[str, Any]:
-    """Convert an exception to JSON. `has_messages` is the setting `error_messages`, for a library's text."""
-    kind = type(error)
-    base = next((test for test in declared if isinstance(test, type) and isinstance(error, test)), kind)
-    names = {"error": base.__name__, "class": kind.__qualname__, "module": kind.__module__}
-    is_of_library = _is_librarys_refusal(error)
-    if is_withheld(error) or (is_of_library and not has_messages):
-        return names | {"message": "", "args": []}
+def stored_error(
+    error: BaseException, declared: tuple[ErrorTest, ...], *, has_messages: bool = True, clients: Iterable[Any] = ()
+) -> dict[str, Any]:
+    """Convert an exception to JSON.
 
-    message = text_for_model(error)
-    args, shape = _storable(list(error.args)) or ([message], None)
-    attributes = vars(error) | {name: getattr(error, name) for name in _OF_OS_ERROR if isinstance(error, OSError)}
-    parts = {name: _storable(value) for name, value in attributes.items() if not name.startswith("__")}
-    fields = {name: part for name, part in parts.items() if part is not None and not needs_annotation(part[1])}
-    if is_of_library:
-        args = _without_credentials(args)
-        fields = _without_credentials(fields)
-    return names | {"message": message, "args": args, "shape": shape, "fields": fields}
+    `has_messages` is the setting `error_messages`, for a library's text. `clients` are the unlogged arguments.
+    """
+    base = next((test for test in declared if isinstance(test, type) and isinstance(error, test)), type(error))
+    stored = {"error": base.__name__, **_names_of(error), "message": "", "args": []}
+    is_of_backend = _is_of_backend(error)
+    if may_repeat_unlogged_value(error) or (is_of_backend and not has_messages):
+        return stored | _status_alone(error)
+
+    response = http_response_of(error)
+    mask = Mask(headers=None if response is None else response.headers)
+    if is_withheld(error):
+        mask = replace(mask, fragments=fragments_in(clients), only_codes=not _has_authors_fields(error))
+    else:
+        stored["message"] = text_for_model(error)
+    stored |= _plain_parts(error, mask if is_of_backend or is_withheld(error) else None)
+    return stored | _other_parts(error, mask, has_messages=has_messages)
 
 
 def text_for_model(error: BaseException) -> str:
-    """The author's own message as it is, or the reason in a library's error."""
-    if _is_librarys_refusal(error):
+    """The author's own message, or the reason in a library's error."""
+    message = message_of(error)[:_LARGEST_PART_BYTES]
+    if not _is_of_backend(error):
+        return message
+    if error.__cause__ is None or not is_raised_by_author(error):
         return reason_of(error)
-    return message_of(error)[:_LARGEST_PART_BYTES]
+    if classify(error).has_reason:
+        return f"{without_credentials(message)} ({reason_of(error.__cause__)})"
+    return without_credentials(message)
 
 
-def _is_librarys_refusal(error: BaseException) -> bool:
-    return not is_users_class(type(error)) and is_refusal(error)
+def refusal_text(error: BaseException | None) -> str:
+    """For a call in doubt: why its last request was refused. Empty if it was not."""
+    return text_for_model(error) if error is not None and classify(error).has_reason else ""
 
 
-def _without_credentials(form: Any) -> Any:
-    if isinstance(form, dict):
-        return {name: _without_credentials(item) for name, item in form.items()}
-    if isinstance(form, list | tuple):
-        return [_without_credentials(item) for item in form]
-    return without_credentials(form) if isinstance(form, str) else form
+def _is_of_backend(error: BaseException) -> bool:
+    """Whether the error has a library's class, and tells of a request."""
+    kind, response = classify(error)
+    tells_of_request = response is not None or kind in (ErrorKind.LOST, ErrorKind.TRANSIENT, ErrorKind.REFUSED)
+    return tells_of_request and not is_authors_class(type(error))
 
 
-def _storable(value: Any) -> tuple[Any, Shape] | None:
+def _has_authors_fields(error: BaseException) -> bool:
+    """Whether the author has chosen what the fields hold. A built-in exception has only a message."""
+    if is_authors_class(type(error)):
+        return True
+    return is_raised_by_author(error) and package_of(type(error)) != "builtins" and http_response_of(error) is None
+
+
+def _names_of(error: BaseException) -> dict[str, Any]:
+    """A library may create a class on first use, as botocore does. Another process then has only its bases."""
+    kind = type(error)
+    names: dict[str, Any] = {"class": kind.__qualname__, "module": kind.__module__}
+    bases = [[base.__module__, base.__qualname__] for base in kind.__mro__[1:] if package_of(base) == package_of(kind)]
+    if bases and _is_of_backend(error):
+        names["bases"] = bases
+    return names
+
+
+def _fields_of(error: BaseException) -> dict[str, Any]:
+    of_os_error = {name: getattr(error, name) for name in _OF_OS_ERROR if isinstance(error, OSError)}
+    return {name: value for name, value in (attributes_of(error) | of_os_error).items() if not name.startswith("__")}
+
+
+def _status_alone(error: BaseException) -> dict[str, Any]:
+    response = stored_response(error, None)
+    if response is None:
+        return {}
+    status = response["status"]
+    names = [name for name, value in _fields_of(error).items() if isinstance(value, int) and value == status]
+    return {"response": response, "fields": dict.fromkeys(names, (status, None))}
+
+
+def _plain_parts(error: BaseException, mask: Mask | None) -> dict[str, Any]:
+    """The arguments, and the fields that need no class."""
+    args, shape = _storable(list(error.args), mask) or _storable([text_for_model(error)], mask) or ([], None)
+    parts = {name: _storable(value, mask, name) for name, value in _fields_of(error).items()}
+    fields = {name: part for name, part in parts.items() if part is not None and not needs_annotation(part[1])}
+    return {"args": args, "shape": shape, "fields": fields}
+
+
+def _other_parts(error: BaseException, mask: Mask, *, has_messages: bool) -> dict[str, Any]:
+    """The response, and the fields that hold an enum, a model, an SDK's record or another error."""
+    objects: dict[str, Any] = {}
+    for name, value in _fields_of(error).items():
+        if isinstance(value, BaseException):
+            if has_messages:
+                inner_mask = replace(mask, only_codes=is_withheld(error))
+                inner = _names_of(value) | _plain_parts(value, inner_mask)
+                objects[name] = {"error": inner | {"response": stored_response(value, inner_mask)}}
+        elif "stripe.StripeObject" in class_names(value):
+            if record := _storable(value.to_dict(), mask):
+                objects[name] = {"record": record[0]}
+        elif (plain := _storable(value, None)) and needs_annotation(plain[1]):
+            exact = _storable(value, mask, name, exact=True)
+            if exact is not None and not needs_annotation(exact[1]):
+                objects[name] = {"value": exact}
+    parts = {"objects": objects, "response": stored_response(error, mask if has_messages else None)}
+    return {name: part for name, part in parts.items() if part}
+
+
+def _storable(value: Any, mask: Mask | None, name: str = "", *, exact: bool = False) -> tuple[Any, Shape] | None:
     if isinstance(value, Iterator):  # such as the body of urllib's error, which the caller still wants to read
         return None
     with suppress(NoBodyError, RecursionError):
-        pair = packed(value)
-        if len(as_bytes(list(pair))) <= _LARGEST_PART_BYTES:
-            return pair
+        form, shape = packed(value if mask is None else mask.apply(value, name), exact=exact)
+        if mask is not None and (exact or needs_annotation(shape)):
+            form = mask.apply(form, name)  # the texts within an object show only now
+        if len(as_bytes([form, shape])) <= _LARGEST_PART_BYTES:
+            return form, shape
     return None
+
+
+# ---- back to an exception -------------------------------------------------------------------------------------------
 
 
 def rebuilt_error(stored: dict[str, Any], declared: tuple[ErrorTest, ...]) -> BaseException | None:
     """The exception that a function has raised earlier. None if today's code does not declare or know its class."""
     for kind in _classes_for(stored, declared):
         with suppress(Exception):  # the class needs an object that the log does not have
-            return _instance_of(kind, stored)
+            error = _instance_of(kind, stored)
+            if is_authors_class(kind) or _is_printable(error):
+                return error
+            return _instance_of(_stand_in_for(kind), stored)
     return None
 
 
 def _classes_for(stored: dict[str, Any], declared: tuple[ErrorTest, ...]) -> Iterator[type[BaseException]]:
     """The classes that the error may get, the best first. Nothing is imported for a name in the log."""
     for test in declared:
-        if not isinstance(test, type):
-            name = (stored.get("module"), stored.get("class"))
-            yield from (kind for kind in _subclasses(Exception) if (kind.__module__, kind.__qualname__) == name)
-        elif test.__name__ == stored.get("error"):
-            yield from (kind for kind in _subclasses(test) if kind.__qualname__ == stored.get("class"))
+        if isinstance(test, type) and test.__name__ == stored.get("error"):
+            yield from _merged([kind for kind in _subclasses(test) if kind.__qualname__ == stored.get("class")])
             yield test
+    if not all(isinstance(test, type) for test in declared):
+        yield from _loaded_classes(stored)
+
+
+def _loaded_classes(stored: dict[str, Any]) -> Iterator[type[BaseException]]:
+    for name in ([stored.get("module"), stored.get("class")], *stored.get("bases", ())):
+        yield from _merged([kind for kind in _subclasses(Exception) if [kind.__module__, kind.__qualname__] == name])
+
+
+def _merged(namesakes: list[type[BaseException]]) -> list[type[BaseException]]:
+    """botocore has a class of one name for each session and service. The handler may name any of them."""
+    if len(namesakes) > 1 and all(kind.__module__ == "botocore.errorfactory" for kind in namesakes):
+        return [_stand_in_for(*namesakes)]
+    return namesakes
+
+
+class _StandIn:
+    """A base for a subclass that can be printed without the library's objects."""
+
+    __str__ = BaseException.__str__
+    __repr__ = BaseException.__repr__
+
+
+def _new_stand_in(*kinds: type[BaseException]) -> type[BaseException]:
+    first = kinds[0]
+    return type(first.__name__, (_StandIn, *kinds), {"__module__": first.__module__})
+
+
+_stand_in_for: Callable[..., type[BaseException]] = cache(_new_stand_in)
+
+
+def _is_printable(error: BaseException) -> bool:
+    with suppress(Exception):
+        str(error)
+        repr(error)
+        return True
+    return False
 
 
 def _instance_of(kind: type[BaseException], stored: dict[str, Any]) -> BaseException:
     args = unpacked(stored["args"], stored.get("shape"))
     error = kind.__new__(kind, *args)
-    error.args = tuple(args)
+    object.__setattr__(error, "args", tuple(args))  # also for a frozen dataclass
     for name, (form, shape) in stored.get("fields", {}).items():
         if form is not None or name not in _OF_OS_ERROR:
             with suppress(AttributeError):
-                setattr(error, name, unpacked(form, shape))
-    if not is_users_class(kind):
-        str(error)  # raises if a needed field is missing
+                object.__setattr__(error, name, unpacked(form, shape))
+    for name, part in stored.get("objects", {}).items():
+        with suppress(Exception):  # today's code lacks the field's class
+            object.__setattr__(error, name, _rebuilt_object(part))
+    if stored.get("response"):
+        with suppress(Exception):  # another version of the library
+            restore_response(error, stored["response"])
     return error
 
 
+def _rebuilt_object(part: dict[str, Any]) -> Any:
+    if "error" in part:
+        return _instance_of(next(_loaded_classes(part["error"])), part["error"])
+    if "record" in part:
+        return StoredMapping(part["record"])
+    return unpacked(*part["value"])
+
+
 def _subclasses(kind: type[BaseException]) -> Iterator[type[BaseException]]:
-    yield kind
-    for below in kind.__subclasses__():
-        yield from _subclasses(below)
+    if _StandIn not in kind.__bases__:
+        yield kind
+        for below in kind.__subclasses__():
+            yield from _subclasses(below)

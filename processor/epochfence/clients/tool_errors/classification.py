@@ -1,9 +1,12 @@
 """Classifies an exception by the table. It reads classes and status codes, and never a message.
 
-1. The outermost error that the table knows decides, following `__cause__`. A bug decides only if no cause does.
+1. The outermost error that has a status, or that the table knows, decides, following `__cause__`. The status in an
+   author's own class decides only if no cause does.
 2. An error that follows a lost request is LOST too. The library's retry or the tool's own may have met the first
    request's effect.
 3. A group of errors is never a refusal, because other tasks of the group may have sent requests.
+4. If we do not know an SDK's retries, a status that an earlier write can explain is UNKNOWN.
+5. A rate limit on a read is LOST, because the read may be a poll after the write.
 """
 
 from collections.abc import Callable, Iterator
@@ -13,11 +16,13 @@ from http import HTTPStatus
 from typing import NamedTuple
 
 from epochfence.clients.tool_errors import table
+from epochfence.clients.tool_errors.authorship import is_authors_class
 from epochfence.clients.tool_errors.responses import (
     HttpResponse,
     http_response_of,
     smtp_reply_of,
     sqlstate_of,
+    values_at,
     was_resent_by_urllib3,
 )
 from epochfence.clients.tool_errors.table import ErrorKind, class_names, package_of
@@ -39,6 +44,14 @@ class Classification(NamedTuple):
         """Whether the status is 409, which a retry also gets while an earlier request has its key."""
         return self.response is not None and self.response.status == HTTPStatus.CONFLICT
 
+    @property
+    def has_reason(self) -> bool:
+        """Whether the last request was refused or never sent. An earlier one may still have an effect."""
+        if self.kind in _NOT_CARRIED_OUT:
+            return True
+        response = self.response
+        return response is not None and response.status in table.BY_HTTP_STATUS and not response.follows_doubt
+
     def retry_after_ms(self, now_ms: int) -> int | None:
         """The delay that the backend asks for, or None. `Retry-After` has seconds or a date (RFC 9110, 10.2.3)."""
         from email.utils import parsedate_to_datetime  # slow to import
@@ -59,24 +72,39 @@ class Classification(NamedTuple):
 def is_refusal(error: BaseException) -> bool:
     """Whether the request that has caused this error was refused or never sent. Use it as `no_effect=is_refusal`.
 
-    It knows the errors of httpx, requests, aiohttp, urllib, botocore, stripe, smtplib, and database drivers with or
-    without SQLAlchemy. It speaks of one request, so declare it only for a tool that has written nothing before.
+    It reads the status in the error of any HTTP or gRPC SDK, and knows smtplib and the database drivers. It speaks of
+    one request, so declare it only for a tool whose only write is its last request.
     """
     return classify(error).kind in _NOT_CARRIED_OUT
 
 
 def classify(error: BaseException) -> Classification:
     """The kind of an exception, by the rules of this module."""
-    fallback = ErrorKind.UNKNOWN
+    fallback = Classification(ErrorKind.UNKNOWN)
     for cause in _chain(error, lambda each: each.__cause__):
-        kind = _kind_of(cause)
-        if kind in _NOT_CARRIED_OUT and _follows_lost_request(cause, kind):
-            kind = ErrorKind.LOST
+        kind = own_kind_of(cause)
+        response = http_response_of(cause)
+        if kind is ErrorKind.UNKNOWN and response is None:
+            continue
         if kind is ErrorKind.BUG:
-            fallback = kind
-        elif kind is not ErrorKind.UNKNOWN:
-            return Classification(kind, http_response_of(cause))
-    return Classification(fallback)
+            fallback = Classification(kind)
+            continue
+        if _follows_lost_request(cause, kind):
+            kind = ErrorKind.LOST
+        if response is None or response.has_known_retries or not is_authors_class(type(cause)):
+            return Classification(kind, response)
+        fallback = Classification(kind, response)
+    return fallback
+
+
+def shows_lost_request(error: BaseException) -> bool:
+    """Whether the error is LOST, or says nothing itself and was raised while such an error was handled."""
+    kinds = (classify(each).kind for each in _chain(error, _earlier))
+    return next((kind for kind in kinds if kind not in (ErrorKind.UNKNOWN, ErrorKind.BUG)), None) is ErrorKind.LOST
+
+
+def _earlier(error: BaseException) -> BaseException | None:
+    return error.__cause__ if error.__context__ is None else error.__context__
 
 
 def _chain(
@@ -93,17 +121,24 @@ def _chain(
 def _follows_lost_request(error: BaseException, kind: ErrorKind) -> bool:
     """Whether the error was raised while a lost request was handled.
 
-    A failure to connect has the errors of lower layers behind it, such as a TimeoutError. Those are no other request.
+    A failure to connect has the errors of lower layers behind it, down to that of the socket, such as a TimeoutError.
+    That one is no other request, but whatever lies behind it is.
     """
     has_answer = kind is ErrorKind.REFUSED or http_response_of(error) is not None
-    for earlier in _chain(error.__context__, lambda each: each.__context__):
-        is_other_request = has_answer or package_of(type(earlier)) == package_of(type(error))
-        if is_other_request and _kind_of(earlier) is ErrorKind.LOST:
+    is_past_socket = has_answer or _is_of_socket(error)
+    for earlier in _chain(_earlier(error), _earlier):
+        if not is_past_socket and _is_of_socket(earlier):
+            is_past_socket = True
+        elif own_kind_of(earlier) is ErrorKind.LOST:
             return True
     return False
 
 
-def _kind_of(error: BaseException) -> ErrorKind:
+def _is_of_socket(error: BaseException) -> bool:
+    return isinstance(error, OSError) and package_of(type(error)) in ("builtins", "socket", "ssl")
+
+
+def own_kind_of(error: BaseException) -> ErrorKind:
     """The row of the table for one exception, without its causes."""
     if isinstance(error, BaseExceptionGroup):
         is_lost = any(classify(member).kind is ErrorKind.LOST for member in error.exceptions)
@@ -116,7 +151,10 @@ def _kind_of(error: BaseException) -> ErrorKind:
 
 def _kind_by_code(error: BaseException) -> ErrorKind | None:
     if (response := http_response_of(error)) is not None:
-        return _kind_of_response(response)
+        is_transport_error = not response.has_known_retries and _kind_by_class(error) is ErrorKind.LOST
+        return ErrorKind.LOST if is_transport_error else _kind_of_response(response)
+    if package_of(type(error)) == "mcp":
+        return table.BY_MCP_CODE.get(next(values_at(error, "error.code"), 0))
     if (reply := smtp_reply_of(error)) is not None:
         return table.BY_SMTP_DIGIT.get(reply // 100)
     if sqlstate := sqlstate_of(error):
@@ -131,7 +169,12 @@ def _kind_of_response(response: HttpResponse) -> ErrorKind:
         kind = ErrorKind.LOST if is_key_in_use else ErrorKind.TRANSIENT
     if response.follows_doubt or (response.hides_retries and kind is ErrorKind.TRANSIENT):
         return ErrorKind.LOST
-    return kind
+    is_rate_limit = response.status == HTTPStatus.TOO_MANY_REQUESTS or response.retry_after is not None
+    if kind is ErrorKind.LOST or (is_rate_limit and response.answers_read):
+        return ErrorKind.LOST
+    if response.has_known_retries or (kind is ErrorKind.REFUSED and response.status in table.FAULTS_OF_THE_REQUEST):
+        return kind
+    return ErrorKind.UNKNOWN
 
 
 def _kind_by_class(error: BaseException) -> ErrorKind:
@@ -139,6 +182,6 @@ def _kind_by_class(error: BaseException) -> ErrorKind:
     if not table.WRAPPERS.isdisjoint(names) and not was_resent_by_urllib3(error):
         parts = (getattr(error, "reason", None), *error.args, error.__cause__)
         wrapped = next((part for part in parts if isinstance(part, BaseException)), None)
-        if wrapped is not None and _kind_of(wrapped) is ErrorKind.TRANSIENT:
+        if wrapped is not None and own_kind_of(wrapped) is ErrorKind.TRANSIENT:
             return ErrorKind.TRANSIENT
     return next((table.BY_CLASS[name] for name in names if name in table.BY_CLASS), ErrorKind.UNKNOWN)

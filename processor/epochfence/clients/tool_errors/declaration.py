@@ -1,16 +1,21 @@
 """The option `no_effect`: the author's word that a tool has done nothing if it raises certain errors.
 
-The word is believed, with one exception. A lost request may have an effect, so no class of a library covers it.
+A lost request may have an effect, so how far the word is believed depends on whose error it is:
+
+1. A class of the author is always believed.
+2. Another class that the author raises is believed whatever its cause, unless it stands for a lost request itself.
+3. An error that a library raises is believed unless it, or an error behind it, shows a lost request.
 """
 
 import inspect
-import sys
 from collections.abc import Callable
 from typing import Any
 
-from epochfence.clients.tool_errors.classification import classify, is_refusal
+from epochfence.clients.tool_errors.authorship import is_authors_class, is_raised_by_author, note_declaring_package
+from epochfence.clients.tool_errors.classification import classify, is_refusal, own_kind_of, shows_lost_request
 from epochfence.clients.tool_errors.messages import add_advice
-from epochfence.clients.tool_errors.table import LIBRARIES, ErrorKind, package_of
+from epochfence.clients.tool_errors.responses import http_response_of
+from epochfence.clients.tool_errors.table import ErrorKind
 from epochfence.errors import UsageError
 from epochfence.logger import Log
 
@@ -20,7 +25,12 @@ ErrorTest = type[Exception] | Callable[[Any], object]
 """A class of exceptions, or a predicate that gets an exception."""
 NoEffectOption = ErrorTest | tuple[ErrorTest, ...]
 
-_DECLARE_IT = "The request was not carried out. If the tool writes nothing before it, add no_effect=is_refusal."
+_DECLARE_IT = "The request was not carried out. If the tool's only write is its last request, add no_effect=is_refusal."
+_DECLARE_THE_STATUS = (
+    "an earlier request of the SDK could explain this status. If its retries are off, and the tool's only write is its "
+    "last request, add a predicate for this status to no_effect"
+)
+_RAISE_YOUR_OWN = "where the tool cannot have written yet, raise an exception class of your own, and declare that one"
 
 
 def error_tests(option: object) -> tuple[ErrorTest, ...]:
@@ -33,13 +43,8 @@ def error_tests(option: object) -> tuple[ErrorTest, ...]:
     is_other_class = isinstance(option, type) and not issubclass(option, BaseException)
     if not callable(option) or is_other_class or inspect.iscoroutinefunction(option):
         raise UsageError(f"no_effect takes exception classes and plain predicates such as is_refusal: {option!r:.60}")
+    note_declaring_package()
     return (option,)
-
-
-def is_users_class(kind: type) -> bool:
-    """Whether a class belongs neither to Python nor to a library that the table knows."""
-    package = package_of(kind)
-    return package not in LIBRARIES and package not in sys.stdlib_module_names
 
 
 def _apply(test: ErrorTest, error: BaseException) -> bool | type[Exception]:
@@ -66,7 +71,11 @@ class NoEffectDeclaration:
         if not matching:
             return False
         named = [test if isinstance(test, type) else type(error) for test in matching]
-        return any(map(is_users_class, named)) or classify(error).kind is not ErrorKind.LOST
+        if any(map(is_authors_class, named)):
+            return True
+        if is_raised_by_author(error) and http_response_of(error) is None:
+            return own_kind_of(error) is not ErrorKind.LOST
+        return not shows_lost_request(error)
 
     def advise_on(self, error: BaseException) -> None:
         """Tell the author what to declare, after an error that is not covered."""
@@ -74,15 +83,22 @@ class NoEffectDeclaration:
         for result in results:
             if isinstance(result, type):
                 self._warn_once("a predicate of no_effect has raised", result, "let it accept any exception")
+        kind, response = classify(error)
         if True in results:
-            advice = "use no_effect=is_refusal"
-            self._warn_once("no_effect names the error of a lost request, so it is ignored for it", type(error), advice)
+            message = "no_effect names what may be the error of a lost request, so its call is in doubt"
+            self._warn_once(message, type(error), _RAISE_YOUR_OWN)
+        elif is_refusal(error) and response is not None and response.answers_read:
+            self._warn_once("a refused read leaves its call in doubt", type(error), _RAISE_YOUR_OWN)
         elif is_refusal(error):
             add_advice(error, _DECLARE_IT)
             self._warn_once("a refused request leaves its call in doubt", type(error), _DECLARE_IT)
-        elif is_refusal in self._tests and classify(error).kind is ErrorKind.UNKNOWN:
-            advice = "if this error is a refusal, add its class or a predicate of your own to no_effect"
-            self._warn_once("is_refusal does not know this error, so its call is in doubt", type(error), advice)
+        elif is_refusal in self._tests and kind is ErrorKind.UNKNOWN:
+            if response is None:
+                message = "is_refusal does not know this error, so its call is in doubt"
+                self._warn_once(message, type(error), _RAISE_YOUR_OWN)
+            else:
+                message = f"is_refusal does not cover {response.label} of this SDK, so its call is in doubt"
+                self._warn_once(message, type(error), _DECLARE_THE_STATUS)
 
     def _warn_once(self, message: str, error_class: type, advice: str) -> None:
         if message not in self._warned:

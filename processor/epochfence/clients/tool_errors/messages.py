@@ -12,21 +12,36 @@ from epochfence.protocol.conventions.remarks import bounded
 from epochfence.text.secret_masking import without_credentials
 
 _WITHHELD = "__withheld_from_the_log__"
+_BESIDE_A_VALUE = "__raised_beside_an_unlogged_value__"
 _ADVICE = "__advice_for_the_log__"
 
 
-def withhold_message(error: BaseException) -> None:
-    """Keep the message of this error out of the log, and that of each error which is raised because of it."""
+def withhold_message(error: BaseException, *, only_clients: bool = False) -> None:
+    """Keep the message of this error out of the log, and that of each error which is raised because of it.
+
+    `only_clients`: all that is unlogged are client objects, so a declared error may keep its fields.
+    """
     vars(error)[_WITHHELD] = True
+    if not only_clients:
+        vars(error)[_BESIDE_A_VALUE] = True
 
 
 def is_withheld(error: BaseException) -> bool:
-    """Whether the error, or one behind it, may contain an unlogged value."""
+    """Whether the error, or one behind it, may contain a part of something unlogged."""
+    return _has_mark(error, _WITHHELD)
+
+
+def may_repeat_unlogged_value(error: BaseException) -> bool:
+    """Whether the error is withheld for more than a client object."""
+    return _has_mark(error, _BESIDE_A_VALUE)
+
+
+def _has_mark(error: BaseException, mark: str) -> bool:
     seen = set[int]()
     pending = [error]
     while pending:
         each = pending.pop()
-        if _WITHHELD in vars(each):
+        if mark in vars(each):
             return True
         seen.add(id(each))
         members = each.exceptions if isinstance(each, BaseExceptionGroup) else ()
@@ -62,5 +77,5 @@ def reason_of(error: BaseException) -> str:
     if response is not None:
         with suppress(Exception):  # a streamed body that was not read
             if body := response.read_body():
-                reason = f"HTTP {response.status}: {body}"
+                reason = f"{response.label}: {body}"
     return bounded(without_credentials(reason))

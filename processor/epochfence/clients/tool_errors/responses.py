@@ -1,12 +1,21 @@
-"""Finds the backend's response in an exception. Each library keeps it in other attributes."""
+"""Finds the backend's response in an exception.
+
+One reader serves every SDK, by the usual names of attributes. For some libraries we also know how they retry.
+"""
 
 import traceback
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from operator import attrgetter
 from typing import Any
 
-from epochfence.clients.tool_errors.table import BY_HTTP_STATUS, class_names
+from epochfence.clients.tool_errors.table import BY_HTTP_STATUS, OWN_ANSWERS, STATUS_OF_GRPC_CODE, class_names
+
+_STATUS = "status_code status http_status resp.status response.status_code response.status"
+_HEADERS = "response.headers headers resp"
+_METHOD = "response.request.method request.method request_info.method response.http_verb method"
+_BODY = "response.text body content"
 
 _REDIRECTS_WITHOUT_EFFECT = (301, 307, 308)
 """A 302 or a 303 may answer a POST that was carried out."""
@@ -17,57 +26,97 @@ class HttpResponse:
     """The facts of an error response."""
 
     status: int
-    headers: Any
+    headers: Any = None
+    method: str = ""
+    """That of the request, if the error shows it."""
+    grpc_code: str = ""
+    """The name of the gRPC code for which `status` stands."""
     service_code: str = ""
     """The API's own code, after the name of its library."""
+    has_known_retries: bool = False
+    """Whether we know when the library sends a request again."""
     follows_doubt: bool = False
     """Whether the library has sent an earlier request that may have been carried out."""
     hides_retries: bool = False
     """Whether the library may have sent such a request without a trace."""
     read_body: Callable[[], str] = str
-    """Gives the body if the error's message lacks it. The body stays readable for the caller. This may raise."""
+    """Gives the body if the error has it. The body stays readable for the caller. This may raise."""
 
     @property
     def retry_after(self) -> str | None:
         """The value of the header `Retry-After`."""
         headers = (self.headers or {}).items()
-        return next((str(value) for name, value in headers if name.lower() == "retry-after"), None)
+        return next((str(value) for name, value in headers if str(name).lower() == "retry-after"), None)
+
+    @property
+    def label(self) -> str:
+        """The status in a message."""
+        return f"gRPC {self.grpc_code}" if self.grpc_code else f"HTTP {self.status}"
+
+    @property
+    def answers_read(self) -> bool:
+        """Whether the request is known to be a read."""
+        return self.method in ("GET", "HEAD")
 
 
 def http_response_of(error: BaseException) -> HttpResponse | None:
-    """The response in this exception itself. None if there is none, as in an exception that was made by hand."""
-    for name in class_names(error):
-        if name in _READERS:
-            with suppress(AttributeError, KeyError, TypeError, ValueError):
-                return _READERS[name](error)
+    """The error response in this exception itself, or None."""
+    names = class_names(error)
+    if not OWN_ANSWERS.isdisjoint(names):
+        return None
+    known = next((_KNOWN_RETRIES[name] for name in names if name in _KNOWN_RETRIES), None)
+    with suppress(Exception):  # it has no status, or was made by hand
+        if known is not None:
+            return replace(known(error), has_known_retries=True)
+        response = _of_grpc(error) if "grpc.RpcError" in names else _of_any_sdk(error)
+        if response.status >= 300:
+            return response
     return None
 
 
-def _may_have_written(redirects: Iterable[int]) -> bool:
-    """A challenge for credentials is in a response's history too."""
-    return any(status not in _REDIRECTS_WITHOUT_EFFECT and status not in BY_HTTP_STATUS for status in redirects)
+def values_at(holder: object, paths: str) -> Iterator[Any]:
+    """The values other than None at these dotted paths, which spaces separate."""
+    for path in paths.split():
+        with suppress(Exception):  # a property may raise anything
+            if (value := attrgetter(path)(holder)) is not None:
+                yield value
 
 
-def _of_httpx(error: Any) -> HttpResponse:
-    response = error.response
-    follows_doubt = _may_have_written(earlier.status_code for earlier in response.history)
+def status_in(holder: object) -> int | None:
+    """The HTTP status in an exception or in a response."""
+    statuses = (value for value in values_at(holder, _STATUS) if isinstance(value, int) and 200 <= value < 600)
+    return next(map(int, statuses), None)
+
+
+def text_at(holder: object, paths: str) -> str:
+    """The first text or bytes at these paths, or an empty text."""
+    text = next((value for value in values_at(holder, paths) if isinstance(value, str | bytes)), "")
+    return text.decode(errors="replace") if isinstance(text, bytes) else text
+
+
+def _of_any_sdk(error: BaseException) -> HttpResponse:
+    status = status_in(error)
+    if status is None:
+        raise LookupError("the error has no status")
     return HttpResponse(
-        int(response.status_code), response.headers, follows_doubt=follows_doubt, read_body=lambda: response.text
+        status,
+        headers=next((value for value in values_at(error, _HEADERS) if hasattr(value, "items")), None),
+        method=text_at(error, _METHOD).upper(),
+        follows_doubt=_shows_earlier_write(error),
+        read_body=lambda: text_at(error, _BODY),
     )
 
 
-def _of_requests(error: Any) -> HttpResponse:
-    """An adapter with `max_retries` leaves its earlier requests in urllib3's response. A lost one has no status."""
-    response = error.response
-    retries = getattr(response.raw, "retries", None)
-    statuses = [earlier.status_code for earlier in response.history]
-    statuses += [earlier.status for earlier in getattr(retries, "history", ())]
-    return HttpResponse(
-        int(response.status_code),
-        response.headers,
-        follows_doubt=_may_have_written(statuses),
-        read_body=lambda: response.text,
-    )
+def _shows_earlier_write(error: BaseException) -> bool:
+    """A history has redirects, challenges for credentials, and urllib3's retries. A lost request has no status."""
+    histories = values_at(error, "history response.history response.raw.retries.history")
+    statuses = [status_in(earlier) for history in histories for earlier in history]
+    return any(status not in _REDIRECTS_WITHOUT_EFFECT and status not in BY_HTTP_STATUS for status in statuses)
+
+
+def _of_grpc(error: Any) -> HttpResponse:
+    name = error.code().name
+    return HttpResponse(STATUS_OF_GRPC_CODE.get(name, 500), grpc_code=name, read_body=lambda: error.details())
 
 
 def _of_aiohttp(error: Any) -> HttpResponse:
@@ -76,15 +125,18 @@ def _of_aiohttp(error: Any) -> HttpResponse:
     client_reqrep.py gives a response that cannot be parsed the status 400, with the parser's error as the cause.
     client.py sends a PUT or a DELETE again after a disconnect, without a trace. It may meet its own effect then.
     """
+    response = _of_any_sdk(error)
     is_unparsed = error.__cause__ is not None and "aiohttp.HttpProcessingError" in class_names(error.__cause__)
-    may_be_resent = getattr(error.request_info, "method", None) in ("PUT", "DELETE")
-    may_meet_itself = may_be_resent and error.status in (404, 409, 410, 412)
-    follows_doubt = is_unparsed or may_meet_itself or _may_have_written(earlier.status for earlier in error.history)
-    return HttpResponse(int(error.status), error.headers, follows_doubt=follows_doubt, hides_retries=may_be_resent)
+    may_be_resent = response.method in ("PUT", "DELETE")
+    may_meet_itself = may_be_resent and response.status in (404, 409, 410, 412)
+    follows_doubt = is_unparsed or may_meet_itself or response.follows_doubt
+    return replace(response, follows_doubt=follows_doubt, hides_retries=may_be_resent)
 
 
 def _of_urllib(error: Any) -> HttpResponse:
-    return HttpResponse(int(error.code), error.headers, read_body=lambda: error.fp.peek().decode(errors="replace"))
+    """`fp` is the response of http.client, which alone knows the method."""
+    method = text_at(error, "fp._method")
+    return replace(_of_any_sdk(error), method=method, read_body=lambda: error.fp.peek().decode(errors="replace"))
 
 
 def _of_botocore(error: Any) -> HttpResponse:
@@ -100,10 +152,9 @@ def _of_botocore(error: Any) -> HttpResponse:
 
 def _of_stripe(error: Any) -> HttpResponse:
     """An IdempotencyError says that an earlier request had this key."""
-    return HttpResponse(
-        int(error.http_status),
-        error.headers,
-        service_code=f"stripe.{error.code or getattr(error.error, 'code', None)}",
+    return replace(
+        _of_any_sdk(error),
+        service_code=f"stripe.{text_at(error, 'code error.code')}",
         follows_doubt="stripe.IdempotencyError" in class_names(error) or error.http_status == 409,
         hides_retries=True,
     )
@@ -112,13 +163,13 @@ def _of_stripe(error: Any) -> HttpResponse:
 def _of_openai(error: Any) -> HttpResponse:
     """_base_client.py counts its retries in a header of the request. Anthropic's SDK does the same."""
     was_retried = error.request.headers.get("x-stainless-retry-count") != "0"
-    return HttpResponse(int(error.status_code), error.response.headers, follows_doubt=was_retried)
+    return replace(_of_any_sdk(error), follows_doubt=was_retried)
 
 
-_READERS: dict[str, Callable[[Any], HttpResponse]] = {
-    "httpx.HTTPStatusError": _of_httpx,
-    "httpx2.HTTPStatusError": _of_httpx,
-    "requests.HTTPError": _of_requests,
+_KNOWN_RETRIES: dict[str, Callable[[Any], HttpResponse]] = {
+    "httpx.HTTPStatusError": _of_any_sdk,
+    "httpx2.HTTPStatusError": _of_any_sdk,
+    "requests.HTTPError": _of_any_sdk,
     "aiohttp.ClientResponseError": _of_aiohttp,
     "urllib.HTTPError": _of_urllib,
     "botocore.ClientError": _of_botocore,

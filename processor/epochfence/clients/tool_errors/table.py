@@ -32,6 +32,7 @@ BY_CLASS = {
     **_rows(TRANSIENT, "socket", "gaierror"),
     **_rows(LOST, "ssl", "SSLError"),
     **_rows(TRANSIENT, "ssl", "SSLCertVerificationError"),
+    **_rows(UNKNOWN, "ssl", "SSLWantReadError SSLWantWriteError"),  # a non-blocking socket only has to wait
     **_rows(LOST, "http", "HTTPException"),
     # urllib/request.py: `do_open` wraps the errors of connecting and of sending.
     **_rows(LOST, "urllib", "URLError"),
@@ -80,6 +81,36 @@ BY_HTTP_STATUS = {
     **dict.fromkeys((421, 423, 425, 429), TRANSIENT),
 }
 
+FAULTS_OF_THE_REQUEST = frozenset((400, 401, 405, 406, 407, 411, 413, 414, 415, 422, 426, 428, 431))
+"""The statuses that the first of several equal requests would have got too.
+
+An earlier write explains the others: it has spent the funds (402) or the quota (403, 429), or changed the resource.
+"""
+
+STATUS_OF_GRPC_CODE = {
+    # The HTTP status with the same meaning for an effect. Any other code counts as 500.
+    "INVALID_ARGUMENT": 400,
+    "UNAUTHENTICATED": 401,
+    "PERMISSION_DENIED": 403,
+    "NOT_FOUND": 404,
+    "ALREADY_EXISTS": 409,
+    "ABORTED": 409,
+    "FAILED_PRECONDITION": 412,
+    "OUT_OF_RANGE": 416,
+    "RESOURCE_EXHAUSTED": 429,
+}
+
+OWN_ANSWERS = frozenset(
+    (
+        *(f"{package}.HTTPException" for package in ("starlette", "litestar", "werkzeug", "aiohttp")),
+        *("rest_framework.APIException", "ninja.HttpError", "falcon.HTTPError", "sanic.SanicException"),
+    )
+)
+"""A web application raises these to answer its own client. Their status is not that of a backend."""
+
+BY_MCP_CODE = dict.fromkeys((-32000, -32001, 408), LOST)
+"""The MCP SDK's codes for a closed connection and for a timeout. Its version 1 uses 408."""
+
 BY_SERVICE_CODE = {
     # botocore/retries/standard.py: AWS sends these with status 400 or 503.
     **_rows(
@@ -110,8 +141,8 @@ BY_SQLITE_CODE = {5: TRANSIENT, 6: TRANSIENT, 8: REFUSED}
 BY_SMTP_DIGIT = {4: TRANSIENT, 5: REFUSED}
 """By the first digit of the reply: RFC 5321, section 4.2.1."""
 
-LIBRARIES = frozenset(name.partition(".")[0] for name in BY_CLASS) | {"fastmcp", "langchain_core", "pydantic_ai"}
-"""A class of these packages is not the user's own. The frameworks wrap the errors of a ready-made tool."""
+LIBRARIES = frozenset(name.partition(".")[0] for name in BY_CLASS)
+"""These are libraries wherever their files lie."""
 
 
 def package_of(kind: type) -> str:
@@ -119,6 +150,6 @@ def package_of(kind: type) -> str:
     return str(kind.__module__).partition(".")[0]
 
 
-def class_names(error: BaseException) -> list[str]:
+def class_names(error: object) -> list[str]:
     """The names of the error's class and of its bases, as the table writes them."""
     return [f"{package_of(kind)}.{kind.__name__}" for kind in type(error).__mro__]

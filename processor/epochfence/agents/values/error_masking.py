@@ -1,0 +1,139 @@
+"""Removes credentials from the parts of an error before the log stores them. The parts keep their structure."""
+
+import json
+import re
+from collections import deque
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from itertools import groupby, islice
+from numbers import Number
+from types import ModuleType
+from typing import Any
+
+from epochfence.agents.values.serialization import is_secret, packed
+from epochfence.clients.bodies import NoBodyError
+from epochfence.text.secret_masking import is_secret_name, without_credentials
+
+_MASK = "***"
+_HARMLESS_HEADER = re.compile(r"content-type|retry-after|etag|status|.*rate-?limit.*|.*request-?id", re.IGNORECASE)
+_CODE = re.compile(r"[A-Za-z_.]{0,48}|\d[\dA-Z]{1,4}")
+"""As in `card_declined`, `ConditionalCheckFailedException` and `23505`."""
+_SHORTEST_SECRET = 4
+_FRAGMENT = 8
+"""A secret may be cut, so this many of its characters in a row count as the secret."""
+_MOST_PARTS = 2_000
+_LONGEST_TEXT = 4_000
+
+
+def is_client(unlogged: Any) -> bool:
+    """Whether an unlogged argument is no data: an object without a JSON form, or None in its place."""
+    if isinstance(unlogged, Collection | Iterator | Number):
+        return False
+    try:
+        packed(unlogged)
+    except (NoBodyError, RecursionError):
+        return True
+    return unlogged is None
+
+
+def attributes_of(holder: object) -> dict[str, Any]:
+    """The attributes of an object itself, also those in slots."""
+    state = object.__getstate__(holder)
+    in_slots = state[1] if isinstance(state, tuple) else {}
+    return {**getattr(holder, "__dict__", {}), **in_slots}
+
+
+def fragments_in(clients: Iterable[Any]) -> frozenset[str]:
+    """The pieces of text by which an error would show what these objects hold."""
+    texts = {text[:_LONGEST_TEXT] for client in clients for text in _held_by(client) if len(text) >= _SHORTEST_SECRET}
+    return frozenset(text[at : at + _FRAGMENT] for text in texts for at in range(max(len(text) - _FRAGMENT, 0) + 1))
+
+
+def _held_by(client: object) -> Iterator[str]:
+    """The texts in a client's own attributes, and those further inside that have the name of a secret.
+
+    An object without a public method is a record, so all of its texts count.
+    """
+    has_methods = any(callable(getattr(type(client), name, None)) for name in dir(type(client)) if name[0] != "_")
+    pending = deque([(client, not has_methods)])
+    for _ in range(_MOST_PARTS):
+        if not pending:
+            return
+        value, is_wanted = pending.popleft()
+        if isinstance(value, str | bytes) or type(value) is int:
+            if is_wanted:
+                yield value.decode(errors="replace") if isinstance(value, bytes) else str(value)
+            continue
+        with suppress(Exception):  # a lazy object may raise anything
+            for name, part in islice(_named_parts(value), _MOST_PARTS):
+                is_own_text = value is client and isinstance(part, str | bytes | int | tuple)
+                pending.append((part, is_wanted or is_own_text or is_secret_name(str(name))))
+
+
+def _named_parts(value: Any) -> Iterable[tuple[object, Any]]:
+    if isinstance(value, type | ModuleType):
+        return ()
+    if is_secret(value):
+        return [("secret", value.get_secret_value())]
+    if isinstance(value, Mapping):
+        return value.items()
+    if isinstance(value, list | tuple):
+        return enumerate(value)
+    constants = {name: part for name, part in vars(type(value)).items() if type(part) is str and is_secret_name(name)}
+    return (constants | attributes_of(value)).items()
+
+
+def harmless_headers(headers: Any) -> dict[str, str]:
+    """The headers that a handler may need. Any other one may carry a session."""
+    return {str(name): str(value) for name, value in headers.items() if _HARMLESS_HEADER.fullmatch(str(name))}
+
+
+@dataclass(frozen=True)
+class Mask:
+    """Masks what looks like a credential, and the `fragments` of unlogged clients."""
+
+    fragments: frozenset[str] = frozenset()
+    only_codes: bool = False
+    """Whether free text is masked as a whole."""
+    headers: Any = None
+    """The headers of the error's response, which an SDK may keep under any name."""
+
+    def apply(self, value: Any, name: str = "") -> Any:
+        """A masked copy of a value that has this name. An object other than a plain container stays as it is."""
+        if type(value) is dict:
+            is_headers = value is self.headers or name.lower().endswith("headers")
+            items = harmless_headers(value) if is_headers else value
+            return {self._without_fragments(key): self.apply(item, str(key)) for key, item in items.items()}
+        if type(value) in (list, tuple, set, frozenset):
+            return type(value)(self.apply(item, name) for item in value)
+        if isinstance(value, bytes | bytearray):
+            return self.apply(value.decode(errors="replace"), name).encode()
+        if type(value) is str:
+            return _MASK if is_secret_name(name) else self._of_text(value)
+        return self._without_fragments(value)
+
+    def _of_text(self, text: str) -> str:
+        """A JSON body stays JSON."""
+        if text.lstrip().startswith(("{", "[")):
+            with suppress(ValueError, RecursionError):
+                parsed = json.loads(text)
+                masked = self.apply(parsed)
+                return text if masked == parsed else json.dumps(masked)
+        if self.only_codes and not _CODE.fullmatch(text):
+            return _MASK
+        return self._without_fragments(without_credentials(text))
+
+    def _without_fragments(self, value: Any) -> Any:
+        if not self.fragments or type(value) not in (str, int):
+            return value
+        text = str(value)
+        hidden = set[int]()
+        for length in range(_SHORTEST_SECRET, _FRAGMENT + 1):
+            for at in range(len(text)):
+                if text[at : at + length] in self.fragments:
+                    hidden.update(range(at, at + length))
+        if not hidden:
+            return value
+        runs = groupby(range(len(text)), hidden.__contains__)
+        return "".join(_MASK if is_hidden else "".join(text[at] for at in run) for is_hidden, run in runs)

@@ -1,0 +1,68 @@
+"""Tells the code of a tool's author from that of a library.
+
+A library is a part of Python, or a package that an installer has put in place. An application may be installed too, so
+a package that declares `no_effect` is the author's wherever it lies.
+"""
+
+import sys
+import traceback
+from contextlib import suppress
+from functools import cache
+from opcode import opmap
+from pathlib import Path
+
+from epochfence.clients.tool_errors.table import LIBRARIES
+
+_RAISE = bytes([opmap["RAISE_VARARGS"]])
+
+_authors_packages = {"__main__", "epochfence"}
+"""The fence raises its own exceptions on the author's word, as for `refused`."""
+
+
+def note_declaring_package() -> None:
+    """Record the package that has called into epochfence as the author's."""
+    for frame, _ in traceback.walk_stack(sys._getframe()):
+        package = str(frame.f_globals.get("__name__")).partition(".")[0]
+        if package != "epochfence" and package not in sys.stdlib_module_names:
+            _authors_packages.add(package)
+            return
+
+
+def is_authors_class(kind: type) -> bool:
+    """Whether the author has defined this class."""
+    return _is_authors_module(str(kind.__module__))
+
+
+def is_raised_by_author(error: BaseException) -> bool:
+    """Whether the error began at a `raise` statement of the author. One from a C function has no frame of its own."""
+    origin = error.__traceback__
+    if origin is None:
+        return False
+    while origin.tb_next is not None:
+        origin = origin.tb_next
+    is_statement = origin.tb_frame.f_code.co_code.startswith(_RAISE, origin.tb_lasti)
+    return is_statement and _is_authors_module(str(origin.tb_frame.f_globals.get("__name__")))
+
+
+def _is_authors_module(name: str) -> bool:
+    package = name.partition(".")[0]
+    if package in _authors_packages:
+        return True
+    if package in LIBRARIES or package in sys.stdlib_module_names:
+        return False
+    file = getattr(sys.modules.get(name) or sys.modules.get(package), "__file__", None)
+    return file is None or not _is_installed(Path(file), package)
+
+
+@cache
+def _is_installed(file: Path, package: str) -> bool:
+    """`pip install --target` puts libraries beside the application. Only their RECORD files tell them apart."""
+    if "site-packages" in file.parts or "dist-packages" in file.parts:
+        return True
+    roots = [path.parent for path in (file, *file.parents) if path.stem == package]
+    for root in roots:
+        line = f"\n{file.relative_to(root)},"
+        with suppress(OSError, UnicodeError):
+            if any(line in f"\n{record.read_text('utf-8')}" for record in root.glob("*.dist-info/RECORD")):
+                return True
+    return False
