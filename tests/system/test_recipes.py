@@ -9,7 +9,7 @@ import pytest
 
 from epochfence.agents import Fence, NotDone
 from epochfence.protocol.vocabulary import Verdict
-from epochfence.testing import MemoryFence, probe_blocking, unfenced
+from epochfence.testing import MemoryFence, ProbeCheck, probe_blocking, unfenced
 from tests.support.logs.file_log import address, end_processors
 from tests.support.processes.tutorial import blocks
 from tests.support.processes.verbs import ROOT
@@ -91,6 +91,10 @@ def test_the_recipe_passes_the_probe(backend):
         assert report.ok, report
         assert not report.notes, report
         assert all("tool" in reason for reason in report.skipped.values()), report
+        if backend.tool.__name__ in ("book", "transfer"):
+            assert "I/O in C" in report.skipped[ProbeCheck.NETWORK_FAULTS]
+        else:
+            assert ProbeCheck.NETWORK_FAULTS in report.passed, report
 
 
 def test_a_day_with_rejections_is_the_same_with_and_without_the_fence(backend):

@@ -12,6 +12,7 @@ _WIDTH = 110
 class ProbeCheck(StrEnum):
     """The name of a check."""
 
+    FENCE_OPENS = "fence-opens"
     EFFECT = "effect-is-visible"
     UNDO_WITHOUT_EFFECT = "undo-without-effect"
     UNDO_WITH_ANSWER = "undo-with-answer"
@@ -24,6 +25,7 @@ class ProbeCheck(StrEnum):
     LOOKUP_AFTER_CALL = "lookup-after-call"
     LOOKUP_IGNORES_EQUAL_CALL = "lookup-ignores-equal-call"
     REFUSAL = "refusal"
+    NETWORK_FAULTS = "network-faults"
 
 
 @dataclass(frozen=True)
@@ -59,6 +61,8 @@ class ProbeResults:
     calls: int = 0
     undos: int = 0
     left_behind: str = "unknown. Check the backend"
+    incomplete: str = ""
+    network: str = ""
 
     @property
     def failed(self) -> list[ProbeCheck]:
@@ -90,7 +94,10 @@ class ProbeResults:
     def __str__(self) -> str:
         counts = f"{len(self.findings)} failed, {len(self.passed)} passed, {len(self.skipped)} not run"
         headline = f"probe of {printable(self.tool)}: {counts}"
-        return "\n\n".join([headline, *map(str, self.findings), "\n".join(self._summary())])
+        problems = [str(finding) for finding in self.findings]
+        if self.incomplete:
+            problems.append(_wrapped("INCOMPLETE ", f"the undo is not fully checked: {self.incomplete}"))
+        return "\n\n".join([headline, *problems, "\n".join(self._summary())])
 
     def _summary(self) -> list[str]:
         rows = []
@@ -102,6 +109,8 @@ class ProbeResults:
         if self.lags_s:
             lags = ", ".join(f"{reader} {lag_s:.2f} s" for reader, lag_s in self.lags_s.items())
             rows.append(("lag:", f"{lags}; settle is {self.settle_s:g} s"))
+        if self.network:
+            rows.append(("network:", self.network))
         rows += [("note:", note) for note in self.notes]
         rows.append(("real writes:", f"{self.calls} by the tool, {self.undos} by its undo"))
         rows.append(("left behind:", self.left_behind))
@@ -111,16 +120,20 @@ class ProbeResults:
 class ProbeReport(str):
     """The result of a probe. Write `assert report.ok, report`: it is a `str`, because pytest cuts other messages short.
 
-    - `ok`: the effect was seen, and no check has failed.
+    - `ok`: the effect was seen, no check has failed, and the report is not `incomplete`.
+    - `incomplete`: why checks of the undo could not run, and what to pass. Otherwise empty.
     - `passed`, `failed`: names of checks. `findings` explains each failed one, and `skipped` each that was not run.
     - `notes`: observations that fail no check.
+    - `network`: the number of network faults that were played, and what they cannot reach.
     - `lags_s`: for `observe`, `lookup` and `undo`, the seconds after a write until that function found it.
     - `calls`, `undos`: how often the tool and its undo have really run. `left_behind`: what remains of that.
     """
 
     def __init__(self, results: ProbeResults) -> None:
         self.tool = results.tool
-        self.ok = ProbeCheck.EFFECT in results.passed and not results.findings
+        self.ok = ProbeCheck.EFFECT in results.passed and not results.findings and not results.incomplete
+        self.incomplete = results.incomplete
+        self.network = results.network
         self.passed = results.passed
         self.failed = results.failed
         self.findings = results.findings

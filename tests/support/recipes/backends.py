@@ -152,7 +152,7 @@ def smtp_mail():
         server.stop()
 
 
-_AWS = {
+AWS_VARIABLES = {
     "AWS_ENDPOINT_URL": "http://{}",
     "AWS_ACCESS_KEY_ID": "dummy",
     "AWS_SECRET_ACCESS_KEY": "dummy",
@@ -172,7 +172,7 @@ def dynamodb_write():
     port = free_port()
     with (
         patch("boto3.DEFAULT_SESSION", None),
-        _recipe("dynamodb_write", port, b".PutItem", **_AWS) as (recipe, proxy),
+        _recipe("dynamodb_write", port, b".PutItem", **AWS_VARIABLES) as (recipe, proxy),
         serving(make_server("127.0.0.1", port, create_backend_app("dynamodb"), threaded=True)),
     ):
         table = boto3.resource("dynamodb", endpoint_url=f"http://127.0.0.1:{port}").create_table(

@@ -240,7 +240,19 @@ class WritesBeforeItsRefusal(Bookings):
         return number
 
 
+class Yields(Bookings):
+    def book(self, seat: int):
+        yield super().book(seat)
+
+
+class DeclaresAnAnswerThatCannotBeStored(Bookings):
+    def book(self, seat: int) -> threading.Thread:
+        return super().book(seat)
+
+
 WRONG = {
+    Yields: ProbeCheck.FENCE_OPENS,
+    DeclaresAnAnswerThatCannotBeStored: ProbeCheck.FENCE_OPENS,
     Unobserved: ProbeCheck.EFFECT,
     RaisesIfNothingHappened: ProbeCheck.UNDO_WITHOUT_EFFECT,
     MisreadsItsAnswer: ProbeCheck.UNDO_WITH_ANSWER,
@@ -271,7 +283,7 @@ def test_a_wrong_tool_fails_exactly_its_check(backend, reset):
 
 
 def test_each_check_has_a_wrong_tool():
-    assert set(WRONG.values()) == set(ProbeCheck)
+    assert set(WRONG.values()) == set(ProbeCheck) - {ProbeCheck.NETWORK_FAULTS}  # tests/system/test_probe_network.py
 
 
 # ---- lag ------------------------------------------------------------------------------------------------------------
@@ -456,6 +468,9 @@ def test_a_backend_that_never_takes_the_arguments_again_is_no_silent_pass():
     with pytest.warns(UserWarning, match="incomplete"):
         report = Both().probed(PATIENT, reset=False)
     assert "reset=" in report.skipped[ProbeCheck.UNDO_WITHOUT_ANSWER]
+    assert not report.ok
+    assert "reset=" in report.incomplete
+    assert "INCOMPLETE" in report
 
 
 @pytest.mark.parametrize(

@@ -3,6 +3,7 @@
 from epochfence.stories.probe_report import ProbeCheck
 
 FIXES = {
+    ProbeCheck.FENCE_OPENS: "Correct the tool as the message says. No fence opens with it.",
     ProbeCheck.EFFECT: (
         "Choose arguments that the backend accepts and that change something, and let observe read that. If an earlier "
         "run has left the same effect, give reset=."
@@ -48,6 +49,10 @@ FIXES = {
         "Declare refusals with no_effect=is_refusal or your own exception class, or with refused= if the tool returns "
         "its errors. Do so only if the tool writes nothing before the refused request."
     ),
+    ProbeCheck.NETWORK_FAULTS: (
+        "A call can stop between two requests, and an SDK can send one twice. Let the undo find each part of the "
+        "effect by undo.uuid, also if other parts are missing. Its client must reconnect after a broken connection."
+    ),
 }
 
 RECORDS = (
@@ -64,4 +69,35 @@ REUSED_KEY = (
 EARLY_RETURN = (
     "the effect was still visible when the undo returned. If the undo leaves its work to a background task, the fence "
     "will not see that task fail"
+)
+
+NOT_REACHED = (
+    "Not reached: drivers with I/O in C (such as psycopg, sqlite3, gRPC and uvloop), subprocesses, background threads "
+    "and inner fenced calls"
+)
+KEPT_SESSION = (
+    "the connection to {} was not broken, because it outlives the call and its client may not reconnect. To probe it, "
+    "let the tool connect for each call in this test"
+)
+OWN_RETRY = (
+    "If the effect is doubled, the SDK or the tool has sent its request again. Turn those retries off (slack_sdk: "
+    "retry_handlers=[], redis-py: retry=Retry(NoBackoff(), 0), PyGithub: retry=None, boto3: total_max_attempts=1), or "
+    "send this_call().uuid as an idempotency key. If a part is missing, let the tool raise the error that it catches."
+)
+NO_REFUSAL = (
+    "The failed request was not the first: the SDK has reconnected for a retry, or the tool polls or reads back after "
+    "its write. Turn the SDK's retries off. Declare no_effect=is_refusal only if the write is the last request, and "
+    "never let no_effect= or refused= cover a broken connection."
+)
+FENCE_RETRY = (
+    "The fence retries the whole tool. Give each of its writes an idempotency key, such as "
+    "this_call().uuid_for('label'), and let a retry complete what is missing. Or make each write a tool of its own."
+)
+HALF_DONE = (
+    "A lookup must answer only for a complete effect, and return None only if there is no part of it. Let it raise in "
+    "between, or make each write a tool of its own. If the effect is doubled, turn the SDK's retries off."
+)
+NO_RECONNECT = (
+    "Use a client or a pool that reconnects, or connect in each call. If a circuit breaker has opened, close it in "
+    "reset=. network=False leaves this check out."
 )

@@ -18,10 +18,14 @@ from epochfence.clients.bodies import as_bytes
 from epochfence.clients.compensator import CompensationRun
 from epochfence.clients.function_runner import NoEffect
 from epochfence.clients.token import FenceToken
+from epochfence.clients.tool_errors.classification import classify
+from epochfence.clients.tool_errors.table import ErrorKind
 from epochfence.errors import MisplacedError, UsageError
 from epochfence.system.event_loops import running_loop
 from epochfence.testing.direct_calls import DirectCall, StandIn
+from epochfence.testing.probing.exchanges import Traffic
 from epochfence.testing.probing.invoking import Arguments, Invoker
+from epochfence.testing.probing.sockets import sending_as
 from epochfence.testing.probing.workers import call_detached
 
 
@@ -39,6 +43,8 @@ class ProbedCall(StandIn):
         self.error: Exception | None = None
         self.is_refused = False
         """Whether the tool's options say that its newest try had no effect."""
+        self.traffic: Traffic | None = None
+        """Gets the network exchanges of the next try. An inner call has none: the fence recovers it separately."""
         self._given = given
         self._keyed = keyed
         self._key_id = ""
@@ -57,6 +63,17 @@ class ProbedCall(StandIn):
     def has_succeeded(self) -> bool:
         """Whether the newest try has returned an answer that is no refusal."""
         return self.answer is not None and self.error is None and not self.is_refused
+
+    @property
+    def has_inner_calls(self) -> bool:
+        """Whether the function has called a fenced tool."""
+        return bool(self._inner)
+
+    @property
+    def may_be_retried(self) -> bool:
+        """Whether the fence would begin another try after the newest one, if that cannot double the effect."""
+        is_rejected = self.error is None or classify(self.error).kind is ErrorKind.REFUSED
+        return self.tool.in_doubt == "finish" and not is_rejected
 
     async def open(self) -> None:
         """Do what the fence does before a tool starts."""
@@ -78,7 +95,7 @@ class ProbedCall(StandIn):
         self._replayable = [inner for inner in self._inner if inner.has_succeeded]
         self.error = None
         try:
-            with self.receiving(self._running):
+            with self.receiving(self._running), sending_as(self.traffic):
                 yield
             self.is_refused = self.tool.refused is not None and bool(self.tool.refused(self.returned))
             if not self.is_refused:
@@ -166,7 +183,8 @@ class ProbedCall(StandIn):
         same_key = self._keyed.get(inner._key_id)
         if same_key is not None and same_key.has_succeeded:
             return same_key
-        await inner.open()
+        with sending_as(None):
+            await inner.open()
         self._inner.append(inner)
         if inner._key_id:
             self._keyed[inner._key_id] = inner

@@ -4,13 +4,19 @@ import asyncio
 import math
 import warnings
 from collections.abc import Callable, Mapping
-from contextlib import nullcontext, suppress
-from typing import Any
+from contextlib import nullcontext
+from types import SimpleNamespace
+from typing import Any, cast
 
+from epochfence.agents.fence import declared_tools
+from epochfence.agents.tool_options import FencedTool
+from epochfence.agents.undo_and_lookup import with_earlier_names
+from epochfence.clients.bodies import NoBodyError
 from epochfence.errors import MisplacedError, UsageError, must_be, must_be_function
 from epochfence.stories.probe_report import ProbeCheck, ProbeReport
 from epochfence.system.event_loops import running_loop
 from epochfence.testing.probing.invoking import Invoker
+from epochfence.testing.probing.network import play_network_faults
 from epochfence.testing.probing.scenarios import SCENARIOS, CannotRepeatError
 from epochfence.testing.probing.session import CheckFailedError, ProbeSession, ProbeStoppedError
 from epochfence.testing.probing.states import contrasted
@@ -30,6 +36,7 @@ async def probe(
     other: Mapping[str, Any] | None = None,
     context: Any = None,
     limit: float | None = None,
+    network: bool = True,
 ) -> ProbeReport:
     """Check a tool's `undo`, `lookup`, `idempotent` and `settle`. **This makes real writes: use a test backend.**
 
@@ -40,6 +47,7 @@ async def probe(
     - `other`: for a tool with `key`, arguments that replace some of `arguments`, so that the call has another key.
     - `context`: for a tool object: LangChain's config, OpenAI's context, Pydantic AI's deps, or ADK's session state.
     - `limit`: seconds after which a function counts as hanging. Default: `timeout + settle`, and at least 5.
+    - `network`: whether to fail each network exchange of the tool in turn. That takes up to six calls for each.
 
     It uses the real clock, and needs no fence. Raises UsageError if the tool is not fenced.
 
@@ -71,6 +79,8 @@ async def probe(
         other=None if other is None else _by_name("other", other),
         limit_s=_limit_s(invoker, limit),
     )
+    if not network:
+        session.results.add_skip(ProbeCheck.NETWORK_FAULTS, "network=False")
     loop = asyncio.get_running_loop()
     with loop.at_real_speed() if isinstance(loop, VirtualTimeLoop) else nullcontext():
         await _run(session)
@@ -87,12 +97,21 @@ def probe_blocking(
     other: Mapping[str, Any] | None = None,
     context: Any = None,
     limit: float | None = None,
+    network: bool = True,
 ) -> ProbeReport:
     """`probe` for a test without an event loop. It takes async tools too, and makes real writes."""
     if running_loop() is not None:
         raise MisplacedError("probe_blocking would block this event loop: write `await probe(…)`")
     probing = probe(
-        tool, arguments, observe=observe, reset=reset, refused=refused, other=other, context=context, limit=limit
+        tool,
+        arguments,
+        observe=observe,
+        reset=reset,
+        refused=refused,
+        other=other,
+        context=context,
+        limit=limit,
+        network=network,
     )
     return run_detached(probing)
 
@@ -136,6 +155,8 @@ async def _run(session: ProbeSession) -> None:
     for check in ProbeCheck:
         if (reason := _why_not_applicable(session, check)) is not None:
             results.add_skip(check, reason)
+    with session.checking(ProbeCheck.FENCE_OPENS):
+        _require_fence_opens(session.tool)
     try:
         with session.checking(ProbeCheck.EFFECT, is_complete=False):
             await session.begin_scenario()
@@ -148,10 +169,21 @@ async def _run(session: ProbeSession) -> None:
         results.add_skip(check, why_the_rest_is_skipped)
 
 
+def _require_fence_opens(tool: FencedTool) -> None:
+    """Make the checks of `Fence.open`."""
+    try:
+        declared_tools([cast(Any, SimpleNamespace(__fenced__=tool))])
+        with_earlier_names(tool, "")
+    except (UsageError, NoBodyError) as error:
+        raise CheckFailedError(f"Fence.open would refuse the tool: {error}") from error
+
+
 async def _play_scenarios(session: ProbeSession) -> str:
     """Returns why the checks that have no result were not run."""
     for check, play, needs in SCENARIOS:
-        if check in session.results.skipped or session.has_failed(ProbeCheck.EFFECT, check, *needs):
+        if check in session.results.skipped or session.has_failed(
+            ProbeCheck.FENCE_OPENS, ProbeCheck.EFFECT, check, *needs
+        ):
             continue
         obstacle = ""
         try:
@@ -161,24 +193,16 @@ async def _play_scenarios(session: ProbeSession) -> str:
             obstacle = f"{error}. Give a reset= that lets the backend accept it"
             warnings.warn(f"the probe of {session.tool.name} is incomplete: {obstacle}", stacklevel=4)
         with session.checking(check, is_complete=False):
-            if not await _clean_up(session):
+            if not await session.clean_up():
                 obstacle = obstacle or "the undo could not restore the backend: give reset="
             await session.begin_scenario()
         if obstacle:
+            if not session.results.findings:
+                session.results.incomplete = obstacle
             return obstacle
+    if ProbeCheck.EFFECT in session.results.passed and ProbeCheck.NETWORK_FAULTS not in session.results.skipped:
+        await play_network_faults(session)
     return "correct the failed checks first"
-
-
-async def _clean_up(session: ProbeSession) -> bool:
-    """Undo what a failed scenario has left, unless `reset` will. Returns False if that does not restore the state."""
-    if session.tool.undo is None or session.has_reset:
-        return True
-    for call in reversed(dict.fromkeys(session.sent)):
-        if await session.observe() != session.start:
-            await session.wait_for_searches()
-            with suppress(CheckFailedError):
-                await session.undo(call, with_answer=call.has_succeeded, when="to clean up")
-    return bool(await session.observe() == session.start)
 
 
 def _left_behind(session: ProbeSession, initial: Any) -> str:

@@ -1,7 +1,7 @@
 """The sequences that a probe plays. The fence can produce each of them in production.
 
 A state is compared only with an earlier state of the same scenario, so generated ids do no harm. A scenario that passes
-leaves the backend as it found it, if the tool has an undo. A tool without one has a single effect in all.
+leaves the backend as it found it, if the tool has an undo. A tool without one has a single effect here.
 """
 
 import asyncio
@@ -12,6 +12,7 @@ from epochfence.calls.call_log import read
 from epochfence.stories.probe_report import ProbeCheck
 from epochfence.testing.probing import advice
 from epochfence.testing.probing.calls import ProbedCall
+from epochfence.testing.probing.exchanges import Traffic
 from epochfence.testing.probing.session import CheckFailedError, ProbeSession
 from epochfence.testing.probing.states import shortened
 
@@ -32,7 +33,7 @@ async def _first_call(probe: ProbeSession) -> None:
     if probe.tool.lookup is not None:
         with probe.checking(ProbeCheck.LOOKUP_BEFORE_CALL):
             _expect_none(await probe.look_up(call, "before its request is sent"))
-    await probe.send(call)
+    await probe.send(call, traffic=None if ProbeCheck.NETWORK_FAULTS in probe.results.skipped else Traffic())
     if not call.has_succeeded:
         raise CheckFailedError(f"the tool does not succeed with these arguments: it {probe.outcome_of(call)}")
 
@@ -171,7 +172,7 @@ async def _successful_call(probe: ProbeSession) -> ProbedCall:
     return call
 
 
-async def _undo_until_settled(probe: ProbeSession, call: ProbedCall) -> None:
+async def undo_until_settled(probe: ProbeSession, call: ProbedCall) -> None:
     """The fence's last undo runs after `settle`. Polling gives the same verdict, and ends as soon as it can."""
 
     async def is_removed() -> bool:
@@ -194,7 +195,7 @@ async def _lost_answer(probe: ProbeSession) -> None:
     call = await _successful_call(probe)
     await probe.wait_for_effect(advice.REUSED_KEY)
     probe.record("that answer is lost")
-    await _undo_until_settled(probe, call)
+    await undo_until_settled(probe, call)
     if not probe.has_failed(ProbeCheck.UNDO_WITHOUT_EFFECT):
         await _undo_again(probe, call, with_answer=False)
     if not probe.has_failed(ProbeCheck.UNDO_WITH_ANSWER):
@@ -213,7 +214,7 @@ async def _late_request(probe: ProbeSession) -> None:
     await probe.undo(call, with_answer=False)
     await probe.send(call, "reaches the backend")  # a backend with a fence guard refuses it
     probe.record("that answer is lost")
-    await _undo_until_settled(probe, call)
+    await undo_until_settled(probe, call)
 
 
 async def _equal_calls(probe: ProbeSession) -> None:
@@ -259,7 +260,7 @@ async def _refused_call(probe: ProbeSession) -> None:
     if tool.undo is None and tool.lookup is None:
         raise CheckFailedError("the refusal is not declared, so each refused call would be escalated to an operator")
     if tool.undo is not None:
-        await _undo_until_settled(probe, call)
+        await undo_until_settled(probe, call)
     else:
         await probe.wait_for_searches()
         _expect_none(await probe.look_up(call, "after the refusal"))

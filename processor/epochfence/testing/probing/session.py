@@ -9,7 +9,7 @@ import inspect
 import time
 import traceback
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -21,7 +21,9 @@ from epochfence.stories.probe_report import ProbeCheck, ProbeFinding, ProbeResul
 from epochfence.system.backoff import backoffs
 from epochfence.testing.probing import advice
 from epochfence.testing.probing.calls import ProbedCall, reach_function
+from epochfence.testing.probing.exchanges import Traffic
 from epochfence.testing.probing.invoking import Arguments, Invoker
+from epochfence.testing.probing.sockets import watching
 from epochfence.testing.probing.states import contrasted, shortened, snapshot
 from epochfence.testing.probing.workers import call_detached
 from epochfence.text.secret_masking import without_credentials
@@ -32,6 +34,8 @@ _PATIENCE_S = 2.0
 """The longest wait for an undo to show, or to stop raising, on a backend that has shown no lag."""
 _OVERTIME_S = 3.0
 """A lag is measured for up to this long beyond `settle`."""
+_RECONNECTING_S = 20.0
+"""An attempt with a network fault gets this much more time, for the backoff of its client."""
 _FIRST_POLL_S = 0.02
 _POLLS_IN_A_WAIT = 20
 
@@ -45,6 +49,8 @@ class CheckFailedError(PortableError):
     observed: str = ""
     fix: str = ""
     hint: str = ""
+    steps: tuple[str, ...] = ()
+    """The steps that led to it, if they are not those of the present scenario."""
 
 
 class ProbeStoppedError(PortableError):
@@ -79,6 +85,7 @@ class ProbeSession:
         """Whether a second call can stand beside the first: an equal one, or one with another key."""
         self.neighbour_has = "equal arguments" if self.other is None else "another key"
         self.has_reset = reset is not None
+        self.has_seen_exchange = False
         self.start: Any = None
         """The state at the beginning of the present scenario."""
         self.sent: list[ProbedCall] = []
@@ -105,17 +112,22 @@ class ProbeSession:
             yield
         except CheckFailedError as failure:
             fix = failure.fix or f"{advice.FIXES[check]} {failure.hint}".strip()
-            steps = tuple(self._steps)
+            steps = failure.steps or self.steps
             self.results.add_finding(
                 ProbeFinding(check, failure.problem, steps, failure.expected, failure.observed, fix)
             )
         except ProbeStoppedError as stop:
             if str(stop) not in (finding.problem for finding in self.results.findings):
-                self.results.add_finding(ProbeFinding(check, str(stop), tuple(self._steps), fix=stop.fix))
+                self.results.add_finding(ProbeFinding(check, str(stop), self.steps, fix=stop.fix))
             raise
         else:
             if is_complete:
                 self.results.add_pass(check)
+
+    @property
+    def steps(self) -> tuple[str, ...]:
+        """The steps of the present scenario."""
+        return tuple(self._steps)
 
     def has_failed(self, *checks: ProbeCheck) -> bool:
         """Whether one of these checks has a finding."""
@@ -151,7 +163,7 @@ class ProbeSession:
 
     # ---- time -------------------------------------------------------------------------------------------------------
 
-    async def _limited(self, who: str, work: Callable[[], Awaitable[Value]]) -> Value:
+    async def _limited(self, who: str, work: Callable[[], Awaitable[Value]], extra_s: float = 0) -> Value:
         """Run a user's function outside of any step. Its error fails the check, and a hang stops the probe."""
 
         async def outside() -> Value:
@@ -167,7 +179,7 @@ class ProbeSession:
             if self._hang is None:
                 task = asyncio.create_task(outside())
                 try:
-                    await asyncio.wait([task], timeout=self._limit_s)
+                    await asyncio.wait([task], timeout=self._limit_s + extra_s)
                 finally:
                     task.cancel()
                 if task.done():
@@ -197,7 +209,8 @@ class ProbeSession:
         await asyncio.sleep(1.5 * max(self.results.lags_s.values(), default=0))
 
     @property
-    def _patience_s(self) -> float:
+    def patience_s(self) -> float:
+        """The longest wait for something that should have shown by now."""
         return max(min(self.settle_s, _PATIENCE_S), 2 * max(self.results.lags_s.values(), default=0))
 
     # ---- the backend ------------------------------------------------------------------------------------------------
@@ -235,6 +248,17 @@ class ProbeSession:
         self.start = await self.observe()
         self._seen = [self.start]
 
+    async def clean_up(self) -> bool:
+        """Undo what a scenario has left, unless `reset` will. Returns False if that does not restore the state."""
+        if self.tool.undo is None or self.has_reset:
+            return True
+        for call in reversed(dict.fromkeys(self.sent)):
+            if await self.observe() != self.start:
+                await self.wait_for_searches()
+                with suppress(CheckFailedError):
+                    await self.undo(call, with_answer=call.has_succeeded, when="to clean up")
+        return bool(await self.observe() == self.start)
+
     async def wait_for_effect(self, fix: str = "") -> Any:
         """The state with the effect of the scenario's first call."""
         async for elapsed_s in self.polls(self.longest_lag_s):
@@ -251,10 +275,10 @@ class ProbeSession:
         if observed != expected:
             raise CheckFailedError(problem, *contrasted(expected, observed), fix)
 
-    async def expect_restored(self, expected: Any, problem: str) -> None:
+    async def expect_restored(self, expected: Any, problem: str, fix: str = "") -> None:
         """Fail the check unless the state after an undo is `expected`, or soon becomes so."""
         observed = None
-        async for elapsed_s in self.polls(self._patience_s):
+        async for elapsed_s in self.polls(self.patience_s):
             observed = await self.observe()
             if observed != expected:
                 continue
@@ -262,7 +286,9 @@ class ProbeSession:
                 self.results.add_note(advice.EARLY_RETURN)
             return
         is_new_state = len(self._seen) > 1 and observed not in self._seen
-        raise CheckFailedError(problem, *contrasted(expected, observed), hint=advice.RECORDS if is_new_state else "")
+        raise CheckFailedError(
+            problem, *contrasted(expected, observed), fix, hint=advice.RECORDS if is_new_state else ""
+        )
 
     # ---- calls ------------------------------------------------------------------------------------------------------
 
@@ -281,26 +307,45 @@ class ProbeSession:
         self._calls[call] = arguments
         return call
 
-    async def send(self, call: ProbedCall, how: str = "is sent") -> None:
-        """Start the tool's function. Its answer or error is in `call`."""
+    async def send(self, call: ProbedCall, how: str = "is sent", *, traffic: Traffic | None = None) -> None:
+        """Start the tool's function. Its answer or error is in `call`, and its exchanges are in `traffic`."""
         self.results.calls += 1
         self.sent.append(call)
         index = len(self._steps)
         self._steps.append(f"{self.name_of(call)} {how}")
         began_s = time.monotonic()
-        await self._limited("the tool", partial(reach_function, self._invoker, self._calls[call], call))
-        self._steps[index] += f", and {self.outcome_of(call)}"
-        if time.monotonic() - began_s > (self.tool.max_timeout_ms or self.tool.timeout_ms) / 1000:
+        call.traffic = traffic
+        has_fault = traffic is not None and traffic.fault is not None
+        attempt = partial(reach_function, self._invoker, self._calls[call], call)
+        with nullcontext() if traffic is None else self._watching(traffic):
+            await self._limited("the tool", attempt, _RECONNECTING_S if has_fault else 0)
+        if traffic is not None and traffic.played:
+            self.record(f"the tool {self.outcome_of(call)}")
+        else:
+            self._steps[index] += f", and {self.outcome_of(call)}"
+        if not has_fault and time.monotonic() - began_s > (self.tool.max_timeout_ms or self.tool.timeout_ms) / 1000:
             self.results.add_note("a call took longer than the tool's timeout, so the fence would have found it late")
         if call.is_refused and call.answer is None:
             await self._limited("the undo of an inner call", partial(call.undo_inner_calls, with_answer=True))
+
+    @contextmanager
+    def _watching(self, traffic: Traffic) -> Iterator[None]:
+        """The fault becomes a step, also if the tool then hangs."""
+        try:
+            with watching(traffic):
+                yield
+        finally:
+            self.has_seen_exchange |= any(exchange.is_answered for exchange in traffic.exchanges)
+            if traffic.played:
+                traffic.played = self._masked(traffic.played)
+                self.record(traffic.played)
 
     async def undo(self, call: ProbedCall, *, with_answer: bool, when: str = "") -> None:
         """Run the undo. Like the fence, this retries an undo that raises, but only for a moment."""
         answer = "with the answer" if with_answer else "without an answer"
         self.record(f"the undo of {self.name_of(call)} runs {answer}{when and ', '}{when}")
         failures: list[CheckFailedError] = []
-        for delay_s in (0, self._patience_s / 4, self._patience_s * 3 / 4):
+        for delay_s in (0, self.patience_s / 4, self.patience_s * 3 / 4):
             await asyncio.sleep(delay_s)
             self.results.undos += 1
             try:

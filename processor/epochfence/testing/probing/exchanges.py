@@ -1,0 +1,139 @@
+"""The network exchanges of one attempt, and the fault that is played at one of them.
+
+An *exchange* is what the tool sends on a connection, and the first bytes that it then reads there. An answer is lost
+only when it has begun to arrive, so the server has had the whole request. `sockets` reports the sends and reads.
+"""
+
+import re
+import threading
+import time
+from collections.abc import Collection
+from dataclasses import dataclass
+from enum import Enum
+from weakref import WeakKeyDictionary, WeakSet
+
+_LONGEST_OUTAGE_S = 10.0
+_MOST_REFUSALS = 300
+"""A server that is gone comes back at either limit, because a tool may retry for ever."""
+
+CLOSE_HEADER = b"Connection: close\r\n"
+_FINAL_STATUS_LINE = re.compile(rb"HTTP/1\.[01] [2-5]\d\d[^\r\n]*\r\n")
+_HTTP_REQUEST = re.compile(rb"([A-Z]{3,10}) (?:https?://[^/ ]+)?(/[!-~]*?)(?:[? ]|\Z)")
+_REDIS_COMMAND = re.compile(rb"\*\d+\r\n\$\d+\r\n([A-Za-z._]+)\r\n")
+_SMTP_COMMAND = re.compile(rb"(?i)(ehlo|helo|starttls|auth|mail|rcpt|data|rset|noop|quit)[ \r]")
+_TLS_RECORD = re.compile(rb"[\x14-\x17]\x03[\x01-\x03]")
+_TOKEN_IN_PATH = re.compile(r"(?<=/)[^/.]{20}[^/]*")
+
+
+class Fault(Enum):
+    """What happens at an exchange. The value is the text of a finding."""
+
+    ANSWER_LOST = "the answer to {} is lost"
+    ANSWER_LOST_AND_SERVER_GONE = "the answer to {} is lost, and the server is gone"
+    SERVER_GONE_AFTER_ANSWER = "the server is gone after its answer to {}"
+
+
+@dataclass
+class Exchange:
+    """`request` has a method and a path, or a command, and never a query, a header or a body."""
+
+    number: int
+    request: str
+    peer: str
+    is_answered: bool = False
+
+    def __str__(self) -> str:
+        return f"exchange {self.number} ({self.request} to {self.peer})"
+
+
+def _request_in(data: bytes) -> str:
+    if http := _HTTP_REQUEST.match(data):
+        return f"{http[1].decode()} {_TOKEN_IN_PATH.sub('…', http[2].decode())}"
+    if command := _REDIS_COMMAND.match(data) or _SMTP_COMMAND.match(data):
+        return command[1].decode().upper()
+    return "data"
+
+
+class Traffic:
+    """The exchanges of one attempt. A connection is a socket, or the TLS object above one.
+
+    - `fault` is played at the exchange with the number `at`.
+    - `spared`: connections that are neither counted nor broken.
+    - `ends_keep_alive`: each HTTP answer closes its connection, as those of a server that shuts down do. The client's
+      next request then needs a new connection, which can be refused.
+    """
+
+    def __init__(
+        self, fault: Fault | None = None, at: int = 0, *, spared: Collection[object] = (), ends_keep_alive: bool = False
+    ) -> None:
+        self.exchanges: list[Exchange] = []
+        self.connections: WeakSet[object] = WeakSet()
+        self.sessions: WeakKeyDictionary[object, str] = WeakKeyDictionary()
+        """The connections that speak neither HTTP/1 nor Redis, with their peers. Their clients may never reconnect."""
+        self.played = ""
+        """The fault and its exchange, once it has happened."""
+        self.ends_keep_alive = ends_keep_alive
+        self.fault = fault
+        self._at = at
+        self._ignored = WeakSet(spared)
+        self._waiting: WeakKeyDictionary[object, Exchange] = WeakKeyDictionary()
+        self._gone_until_s = 0.0
+        self._refusals = 0
+        self._is_backing_off = False
+        self._lock = threading.Lock()
+
+    def admit(self) -> bool:
+        """Count an attempt to reach the server, and return whether it is there."""
+        if time.monotonic() >= self._gone_until_s or self._refusals >= _MOST_REFUSALS:
+            return True
+        self._refusals += 1
+        self._is_backing_off = True
+        return False
+
+    def shorten_sleep(self, seconds: float) -> float:
+        """The first sleep after a refusal is the client's backoff, and is skipped."""
+        if not self._is_backing_off or seconds <= 0:
+            return seconds
+        self._is_backing_off = False
+        return 0
+
+    def record_send(self, connection: object, peer: str, data: bytes) -> bool:
+        """Record a send that begins with `data`. Returns False if the connection breaks instead."""
+        with self._lock:
+            if connection in self._waiting or connection in self._ignored:
+                return True
+            if _TLS_RECORD.match(data) or data.startswith(b"CONNECT "):
+                self._ignored.add(connection)  # the TLS object above it shows the requests
+                return True
+            if not self.admit():
+                return False
+            if connection not in self.connections and not (_HTTP_REQUEST.match(data) or _REDIS_COMMAND.match(data)):
+                self.sessions[connection] = peer
+            self.connections.add(connection)
+            self.exchanges.append(Exchange(len(self.exchanges) + 1, _request_in(data), peer))
+            self._waiting[connection] = self.exchanges[-1]
+            return True
+
+    def release(self, connection: object) -> None:
+        """Other code has sent on this connection, so the next answer may not be the tool's."""
+        self._waiting.pop(connection, None)
+
+    def awaits_answer(self, connection: object) -> bool:
+        """Whether the next bytes on this connection answer the tool."""
+        return connection in self._waiting
+
+    def record_answer(self, connection: object, data: bytes) -> bytes | None:
+        """Record the first bytes of an answer. Returns what the client gets, or None if the connection breaks."""
+        exchange = self._waiting.pop(connection, None)
+        if exchange is None:
+            return data
+        exchange.is_answered = True
+        if self.fault is not None and exchange.number == self._at:
+            self.played = self.fault.value.format(exchange)
+            if self.fault is not Fault.ANSWER_LOST:
+                self._gone_until_s = time.monotonic() + _LONGEST_OUTAGE_S
+            if self.fault is not Fault.SERVER_GONE_AFTER_ANSWER:
+                return None
+        if self.ends_keep_alive and (status := _FINAL_STATUS_LINE.match(data)):
+            return status[0] + CLOSE_HEADER + data[status.end() :]
+        return data

@@ -1,0 +1,42 @@
+"""The probe tells one effect from none and from two, in each form that `observe` may give its state."""
+
+import uuid
+from dataclasses import dataclass
+
+import pytest
+
+from epochfence.testing.probing.changes import Change
+
+
+@dataclass
+class Order:
+    items: list
+
+
+FORMS = {
+    "ids": sorted,
+    "count": len,
+    "balance": lambda ids: {"kim": 100 - 0.1 * len(ids)},
+    "bytes of a counter": lambda ids: str(len(ids)).encode() if ids else None,
+    "rows by id": lambda ids: {one: {"seat": 12, "id": one} for one in ids},
+    "empty rows": lambda ids: [{} for _ in ids],
+    "lines": "\n".join,
+    "object": lambda ids: Order(list(ids)),
+    "queue that shrinks": lambda ids: list(range(9))[len(ids) :],
+}
+
+
+@pytest.mark.parametrize("is_reset", [True, False])
+@pytest.mark.parametrize("form", FORMS)
+def test_only_one_effect_is_like_a_healthy_call(form, is_reset):
+    ids = []
+
+    def change(effects):
+        if is_reset:
+            ids.clear()
+        before = FORMS[form](ids)
+        ids.extend(str(uuid.uuid4()) for _ in range(effects))
+        return Change.between(before, FORMS[form](ids))
+
+    healthy = [change(1), change(1)]
+    assert [change(effects).is_like(healthy) for effects in (0, 1, 2)] == [False, True, False]
