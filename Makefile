@@ -118,7 +118,7 @@ test: lint $(if $(SUITES),compiled) ## Run lint, types, the quick tests, and one
 test-all: compiled google-adk ## Run the slow test suites, which `make test` leaves out: about half an hour
 	@$(BIN)/python -m tests.support.runner.suites $(or $(SUITES),rest)
 
-compatibility: setup ## Compare imperfect tools under faults on this tree and on the releases: a minute (ROWS='one_write/*': print these)
+compatibility: setup ## Compare imperfect tools under faults on this tree and on the releases: a minute or two (ROWS='one_write/*': print these)
 	@set -f; $(BIN)/python -m $(if $(ROWS),tests.support.releases.table $(ROWS),pytest -q tests/unit/repository/test_compatibility_rules.py tests/system/test_compatibility_table.py)
 
 bench: compiled ## Measure throughput, latency and scale, and write docs/reference/performance.md: an hour (SECTIONS='file mcp': only these)
